@@ -1,5 +1,9 @@
-//! The journal's files as they are written: the end of the chain after a crash, the current file, rotation. Writes at explicit places, so
-//! that a write that failed half-way is simply written over by the next try.
+//! Manages the journal's files: locking, recovery after a crash, and rotation.
+//!
+//! Each line includes the hash of the previous one, so the lines form a *chain* across all files. A crash
+//! during a write can leave a *torn tail*: bytes after the last valid line. Recovery moves them to a separate
+//! file, so that the chain can continue. Writes use explicit offsets, so a retry simply overwrites what a
+//! failed write has left.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -15,23 +19,24 @@ use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _, Priva
 
 use crate::files::with_path;
 
-/// Torn ends of the journal are kept for people to look at: the newest few.
+/// The number of torn tails that are kept for inspection. Older ones are deleted.
 const MAX_TORN_FILES: usize = 4;
-/// A copy of a torn end while it is made: one fixed name, so that a try that fails litters nothing.
-const TORN_COPY: &str = "torn.part";
+/// The temporary name of a torn tail while it is being copied. The name is fixed, so that failed attempts
+/// cannot accumulate files.
+const TORN_TEMPORARY_NAME: &str = "torn.part";
 
 /// The disk operations of the journal. Tests wrap them to inject faults.
 pub(super) trait JournalStorage: Send + 'static {
-    fn write_at(&mut self, file: &File, bytes: &[u8], at: u64) -> io::Result<()>;
+    fn write_at(&mut self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()>;
     fn sync(&mut self, file: &File) -> io::Result<()>;
 }
 
-/// The disk itself.
+/// The real disk.
 pub(super) struct JournalDisk;
 
 impl JournalStorage for JournalDisk {
-    fn write_at(&mut self, file: &File, bytes: &[u8], at: u64) -> io::Result<()> {
-        file.write_all_at(bytes, at)
+    fn write_at(&mut self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+        file.write_all_at(bytes, offset)
     }
 
     fn sync(&mut self, file: &File) -> io::Result<()> {
@@ -50,68 +55,77 @@ pub(super) struct ChainEnd {
 pub(super) struct CurrentFile {
     pub(super) path: PathBuf,
     pub(super) file: File,
-    /// Bytes of lines known to be on the disk.
+    /// The number of bytes that are known to be on the disk. The next write starts here.
     pub(super) synced_len: u64,
 }
 
-/// The state of the journal when it was opened.
-pub(super) struct Found {
+/// The state of the journal after [`recover`].
+pub(super) struct RecoveredJournal {
     pub(super) chain_end: ChainEnd,
     pub(super) current_file: Option<CurrentFile>,
-    /// Bytes after the last whole line, and where they were moved; nowhere if the disk had no room for a copy.
-    pub(super) torn_tails: Vec<(u64, Option<PathBuf>)>,
+    pub(super) torn_tails: Vec<TornTail>,
 }
 
-/// Two that write one journal would break its chain: an agent, and a fence by hand without one.
+/// The bytes that recovery has cut off the end of a file.
+pub(super) struct TornTail {
+    pub(super) bytes: u64,
+    /// The file that holds a copy, or `None` if the disk had no room for one.
+    pub(super) moved_to: Option<PathBuf>,
+}
+
+/// Takes an exclusive lock on the journal's directory. Two writers, such as the agent and a manual fence from
+/// the command line, would break the chain.
 pub(super) fn lock(dir: &Path) -> io::Result<Flock<File>> {
     fs::create_dir_all(dir).map_err(with_path(dir))?;
-    let held = File::open(dir).map_err(with_path(dir))?;
-    Flock::lock(held, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| {
-        let why = if errno == Errno::EWOULDBLOCK {
+    let directory = File::open(dir).map_err(with_path(dir))?;
+    Flock::lock(directory, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| {
+        let reason = if errno == Errno::EWOULDBLOCK {
             "another process is writing this audit log"
         } else {
             errno.desc()
         };
-        io::Error::new(io::Error::from(errno).kind(), format!("{}: {why}", dir.display()))
+        io::Error::new(io::Error::from(errno).kind(), format!("{}: {reason}", dir.display()))
     })
 }
 
-/// Finds the end of the chain. What follows the last whole line (a crash tore it) is moved aside; lines before it are left
-/// as they are, damaged or not: that is for `verify` to say.
-pub(super) fn recover(dir: &Path, file_bytes: u64) -> io::Result<Found> {
+/// Finds the end of the chain, and moves any torn tail to a separate file. Earlier lines are left untouched
+/// even if they are damaged, so that a verification of the journal can report them.
+pub(super) fn recover(dir: &Path, file_bytes: u64) -> io::Result<RecoveredJournal> {
     fs::create_dir_all(dir).map_err(with_path(dir))?;
-    let mut torn = Vec::new();
-    for (first_n, path) in list(dir).map_err(with_path(dir))?.into_iter().rev() {
+    let mut torn_tails = Vec::new();
+    for (first_number, path) in list(dir).map_err(with_path(dir))?.into_iter().rev() {
         let file = OpenOptions::new().read(true).write(true).open(&path).map_err(with_path(&path))?;
-        let total = file.metadata().map_err(with_path(&path))?.len();
-        let last = last_whole_line(&file).map_err(with_path(&path))?;
-        let len = last.as_ref().map_or(0, |(_, end_at)| *end_at);
-        if total > len {
-            torn.push((total - len, move_aside(dir, &path, &file, len).map_err(with_path(&path))?));
+        let file_len = file.metadata().map_err(with_path(&path))?.len();
+        let last_line = last_valid_line(&file).map_err(with_path(&path))?;
+        let valid_len = last_line.as_ref().map_or(0, |(_, end_offset)| *end_offset);
+        if file_len > valid_len {
+            let moved_to = cut_off_tail(dir, &path, &file, valid_len).map_err(with_path(&path))?;
+            torn_tails.push(TornTail { bytes: file_len - valid_len, moved_to });
         }
-        match last {
-            Some((end, len)) => {
-                // Cutting a torn end off gave the reserved blocks back.
+        match last_line {
+            Some((chain_end, valid_len)) => {
+                // Truncating the file has released its reserved blocks.
                 reserve(&path, &file, file_bytes);
-                return Ok(Found {
-                    chain_end: end,
-                    current_file: Some(CurrentFile { path, file, synced_len: len }),
-                    torn_tails: torn,
+                return Ok(RecoveredJournal {
+                    chain_end,
+                    current_file: Some(CurrentFile { path, file, synced_len: valid_len }),
+                    torn_tails,
                 });
             }
-            // Made just before a crash: nothing in it. The chain's end is in the file before, or nowhere.
-            None => DatalessFile.remove(&path).map_err(with_path(&dir.join(file_name(first_n))))?,
+            // This file was created just before a crash, and is now empty. The chain ends in an earlier file,
+            // if there is one.
+            None => DatalessFile.remove(&path).map_err(with_path(&dir.join(file_name(first_number))))?,
         }
     }
-    Ok(Found {
+    Ok(RecoveredJournal {
         chain_end: ChainEnd { line_number: 0, hash: LineHash::NONE },
         current_file: None,
-        torn_tails: torn,
+        torn_tails,
     })
 }
 
-/// The last line that carries its own right hash, and where it ends.
-fn last_whole_line(file: &File) -> io::Result<Option<(ChainEnd, u64)>> {
+/// Returns the last complete line whose hash is valid, and the offset at which it ends.
+fn last_valid_line(file: &File) -> io::Result<Option<(ChainEnd, u64)>> {
     let mut lines = lines(file);
     let mut last = None;
     while let Some(line) = lines.next()? {
@@ -127,15 +141,17 @@ fn last_whole_line(file: &File) -> io::Result<Option<(ChainEnd, u64)>> {
     Ok(last)
 }
 
-/// Cuts a file off after `len`, and keeps a copy of the rest where there is room for one.
-fn move_aside(dir: &Path, path: &Path, file: &File, len: u64) -> io::Result<Option<PathBuf>> {
-    let part = dir.join(TORN_COPY);
-    let aside = match copy_aside(dir, path, file, len, &part) {
-        Ok(aside) => Some(aside),
+/// Truncates `file` to `len` bytes, after saving the rest in another file. Returns the path of that file, or
+/// `None` if the disk is full.
+fn cut_off_tail(dir: &Path, path: &Path, file: &File, len: u64) -> io::Result<Option<PathBuf>> {
+    let temporary_path = dir.join(TORN_TEMPORARY_NAME);
+    let copy_path = match copy_tail(dir, path, file, len, &temporary_path) {
+        Ok(copy_path) => Some(copy_path),
         Err(error) => {
-            // It may never have been made.
-            drop(CreatedFile::from_path(&part).and_then(|made| made.remove(&part)));
-            // SAFE-12: a disk filled by others must not keep the journal shut, and with it fencing, for the sake of a copy.
+            // The error is ignored, because the partial copy may not exist.
+            drop(CreatedFile::from_path(&temporary_path).and_then(|created| created.remove(&temporary_path)));
+            // SAFE-12: the copy is optional. A full disk must not keep the journal from opening, because
+            // fencing depends on the journal.
             if !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
                 return Err(error);
             }
@@ -144,30 +160,30 @@ fn move_aside(dir: &Path, path: &Path, file: &File, len: u64) -> io::Result<Opti
     };
     file.set_len(len)?;
     file.sync_all()?;
-    keep_newest_torn(dir)?;
-    Ok(aside)
+    delete_old_torn_files(dir)?;
+    Ok(copy_path)
 }
 
-fn copy_aside(dir: &Path, path: &Path, file: &File, len: u64, part: &Path) -> io::Result<PathBuf> {
+fn copy_tail(dir: &Path, path: &Path, file: &File, len: u64, temporary_path: &Path) -> io::Result<PathBuf> {
     let mut options = OpenOptions::new();
-    let mut copy = options.write(true).create(true).truncate(true).mode(0o600).open(part)?;
-    let mut from = file;
-    io::Seek::seek(&mut from, io::SeekFrom::Start(len))?;
-    io::copy(&mut from, &mut copy)?;
+    let mut copy = options.write(true).create(true).truncate(true).mode(0o600).open(temporary_path)?;
+    let mut source = file;
+    io::Seek::seek(&mut source, io::SeekFrom::Start(len))?;
+    io::copy(&mut source, &mut copy)?;
     copy.sync_all()?;
-    let mut aside = path.with_extension("torn");
-    for again in 1.. {
-        if !aside.exists() {
+    let mut copy_path = path.with_extension("torn");
+    for suffix in 1.. {
+        if !copy_path.exists() {
             break;
         }
-        aside = path.with_extension(format!("{again}.torn"));
+        copy_path = path.with_extension(format!("{suffix}.torn"));
     }
-    rename_no_replace(part, &aside)?;
+    rename_no_replace(temporary_path, &copy_path)?;
     File::open(dir)?.sync_all()?;
-    Ok(aside)
+    Ok(copy_path)
 }
 
-fn keep_newest_torn(dir: &Path) -> io::Result<()> {
+fn delete_old_torn_files(dir: &Path) -> io::Result<()> {
     let mut torn = Vec::new();
     for entry in palisade_os::file::entries(dir) {
         let entry = entry?;
@@ -178,26 +194,32 @@ fn keep_newest_torn(dir: &Path) -> io::Result<()> {
         }
     }
     torn.sort();
-    let too_many = torn.len().saturating_sub(MAX_TORN_FILES);
-    torn.iter().take(too_many).try_for_each(|(_, path)| PrivateFiles.remove(path))
+    let excess = torn.len().saturating_sub(MAX_TORN_FILES);
+    for (_, path) in torn.iter().take(excess) {
+        PrivateFiles.remove(path)?;
+    }
+    Ok(())
 }
 
-/// Makes the file whose first line will be `first_number`, and deletes the oldest ones so that all stay within `total_bytes`.
+/// Creates the file whose first line will have the number `first_number`. Deletes the oldest files first, so
+/// that all files together stay within `total_bytes`.
 pub(super) fn create_file(
     dir: &Path,
-    first_n: u64,
+    first_number: u64,
     file_bytes: u64,
     total_bytes: u64,
 ) -> io::Result<CurrentFile> {
-    let keep = usize::try_from((total_bytes / file_bytes).max(2) - 1).unwrap_or(usize::MAX);
+    let files_to_keep = usize::try_from((total_bytes / file_bytes).max(2) - 1).unwrap_or(usize::MAX);
     let files = list(dir).map_err(with_path(dir))?;
-    let path = dir.join(file_name(first_n));
-    let too_many = files.len().saturating_sub(keep);
-    // In a folder that an operator has named for a fence by hand, all files stay.
-    for (_, old) in files.iter().take(too_many).filter(|(_, old)| *old != path && PrivateFiles.owns(old)) {
+    let path = dir.join(file_name(first_number));
+    let excess = files.len().saturating_sub(files_to_keep);
+    // Only files in Palisade's own directories are deleted. For a manual fence, an operator can choose
+    // another directory.
+    for (_, old) in files.iter().take(excess).filter(|(_, old)| *old != path && PrivateFiles.owns(old)) {
         PrivateFiles.remove(old).map_err(with_path(old))?;
     }
-    // Truncated: if it is there, it is left from a try that failed before its first line was durable.
+    // If the file exists, it is left over from an attempt that failed before its first line was durable, so
+    // it can be truncated.
     let mut options = OpenOptions::new();
     let file = options
         .read(true)
@@ -212,8 +234,8 @@ pub(super) fn create_file(
     Ok(CurrentFile { path, file, synced_len: 0 })
 }
 
-/// Reserved so that a disk filled by others does not stop the journal in the middle of an incident. A disk that cannot reserve
-/// (or is nearly full) may still take lines, and the writes tell.
+/// Preallocates space, so that other programs that fill the disk cannot stop the journal during an incident.
+/// A failure is only logged, because writes may succeed anyway.
 fn reserve(path: &Path, file: &File, file_bytes: u64) {
     let length = off_t::try_from(file_bytes).unwrap_or(0);
     let reserved = fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, length);

@@ -1,4 +1,4 @@
-//! The journal's writer on files that come back from a disk damaged or torn.
+//! A fuzz target for the recovery of a journal file that was damaged or cut short on the disk.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -19,49 +19,49 @@ use super::file;
 
 const FILE_BYTES: u64 = 64 * 1024;
 
-/// A journal torn or damaged on the disk opens again: every whole line up to the last sound one stays, what follows is put
-/// aside, and the chain goes on from there.
+/// Checks that a damaged journal can be opened again: everything up to the last valid line is kept, the rest
+/// is saved in another file, and the chain continues from that line.
 ///
 /// # Panics
-/// If not.
+/// Panics if a check fails.
 pub fn journal_file(bytes: &[u8]) {
     let dir = std::env::temp_dir().join(format!(".palisade-fuzz-journal-{}", std::process::id()));
     drop(PrivateFiles.remove_all(&dir));
     fs::create_dir_all(&dir).expect("cannot make a directory for the journal");
-    let mut bytes = FuzzInput::new(bytes);
-    let sound = arbitrary_journal(&mut bytes);
-    let mut damaged = sound.clone();
-    for _ in 0..bytes.read_below(4) {
-        damage(&mut damaged, &mut bytes);
+    let mut input = FuzzInput::new(bytes);
+    let intact = arbitrary_journal(&mut input);
+    let mut damaged = intact.clone();
+    for _ in 0..input.read_below(4) {
+        damage(&mut damaged, &mut input);
     }
     let path = dir.join(files::file_name(1));
     fs::write(&path, &damaged).unwrap();
     let before = verify_file(&damaged);
-    let found = file::recover(&dir, FILE_BYTES).expect("it opens again");
-    match &found.current_file {
+    let recovered = file::recover(&dir, FILE_BYTES).expect("it opens again");
+    match &recovered.current_file {
         Some(current) => {
             let kept = fs::read(&path).unwrap();
             assert_eq!((kept.len() as u64, kept.last()), (current.synced_len, Some(&b'\n')));
             assert!(damaged.starts_with(&kept), "a line was changed");
             let last = kept[..kept.len() - 1].rsplit(|byte| *byte == b'\n').next().unwrap();
-            assert_eq!(verify_hash(last), Some(found.chain_end.hash));
+            assert_eq!(verify_hash(last), Some(recovered.chain_end.hash));
             if let Ok(before) = &before {
                 assert_eq!(
                     (before.last_number, before.last_hash),
-                    (found.chain_end.line_number, found.chain_end.hash)
+                    (recovered.chain_end.line_number, recovered.chain_end.hash)
                 );
                 assert_eq!(before.unfinished_bytes as usize, damaged.len() - kept.len());
             }
         }
         None => assert!(
-            found.chain_end.line_number == 0 && !path.exists(),
+            recovered.chain_end.line_number == 0 && !path.exists(),
             "the journal has a file without a valid line"
         ),
     }
-    for (torn, aside) in &found.torn_tails {
-        let aside = fs::read(aside.as_ref().expect("there is room")).unwrap();
+    for file::TornTail { bytes: torn_bytes, moved_to } in &recovered.torn_tails {
+        let saved_tail = fs::read(moved_to.as_ref().expect("there is room")).unwrap();
         assert!(
-            aside.len() as u64 == *torn && damaged.ends_with(&aside),
+            saved_tail.len() as u64 == *torn_bytes && damaged.ends_with(&saved_tail),
             "the end of the journal that was cut off is not saved"
         );
     }
@@ -71,16 +71,16 @@ pub fn journal_file(bytes: &[u8]) {
         std::ops::ControlFlow::Continue(())
     })
     .unwrap();
-    assert!(lines >= u64::from(found.current_file.is_some()));
+    assert!(lines >= u64::from(recovered.current_file.is_some()));
     let last = last_matching(&dir, "\"n\":", |_| true).unwrap();
     assert_eq!(
         last.map_or(0, |line| line.number),
-        found.chain_end.line_number,
+        recovered.chain_end.line_number,
         "the newest line is not the end of the chain"
     );
     match verify(&dir) {
         Ok(summary) => {
-            assert_eq!((summary.last_number, summary.unfinished_bytes), (found.chain_end.line_number, 0))
+            assert_eq!((summary.last_number, summary.unfinished_bytes), (recovered.chain_end.line_number, 0))
         }
         Err(error) => assert_printable(&error.to_string().replace(&dir.display().to_string(), "")),
     }

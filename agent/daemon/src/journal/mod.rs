@@ -1,8 +1,12 @@
-//! The journal: hash-chained JSON lines, written and synced by a thread of their own. It records; it decides nothing, and it
-//! never makes the run loop wait (SAFE-5): an append is a hand-over, and what is durable comes back on a channel.
+//! Writes the journal, which operators know as the audit log: a sequence of JSON lines, each of which
+//! includes the hash of the previous one.
 //!
-//! A disk that refuses or hangs shows in [`Journal::health`]; records wait in a bounded queue and are written when the disk
-//! recovers, and what found the queue full is counted in the journal itself.
+//! The agent must have a record on the disk before it fences a host or starts a workload, but its run loop
+//! must never wait for a disk (SAFE-5). So [`Journal`] only queues records. A separate thread writes and
+//! syncs them, and then confirms on a channel that they are durable.
+//!
+//! If the disk fails or hangs, [`Journal::health`] reports that. Records then wait in a bounded queue until
+//! the disk recovers. Those that do not fit are dropped, and their number is written to the journal later.
 
 mod file;
 #[cfg(feature = "fuzz")]
@@ -23,93 +27,95 @@ use serde::Serialize;
 
 use crate::identity::boottime_ms;
 
-/// Records that may wait for the disk. An incident makes some hundreds.
+/// The maximum number of records that wait for the disk. An incident produces a few hundred.
 pub(crate) const MAX_QUEUED_RECORDS: usize = 4096;
-/// Bytes of records that may wait for the disk.
+/// The maximum total size of the records that wait for the disk.
 pub(crate) const MAX_QUEUED_BYTES: usize = 1024 * 1024;
-/// Where the journal goes to its next file.
-pub(crate) const FILE_BYTES: u64 = 16 * 1024 * 1024;
-/// All files together; the oldest goes when one more would pass this.
-pub(crate) const TOTAL_BYTES: u64 = 256 * 1024 * 1024;
-/// An append unanswered for so long means that the disk is stuck. Shorter than the default `grace`, longer than a disk that
-/// spins up or a flush behind a full cache.
-pub(crate) const STALL: Duration = Duration::from_secs(2);
-/// A journal without new records tests its disk so often. A disk that has failed must not first show when a fence needs it.
-const TEST_INTERVAL: Duration = Duration::from_secs(20);
+/// The size at which the journal continues in a new file.
+pub(crate) const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
+/// The size limit for all files together. The oldest file is deleted when a new one would exceed it.
+pub(crate) const MAX_TOTAL_BYTES: u64 = 256 * 1024 * 1024;
+/// The disk counts as stalled if a record is not durable after this time. The time is shorter than the
+/// default of the setting `grace`, but long enough for a disk to spin up or to flush a full cache.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which an idle journal tests its disk, so that a failure is detected before a fence depends
+/// on the disk.
+const DISK_TEST_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How a journal is kept.
+/// The location, identity and limits of a journal.
 #[derive(Clone, Debug)]
 pub struct JournalWriterOptions {
-    /// Its directory; made if missing.
+    /// The journal's directory, which is created if it is missing.
     pub(crate) dir: PathBuf,
     /// This host's name in the configuration.
     pub(crate) host: String,
-    /// The incarnation's life name.
+    /// The id of this host's incarnation (its current membership in the cluster), which each line includes.
     pub(crate) incarnation: [u8; 8],
-    /// See [`FILE_BYTES`].
+    /// See [`MAX_FILE_BYTES`].
     pub(crate) max_file_bytes: u64,
-    /// See [`TOTAL_BYTES`].
+    /// See [`MAX_TOTAL_BYTES`].
     pub(crate) max_total_bytes: u64,
-    /// See [`STALL`].
+    /// See [`STALL_TIMEOUT`].
     pub(crate) stall_timeout: Duration,
-    /// See [`TEST_INTERVAL`]. A test may take as long, because a busy disk does no harm while no record waits.
+    /// See [`DISK_TEST_INTERVAL`]. This is also the time limit for a test, because a slow disk does no harm while
+    /// no record is waiting.
     pub(crate) disk_test_interval: Duration,
 }
 
 impl JournalWriterOptions {
-    /// The journal in `dir`, sizes and limits as designed.
-    pub fn new(dir: PathBuf, host: &str, life: [u8; 8]) -> Self {
+    /// Returns the options for a journal in `dir`, with the default limits.
+    pub fn new(dir: PathBuf, host: &str, incarnation: [u8; 8]) -> Self {
         Self {
             dir,
             host: host.to_owned(),
-            incarnation: life,
-            max_file_bytes: FILE_BYTES,
-            max_total_bytes: TOTAL_BYTES,
-            stall_timeout: STALL,
-            disk_test_interval: TEST_INTERVAL,
+            incarnation,
+            max_file_bytes: MAX_FILE_BYTES,
+            max_total_bytes: MAX_TOTAL_BYTES,
+            stall_timeout: STALL_TIMEOUT,
+            disk_test_interval: DISK_TEST_INTERVAL,
         }
     }
 }
 
-/// A record is on the disk.
+/// The confirmation that a record has been written and synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DurableRecord {
-    /// As given to `Journal::try_append_at`.
+    /// The token that the caller passed when it appended the record.
     pub token: u64,
-    /// The line's number.
+    /// The number of the record's line in the journal.
     pub(crate) line_number: u64,
 }
 
-/// Whether records become durable.
+/// Whether the journal can write records to its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JournalHealth {
-    /// They do.
+    /// Records are being written.
     Ok,
-    /// The disk refuses them; they are tried again.
+    /// The disk returns errors. The writer keeps retrying.
     Failing {
-        /// The file and the kernel's answer.
+        /// The path and the operating system's error message.
         error: String,
     },
-    /// The disk has not answered.
+    /// A write or a sync is taking too long.
     Stalled {
-        /// The age of the oldest append without an answer.
+        /// How long the oldest queued record has been waiting, or by how much a test of the disk is overdue.
         age_ms: u64,
     },
 }
 
-/// A record was not taken.
+/// The reason why a record was not queued.
 #[derive(Debug)]
 pub enum AppendError {
-    /// The queue is full; the loss is counted and will stand in the journal.
+    /// The queue is full. The number of dropped records is written to the journal later.
     QueueFull,
     /// The event is longer than [`MAX_EVENT_BYTES`].
     TooLong {
-        /// Its length.
+        /// The length of the serialised event.
         bytes: usize,
     },
     /// The event cannot be written as JSON.
     Serialise(serde_json::Error),
-    /// The writer has ended.
+    /// The writer thread has exited.
     Closed,
 }
 
@@ -134,49 +140,59 @@ impl fmt::Display for AppendError {
 
 impl std::error::Error for AppendError {}
 
-/// A record on its way to the writer.
+/// A record in the queue to the writer thread.
 struct PendingRecord {
     draft: DraftRecord,
     token: Option<u64>,
 }
 
-/// The state that the handle and the writer share.
+/// The value of `test_deadline_ms` while the disk is not being tested. The field is atomic, so it cannot be
+/// an `Option`.
+const NO_DISK_TEST: u64 = 0;
+
+/// The state that [`Journal`] shares with the writer thread.
 #[derive(Default)]
 struct JournalWriterState {
-    /// Records that the writer has answered for, in the order of their appending.
+    /// The number of queued records that have become durable. Records complete in the order of the queue.
     completed_records: AtomicU64,
-    /// Bytes of events handed over and not answered for.
+    /// The total size of the events that are queued and not yet durable.
     queued_bytes: AtomicUsize,
-    /// Records refused since the last gap that was written down.
+    /// The number of dropped records that the journal does not mention yet.
     lost_records: AtomicU64,
-    /// While the writer tests the disk: the time (CLOCK_BOOTTIME ms) from which that counts as a hang. Otherwise 0.
+    /// The time by which the running disk test must finish, in milliseconds of `CLOCK_BOOTTIME`, or
+    /// [`NO_DISK_TEST`].
     test_deadline_ms: AtomicU64,
-    /// The handle is gone: stop trying.
+    /// Set when the [`Journal`] is dropped, so that the writer stops retrying.
     is_closing: AtomicBool,
-    failing: Mutex<Option<String>>,
+    /// The last error of the disk, until a retry succeeds.
+    last_error: Mutex<Option<String>>,
 }
 
 impl JournalWriterState {
-    fn set_failing(&self, error: Option<String>) {
-        *lock(&self.failing) = error;
+    fn set_last_error(&self, error: Option<String>) {
+        *lock(&self.last_error) = error;
     }
 }
 
-/// The run loop's end of the journal.
+/// The handle through which records are appended to the journal.
 pub struct Journal {
     queue: Option<mpsc::SyncSender<PendingRecord>>,
     shared: Arc<JournalWriterState>,
-    /// When each record still unanswered was handed over (CLOCK_BOOTTIME ms); the first is number `shared.answered + 1`.
-    waiting: VecDeque<u64>,
-    popped: u64,
-    stall: Duration,
-    done: Option<tokio::sync::oneshot::Receiver<()>>,
+    /// The time at which each incomplete record was queued, oldest first, in milliseconds of
+    /// `CLOCK_BOOTTIME`.
+    queued_at_ms: VecDeque<u64>,
+    /// The number of completed records that have been removed from `queued_at_ms`.
+    removed_count: u64,
+    stall_timeout: Duration,
+    writer_exited: Option<tokio::sync::oneshot::Receiver<()>>,
     thread: std::thread::Thread,
 }
 
 impl Journal {
-    /// Starts the writer. Opening the directory, and finding the chain's end, happens on its thread: a failure there shows in
-    /// [`Self::health`] and is tried again. Errors only if the thread cannot be made.
+    /// Starts the writer thread. Returns the handle, and the channel on which durable records are confirmed.
+    ///
+    /// The thread opens the directory itself. If that fails, [`Self::health`] reports it, and the thread
+    /// retries. This function fails only if the thread cannot be started.
     pub fn open(
         options: JournalWriterOptions,
     ) -> io::Result<(Self, tokio::sync::mpsc::Receiver<DurableRecord>)> {
@@ -189,20 +205,26 @@ impl Journal {
     ) -> io::Result<(Self, tokio::sync::mpsc::Receiver<DurableRecord>)> {
         let shared = Arc::new(JournalWriterState::default());
         let (queue, pending) = mpsc::sync_channel(MAX_QUEUED_RECORDS);
-        // Room for every record that can wait, so a slow run loop holds up the writer and never loses an answer.
-        let (durable, answers) = tokio::sync::mpsc::channel(MAX_QUEUED_RECORDS);
-        let (end, done) = tokio::sync::oneshot::channel();
-        let stall = options.stall_timeout;
-        let thread = writer::spawn(options, disk, pending, durable, shared.clone(), end)?;
-        let waiting = VecDeque::new();
-        Ok((
-            Self { queue: Some(queue), shared, waiting, popped: 0, stall, done: Some(done), thread },
-            answers,
-        ))
+        // This channel is as large as the queue. If it fills up anyway, the writer blocks, so no confirmation
+        // is lost.
+        let (confirmation_sender, confirmations) = tokio::sync::mpsc::channel(MAX_QUEUED_RECORDS);
+        let (exit_sender, writer_exited) = tokio::sync::oneshot::channel();
+        let stall_timeout = options.stall_timeout;
+        let thread = writer::spawn(options, disk, pending, confirmation_sender, shared.clone(), exit_sender)?;
+        let journal = Self {
+            queue: Some(queue),
+            shared,
+            queued_at_ms: VecDeque::new(),
+            removed_count: 0,
+            stall_timeout,
+            writer_exited: Some(writer_exited),
+            thread,
+        };
+        Ok((journal, confirmations))
     }
 
-    /// Hands over a record of `boot_ms` (CLOCK_BOOTTIME, a moment ago). With a token, its [`DurableRecord`] follows once the line is
-    /// synced. Never waits.
+    /// Queues a record without blocking. `boot_ms` is the time of the event on `CLOCK_BOOTTIME`, and must be
+    /// recent. If a `token` is given, a [`DurableRecord`] with that token is sent once the record is synced.
     pub(crate) fn try_append_at(
         &mut self,
         event: &impl Serialize,
@@ -213,65 +235,69 @@ impl Journal {
         if event.len() > MAX_EVENT_BYTES {
             return Err(AppendError::TooLong { bytes: event.len() });
         }
-        self.forget_answered();
+        self.remove_completed();
         let bytes = event.len();
-        // SAFE-12: what waits for the disk is bounded in records (the channel) and in bytes.
+        // SAFE-12: the channel limits the number of queued records, and this check limits their size.
         if self.shared.queued_bytes.load(Ordering::Acquire).saturating_add(bytes) > MAX_QUEUED_BYTES {
-            return Err(self.refuse());
+            return Err(self.count_dropped_record());
         }
         let pending = PendingRecord { draft: DraftRecord { time: SystemTime::now(), boot_ms, event }, token };
         self.shared.queued_bytes.fetch_add(bytes, Ordering::AcqRel);
         match self.queue.as_ref().map(|queue| queue.try_send(pending)) {
             Some(Ok(())) => {
-                self.waiting.push_back(boot_ms);
+                self.queued_at_ms.push_back(boot_ms);
                 Ok(())
             }
             Some(Err(mpsc::TrySendError::Full(_))) => {
                 self.shared.queued_bytes.fetch_sub(bytes, Ordering::AcqRel);
-                Err(self.refuse())
+                Err(self.count_dropped_record())
             }
             Some(Err(mpsc::TrySendError::Disconnected(_))) | None => Err(AppendError::Closed),
         }
     }
 
-    /// Hands over a record of just now.
+    /// Queues a record with the current time, without blocking. If a `token` is given, a [`DurableRecord`]
+    /// with that token is sent once the record is synced.
     pub fn try_append(&mut self, event: &impl Serialize, token: Option<u64>) -> Result<(), AppendError> {
         self.try_append_at(event, token, boottime_ms())
     }
 
-    fn refuse(&self) -> AppendError {
+    fn count_dropped_record(&self) -> AppendError {
         self.shared.lost_records.fetch_add(1, Ordering::AcqRel);
         AppendError::QueueFull
     }
 
-    /// Whether records become durable. Look at each turn of the run loop: a stuck disk announces nothing.
+    /// Returns the state of the disk. The caller must poll this regularly, because a hung disk causes no
+    /// notification.
     pub fn health(&mut self) -> JournalHealth {
-        self.forget_answered();
-        let oldest_ms = self.waiting.front().map_or(0, |since| boottime_ms().saturating_sub(*since));
-        if let Some(error) = lock(&self.shared.failing).clone() {
+        self.remove_completed();
+        let oldest_age_ms =
+            self.queued_at_ms.front().map_or(0, |queued_at| boottime_ms().saturating_sub(*queued_at));
+        if let Some(error) = lock(&self.shared.last_error).clone() {
             return JournalHealth::Failing { error };
         }
-        // SAFE-5: a disk that hangs is found by the age of its oldest unanswered append, never by waiting for it.
-        if u128::from(oldest_ms) > self.stall.as_millis() {
-            return JournalHealth::Stalled { age_ms: oldest_ms };
+        // SAFE-5: a hung disk is detected by the age of the oldest queued record, never by waiting for the
+        // disk.
+        if u128::from(oldest_age_ms) > self.stall_timeout.as_millis() {
+            return JournalHealth::Stalled { age_ms: oldest_age_ms };
         }
         let deadline_ms = self.shared.test_deadline_ms.load(Ordering::Acquire);
-        if deadline_ms > 0 && boottime_ms() > deadline_ms {
+        if deadline_ms != NO_DISK_TEST && boottime_ms() > deadline_ms {
             return JournalHealth::Stalled { age_ms: boottime_ms() - deadline_ms };
         }
         JournalHealth::Ok
     }
 
-    /// No more records. The writer ends once it has written what waits, or at its next failure; the receiver then resolves.
-    /// Wait for it with a time limit: a stuck disk never answers.
+    /// Closes the journal. The returned receiver resolves when the writer has written all queued records, or
+    /// has hit an error. Wait for it with a timeout, because it never resolves if the disk hangs.
     pub fn close(mut self) -> tokio::sync::oneshot::Receiver<()> {
-        self.done.take().unwrap_or_else(|| tokio::sync::oneshot::channel().1)
+        self.writer_exited.take().unwrap_or_else(|| tokio::sync::oneshot::channel().1)
     }
 
-    fn forget_answered(&mut self) {
-        let answered = self.shared.completed_records.load(Ordering::Acquire);
-        while self.popped < answered && self.waiting.pop_front().is_some() {
-            self.popped += 1;
+    fn remove_completed(&mut self) {
+        let completed = self.shared.completed_records.load(Ordering::Acquire);
+        while self.removed_count < completed && self.queued_at_ms.pop_front().is_some() {
+            self.removed_count += 1;
         }
     }
 }

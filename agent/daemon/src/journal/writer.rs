@@ -1,8 +1,12 @@
-//! The journal's thread: takes what waits, chains it, writes it with one sync, answers. The only place of the agent that
-//! waits for this disk.
+//! The thread that writes the journal. No other part of the agent waits for the journal's disk.
+//!
+//! The thread takes the queued records, encodes each as a line that includes the hash of the previous line,
+//! and writes them in batches with one sync each. Then it confirms that they are durable. After a disk error,
+//! it retries until it succeeds or the journal is closed.
 
 use std::fs::File;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
@@ -12,147 +16,158 @@ use palisade_journal::line::{self, DraftRecord};
 use palisade_os::time::duration_ms;
 use serde::Serialize;
 
-use super::file::{self, ChainEnd, CurrentFile, JournalStorage};
-use super::{DurableRecord, JournalWriterOptions, JournalWriterState, PendingRecord};
+use super::file::{self, ChainEnd, CurrentFile, JournalStorage, TornTail};
+use super::{DurableRecord, JournalWriterOptions, JournalWriterState, NO_DISK_TEST, PendingRecord};
 use crate::files::with_path;
 use crate::identity::boottime_ms;
 use crate::realtime::THREAD_STACK_BYTES;
 
-/// Bytes of lines written with one sync: a batch bounds what one failure repeats.
-const BATCH_BYTES: usize = 256 * 1024;
-/// Between two tries on a disk that refuses.
-const RETRY: Duration = Duration::from_millis(500);
+/// The size at which a batch is full. This limits how much has to be written again after a failure.
+const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// The pause before a failed disk operation is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A record about the journal itself.
 #[derive(Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-enum Own {
-    /// A crash tore the end of a file; what was torn is in the file named, or was dropped for want of room.
+enum InternalRecord {
+    /// Recovery has cut `bytes` bytes off the end of a file. `moved_to` names the file with a copy of them,
+    /// unless the disk was full.
     JournalTorn { bytes: u64, moved_to: Option<String> },
-    /// Records were refused because the queue was full.
+    /// This many records were dropped because the queue was full.
     JournalGap { lost: u64 },
 }
 
-/// A line waiting for its sync.
-struct Encoded {
-    n: u64,
+/// An encoded line that is not yet durable.
+struct EncodedLine {
+    line_number: u64,
     bytes: Vec<u8>,
-    answer: Option<OwedReceipt>,
+    /// `None` for an [`InternalRecord`] record, which does not come from the queue.
+    confirmation: Option<PendingConfirmation>,
 }
 
-/// The confirmation that the handle gets once its record is durable.
-struct OwedReceipt {
+/// The data that is needed to confirm a queued record once it is durable.
+struct PendingConfirmation {
     event_bytes: usize,
     token: Option<u64>,
 }
 
 struct Writer<S> {
     options: JournalWriterOptions,
-    life: String,
+    /// `options.incarnation` in hexadecimal.
+    incarnation_hex: String,
     disk: S,
-    durable: tokio::sync::mpsc::Sender<DurableRecord>,
+    confirmation_sender: tokio::sync::mpsc::Sender<DurableRecord>,
     shared: Arc<JournalWriterState>,
-    /// Held for as long as this process writes; the kernel gives it back when the process ends.
+    /// The lock on the journal's directory. The kernel releases it even if the process crashes.
     lock: Option<Flock<File>>,
     current: Option<CurrentFile>,
-    /// The chain's end, counting the lines in `batch`.
-    end: ChainEnd,
-    /// Encoded, not durable.
-    batch: Vec<Encoded>,
+    /// The last line of the journal, including the lines in `batch`.
+    chain_end: ChainEnd,
+    /// The lines that have been encoded but are not yet durable.
+    batch: Vec<EncodedLine>,
 }
 
 pub(super) fn spawn(
     options: JournalWriterOptions,
     disk: impl JournalStorage,
     pending: mpsc::Receiver<PendingRecord>,
-    durable: tokio::sync::mpsc::Sender<DurableRecord>,
+    confirmation_sender: tokio::sync::mpsc::Sender<DurableRecord>,
     shared: Arc<JournalWriterState>,
-    end: tokio::sync::oneshot::Sender<()>,
+    exit_sender: tokio::sync::oneshot::Sender<()>,
 ) -> io::Result<std::thread::Thread> {
-    let life = hex::encode(options.incarnation);
-    let start = ChainEnd { line_number: 0, hash: line::LineHash::NONE };
+    let incarnation_hex = hex::encode(options.incarnation);
+    let empty_chain = ChainEnd { line_number: 0, hash: line::LineHash::NONE };
     let mut writer = Writer {
         options,
-        life,
+        incarnation_hex,
         disk,
-        durable,
+        confirmation_sender,
         shared,
         lock: None,
         current: None,
-        end: start,
+        chain_end: empty_chain,
         batch: Vec::new(),
     };
     let builder = std::thread::Builder::new().name("journal".into()).stack_size(THREAD_STACK_BYTES);
     let thread = builder.spawn(move || {
         writer.run(&pending);
-        // Whoever waits for the end may open the journal at once.
+        // This releases the lock first, because the receiver of the signal may reopen the journal
+        // immediately.
         drop(writer);
-        // Nobody may be waiting for the end.
-        let _ = end.send(());
+        // The signal is optional, so its receiver may have been dropped.
+        let _ = exit_sender.send(());
     })?;
     Ok(thread.thread().clone())
 }
 
 impl<S: JournalStorage> Writer<S> {
     fn run(&mut self, pending: &mpsc::Receiver<PendingRecord>) {
-        if self.until_it_works(Self::recover).is_none() {
+        if self.retry_until_closed(Self::recover).is_break() {
             return;
         }
         loop {
-            // Own records first (what recovery found); else wait for one.
+            // The batch may already hold records about the recovery, which must not wait for other records.
             if self.batch.is_empty() {
                 match pending.recv_timeout(self.options.disk_test_interval) {
                     Ok(record) => self.encode(record),
-                    Err(mpsc::RecvTimeoutError::Timeout)
-                        if self.until_it_works(Self::test_disk).is_some() =>
-                    {
+                    Err(mpsc::RecvTimeoutError::Timeout) => {
+                        if self.retry_until_closed(Self::test_disk).is_break() {
+                            return;
+                        }
                         continue;
                     }
-                    Err(mpsc::RecvTimeoutError::Timeout | mpsc::RecvTimeoutError::Disconnected) => return,
+                    Err(mpsc::RecvTimeoutError::Disconnected) => return,
                 }
             }
-            let mut bytes: usize = self.batch.iter().map(|encoded| encoded.bytes.len()).sum();
-            while bytes < BATCH_BYTES
-                && let Ok(record) = pending.try_recv()
-            {
-                self.encode(record);
-                bytes += self.batch.last().map_or(0, |encoded| encoded.bytes.len());
-            }
-            let lost = self.shared.lost_records.swap(0, Ordering::AcqRel);
-            if lost > 0 {
-                self.encode_own(&Own::JournalGap { lost });
-            }
-            if self.until_it_works(Self::commit).is_none() {
+            self.fill_batch(pending);
+            if self.retry_until_closed(Self::commit).is_break() {
                 return;
             }
         }
     }
 
-    /// Tries `work` until it succeeds, and says meanwhile why it does not; `None` when the handle is gone.
-    fn until_it_works(&mut self, mut work: impl FnMut(&mut Self) -> io::Result<()>) -> Option<()> {
-        let mut failed = false;
+    /// Adds queued records to the batch until it is full, followed by a note if records were dropped.
+    fn fill_batch(&mut self, pending: &mpsc::Receiver<PendingRecord>) {
+        let mut bytes: usize = self.batch.iter().map(|encoded| encoded.bytes.len()).sum();
+        while bytes < MAX_BATCH_BYTES
+            && let Ok(record) = pending.try_recv()
+        {
+            self.encode(record);
+            bytes += self.batch.last().map_or(0, |encoded| encoded.bytes.len());
+        }
+        let lost = self.shared.lost_records.swap(0, Ordering::AcqRel);
+        if lost > 0 {
+            self.encode_internal(&InternalRecord::JournalGap { lost });
+        }
+    }
+
+    /// Runs `work` until it succeeds, and publishes each error for [`super::Journal::health`]. Returns
+    /// `Break` if `work` fails after the journal has been closed.
+    fn retry_until_closed(&mut self, mut work: impl FnMut(&mut Self) -> io::Result<()>) -> ControlFlow<()> {
+        let mut has_failed = false;
         loop {
             match work(self) {
                 Ok(()) => {
-                    if failed {
+                    if has_failed {
                         tracing::info!("the audit log can be written again");
-                        self.shared.set_failing(None);
+                        self.shared.set_last_error(None);
                     }
-                    return Some(());
+                    return ControlFlow::Continue(());
                 }
                 Err(error) => {
-                    if !failed {
+                    if !has_failed {
                         tracing::error!(%error, "the audit log cannot be written. Check its disk. Palisade keeps trying");
                     }
-                    failed = true;
-                    self.shared.set_failing(Some(error.to_string()));
+                    has_failed = true;
+                    self.shared.set_last_error(Some(error.to_string()));
                 }
             }
             if self.shared.is_closing.load(Ordering::Acquire) {
-                return None;
+                return ControlFlow::Break(());
             }
             #[expect(clippy::disallowed_methods, reason = "closing the journal wakes this thread")]
-            std::thread::park_timeout(RETRY);
+            std::thread::park_timeout(RETRY_DELAY);
         }
     }
 
@@ -160,93 +175,102 @@ impl<S: JournalStorage> Writer<S> {
         if self.lock.is_none() {
             self.lock = Some(file::lock(&self.options.dir)?);
         }
-        let found = file::recover(&self.options.dir, self.options.max_file_bytes)?;
-        self.end = found.chain_end;
-        self.current = found.current_file;
-        for (bytes, moved_to) in found.torn_tails {
+        let recovered = file::recover(&self.options.dir, self.options.max_file_bytes)?;
+        self.chain_end = recovered.chain_end;
+        self.current = recovered.current_file;
+        for TornTail { bytes, moved_to } in recovered.torn_tails {
             let moved_to = moved_to.map(|path| path.display().to_string());
-            self.encode_own(&Own::JournalTorn { bytes, moved_to });
+            self.encode_internal(&InternalRecord::JournalTorn { bytes, moved_to });
         }
         Ok(())
     }
 
-    /// Writes the end of the last line again. That fails only where the next record would fail too.
+    /// Tests the disk by rewriting and syncing the final newline, which leaves the file unchanged. This fails
+    /// only if writing a record would fail too.
     fn test_disk(&mut self) -> io::Result<()> {
         let Some(CurrentFile { path, file, synced_len: len @ 1.. }) = &self.current else { return Ok(()) };
         let limit_ms = duration_ms(self.options.disk_test_interval);
         self.shared.test_deadline_ms.store(boottime_ms().saturating_add(limit_ms), Ordering::Release);
         let written = self.disk.write_at(file, b"\n", *len - 1).and_then(|()| self.disk.sync(file));
-        self.shared.test_deadline_ms.store(0, Ordering::Release);
+        self.shared.test_deadline_ms.store(NO_DISK_TEST, Ordering::Release);
         written.map_err(with_path(path))
     }
 
-    fn encode_own(&mut self, own: &Own) {
-        // Two numbers and a path always serialise.
-        let event = serde_json::to_vec(own).unwrap_or_else(|_| b"null".to_vec());
+    fn encode_internal(&mut self, record: &InternalRecord) {
+        // Serialising cannot fail, because these records contain only numbers and strings.
+        let event = serde_json::to_vec(record).unwrap_or_else(|_| b"null".to_vec());
         let draft = DraftRecord { time: SystemTime::now(), boot_ms: boottime_ms(), event };
-        self.chain(&draft, None);
+        self.add_to_batch(&draft, None);
     }
 
     fn encode(&mut self, record: PendingRecord) {
-        let answer = OwedReceipt { event_bytes: record.draft.event.len(), token: record.token };
-        self.chain(&record.draft, Some(answer));
+        let confirmation = PendingConfirmation { event_bytes: record.draft.event.len(), token: record.token };
+        self.add_to_batch(&record.draft, Some(confirmation));
     }
 
-    fn chain(&mut self, draft: &DraftRecord, answer: Option<OwedReceipt>) {
-        let n = self.end.line_number + 1;
+    fn add_to_batch(&mut self, draft: &DraftRecord, confirmation: Option<PendingConfirmation>) {
+        let line_number = self.chain_end.line_number + 1;
         let mut bytes = Vec::with_capacity(draft.event.len() + 512);
-        let hash = line::encode(&mut bytes, n, draft, &self.options.host, &self.life, self.end.hash);
-        self.end = ChainEnd { line_number: n, hash };
-        self.batch.push(Encoded { n, bytes, answer });
+        let hash = line::encode(
+            &mut bytes,
+            line_number,
+            draft,
+            &self.options.host,
+            &self.incarnation_hex,
+            self.chain_end.hash,
+        );
+        self.chain_end = ChainEnd { line_number, hash };
+        self.batch.push(EncodedLine { line_number, bytes, confirmation });
     }
 
-    /// Writes the batch, one sync a file, and answers for what is durable. On an error the rest stays in the batch.
+    /// Writes the batch with one sync for each file, and confirms the records that have become durable. After
+    /// an error, the remaining lines stay in the batch.
     fn commit(&mut self) -> io::Result<()> {
         while let Some(first) = self.batch.first() {
-            let full = |current: &CurrentFile| {
+            let is_full = |current: &CurrentFile| {
                 current.synced_len > 0
                     && current.synced_len + first.bytes.len() as u64 > self.options.max_file_bytes
             };
-            if self.current.as_ref().is_none_or(full) {
-                let JournalWriterOptions {
-                    dir,
-                    max_file_bytes: file_bytes,
-                    max_total_bytes: total_bytes,
-                    ..
-                } = &self.options;
-                // The chain is carried over: the first line of the new file names the last hash of the old one.
-                self.current = Some(file::create_file(dir, first.n, *file_bytes, *total_bytes)?);
+            if self.current.as_ref().is_none_or(is_full) {
+                let JournalWriterOptions { dir, max_file_bytes, max_total_bytes, .. } = &self.options;
+                // The first line of the new file includes the hash of the last line of the old one.
+                self.current =
+                    Some(file::create_file(dir, first.line_number, *max_file_bytes, *max_total_bytes)?);
             }
             let Some(current) = self.current.as_mut() else { continue };
-            let mut joined = Vec::new();
+            let mut buffer = Vec::new();
             let mut count = 0;
             for encoded in &self.batch {
-                let len = current.synced_len + (joined.len() + encoded.bytes.len()) as u64;
+                let len = current.synced_len + (buffer.len() + encoded.bytes.len()) as u64;
                 if count > 0 && len > self.options.max_file_bytes {
                     break;
                 }
-                joined.extend_from_slice(&encoded.bytes);
+                buffer.extend_from_slice(&encoded.bytes);
                 count += 1;
             }
-            // Written again from the same place after a failed sync: the kernel may have dropped the pages it could not
-            // write and call the next sync a success.
-            let written = self.disk.write_at(&current.file, &joined, current.synced_len);
-            // SAFE-5: durable means synced; nothing is answered before.
+            // After a failed sync, the data is written again instead of only being synced again. The kernel
+            // may have dropped the pages that it could not write, and would report the next sync as
+            // successful.
+            let written = self.disk.write_at(&current.file, &buffer, current.synced_len);
+            // SAFE-5: a record is confirmed only after it has been synced.
             written.and_then(|()| self.disk.sync(&current.file)).map_err(with_path(&current.path))?;
-            current.synced_len += joined.len() as u64;
-            self.answer(count);
+            current.synced_len += buffer.len() as u64;
+            self.confirm(count);
         }
         Ok(())
     }
 
-    fn answer(&mut self, count: usize) {
+    /// Removes the first `count` lines from the batch, and confirms their records.
+    fn confirm(&mut self, count: usize) {
         for encoded in self.batch.drain(..count) {
-            let Some(answer) = encoded.answer else { continue };
-            self.shared.queued_bytes.fetch_sub(answer.event_bytes, Ordering::AcqRel);
+            let Some(confirmation) = encoded.confirmation else { continue };
+            self.shared.queued_bytes.fetch_sub(confirmation.event_bytes, Ordering::AcqRel);
             self.shared.completed_records.fetch_add(1, Ordering::AcqRel);
-            if let Some(token) = answer.token {
-                // The receiver is gone only when the agent ends.
-                let _ = self.durable.blocking_send(DurableRecord { token, line_number: encoded.n });
+            if let Some(token) = confirmation.token {
+                // Sending fails only if the agent is shutting down.
+                let _ = self
+                    .confirmation_sender
+                    .blocking_send(DurableRecord { token, line_number: encoded.line_number });
             }
         }
     }
