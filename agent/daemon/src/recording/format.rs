@@ -1,109 +1,120 @@
-//! The content of the frames of a segment. The first is a [`SegmentHead`], every other one a [`SegmentEntry`].
+//! Defines what a segment (one file of a recording) contains.
+//!
+//! After [`MAGIC`], a segment consists of checksummed frames, whose bodies are serialised with postcard. The
+//! first frame holds a [`SegmentHead`], and each later one a [`SegmentEntry`]. To save space, a heartbeat is
+//! stored as its difference from the previous heartbeat of the same host.
 
 use palisade_core::replay::ActionDigest;
 use serde::{Deserialize, Serialize};
 
-/// The first bytes of a segment. Another layout of the frames gets another number.
+/// The first bytes of a segment. The number is the version of the framing.
 pub(super) const MAGIC: &[u8] = b"palisade recording 1\n";
 
-/// The layout of what the core serialises into a recording: the engine, its inputs, its actions. Raise it once in a release that
-/// changes those, name what has grown in `old_layouts.rs`, and add a segment of the new one to `golden/`: the test beside this tells.
+/// The version of the serialised form of the engine, its inputs and its actions.
+///
+/// A release that changes any of these raises this number once, lists the changed structs in
+/// `old_layouts.rs`, and adds a segment of the new layout to `golden/`. The test of the golden segments
+/// explains how.
 pub const LAYOUT_VERSION: u32 = 30;
 
-/// Where a segment begins: everything to build the engine as it stood then.
+/// The first frame of a segment, with everything that is needed to restore the engine's state at that time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentHead {
-    /// See [`LAYOUT_VERSION`]. First, so that it can be read whatever the rest is.
+    /// See [`LAYOUT_VERSION`]. This field comes first, so that it can be read even if the rest cannot.
     #[serde(rename = "layout")]
     pub layout_version: u32,
-    /// The version of the program that wrote it.
+    /// The version of the program that wrote the segment.
     #[serde(rename = "program")]
     pub program_version: String,
-    /// The highest wire version that it spoke.
+    /// The highest version of the heartbeat protocol that this program supported.
     #[serde(rename = "wire")]
     pub wire_version: u8,
     /// The host's name in the configuration.
     pub host: String,
-    /// Its life, in hexadecimal.
+    /// The id of the host's incarnation (its membership in the cluster at that time), in hexadecimal.
     #[serde(rename = "life")]
     pub incarnation: String,
-    /// The wall clock then, in ms since 1970. For people; nothing is decided by it.
+    /// The Unix time at which the segment began, in milliseconds. Only used for display.
     pub unix_ms: u64,
-    /// The engine's clock at that moment, in ms.
+    /// The time on the engine's clock at which the segment began, in milliseconds.
     #[serde(rename = "at_ms")]
     pub engine_time_ms: u64,
-    /// The configuration's text. It names secrets by where they lie and holds none (SAFE-6).
+    /// The text of the configuration, which refers to secrets by their location and contains none (SAFE-6).
     pub configuration: String,
-    /// The engine between two inputs, in postcard.
+    /// The state of the engine before the segment's first input, serialised with postcard.
     #[serde(rename = "engine")]
     pub engine_snapshot: Vec<u8>,
 }
 
 impl SegmentHead {
-    /// Whether an earlier release made the recording. Its rules may differ from those of this program.
+    /// Whether an earlier release made the recording, and may therefore have decided by different rules.
     #[must_use]
     pub fn is_from_earlier_release(&self) -> bool {
-        let versions = version_numbers(&self.program_version).zip(version_numbers(env!("CARGO_PKG_VERSION")));
-        self.layout_version < LAYOUT_VERSION || versions.is_some_and(|(recorded, own)| recorded < own)
+        if self.layout_version < LAYOUT_VERSION {
+            return true;
+        }
+        let Some(recorded) = version_numbers(&self.program_version) else { return false };
+        version_numbers(env!("CARGO_PKG_VERSION")).is_some_and(|current| recorded < current)
     }
 }
 
-/// The numbers of a version such as `0.5.0` or `0.6.0-rc1`.
+/// Parses the numbers of a version such as `0.5.0` or `0.6.0-rc1`.
 fn version_numbers(version: &str) -> Option<Vec<u32>> {
     let release = version.split(['-', '+']).next()?;
     release.split('.').map(|number| number.parse().ok()).collect()
 }
 
-/// Everything after the head.
+/// The content of each frame after the head.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum SegmentEntry {
-    /// One input, and what came of it.
+    /// One input of the engine, and its outcome.
     Step {
-        /// Since the one before, or since the head, on the engine's clock.
+        /// The time on the engine's clock since the previous step, or since the head.
         #[serde(rename = "after_ms")]
         since_previous_ms: u64,
-        /// The input, in postcard.
+        /// The input, serialised with postcard.
         input: InputBytes,
-        /// Of the actions that followed, if any did.
+        /// A digest of the actions that the input caused, or `None` if it caused none.
         digest: Option<ActionDigest>,
-        /// The records among them, as JSON (the journal's own form).
+        /// The events that the input caused, in the JSON form of the journal.
         events: Vec<String>,
     },
-    /// Inputs were not recorded from here on: the disk did not take them.
+    /// Ends a segment after which inputs were lost, because the disk was full or too slow.
     Gap {
-        /// How many.
+        /// The number of lost inputs.
         #[serde(rename = "lost")]
         lost_inputs: u64,
     },
-    /// The recording goes on in the next segment, or the process ended.
+    /// Ends a segment normally: the recording continues in the next one, or the agent has stopped.
     End,
 }
 
-/// The bytes of an input.
+/// The stored form of a serialised input.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum InputBytes {
-    /// As they are.
+    /// The complete input.
     Whole(Vec<u8>),
-    /// Those of the last heartbeat of this host, with these runs of bytes replaced.
+    /// A heartbeat, stored as its difference from the previous heartbeat of `host` in this segment.
     #[serde(rename = "Like")]
     HeartbeatDiff {
-        /// The host's id.
+        /// The id of the sender.
         host: u8,
-        /// The changed bytes, from the front.
+        /// The changes, in order of their position.
         #[serde(rename = "runs")]
         changed_runs: Vec<Run>,
     },
 }
 
-/// Some bytes that differ.
+/// A run of consecutive bytes that have changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Run {
-    /// How many before them are the same.
+    /// The number of unchanged bytes between the previous run and this one.
     skip: u16,
     bytes: Vec<u8>,
 }
 
-/// The changes from `old` to `new`, if they have the same length. Heartbeats of a quiet peer differ only in a few counters.
+/// Returns the changes from `old` to `new`, or `None` if their lengths differ or exceed `u16::MAX`. In a
+/// stable cluster, successive heartbeats of a host differ only in a few counters.
 pub(super) fn diff(old: &[u8], new: &[u8]) -> Option<Vec<Run>> {
     if old.len() != new.len() || u16::try_from(new.len()).is_err() {
         return None;
@@ -111,24 +122,29 @@ pub(super) fn diff(old: &[u8], new: &[u8]) -> Option<Vec<Run>> {
     let mut runs: Vec<Run> = Vec::new();
     let mut skip = 0;
     for (old, new) in old.iter().zip(new) {
-        match runs.last_mut() {
-            _ if old == new => skip += 1,
-            Some(run) if skip == 0 => run.bytes.push(*new),
-            Some(_) | None => runs.push(Run { skip: std::mem::take(&mut skip), bytes: vec![*new] }),
+        if old == new {
+            skip += 1;
+        } else if skip == 0
+            && let Some(run) = runs.last_mut()
+        {
+            run.bytes.push(*new);
+        } else {
+            runs.push(Run { skip, bytes: vec![*new] });
+            skip = 0;
         }
     }
     Some(runs)
 }
 
-/// `old` with the runs replaced; `None` if they do not lie within it.
+/// Applies `runs` to a copy of `old`. Returns `None` if a run is out of bounds.
 pub(super) fn apply_diff(old: &[u8], runs: &[Run]) -> Option<Vec<u8>> {
     let mut new = old.to_vec();
-    let mut at = 0_usize;
+    let mut offset = 0_usize;
     for run in runs {
-        at = at.checked_add(usize::from(run.skip))?;
-        let end = at.checked_add(run.bytes.len())?;
-        new.get_mut(at..end)?.copy_from_slice(&run.bytes);
-        at = end;
+        offset = offset.checked_add(usize::from(run.skip))?;
+        let end = offset.checked_add(run.bytes.len())?;
+        new.get_mut(offset..end)?.copy_from_slice(&run.bytes);
+        offset = end;
     }
     Some(new)
 }
@@ -141,7 +157,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_difference_turns_the_one_into_the_other(
+        fn applying_a_diff_reproduces_the_new_bytes(
             pairs in prop::collection::vec((any::<u8>(), prop::option::of(any::<u8>())), 0..200),
         ) {
             let old: Vec<u8> = pairs.iter().map(|(old, _)| *old).collect();
@@ -152,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_that_lie_outside_are_refused() {
+    fn different_lengths_and_out_of_bounds_runs_are_rejected() {
         assert_eq!(diff(b"ab", b"abc"), None);
         assert_eq!(apply_diff(b"ab", &[Run { skip: 1, bytes: vec![1, 2] }]), None);
         assert_eq!(apply_diff(b"ab", &[Run { skip: 9, bytes: vec![] }]), None);

@@ -1,44 +1,51 @@
-//! Frames: a length, a check, a body. What a crash tore is told from what was changed afterwards.
+//! The framing of a recording's files. Each frame consists of a length, a checksum and a body.
+//!
+//! The parser distinguishes a *torn* frame, which a crash has left incomplete at the end of a file, from a
+//! *damaged* one, which was corrupted after it was written.
 
 use ring::digest;
 
-/// The longest body. The first frame of a segment is the longest: a configuration and a snapshot of 32 hosts.
+/// The maximum size of a body. The largest one is the first of a file, which holds the configuration and a
+/// snapshot of the engine for up to 32 hosts.
 pub(super) const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
 const LENGTH_BYTES: usize = 4;
-const CHECK_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 
-/// Appends `body` as one frame: its length (u32, little-endian), four bytes of the SHA-256 over length and body, the body.
-/// False: it is longer than a frame may be, and nothing was appended.
+/// Appends a frame to `out`: the length of `body` as a little-endian `u32`, the first four bytes of the
+/// SHA-256 of length and body, and then `body`.
+///
+/// Returns `false` without appending anything if `body` is too long.
 pub(super) fn append(out: &mut Vec<u8>, body: &[u8]) -> bool {
-    let Some(length) = u32::try_from(body.len()).ok().filter(|_| body.len() <= MAX_BODY_BYTES) else {
+    if body.len() > MAX_BODY_BYTES {
         return false;
-    };
+    }
+    let Ok(length) = u32::try_from(body.len()) else { return false };
     let length = length.to_le_bytes();
     out.extend_from_slice(&length);
-    out.extend_from_slice(&check(length, body));
+    out.extend_from_slice(&checksum(length, body));
     out.extend_from_slice(body);
     true
 }
 
-/// The content at some place of a segment.
+/// The result of [`parse`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ParsedFrame<'a> {
-    /// A frame's body, and how many bytes the frame takes.
+    /// A valid frame: its body, and the length of the whole frame.
     Frame(&'a [u8], usize),
-    /// Nothing more.
+    /// The input is empty.
     EndOfData,
-    /// The beginning of a frame, or room that was never written.
+    /// An incomplete last frame, or space that was allocated but never written.
     Torn,
-    /// Bytes that were never written so.
+    /// A frame with an impossible length, or with a wrong checksum and more data after it.
     Damaged,
 }
 
-/// Reads the frame at the start of `bytes`, which reach to the end of the segment.
+/// Parses the frame at the start of `bytes`, which must extend to the end of the file.
 pub(super) fn parse(bytes: &[u8]) -> ParsedFrame<'_> {
     if bytes.is_empty() {
         return ParsedFrame::EndOfData;
     }
-    // A file system may give a file its length before its bytes.
+    // After a crash, a file can have its new length without its new data, which then reads as zeros.
     if bytes.iter().all(|byte| *byte == 0) {
         return ParsedFrame::Torn;
     }
@@ -47,16 +54,18 @@ pub(super) fn parse(bytes: &[u8]) -> ParsedFrame<'_> {
     if size == 0 || size > MAX_BODY_BYTES {
         return ParsedFrame::Damaged;
     }
-    let Some((stated, rest)) = rest.split_first_chunk::<CHECK_BYTES>() else { return ParsedFrame::Torn };
-    let Some((body, after)) = rest.split_at_checked(size) else { return ParsedFrame::Torn };
-    if check(*length, body) == *stated {
-        return ParsedFrame::Frame(body, LENGTH_BYTES + CHECK_BYTES + size);
+    let Some((stored_checksum, rest)) = rest.split_first_chunk::<CHECKSUM_BYTES>() else {
+        return ParsedFrame::Torn;
+    };
+    let Some((body, following)) = rest.split_at_checked(size) else { return ParsedFrame::Torn };
+    if checksum(*length, body) == *stored_checksum {
+        return ParsedFrame::Frame(body, LENGTH_BYTES + CHECKSUM_BYTES + size);
     }
-    // The last frame's bytes may have been lost with the power although its length was not.
-    if after.is_empty() { ParsedFrame::Torn } else { ParsedFrame::Damaged }
+    // A power failure may have preserved the length of the last frame, but not all of its body.
+    if following.is_empty() { ParsedFrame::Torn } else { ParsedFrame::Damaged }
 }
 
-fn check(length: [u8; LENGTH_BYTES], body: &[u8]) -> [u8; CHECK_BYTES] {
+fn checksum(length: [u8; LENGTH_BYTES], body: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let mut context = digest::Context::new(&digest::SHA256);
     context.update(&length);
     context.update(body);
@@ -69,24 +78,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_reads_as_it_was_put_and_every_cut_and_every_changed_bit_is_found() {
-        let mut two = Vec::new();
-        assert!(append(&mut two, b"one") && append(&mut two, b"other"));
-        assert_eq!(parse(&two), ParsedFrame::Frame(b"one", 11));
-        assert_eq!(parse(&two[11..]), ParsedFrame::Frame(b"other", 13));
-        assert_eq!(parse(&two[24..]), ParsedFrame::EndOfData);
+    fn frames_round_trip_and_every_truncation_and_bit_flip_is_detected() {
+        let mut frames = Vec::new();
+        assert!(append(&mut frames, b"one") && append(&mut frames, b"other"));
+        assert_eq!(parse(&frames), ParsedFrame::Frame(b"one", 11));
+        assert_eq!(parse(&frames[11..]), ParsedFrame::Frame(b"other", 13));
+        assert_eq!(parse(&frames[24..]), ParsedFrame::EndOfData);
         for length in 1..11 {
-            assert_eq!(parse(&two[..length]), ParsedFrame::Torn, "cut at {length}");
+            assert_eq!(parse(&frames[..length]), ParsedFrame::Torn, "cut at {length}");
         }
-        for at in 0..11 * 8 {
-            let mut bad = two.clone();
-            bad[at / 8] ^= 1 << (at % 8);
-            assert!(matches!(parse(&bad), ParsedFrame::Torn | ParsedFrame::Damaged), "bit {at}");
+        for bit in 0..11 * 8 {
+            let mut corrupted = frames.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(matches!(parse(&corrupted), ParsedFrame::Torn | ParsedFrame::Damaged), "bit {bit}");
         }
     }
 
     #[test]
-    fn room_that_was_never_written_is_no_frame() {
+    fn zeros_are_not_a_frame_and_oversized_bodies_are_rejected() {
         assert_eq!(parse(&[0; 100]), ParsedFrame::Torn);
         let mut bytes = vec![0; 8];
         bytes.push(1);

@@ -1,9 +1,13 @@
-//! The flight recorder: every input of the engine and what came of it, so that `palisade replay` can feed them again. It
-//! records; it decides nothing, and guarding never waits for it.
+//! Records every input of the decision engine together with its outcome, so that `palisade replay` can
+//! reproduce the agent's decisions.
 //!
-//! Segments lie beside the journal. Each begins with a snapshot of the engine and its configuration and holds every input from
-//! there on; when one could not be taken, the segment ends with a mark that says so, and the next one begins as soon as it can.
-//! Every frame is handed to the kernel at once, so a process that dies loses none; a power cut loses at most `SYNC_INTERVAL`.
+//! A recording is a series of files, called *segments*. Each segment begins with a snapshot of the engine and
+//! its configuration, so it can be replayed on its own. Then it has one *step* for each input. If an input
+//! cannot be recorded, the segment ends there, and a new one begins as soon as possible.
+//!
+//! The agent's run loop never waits for the disk: it queues the steps for a writer thread. That thread writes
+//! each step at once, so a crash of the process loses only the queue. A power failure also loses the steps of
+//! the last `SYNC_INTERVAL`.
 
 mod format;
 mod frame;
@@ -35,68 +39,70 @@ pub use segments::list;
 #[cfg(any(test, feature = "testing"))]
 pub use tampering::{with_program_version, with_wrong_digest};
 
-/// The recording's directory, in the journal's.
+/// The name of the recording's directory, which is inside the journal's directory.
 pub const DIR: &str = "recording";
-/// Where the recording goes to its next segment.
-pub(crate) const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
-/// All segments together; the oldest goes when one more could pass this. By size, not by number, so that an agent that is
-/// started again and again does not push out what led there.
-pub(crate) const TOTAL_BYTES: u64 = 64 * 1024 * 1024;
-/// The most segments, however small.
-pub(crate) const SEGMENTS_MAX: usize = 256;
-/// Inputs that may wait for the disk: some ten seconds of a busy cluster.
-const QUEUE_STEPS: usize = 1024;
-/// Bytes that may wait for the disk. More than one snapshot always has room in an empty queue.
-const QUEUE_BYTES: usize = 1024 * 1024;
-/// How often what is written is synced, on the recorder's thread.
+/// The maximum size of one segment.
+pub(crate) const MAX_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+/// The size limit for all segments together. The oldest one is deleted when a new one could exceed it. The
+/// main limit is on size rather than number, so that an agent that restarts repeatedly does not push out the
+/// recording of the original problem.
+pub(crate) const MAX_TOTAL_BYTES: u64 = 64 * 1024 * 1024;
+/// The maximum number of segments, however small they are.
+pub(crate) const MAX_SEGMENTS: usize = 256;
+/// The maximum number of steps that wait for the disk, which is about ten seconds in a busy cluster.
+const MAX_QUEUED_STEPS: usize = 1024;
+/// The maximum total size of the messages that wait for the disk. Several snapshots fit into an empty queue.
+const MAX_QUEUED_BYTES: usize = 1024 * 1024;
+/// The interval at which the writer thread syncs the current segment.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
-/// Between two tries on a disk that refuses.
-const RETRY: Duration = Duration::from_secs(5);
+/// The pause after a disk error before a new segment is attempted.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// How a recording is kept.
+/// The location and limits of a recording.
 #[derive(Clone, Debug)]
 pub(crate) struct RecordingOptions {
-    /// Its directory; made if missing.
+    /// The recording's directory, which is created if it is missing.
     pub(crate) dir: PathBuf,
-    /// See [`SEGMENT_BYTES`].
+    /// See [`MAX_SEGMENT_BYTES`].
     pub(crate) max_segment_bytes: u64,
-    /// When the next segment is wanted: what waits in the queue then still fits.
+    /// The size at which the writer asks for a new segment. This leaves room for the steps that are already
+    /// queued.
     pub(crate) rotate_at_bytes: u64,
-    /// See [`TOTAL_BYTES`].
+    /// See [`MAX_TOTAL_BYTES`].
     pub(crate) max_total_bytes: u64,
-    /// See [`RETRY`].
+    /// See [`RETRY_DELAY`].
     pub(crate) retry_delay: Duration,
 }
 
 impl RecordingOptions {
-    /// The recording beside the journal in `journal_dir`, limits as designed.
+    /// Returns the options for a recording in a subdirectory of `journal_dir`, with the default limits.
     pub(crate) fn new(journal_dir: &std::path::Path) -> Self {
         Self {
             dir: journal_dir.join(DIR),
-            max_segment_bytes: SEGMENT_BYTES,
-            rotate_at_bytes: SEGMENT_BYTES - 2 * QUEUE_BYTES as u64,
-            max_total_bytes: TOTAL_BYTES,
-            retry_delay: RETRY,
+            max_segment_bytes: MAX_SEGMENT_BYTES,
+            rotate_at_bytes: MAX_SEGMENT_BYTES - 2 * MAX_QUEUED_BYTES as u64,
+            max_total_bytes: MAX_TOTAL_BYTES,
+            retry_delay: RETRY_DELAY,
         }
     }
 }
 
-/// A message to the writer.
+/// A message to the writer thread.
 enum RecorderMessage {
-    /// A new segment begins.
+    /// Ends the current segment and begins a new one.
     BeginSegment {
-        /// In postcard.
+        /// The [`SegmentHead`], serialised with postcard.
         head: Vec<u8>,
-        at_ms: u64,
-        /// Inputs since the last one recorded that found the queue full.
+        time_ms: u64,
+        /// The number of inputs that were dropped since the last queued step.
         lost_inputs: u64,
     },
-    /// One input.
+    /// One input and its outcome.
     Step {
-        at_ms: u64,
-        /// Whose heartbeat it is, if it is one.
+        time_ms: u64,
+        /// The id of the sender, if the input is a heartbeat.
         peer: Option<u8>,
-        /// The input, in postcard.
+        /// The input, serialised with postcard.
         input: Vec<u8>,
         digest: Option<palisade_core::replay::ActionDigest>,
         events: Vec<String>,
@@ -112,36 +118,39 @@ impl RecorderMessage {
     }
 }
 
-/// The state that the run loop and the writer share.
+/// The state that [`Recorder`] shares with the writer thread.
 #[derive(Default)]
 struct RecorderState {
-    /// Bytes handed over and not dealt with.
+    /// The total size of the messages that the writer has not yet processed.
     queued_bytes: AtomicUsize,
-    /// The writer wants a new segment: the present one is full, or there is none and the disk may take one again.
+    /// Set by the writer if the current segment is full, or if it is time to retry after a disk error.
     wants_segment: AtomicBool,
-    /// One was handed over, and the writer has not come to it: what it wants meanwhile is of the one before.
+    /// Set while a `BeginSegment` message is queued. Until the writer processes it, `wants_segment` refers to
+    /// the previous segment and must be ignored.
     is_segment_queued: AtomicBool,
     last_error: Mutex<Option<String>>,
 }
 
-/// The run loop's end of the recording.
+/// The handle through which steps are queued for the writer thread.
 pub(crate) struct Recorder {
     queue: mpsc::SyncSender<RecorderMessage>,
     shared: Arc<RecorderState>,
     counters: Arc<Counters>,
-    /// Whether everything since the last beginning was handed over.
-    whole: bool,
-    /// The next input is to begin a new segment all the same.
-    renew: bool,
-    lost: u64,
-    done: tokio::sync::oneshot::Receiver<()>,
+    /// Whether a segment has been begun and every input since then was queued. Steps after a missing input
+    /// could not be replayed, so they are dropped until the next segment.
+    is_segment_intact: bool,
+    /// Set by [`Self::request_new_segment`].
+    is_segment_requested: bool,
+    /// The number of inputs that were dropped since the last queued step.
+    lost_inputs: u64,
+    writer_exited: tokio::sync::oneshot::Receiver<()>,
 }
 
 impl Recorder {
-    /// Starts the writer; whatever fails on the disk shows in [`Self::alarm`] and is tried again.
+    /// Starts the writer thread. Disk errors are reported by [`Self::alarm`], and the thread retries.
     ///
     /// # Errors
-    /// The thread cannot be made.
+    /// Fails if the thread cannot be started.
     pub(crate) fn open(options: RecordingOptions, counters: Arc<Counters>) -> std::io::Result<Self> {
         Self::with_storage(options, counters, writer::RecordingDisk)
     }
@@ -152,77 +161,93 @@ impl Recorder {
         disk: impl writer::RecordingStorage,
     ) -> std::io::Result<Self> {
         let shared = Arc::new(RecorderState::default());
-        let (queue, pending) = mpsc::sync_channel(QUEUE_STEPS);
-        let (end, done) = tokio::sync::oneshot::channel();
-        writer::spawn(options, disk, pending, shared.clone(), counters.clone(), end)?;
-        Ok(Self { queue, shared, counters, whole: false, renew: false, lost: 0, done })
+        let (queue, pending) = mpsc::sync_channel(MAX_QUEUED_STEPS);
+        let (exit_sender, writer_exited) = tokio::sync::oneshot::channel();
+        writer::spawn(options, disk, pending, shared.clone(), counters.clone(), exit_sender)?;
+        Ok(Self {
+            queue,
+            shared,
+            counters,
+            is_segment_intact: false,
+            is_segment_requested: false,
+            lost_inputs: 0,
+            writer_exited,
+        })
     }
 
     /// Whether a new segment should begin now, and the queue has room for it.
     fn wants_segment(&self) -> bool {
-        let wanted = !self.whole || self.renew || self.shared.wants_segment.load(Ordering::Acquire);
-        wanted
+        let is_wanted = !self.is_segment_intact
+            || self.is_segment_requested
+            || self.shared.wants_segment.load(Ordering::Acquire);
+        is_wanted
             && !self.shared.is_segment_queued.load(Ordering::Acquire)
-            && self.shared.queued_bytes.load(Ordering::Acquire) <= QUEUE_BYTES / 2
+            && self.shared.queued_bytes.load(Ordering::Acquire) <= MAX_QUEUED_BYTES / 2
     }
 
-    /// Begins a segment with `head`, an engine between two inputs. Never waits.
+    /// Queues the beginning of a new segment, without blocking.
     fn begin_segment(&mut self, head: &SegmentHead) {
-        // A head is numbers, texts and bytes: it always serialises.
+        // Serialising cannot fail, because a head contains only numbers, strings and bytes.
         let Ok(bytes) = postcard::to_allocvec(head) else { return };
-        let begin =
-            RecorderMessage::BeginSegment { head: bytes, at_ms: head.engine_time_ms, lost_inputs: self.lost };
+        let begin = RecorderMessage::BeginSegment {
+            head: bytes,
+            time_ms: head.engine_time_ms,
+            lost_inputs: self.lost_inputs,
+        };
         self.shared.is_segment_queued.store(true, Ordering::Release);
-        if self.hand_over(begin) {
-            (self.whole, self.renew, self.lost) = (true, false, 0);
+        if self.try_enqueue(begin) {
+            self.is_segment_intact = true;
+            self.is_segment_requested = false;
+            self.lost_inputs = 0;
         } else {
             self.shared.is_segment_queued.store(false, Ordering::Release);
         }
     }
 
-    /// The next input begins a new segment, as soon as there is room.
+    /// Makes the next input begin a new segment, provided that the queue has room.
     fn request_new_segment(&mut self) {
-        self.renew = true;
+        self.is_segment_requested = true;
     }
 
-    /// Notes an input, in postcard, and what came of it. Never waits.
-    fn record(&mut self, at: Time, peer: Option<u8>, input: Vec<u8>, outcome: &StepOutcome) {
+    /// Queues a serialised input and its outcome, without blocking.
+    fn record(&mut self, time: Time, peer: Option<u8>, input: Vec<u8>, outcome: &StepOutcome) {
         let events = outcome.events.iter().filter_map(|event| serde_json::to_string(event).ok()).collect();
-        let step = RecorderMessage::Step { at_ms: at.0, peer, input, digest: outcome.digest, events };
-        if self.whole && self.hand_over(step) {
+        let step = RecorderMessage::Step { time_ms: time.0, peer, input, digest: outcome.digest, events };
+        if self.is_segment_intact && self.try_enqueue(step) {
             return;
         }
-        self.whole = false;
-        self.lost += 1;
+        self.is_segment_intact = false;
+        self.lost_inputs += 1;
         self.counters.recording_lost_inputs.increment();
     }
 
-    fn hand_over(&self, pending: RecorderMessage) -> bool {
-        let bytes = pending.byte_count();
-        // SAFE-12: what waits for the disk is bounded in number (the channel) and in bytes.
-        if self.shared.queued_bytes.load(Ordering::Acquire).saturating_add(bytes) > QUEUE_BYTES {
+    /// Returns `false` if the queue is full.
+    fn try_enqueue(&self, message: RecorderMessage) -> bool {
+        let bytes = message.byte_count();
+        // SAFE-12: the channel limits the number of queued messages, and this check limits their size.
+        if self.shared.queued_bytes.load(Ordering::Acquire).saturating_add(bytes) > MAX_QUEUED_BYTES {
             return false;
         }
         self.shared.queued_bytes.fetch_add(bytes, Ordering::AcqRel);
-        let taken = self.queue.try_send(pending).is_ok();
-        if !taken {
+        let is_queued = self.queue.try_send(message).is_ok();
+        if !is_queued {
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::AcqRel);
         }
-        taken
+        is_queued
     }
 
-    /// The alarm if the recording fails.
+    /// Returns the text of an alarm while the recording cannot be written.
     fn alarm(&self) -> Option<String> {
-        let failing = lock(&self.shared.last_error).clone();
-        failing.map(|error| {
+        let last_error = lock(&self.shared.last_error).clone();
+        last_error.map(|error| {
             format!("decisions are not recorded for `palisade replay`: {error}. Check the disk of /var/lib/palisade")
         })
     }
 
-    /// No more inputs. The writer ends once it has written what waits; the receiver then resolves. Wait for it with a time
-    /// limit: a stuck disk never answers.
+    /// Closes the recording. The returned receiver resolves when the writer has processed the queue. Wait for
+    /// it with a timeout, because it never resolves if the disk hangs.
     fn close(self) -> tokio::sync::oneshot::Receiver<()> {
-        self.done
+        self.writer_exited
     }
 }
 

@@ -1,5 +1,14 @@
-//! Reads what an earlier layout wrote. A struct of the core that has grown since lacks its last fields there: they get their defaults
-//! (`#[serde(default)]`). A field that has been removed since is read and dropped. A field that is added elsewhere cannot be read.
+//! Deserialises engine snapshots and inputs that an earlier release has recorded.
+//!
+//! Recordings use postcard, which stores the fields of a struct in order, without their names or their
+//! number. A *layout* is one version of all recorded structs. This module wraps postcard's deserialiser, and
+//! uses two tables to bridge the differences from the current layout:
+//!
+//! - If fields were appended to a struct, only the old ones are read. The new ones get their
+//!   `#[serde(default)]`.
+//! - If a field was removed, its value is read and discarded.
+//!
+//! Fields that were inserted anywhere but at the end of a struct are not supported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,11 +20,12 @@ use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
-/// The oldest layout that this program reads: that of the first release.
+/// The oldest layout that this program can read, which is that of the first release.
 pub(super) const OLDEST_LAYOUT: u32 = 15;
 
-/// Which struct had more fields from which layout on, and how many it had before. The newest growth of a struct comes first.
-const GROWN: &[(u32, &str, usize)] = &[
+/// The structs to which fields were appended, newest change first. Each entry has the first layout with the
+/// new fields, the struct's name, and its number of fields before that layout.
+const APPENDED_FIELDS: &[(u32, &str, usize)] = &[
     (30, "Absence", 6),
     (30, "ColdStart", 13),
     (30, "ReplicaNotice", 6),
@@ -108,45 +118,48 @@ const GROWN: &[(u32, &str, usize)] = &[
 /// The first layout in which the engine has one power state for each host.
 pub(super) const POWER_STATES_LAYOUT: u32 = 30;
 
-/// From which layout on a struct lacks a field, the position that the field had, and its type. `GROWN` counts these fields too. The last
-/// field of `Engine` in layouts 26 to 29 needs no entry, because nothing follows it.
-const REMOVED: &[(u32, &str, usize, RemovedType)] = &[
-    (POWER_STATES_LAYOUT, "ColdStart", 5, RemovedType::TimeOfEachHost),
-    (POWER_STATES_LAYOUT, "FencingState", 11, RemovedType::OffsUnderWay),
-    (30, "GuestReading", 2, RemovedType::Flag),
-    (POWER_STATES_LAYOUT, "LostHosts", 1, RemovedType::TimeOfEachHost),
-    (POWER_STATES_LAYOUT, "LostHosts", 11, RemovedType::Hosts),
+/// The fields that were removed. Each entry has the first layout without the field, the struct's name, and
+/// the field's position and type. The counts in `APPENDED_FIELDS` include these fields.
+///
+/// The last field of `Engine` in layouts 26 to 29 needs no entry, because nothing follows it.
+const REMOVED_FIELDS: &[(u32, &str, usize, RemovedType)] = &[
+    (POWER_STATES_LAYOUT, "ColdStart", 5, RemovedType::TimeByHost),
+    (POWER_STATES_LAYOUT, "FencingState", 11, RemovedType::PowerOffs),
+    (30, "GuestReading", 2, RemovedType::Bool),
+    (POWER_STATES_LAYOUT, "LostHosts", 1, RemovedType::TimeByHost),
+    (POWER_STATES_LAYOUT, "LostHosts", 11, RemovedType::HostSet),
 ];
 
-/// postcard does not describe its values, so even skipping one needs its type.
+/// The type of a removed field. postcard is not self-describing, so even skipping a value requires its type.
 #[derive(Clone, Copy)]
 enum RemovedType {
-    Flag,
-    Hosts,
-    TimeOfEachHost,
-    OffsUnderWay,
+    Bool,
+    HostSet,
+    TimeByHost,
+    PowerOffs,
 }
 
-/// Takes a value out of postcard's bytes as `layout` wrote them.
+/// Deserialises a value that was written in the given `layout`.
 pub(super) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8], layout: u32) -> postcard::Result<T> {
     let mut inner = postcard::Deserializer::from_bytes(bytes);
-    T::deserialize(Old { inner: &mut inner, layout })
+    T::deserialize(WithLayout { inner: &mut inner, layout })
 }
 
-/// How many fields a struct had in `layout`.
-fn fields_in(layout: u32, name: &str, today: usize) -> usize {
-    let before = GROWN.iter().rev().find(|(since, grown, _)| *grown == name && layout < *since);
-    before.map_or(today, |(.., fields)| *fields)
+/// Returns the number of fields that the struct `name` had in `layout`.
+fn field_count_in(layout: u32, name: &str, current_count: usize) -> usize {
+    let next_change =
+        APPENDED_FIELDS.iter().rev().find(|(since, struct_name, _)| *struct_name == name && layout < *since);
+    next_change.map_or(current_count, |(.., previous_count)| *previous_count)
 }
 
-/// Anything of serde's, on its way through an earlier layout.
-struct Old<T> {
+/// Wraps a serde deserialiser, visitor, seed or accessor, and passes `layout` down to every nested value.
+struct WithLayout<T> {
     inner: T,
     layout: u32,
 }
 
-/// The visitor of a struct in an earlier layout, or the sequence of its fields.
-struct OldStruct<T> {
+/// Wraps the visitor of a struct, or the sequence of its fields, and skips the fields that were removed.
+struct StructWithLayout<T> {
     inner: T,
     layout: u32,
     name: &'static str,
@@ -154,7 +167,7 @@ struct OldStruct<T> {
     position: usize,
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for OldStruct<V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for StructWithLayout<V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -163,24 +176,24 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for OldStruct<V> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
         let Self { layout, name, position, .. } = self;
-        let mut fields = OldStruct { inner: Old { inner, layout }, layout, name, position };
+        let mut fields = StructWithLayout { inner: WithLayout { inner, layout }, layout, name, position };
         let value = self.inner.visit_seq(&mut fields)?;
         fields.skip_removed_fields()?;
         Ok(value)
     }
 }
 
-impl<'de, A: SeqAccess<'de>> OldStruct<A> {
+impl<'de, A: SeqAccess<'de>> StructWithLayout<A> {
     fn skip_removed_fields(&mut self) -> Result<(), A::Error> {
-        for (since, name, position, removed) in REMOVED {
+        for (since, name, position, removed) in REMOVED_FIELDS {
             if self.layout >= *since || self.position != *position || self.name != *name {
                 continue;
             }
             match removed {
-                RemovedType::Flag => drop(self.inner.next_element::<bool>()?),
-                RemovedType::Hosts => drop(self.inner.next_element::<BTreeSet<HostId>>()?),
-                RemovedType::TimeOfEachHost => drop(self.inner.next_element::<BTreeMap<HostId, Time>>()?),
-                RemovedType::OffsUnderWay => drop(self.inner.next_element::<SavedPowerOffs>()?),
+                RemovedType::Bool => drop(self.inner.next_element::<bool>()?),
+                RemovedType::HostSet => drop(self.inner.next_element::<BTreeSet<HostId>>()?),
+                RemovedType::TimeByHost => drop(self.inner.next_element::<BTreeMap<HostId, Time>>()?),
+                RemovedType::PowerOffs => drop(self.inner.next_element::<SavedPowerOffs>()?),
             }
             self.position += 1;
         }
@@ -188,7 +201,7 @@ impl<'de, A: SeqAccess<'de>> OldStruct<A> {
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for OldStruct<A> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for StructWithLayout<A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
@@ -198,8 +211,8 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for OldStruct<A> {
     }
 }
 
-/// Methods for values that cannot contain a struct.
-macro_rules! plain {
+/// Forwards the methods for values that cannot contain a struct.
+macro_rules! forward_primitives {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
             self.inner.$method(visitor)
@@ -207,25 +220,25 @@ macro_rules! plain {
     };
 }
 
-/// Methods for values that may contain one.
-macro_rules! holding {
+/// Forwards the methods for values that may contain a struct, and wraps their visitor.
+macro_rules! forward_containers {
     ($($method:ident($($argument:ident: $kind:ty),*))*) => {
         $(fn $method<V: Visitor<'de>>(self, $($argument: $kind,)* visitor: V) -> Result<V::Value, D::Error> {
-            self.inner.$method($($argument,)* Old { inner: visitor, layout: self.layout })
+            self.inner.$method($($argument,)* WithLayout { inner: visitor, layout: self.layout })
         })*
     };
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Old<D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for WithLayout<D> {
     type Error = D::Error;
 
-    plain! {
+    forward_primitives! {
         deserialize_any deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128 deserialize_u8
         deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 deserialize_f32 deserialize_f64 deserialize_char deserialize_str
         deserialize_string deserialize_bytes deserialize_byte_buf deserialize_unit deserialize_identifier deserialize_ignored_any
     }
 
-    holding! {
+    forward_containers! {
         deserialize_option()
         deserialize_seq()
         deserialize_map()
@@ -236,16 +249,18 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Old<D> {
         deserialize_enum(name: &'static str, variants: &'static [&'static str])
     }
 
-    /// In postcard a struct is its fields, one after the other.
+    /// postcard encodes a struct like a tuple, so the struct is read as a tuple of its old length.
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        let fields = fields_in(self.layout, name, fields.len());
-        self.inner
-            .deserialize_tuple(fields, OldStruct { inner: visitor, layout: self.layout, name, position: 0 })
+        let field_count = field_count_in(self.layout, name, fields.len());
+        self.inner.deserialize_tuple(
+            field_count,
+            StructWithLayout { inner: visitor, layout: self.layout, name, position: 0 },
+        )
     }
 
     fn is_human_readable(&self) -> bool {
@@ -253,7 +268,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Old<D> {
     }
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Old<V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for WithLayout<V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -269,39 +284,39 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Old<V> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.inner.visit_some(Old { inner, layout: self.layout })
+        self.inner.visit_some(WithLayout { inner, layout: self.layout })
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.inner.visit_newtype_struct(Old { inner, layout: self.layout })
+        self.inner.visit_newtype_struct(WithLayout { inner, layout: self.layout })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_seq(Old { inner, layout: self.layout })
+        self.inner.visit_seq(WithLayout { inner, layout: self.layout })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_map(Old { inner, layout: self.layout })
+        self.inner.visit_map(WithLayout { inner, layout: self.layout })
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_enum(Old { inner, layout: self.layout })
+        self.inner.visit_enum(WithLayout { inner, layout: self.layout })
     }
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Old<S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for WithLayout<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<S::Value, D::Error> {
-        self.inner.deserialize(Old { inner, layout: self.layout })
+        self.inner.deserialize(WithLayout { inner, layout: self.layout })
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Old<A> {
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for WithLayout<A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, inner: S) -> Result<Option<S::Value>, A::Error> {
-        self.inner.next_element_seed(Old { inner, layout: self.layout })
+        self.inner.next_element_seed(WithLayout { inner, layout: self.layout })
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -309,15 +324,15 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Old<A> {
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Old<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for WithLayout<A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, inner: S) -> Result<Option<S::Value>, A::Error> {
-        self.inner.next_key_seed(Old { inner, layout: self.layout })
+        self.inner.next_key_seed(WithLayout { inner, layout: self.layout })
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, inner: S) -> Result<S::Value, A::Error> {
-        self.inner.next_value_seed(Old { inner, layout: self.layout })
+        self.inner.next_value_seed(WithLayout { inner, layout: self.layout })
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -325,18 +340,18 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Old<A> {
     }
 }
 
-impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Old<A> {
+impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for WithLayout<A> {
     type Error = A::Error;
-    type Variant = Old<A::Variant>;
+    type Variant = WithLayout<A::Variant>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, inner: S) -> Result<(S::Value, Self::Variant), A::Error> {
         let layout = self.layout;
-        let (value, inner) = self.inner.variant_seed(Old { inner, layout })?;
-        Ok((value, Old { inner, layout }))
+        let (value, inner) = self.inner.variant_seed(WithLayout { inner, layout })?;
+        Ok((value, WithLayout { inner, layout }))
     }
 }
 
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Old<A> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for WithLayout<A> {
     type Error = A::Error;
 
     fn unit_variant(self) -> Result<(), A::Error> {
@@ -344,11 +359,11 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Old<A> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, inner: S) -> Result<S::Value, A::Error> {
-        self.inner.newtype_variant_seed(Old { inner, layout: self.layout })
+        self.inner.newtype_variant_seed(WithLayout { inner, layout: self.layout })
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, inner: V) -> Result<V::Value, A::Error> {
-        self.inner.tuple_variant(len, Old { inner, layout: self.layout })
+        self.inner.tuple_variant(len, WithLayout { inner, layout: self.layout })
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -356,7 +371,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Old<A> {
         fields: &'static [&'static str],
         inner: V,
     ) -> Result<V::Value, A::Error> {
-        self.inner.struct_variant(fields, Old { inner, layout: self.layout })
+        self.inner.struct_variant(fields, WithLayout { inner, layout: self.layout })
     }
 }
 
@@ -368,48 +383,49 @@ mod tests {
 
     use super::*;
 
-    /// Each entry of `GROWN` is a struct of the core that has more fields than before.
+    /// The count comes from the first change after the given layout. Without such a change, it is the current
+    /// one.
     #[test]
-    fn a_struct_has_as_many_fields_as_its_layout() {
-        assert_eq!(fields_in(15, "Heartbeat", 34), 33);
-        assert_eq!(fields_in(16, "Heartbeat", 35), 34);
-        assert_eq!(fields_in(17, "Heartbeat", 36), 35);
-        assert_eq!(fields_in(18, "Heartbeat", 36), 36);
-        assert_eq!(fields_in(15, "Peer", 6), 6);
+    fn the_field_count_of_a_struct_depends_on_the_layout() {
+        assert_eq!(field_count_in(15, "Heartbeat", 34), 33);
+        assert_eq!(field_count_in(16, "Heartbeat", 35), 34);
+        assert_eq!(field_count_in(17, "Heartbeat", 36), 35);
+        assert_eq!(field_count_in(18, "Heartbeat", 36), 36);
+        assert_eq!(field_count_in(15, "Peer", 6), 6);
     }
 
     #[test]
-    fn every_form_of_value_reads_through() {
+    fn all_kinds_of_values_pass_through_the_wrapper() {
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
-        enum Form {
+        enum Shape {
             Unit,
-            New(Option<u8>),
+            Newtype(Option<u8>),
             Tuple(u8, String),
             Struct { map: BTreeMap<u8, Vec<u16>>, pair: (bool, f32) },
         }
         let map = BTreeMap::from([(1, vec![2, 3]), (4, vec![])]);
-        let forms = vec![
-            Form::Unit,
-            Form::New(Some(1)),
-            Form::New(None),
-            Form::Tuple(7, "x".into()),
-            Form::Struct { map, pair: (true, 0.5) },
+        let shapes = vec![
+            Shape::Unit,
+            Shape::Newtype(Some(1)),
+            Shape::Newtype(None),
+            Shape::Tuple(7, "x".into()),
+            Shape::Struct { map, pair: (true, 0.5) },
         ];
-        let bytes = postcard::to_allocvec(&forms).unwrap();
-        assert_eq!(from_bytes::<Vec<Form>>(&bytes, OLDEST_LAYOUT), Ok(forms));
+        let bytes = postcard::to_allocvec(&shapes).unwrap();
+        assert_eq!(from_bytes::<Vec<Shape>>(&bytes, OLDEST_LAYOUT), Ok(shapes));
     }
 
     #[test]
-    fn a_field_that_came_later_gets_its_default() {
-        mod then {
+    fn an_appended_field_gets_its_default() {
+        mod layout_15 {
             #[derive(serde::Serialize)]
             pub(super) struct Heartbeat(pub(super) [u8; 32], pub(super) u8);
         }
-        // As many as it had, then one that is new.
+        // This stand-in has the 33 fields that `Heartbeat` had in layout 15, and one that was appended later.
         #[derive(Debug, PartialEq)]
         struct Heartbeat {
-            had: Vec<u8>,
-            new: Option<u8>,
+            old_fields: Vec<u8>,
+            appended_field: Option<u8>,
         }
         impl<'de> Deserialize<'de> for Heartbeat {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -420,18 +436,18 @@ mod tests {
                         f.write_str("fields")
                     }
                     fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<Heartbeat, A::Error> {
-                        let mut had = Vec::new();
-                        while had.len() < 33 {
-                            had.extend(fields.next_element::<u8>()?);
+                        let mut old_fields = Vec::new();
+                        while old_fields.len() < 33 {
+                            old_fields.extend(fields.next_element::<u8>()?);
                         }
-                        Ok(Heartbeat { had, new: fields.next_element()? })
+                        Ok(Heartbeat { old_fields, appended_field: fields.next_element()? })
                     }
                 }
                 deserializer.deserialize_struct("Heartbeat", &["x"; 34], Fields)
             }
         }
-        let bytes = postcard::to_allocvec(&(then::Heartbeat([5; 32], 5), 9_u8)).unwrap();
-        let (read, after) = from_bytes::<(Heartbeat, u8)>(&bytes, 15).unwrap();
-        assert_eq!((read, after), (Heartbeat { had: vec![5; 33], new: None }, 9));
+        let bytes = postcard::to_allocvec(&(layout_15::Heartbeat([5; 32], 5), 9_u8)).unwrap();
+        let (heartbeat, next_value) = from_bytes::<(Heartbeat, u8)>(&bytes, 15).unwrap();
+        assert_eq!((heartbeat, next_value), (Heartbeat { old_fields: vec![5; 33], appended_field: None }, 9));
     }
 }

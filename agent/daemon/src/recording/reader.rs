@@ -1,5 +1,8 @@
-//! Reads a segment: its head, its steps one by one, and how it ends. Whatever the bytes are, what stands before the first
-//! bad one is given, and the rest is told of.
+//! Reads a segment (one file of a recording) for `palisade replay`.
+//!
+//! A segment has a *head*, with a snapshot of the engine, followed by one *step* for each input of the
+//! engine. If the file is truncated or corrupted, the reader yields all steps before the problem, and then
+//! reports it as the segment's [`SegmentEnding`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,25 +19,25 @@ use palisade_proto::Time;
 use super::format::{InputBytes, MAGIC, SegmentEntry, apply_diff};
 use super::frame::{self, ParsedFrame};
 use super::old_layouts::{self, OLDEST_LAYOUT};
-use super::{LAYOUT_VERSION, SEGMENT_BYTES, SegmentHead};
+use super::{LAYOUT_VERSION, MAX_SEGMENT_BYTES, SegmentHead};
 
-/// A segment that cannot be replayed at all.
+/// The reason why a segment cannot be replayed at all.
 #[derive(Debug)]
 pub enum SegmentReadError {
-    /// The file system's answer.
+    /// The file cannot be read.
     Read(io::Error),
-    /// It does not begin as a segment does.
+    /// The file does not start with the magic bytes of a segment.
     NotASegment,
-    /// Its head is torn or was changed.
+    /// The head is incomplete or corrupted.
     Head,
-    /// It was made by a program whose engine is laid out otherwise.
+    /// The segment stores the engine in a layout that this program cannot read.
     UnsupportedLayout {
-        /// The recording's.
+        /// The layout version of the segment.
         layout: u32,
     },
-    /// Its configuration does not check in this program.
+    /// This program rejects the recorded configuration.
     Configuration(ConfigError),
-    /// Its engine does not read.
+    /// The snapshot of the engine cannot be deserialised.
     Engine,
 }
 
@@ -87,24 +90,24 @@ impl std::error::Error for SegmentReadError {
 /// How a segment ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SegmentEnding {
-    /// With its last mark: it goes on in the next one, or the process ended.
+    /// The segment has an end marker: the recording continues in the next segment, or the agent has stopped.
     Complete,
-    /// Without one: it is being written, or the process was killed.
+    /// The segment has no end marker, because it is still being written, or the agent was killed.
     Unterminated,
-    /// Inputs after it were not recorded: the disk did not take them.
+    /// The inputs after this segment were lost, because the disk was full or too slow.
     Gap {
-        /// How many.
+        /// The number of lost inputs.
         lost_inputs: u64,
     },
-    /// Within a frame: the power went. This many bytes are left over.
+    /// The segment ends in the middle of a frame, typically after a power failure.
     Torn {
-        /// How many.
+        /// The length of the incomplete frame.
         bytes: usize,
     },
-    /// Bytes from this place on were changed or do not read.
+    /// A frame is corrupted or cannot be deserialised.
     Damaged {
-        /// The byte's place in the file.
-        at: usize,
+        /// The offset of that frame in the file.
+        offset: usize,
     },
 }
 
@@ -115,36 +118,39 @@ impl fmt::Display for SegmentEnding {
             Self::Unterminated => f.write_str(
                 "the recording has no end mark, because it is still being written or the agent was killed",
             ),
-            Self::Gap { lost_inputs: lost } => {
+            Self::Gap { lost_inputs } => {
                 write!(
                     f,
-                    "a gap follows in the recording: {lost} inputs were not recorded, because the disk was full or slow"
+                    "a gap follows in the recording: {lost_inputs} inputs were not recorded, because the disk was full or slow"
                 )
             }
             Self::Torn { bytes } => {
                 write!(f, "the recording is incomplete: its last entry was cut off after {bytes} bytes")
             }
-            Self::Damaged { at } => {
-                write!(f, "the recording is damaged at byte {at}. The rest was not replayed")
+            Self::Damaged { offset } => {
+                write!(f, "the recording is damaged at byte {offset}. The rest was not replayed")
             }
         }
     }
 }
 
-/// A segment, from whose steps one after the other is taken.
+/// An iterator over the steps of a segment.
 pub struct SegmentReader {
     head: SegmentHead,
-    written: ConfigWithText,
+    config: ConfigWithText,
     bytes: Vec<u8>,
-    at: usize,
-    at_ms: u64,
-    heard: BTreeMap<u8, Vec<u8>>,
+    /// The offset of the next frame in `bytes`.
+    offset: usize,
+    /// The time of the last step on the engine's clock.
+    time_ms: u64,
+    /// The last heartbeat of each host, to which the difference in its next heartbeat is applied.
+    last_heartbeats: BTreeMap<u8, Vec<u8>>,
     ending: Option<SegmentEnding>,
 }
 
 impl fmt::Debug for SegmentReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Segment").field("head", &self.head).field("at", &self.at).finish_non_exhaustive()
+        f.debug_struct("Segment").field("head", &self.head).field("at", &self.offset).finish_non_exhaustive()
     }
 }
 
@@ -152,11 +158,12 @@ impl SegmentReader {
     /// Reads the segment in `path`.
     ///
     /// # Errors
-    /// Why nothing of it can be replayed.
+    /// Fails if the file or its head cannot be read. Problems in later frames are reported by
+    /// [`Self::ending`].
     pub fn open(path: &Path) -> Result<Self, SegmentReadError> {
         let mut bytes = Vec::new();
         let file = File::open(path)?;
-        file.take(SEGMENT_BYTES).read_to_end(&mut bytes)?;
+        file.take(MAX_SEGMENT_BYTES).read_to_end(&mut bytes)?;
         Self::parse(bytes)
     }
 
@@ -168,91 +175,100 @@ impl SegmentReader {
             return Err(SegmentReadError::UnsupportedLayout { layout });
         }
         let head: SegmentHead = postcard::from_bytes(body).map_err(|_| SegmentReadError::Head)?;
-        let written = ConfigWithText::parse(&head.configuration, "the recorded configuration")?;
-        let (at, at_ms) = (MAGIC.len() + length, head.engine_time_ms);
-        Ok(Self { head, written, bytes, at, at_ms, heard: BTreeMap::new(), ending: None })
+        let config = ConfigWithText::parse(&head.configuration, "the recorded configuration")?;
+        let offset = MAGIC.len() + length;
+        let time_ms = head.engine_time_ms;
+        Ok(Self { head, config, bytes, offset, time_ms, last_heartbeats: BTreeMap::new(), ending: None })
     }
 
-    /// How many bytes the steps so far take, with the head.
+    /// Returns the offset at which the last step that was read ends.
     pub(super) fn bytes_read(&self) -> usize {
-        self.at
+        self.offset
     }
 
-    /// Its first frame.
+    /// Returns the head of the segment.
     pub fn head(&self) -> &SegmentHead {
         &self.head
     }
 
-    /// The configuration that it begins under.
+    /// Returns the configuration that was in effect when the segment began.
     pub fn config(&self) -> &ConfigWithText {
-        &self.written
+        &self.config
     }
 
-    /// The engine as it stood at the beginning, under `written`.
+    /// Restores the engine's state at the beginning of the segment, with `config` as its configuration.
     ///
     /// # Errors
-    /// It does not read.
-    pub fn restore_engine(&self, written: &ConfigWithText) -> Result<Engine, SegmentReadError> {
+    /// Fails if the snapshot cannot be deserialised.
+    pub fn restore_engine(&self, config: &ConfigWithText) -> Result<Engine, SegmentReadError> {
         let mut engine: Engine =
             old_layouts::from_bytes(&self.head.engine_snapshot, self.head.layout_version)
                 .map_err(|_| SegmentReadError::Engine)?;
         if self.head.layout_version < old_layouts::POWER_STATES_LAYOUT {
             engine = engine.with_saved_power_states();
         }
-        Ok(engine.with_cluster(self.as_recorded(written.clone()).cluster().clone()))
+        Ok(engine.with_cluster(self.as_recorded(config.clone()).cluster().clone()))
     }
 
-    /// The configuration as the version that has made the recording understood it.
-    fn as_recorded(&self, written: ConfigWithText) -> ConfigWithText {
-        const WITHOUT_BMC_PROBE: u32 = 29;
-        if self.head.layout_version < WITHOUT_BMC_PROBE { written.with_legacy_probes() } else { written }
+    /// Adds the probes that were implicit in the release that made the recording, because its steps refer to
+    /// them.
+    fn as_recorded(&self, config: ConfigWithText) -> ConfigWithText {
+        const FIRST_LAYOUT_WITHOUT_IMPLICIT_PROBES: u32 = 29;
+        if self.head.layout_version < FIRST_LAYOUT_WITHOUT_IMPLICIT_PROBES {
+            config.with_legacy_probes()
+        } else {
+            config
+        }
     }
 
-    /// How it ends, once every step was taken.
+    /// Returns how the segment ends. The result is meaningful only after the iterator is exhausted.
     pub fn ending(&self) -> SegmentEnding {
         self.ending.clone().unwrap_or(SegmentEnding::Unterminated)
     }
 
-    fn step(&mut self) -> Result<RecordedStep, SegmentEnding> {
-        let rest = self.bytes.get(self.at..).unwrap_or_default();
-        let damaged = SegmentEnding::Damaged { at: self.at };
+    fn read_step(&mut self) -> Result<RecordedStep, SegmentEnding> {
+        let rest = self.bytes.get(self.offset..).unwrap_or_default();
+        let damaged = SegmentEnding::Damaged { offset: self.offset };
         let (body, length) = match frame::parse(rest) {
             ParsedFrame::Frame(body, length) => (body, length),
             ParsedFrame::EndOfData => return Err(SegmentEnding::Unterminated),
             ParsedFrame::Torn => return Err(SegmentEnding::Torn { bytes: rest.len() }),
             ParsedFrame::Damaged => return Err(damaged),
         };
-        let (after_ms, said, digest, events) = match postcard::from_bytes(body) {
-            Ok(SegmentEntry::Step { since_previous_ms: after_ms, input, digest, events }) => {
-                (after_ms, input, digest, events)
+        let (since_previous_ms, stored_input, digest, events) = match postcard::from_bytes(body) {
+            Ok(SegmentEntry::Step { since_previous_ms, input, digest, events }) => {
+                (since_previous_ms, input, digest, events)
             }
-            Ok(SegmentEntry::Gap { lost_inputs: lost }) => {
-                return Err(SegmentEnding::Gap { lost_inputs: lost });
-            }
+            Ok(SegmentEntry::Gap { lost_inputs }) => return Err(SegmentEnding::Gap { lost_inputs }),
             Ok(SegmentEntry::End) => return Err(SegmentEnding::Complete),
             Err(_) => return Err(damaged),
         };
-        let bytes = match said {
-            InputBytes::Whole(bytes) => Some(bytes),
-            InputBytes::HeartbeatDiff { host, changed_runs: runs } => {
-                self.heard.get(&host).and_then(|old| apply_diff(old, &runs))
-            }
-        };
-        let bytes = bytes.ok_or_else(|| damaged.clone())?;
+        let bytes = self.expand_input(stored_input).ok_or_else(|| damaged.clone())?;
         let mut input: EngineInput =
             old_layouts::from_bytes(&bytes, self.head.layout_version).map_err(|_| damaged.clone())?;
         let events: Result<Vec<Event>, _> = events.iter().map(|event| serde_json::from_str(event)).collect();
         let outcome = StepOutcome { digest, events: events.map_err(|_| damaged)? };
-        if let EngineInput::ConfigReloaded(written) = &mut input {
-            *written = self.as_recorded(written.clone());
+        if let EngineInput::ConfigReloaded(config) = &mut input {
+            *config = self.as_recorded(config.clone());
         }
         if let EngineInput::Heartbeat(heartbeat) = &input {
-            self.heard.insert(heartbeat.from.host.number(), bytes);
+            self.last_heartbeats.insert(heartbeat.from.host.number(), bytes);
         }
-        self.at += length;
-        self.at_ms = self.at_ms.saturating_add(after_ms);
-        let records_alone = self.head.layout_version < LAYOUT_VERSION;
-        Ok(RecordedStep { time: Time(self.at_ms), input, outcome, compares_records_only: records_alone })
+        self.offset += length;
+        self.time_ms = self.time_ms.saturating_add(since_previous_ms);
+        // The actions of an older layout were serialised differently, so their digests cannot be compared.
+        let compares_records_only = self.head.layout_version < LAYOUT_VERSION;
+        Ok(RecordedStep { time: Time(self.time_ms), input, outcome, compares_records_only })
+    }
+
+    /// Returns the complete bytes of an input, or `None` if a stored difference cannot be applied.
+    fn expand_input(&self, input: InputBytes) -> Option<Vec<u8>> {
+        match input {
+            InputBytes::Whole(bytes) => Some(bytes),
+            InputBytes::HeartbeatDiff { host, changed_runs } => {
+                apply_diff(self.last_heartbeats.get(&host)?, &changed_runs)
+            }
+        }
     }
 }
 
@@ -263,7 +279,7 @@ impl Iterator for SegmentReader {
         if self.ending.is_some() {
             return None;
         }
-        match self.step() {
+        match self.read_step() {
             Ok(step) => Some(step),
             Err(ending) => {
                 self.ending = Some(ending);

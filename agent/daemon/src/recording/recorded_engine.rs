@@ -1,4 +1,5 @@
-//! The engine behind its recorder: the only way for an input to reach the engine, so that none reaches it unrecorded.
+//! Wraps the decision engine together with its recorder, so that no input can reach the engine without being
+//! passed to the recorder.
 
 use std::ops::Deref;
 
@@ -11,10 +12,11 @@ use palisade_proto::{Time, wire};
 
 use super::{LAYOUT_VERSION, Recorder, SegmentHead};
 
-/// An engine whose inputs are recorded. Read, it is the engine; there is no way to change it but [`Self::handle`].
+/// An engine whose inputs are recorded. `Deref` gives read access to the engine, and [`Self::handle`] is the
+/// only way to give it an input.
 pub(crate) struct RecordedEngine {
     engine: Engine,
-    written: ConfigWithText,
+    config: ConfigWithText,
     recorder: Recorder,
 }
 
@@ -27,18 +29,19 @@ impl Deref for RecordedEngine {
 }
 
 impl RecordedEngine {
-    /// `engine`, under this configuration, from its start on. The recording begins with its first input.
-    pub(crate) fn new(engine: Engine, written: ConfigWithText, recorder: Recorder) -> Self {
-        Self { engine, written, recorder }
+    /// Wraps `engine`, which was created from `config`. The recording begins with the first input.
+    pub(crate) fn new(engine: Engine, config: ConfigWithText, recorder: Recorder) -> Self {
+        Self { engine, config, recorder }
     }
 
-    /// Hands one input to the engine, and to the recorder with what came of it. What is told to whoever asked.
+    /// Passes an input to the engine, and records the input and its outcome. Returns the engine's reply to
+    /// the sender of the input.
     ///
     /// # Errors
-    /// Those of [`Engine::handle_input`].
+    /// Fails if [`Engine::handle_input`] rejects the input.
     pub(crate) fn handle(&mut self, input: EngineInput, now: Time) -> Result<String, String> {
         if self.recorder.wants_segment()
-            && let Some(head) = self.head(now)
+            && let Some(head) = self.segment_head(now)
         {
             self.recorder.begin_segment(&head);
         }
@@ -47,18 +50,20 @@ impl RecordedEngine {
         } else {
             None
         };
-        // An input is plain data and always serialises.
+        // Serialising cannot fail, because an input is plain data.
         let bytes = postcard::to_allocvec(&input).unwrap_or_default();
-        let written =
-            if let EngineInput::ConfigReloaded(written) = &input { Some(written.clone()) } else { None };
-        let told = self.engine.handle_input(input, now);
+        let new_config =
+            if let EngineInput::ConfigReloaded(config) = &input { Some(config.clone()) } else { None };
+        let reply = self.engine.handle_input(input, now);
         self.recorder.record(now, peer, bytes, &StepOutcome::from_engine(&self.engine));
-        if let (Some(written), Ok(_)) = (written, &told) {
-            // A segment carries the configuration that it begins under.
-            self.written = written;
+        if let Some(config) = new_config
+            && reply.is_ok()
+        {
+            // The new configuration goes into the head of a new segment.
+            self.config = config;
             self.recorder.request_new_segment();
         }
-        told
+        reply
     }
 
     /// See [`Engine::poll_action`].
@@ -66,7 +71,7 @@ impl RecordedEngine {
         self.engine.poll_action()
     }
 
-    /// The alarm if the recording fails.
+    /// Returns the text of an alarm while the recording cannot be written.
     pub(crate) fn alarm(&self) -> Option<String> {
         self.recorder.alarm()
     }
@@ -76,7 +81,8 @@ impl RecordedEngine {
         self.recorder.close()
     }
 
-    fn head(&self, now: Time) -> Option<SegmentHead> {
+    /// Takes a snapshot of the engine for the beginning of a new segment.
+    fn segment_head(&self, now: Time) -> Option<SegmentHead> {
         let me = self.engine.me();
         Some(SegmentHead {
             layout_version: LAYOUT_VERSION,
@@ -86,7 +92,7 @@ impl RecordedEngine {
             incarnation: me.id.to_string(),
             unix_ms: now_ms(),
             engine_time_ms: now.0,
-            configuration: self.written.text().to_owned(),
+            configuration: self.config.text().to_owned(),
             engine_snapshot: postcard::to_allocvec(&self.engine).ok()?,
         })
     }

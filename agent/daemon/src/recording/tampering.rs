@@ -1,43 +1,42 @@
-//! A changed recording, for tests.
+//! Test helpers that modify a recorded segment while keeping its checksums valid.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "only tests call it")]
 
 use super::format::{MAGIC, SegmentEntry, SegmentHead};
 use super::frame::{self, ParsedFrame};
 
-/// `bytes` with another digest for the first step that decided something, as if it had been recorded so.
+/// Returns a copy of the segment `bytes` in which the first step that has events has a wrong digest, so that
+/// a replay diverges there.
 pub fn with_wrong_digest(bytes: &[u8]) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     let mut rest = &bytes[MAGIC.len()..];
-    let mut done = false;
+    let mut has_changed_step = false;
     while let ParsedFrame::Frame(body, length) = frame::parse(rest) {
-        let mark = postcard::from_bytes(body).ok().filter(|_| out.len() > MAGIC.len());
-        let body = match mark {
-            Some(SegmentEntry::Step {
-                since_previous_ms: after_ms,
-                input,
-                digest: Some(mut digest),
-                events,
-            }) if !done && !events.is_empty() => {
-                done = true;
-                digest[0] ^= 1;
-                let mark =
-                    SegmentEntry::Step { since_previous_ms: after_ms, input, digest: Some(digest), events };
-                postcard::to_allocvec(&mark).unwrap()
-            }
-            _ => body.to_vec(),
+        let is_head = out.len() == MAGIC.len();
+        let body = if !is_head
+            && !has_changed_step
+            && let Ok(SegmentEntry::Step { since_previous_ms, input, digest: Some(mut digest), events }) =
+                postcard::from_bytes(body)
+            && !events.is_empty()
+        {
+            has_changed_step = true;
+            digest[0] ^= 1;
+            let entry = SegmentEntry::Step { since_previous_ms, input, digest: Some(digest), events };
+            postcard::to_allocvec(&entry).unwrap()
+        } else {
+            body.to_vec()
         };
         assert!(frame::append(&mut out, &body));
         rest = &rest[length..];
     }
-    assert!(done && rest.is_empty());
+    assert!(has_changed_step && rest.is_empty());
     out
 }
 
-/// `bytes` as if this version of the program had recorded them.
-pub fn with_program_version(bytes: &[u8], program: &str) -> Vec<u8> {
+/// Returns a copy of the segment `bytes` whose head names `version` as the program that recorded it.
+pub fn with_program_version(bytes: &[u8], version: &str) -> Vec<u8> {
     let frames = &bytes[MAGIC.len()..];
     let ParsedFrame::Frame(body, length) = frame::parse(frames) else { panic!("the segment has no head") };
-    let head = SegmentHead { program_version: program.to_owned(), ..postcard::from_bytes(body).unwrap() };
+    let head = SegmentHead { program_version: version.to_owned(), ..postcard::from_bytes(body).unwrap() };
     let mut out = MAGIC.to_vec();
     assert!(frame::append(&mut out, &postcard::to_allocvec(&head).unwrap()));
     out.extend_from_slice(&frames[length..]);
