@@ -1,8 +1,10 @@
-//! Remote orders: an operator's signed word, over the telemetry broker, to the agent of one host.
+//! Receives operators' signed commands, called *orders*, from the MQTT broker that is also used for
+//! telemetry.
 //!
-//! The broker and whoever writes to it are believed nothing. What is authentic, fresh, not taken before and signed by as many as the
-//! policy asks is handed to the run loop, where it is what the same order on the local socket would be; the rest is counted, answered
-//! and on the record, and changes nothing (SAFE-7).
+//! Neither the broker nor its other clients are trusted (SAFE-7). An order is carried out only if it is
+//! authentic, has not expired, has not been used before, and is signed by as many operators as the
+//! configuration requires. The agent then treats it like the same order from the local API. Any other message
+//! changes nothing: it is counted and, up to a rate limit, answered and written to the audit log.
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
@@ -12,6 +14,7 @@ mod verification;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use palisade_client::order::UnresolvedOrder;
 use palisade_client::order::signed::{OrderAnswer, SignableOrder};
 use palisade_config::Cluster;
 use palisade_os::time::now_ms;
@@ -23,110 +26,117 @@ use crate::counters::{Counters, OrderRefusalKind};
 use crate::identity::boottime_ms;
 use crate::order_deadline::ANSWER_TIMEOUT;
 use crate::telemetry::{SCHEMA_VERSION, TelemetryMessage};
-use verification::{OrderVerdict, RemoteOrderError, check_not_expired, verify_order};
+use verification::{OrderVerdict, RemoteOrderError, VerifiedOrder, check_not_expired, verify_order};
 
 pub(crate) use used_orders::UsedOrders;
 
-/// Orders that may wait for the one before them.
+/// The maximum number of orders that wait while an earlier one is processed.
 pub(crate) const MAX_QUEUED_ORDERS: usize = 8;
-/// So many refusals in a row are answered and on the record, and one more each [`REFUSAL_EVERY`]: whoever may write to the broker
-/// must not fill a journal (SAFE-12). All are counted.
-const REFUSALS: u32 = 16;
-const REFUSAL_EVERY: Duration = Duration::from_secs(10);
+/// SAFE-12: the number of refusals that are answered and logged in a burst. Without this limit, any client of
+/// the broker could fill the audit log. Further refusals are only counted.
+const MAX_REFUSAL_REPORTS: u32 = 16;
+/// After a burst, one more refusal may be reported in each of these intervals.
+const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives signed orders for one host.
 pub(crate) struct RemoteOrderReceiver {
     pub(crate) cluster: Arc<Cluster>,
     /// This host's name.
     pub(crate) host: String,
-    /// Which orders were taken: one for the process, as a reload has two of these for a while.
+    /// The orders that were already used. This is shared, because two receivers exist briefly during a
+    /// reload.
     pub(crate) used_orders: Arc<Mutex<UsedOrders>>,
-    /// To the run loop.
+    /// The channel to the agent's run loop.
     pub(crate) requests: mpsc::Sender<ApiRequest>,
-    /// To the broker.
+    /// The channel on which answers are sent to the broker.
     pub(crate) outbox: mpsc::WeakSender<TelemetryMessage>,
     pub(crate) counters: Arc<Counters>,
 }
 
 impl RemoteOrderReceiver {
-    /// Takes orders until nobody hands any over any more.
-    pub(crate) async fn run(self, mut heard: mpsc::Receiver<Vec<u8>>) {
-        let mut refusals = RefusalReportLimiter::new();
-        while let Some(message) = heard.recv().await {
-            let given = Time(boottime_ms());
-            let judged = verify_order(&message, &self.cluster, &self.host, SystemTime::now());
-            let (mut order, nonce, refusal) = match judged {
-                OrderVerdict::ForOtherHost => continue,
-                OrderVerdict::Verified(sound) => {
-                    let noted = note(self.used_orders.clone(), sound.order.clone()).await;
-                    // SAFE-7: the disk may have taken longer than the order counts.
-                    let noted = noted.and_then(|()| check_not_expired(&sound.order, SystemTime::now()));
-                    let nonce = sound.order.nonce.clone();
-                    let (wanted, order) = (sound.action, sound.order.describe());
-                    (
-                        OrderReport {
-                            wanted: Ok(wanted),
-                            by: sound.signer,
-                            order,
-                            text: Some(sound.signed_text),
-                        },
-                        Some(nonce),
-                        noted.err(),
-                    )
-                }
-                OrderVerdict::Refused { error: refusal, signer: by, order: written, signed_text: text } => {
-                    let nonce = written.as_ref().map(|written| written.nonce.clone());
-                    // SAFE-7: nothing goes on the record that nobody signed, not even as what was asked.
-                    let words = written.filter(|_| by.is_some()).map(|written| written.describe());
-                    let order =
-                        words.unwrap_or_else(|| "a command without an operator's signature".to_owned());
-                    let by = by.unwrap_or_else(|| "unknown".to_owned());
-                    (OrderReport { wanted: Err(String::new()), by, order, text }, nonce, Some(refusal))
+    /// Processes messages from the broker one at a time, until `messages` closes.
+    pub(crate) async fn run(self, mut messages: mpsc::Receiver<Vec<u8>>) {
+        let mut limiter = RefusalReportLimiter::new();
+        while let Some(message) = messages.recv().await {
+            let received_at = Time(boottime_ms());
+            let Some(CheckedOrder { action, nonce, audit }) = self.check(&message).await else { continue };
+            let action = match action {
+                Ok(action) => Ok(action),
+                Err(refusal) => {
+                    self.counters.count_refused_order(refusal.kind());
+                    let Some(suppressed_count) = limiter.try_report(Instant::now()) else { continue };
+                    Err(describe_refusal(&refusal, suppressed_count))
                 }
             };
-            if let Some(refusal) = refusal {
-                self.counters.count_refused_order(refusal.kind());
-                let Some(untold) = refusals.try_report(Instant::now()) else { continue };
-                let more = if untold > 0 {
-                    format!(" ({untold} earlier commands were rejected too)")
-                } else {
-                    String::new()
-                };
-                order.wanted = Err(format!("{refusal}{more}"));
-            }
-            let outcome = self.hand_over(order, given).await;
+            let outcome = self.submit(action, audit, received_at).await;
             if let Some(nonce) = nonce {
-                self.answer(nonce, outcome);
+                self.send_answer(nonce, outcome);
             }
         }
     }
 
-    async fn hand_over(&self, said: OrderReport, given: Time) -> Result<String, String> {
+    /// Verifies a message, and marks a valid order as used. Returns `None` if the order is for another host.
+    async fn check(&self, message: &[u8]) -> Option<CheckedOrder> {
+        match verify_order(message, &self.cluster, &self.host, SystemTime::now()) {
+            OrderVerdict::ForOtherHost => None,
+            OrderVerdict::Verified(VerifiedOrder { order, action, signer, signed_text }) => {
+                let marked = mark_used(self.used_orders.clone(), order.clone()).await;
+                // SAFE-7: the order may have expired while the write was waiting for the disk.
+                let accepted = marked.and_then(|()| check_not_expired(&order, SystemTime::now()));
+                let audit =
+                    AuditDetails { signer, description: order.describe(), signed_text: Some(signed_text) };
+                Some(CheckedOrder { action: accepted.map(|()| action), nonce: Some(order.nonce), audit })
+            }
+            OrderVerdict::Refused { error, order, signer, signed_text } => {
+                // SAFE-7: text that no operator has signed must not reach the audit log, not even as a
+                // description of the refused order.
+                let description = match &order {
+                    Some(order) if signer.is_some() => order.describe(),
+                    Some(_) | None => "a command without an operator's signature".to_owned(),
+                };
+                let signer = signer.unwrap_or_else(|| "unknown".to_owned());
+                let audit = AuditDetails { signer, description, signed_text };
+                Some(CheckedOrder { action: Err(error), nonce: order.map(|order| order.nonce), audit })
+            }
+        }
+    }
+
+    /// Passes an order to the run loop or to the job scheduler, and returns the message for the operator. A
+    /// refused order, whose `action` is the reason, goes to the run loop too, which writes it to the audit
+    /// log.
+    async fn submit(
+        &self,
+        action: Result<UnresolvedOrder, String>,
+        audit: AuditDetails,
+        received_at: Time,
+    ) -> Result<String, String> {
         let (reply, answer) = oneshot::channel();
-        let OrderReport { wanted, by, order, text } = said;
-        let sound = wanted.is_ok();
-        if let Some(wanted) = wanted.as_ref().ok().filter(|wanted| wanted.kind.is_for_jobs()) {
-            return self.counted(
-                crate::api::jobs::execute_order(wanted.clone(), by, text, &self.requests).await,
-                sound,
-            );
+        let AuditDetails { signer, description, signed_text } = audit;
+        let is_valid = action.is_ok();
+        if let Ok(action) = &action
+            && action.kind.is_for_jobs()
+        {
+            let response =
+                crate::api::jobs::execute_order(action.clone(), signer, signed_text, &self.requests).await;
+            self.count_response(&response, is_valid);
+            return into_result(response);
         }
         let request = ApiRequest::RemoteOrder(ReceivedRemoteOrder {
-            action: wanted,
-            signer: by,
-            description: order,
-            signed_text: text,
-            received_at: given,
+            action,
+            signer,
+            description,
+            signed_text,
+            received_at,
             reply,
         });
         if self.requests.try_send(request).is_err() {
-            if sound {
+            if is_valid {
                 self.counters.count_refused_order(OrderRefusalKind::Busy);
             }
             return Err("the agent is busy or stopping. Make a new command and send it".to_owned());
         }
-        let outcome = match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
-            Ok(Ok(outcome)) => outcome,
+        let response = match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
+            Ok(Ok(response)) => response,
             Ok(Err(_)) | Err(_) => {
                 return Err(
                     "the agent did not answer in time. Its audit log shows whether the command was carried out"
@@ -134,49 +144,75 @@ impl RemoteOrderReceiver {
                 );
             }
         };
-        self.counted(outcome, sound)
+        self.count_response(&response, is_valid);
+        into_result(response)
     }
 
-    fn counted(&self, outcome: OrderResponse, sound: bool) -> Result<String, String> {
-        let accepted = matches!(outcome, OrderResponse::Accepted { .. });
-        match accepted {
-            true => self.counters.remote_orders_accepted.increment(),
-            false if sound => self.counters.count_refused_order(OrderRefusalKind::RefusedByEngine),
-            // Counted before.
-            false => {}
+    /// `is_valid` is false for an order that failed verification, and was therefore already counted.
+    fn count_response(&self, response: &OrderResponse, is_valid: bool) {
+        if matches!(response, OrderResponse::Accepted { .. }) {
+            self.counters.remote_orders_accepted.increment();
+        } else if is_valid {
+            self.counters.count_refused_order(OrderRefusalKind::RefusedByEngine);
         }
-        if accepted { Ok(outcome.message()) } else { Err(outcome.message()) }
     }
 
-    fn answer(&self, nonce: String, outcome: Result<String, String>) {
+    fn send_answer(&self, nonce: String, outcome: Result<String, String>) {
         let accepted = outcome.is_ok();
-        let message = outcome.unwrap_or_else(|why| why);
+        let message = outcome.unwrap_or_else(|reason| reason);
         let answer = OrderAnswer { schema: SCHEMA_VERSION, nonce, time_ms: now_ms(), accepted, message };
-        if let (Some(out), Ok(payload)) = (self.outbox.upgrade(), serde_json::to_vec(&answer)) {
-            // Full or closed: the journal has it.
-            drop(out.try_send(TelemetryMessage::OrderAnswer(payload)));
+        if let (Some(outbox), Ok(payload)) = (self.outbox.upgrade(), serde_json::to_vec(&answer)) {
+            // The answer is dropped if the queue is full or closed. The audit log still has the outcome.
+            drop(outbox.try_send(TelemetryMessage::OrderAnswer(payload)));
         }
     }
 }
 
-/// The report to the run loop.
-struct OrderReport {
-    wanted: Result<palisade_client::order::UnresolvedOrder, String>,
-    by: String,
-    order: String,
-    text: Option<String>,
+/// A message for this host after verification.
+struct CheckedOrder {
+    /// The action to carry out, or the reason for refusing it.
+    action: Result<UnresolvedOrder, RemoteOrderError>,
+    /// The id that the answer refers to. A message that cannot be parsed has none, and gets no answer.
+    nonce: Option<String>,
+    audit: AuditDetails,
 }
 
-/// SAFE-7: it is on the disk that this order was taken before anything is done for it.
-async fn note(used: Arc<Mutex<UsedOrders>>, written: SignableOrder) -> Result<(), RemoteOrderError> {
-    let noted = tokio::task::spawn_blocking(move || {
-        let mut used = used.lock().map_err(|poisoned| RemoteOrderError::NotRecorded(poisoned.to_string()))?;
-        used.mark_used(&written, SystemTime::now())
+/// The facts about an order that are written to the audit log.
+struct AuditDetails {
+    signer: String,
+    description: String,
+    /// The whole message with its signatures, if it was signed by an operator.
+    signed_text: Option<String>,
+}
+
+fn describe_refusal(refusal: &RemoteOrderError, suppressed_count: u64) -> String {
+    let suffix = if suppressed_count > 0 {
+        format!(" ({suppressed_count} earlier commands were rejected too)")
+    } else {
+        String::new()
+    };
+    format!("{refusal}{suffix}")
+}
+
+fn into_result(response: OrderResponse) -> Result<String, String> {
+    let is_accepted = matches!(response, OrderResponse::Accepted { .. });
+    if is_accepted { Ok(response.message()) } else { Err(response.message()) }
+}
+
+/// SAFE-7: records on the disk that `order` has been used. This must succeed before the order is carried out.
+async fn mark_used(
+    used_orders: Arc<Mutex<UsedOrders>>,
+    order: SignableOrder,
+) -> Result<(), RemoteOrderError> {
+    let task = tokio::task::spawn_blocking(move || {
+        let mut used_orders =
+            used_orders.lock().map_err(|poisoned| RemoteOrderError::NotRecorded(poisoned.to_string()))?;
+        used_orders.mark_used(&order, SystemTime::now())
     });
-    noted.await.unwrap_or_else(|error| Err(RemoteOrderError::NotRecorded(error.to_string())))
+    task.await.unwrap_or_else(|error| Err(RemoteOrderError::NotRecorded(error.to_string())))
 }
 
-/// How many refusals more may be told of.
+/// A token bucket that limits how many refusals are answered and logged.
 struct RefusalReportLimiter {
     remaining_reports: u32,
     refilled_at: Instant,
@@ -185,17 +221,19 @@ struct RefusalReportLimiter {
 
 impl RefusalReportLimiter {
     fn new() -> Self {
-        Self { remaining_reports: REFUSALS, refilled_at: Instant::now(), suppressed_count: 0 }
+        Self { remaining_reports: MAX_REFUSAL_REPORTS, refilled_at: Instant::now(), suppressed_count: 0 }
     }
 
-    /// How many before this one were not told of; `None`: nor is this one.
+    /// Returns `None` if this refusal must not be reported. Otherwise returns the number of refusals that
+    /// were suppressed since the last report.
     fn try_report(&mut self, now: Instant) -> Option<u64> {
-        let earned = now.saturating_duration_since(self.refilled_at).as_secs() / REFUSAL_EVERY.as_secs();
-        if earned > 0 {
+        let new_tokens =
+            now.saturating_duration_since(self.refilled_at).as_secs() / REFUSAL_REPORT_INTERVAL.as_secs();
+        if new_tokens > 0 {
             self.remaining_reports = self
                 .remaining_reports
-                .saturating_add(u32::try_from(earned).unwrap_or(u32::MAX))
-                .min(REFUSALS);
+                .saturating_add(u32::try_from(new_tokens).unwrap_or(u32::MAX))
+                .min(MAX_REFUSAL_REPORTS);
             self.refilled_at = now;
         }
         if self.remaining_reports == 0 {

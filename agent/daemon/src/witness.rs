@@ -1,5 +1,10 @@
-//! The way to the witness: an MQTT session of its own, apart from telemetry. Seals asks, opens answers, measures the
-//! round trip. It never judges an answer, and silence here is never evidence of anything (SAFE-11).
+//! The connection to the *witness*, a service on a third machine whose vote breaks a tie between hosts.
+//!
+//! The agent reaches the witness through an MQTT broker, in a session that is separate from telemetry. This
+//! module encrypts the engine's requests, authenticates the answers, and measures the round-trip time. Only
+//! the engine interprets the answers. SAFE-11: a missing answer is never evidence that a host is dead.
+//!
+//! The same session carries the announcements of hosts that have left the cluster (see [`leave_relay`]).
 
 mod leave_relay;
 
@@ -19,29 +24,36 @@ use rumqttc::{AsyncClient, Publish, QoS};
 use tokio::sync::mpsc;
 
 use crate::counters::Counters;
-use leave_relay::LeaveRelay;
+use leave_relay::{InvalidAnnouncement, LeaveRelay};
 
-/// Asks that may wait for the session: more than a round trip's worth is late anyway.
+/// The maximum number of requests that wait to be sent. With a longer queue, the answers would be too late to
+/// be useful.
 pub(crate) const QUEUED_REQUESTS_MAX: usize = 4;
-/// Answers that may wait for the run loop, or the words of all hosts of a site that they have left.
+/// The capacity of the queue to the run loop. The queue must have room for the leave announcements of all
+/// hosts of a site.
 pub(crate) const QUEUED_ANSWERS_MAX: usize = 32;
-/// Asks whose answer is still awaited, for the round trip.
+/// The number of unanswered requests that are remembered for measuring the round-trip time.
 const UNANSWERED_REQUESTS_MAX: usize = 16;
-/// Messages that may wait for the socket.
-const QUEUE: usize = 8;
-/// A broker that hangs is given up after twice this.
+/// The capacity of the MQTT client's outgoing queue.
+const MQTT_QUEUE_CAPACITY: usize = 8;
+/// The MQTT keep-alive interval. An unresponsive broker is detected after twice this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// Lives of the witness whose keys are kept: this one and the one before.
+/// The witness uses a new session key after each restart. The keys of its current and its previous run are
+/// cached.
 const CACHED_INCARNATIONS: usize = 2;
+/// Each new round-trip time has a weight of one in this many in the moving average.
+const ROUND_TRIP_SMOOTHING: u64 = 8;
+/// The value of `round_trip_us` before the first answer. The field is atomic, so it cannot be an `Option`.
+const NOT_MEASURED: u64 = 0;
 
-/// The state of the session for the rest of the agent.
+/// The state of the connection, which the rest of the agent reads for its status and alarms.
 #[derive(Debug, Default)]
 pub(crate) struct WitnessConnectionState {
     session: SessionStatus,
-    /// Mean of the last round trips in us, each new one weighing an eighth; 0: none yet.
+    /// The moving average of the round-trip time in microseconds, or [`NOT_MEASURED`].
     round_trip_us: AtomicU64,
-    /// The broker does not pass on that a host has left.
-    drops_left: AtomicBool,
+    /// Whether the broker has failed the test that it forwards leave announcements.
+    drops_leave_announcements: AtomicBool,
 }
 
 impl WitnessConnectionState {
@@ -50,65 +62,74 @@ impl WitnessConnectionState {
         self.session.is_connected()
     }
 
-    /// From an ask to its answer, as measured.
+    /// Returns the average time from a request to its answer, if any answer has arrived.
     pub(crate) fn round_trip(&self) -> Option<Duration> {
-        let us = self.round_trip_us.load(Relaxed);
-        (us > 0).then(|| Duration::from_micros(us))
+        let micros = self.round_trip_us.load(Relaxed);
+        if micros == NOT_MEASURED { None } else { Some(Duration::from_micros(micros)) }
     }
 
-    /// The alarm about the connection to the witness. SAFE-10: the measured round trip stays below half a lease.
+    /// Returns the most serious alarm about the connection, if any.
+    ///
+    /// SAFE-10: a vote of the witness is valid for `lease`, so the round-trip time must stay below half of
+    /// that for the vote to be renewed in time.
     pub(crate) fn alarm(&self, lease: palisade_proto::Duration) -> Option<(AlarmCode, String)> {
-        if let Some(trouble) = self.session.failure() {
-            let what = format!("no connection to the witness's broker: {trouble}");
-            return Some((AlarmCode::WitnessBrokerFailed, what));
+        if let Some(error) = self.session.failure() {
+            let message = format!("no connection to the witness's broker: {error}");
+            return Some((AlarmCode::WitnessBrokerFailed, message));
         }
-        if self.drops_left.load(Relaxed) {
-            let what = "the witness's broker does not pass on the topics palisade/CLUSTER/witness/left/ID, so a failover after a broken link waits for the watchdogs. Allow them in the broker's access list, then restart the broker";
-            return Some((AlarmCode::WitnessBrokerFailed, what.to_owned()));
+        if self.drops_leave_announcements.load(Relaxed) {
+            let message = "the witness's broker does not pass on the topics palisade/CLUSTER/witness/left/ID, so a failover after a broken link waits for the watchdogs. Allow them in the broker's access list, then restart the broker";
+            return Some((AlarmCode::WitnessBrokerFailed, message.to_owned()));
         }
-        let measured_ms = self.round_trip().map_or(0, |trip| trip.as_millis());
-        (measured_ms.saturating_mul(2) >= u128::from(lease.0)).then(|| {
-            let what = format!(
+        let measured_ms = self.round_trip().map_or(0, |round_trip| round_trip.as_millis());
+        if measured_ms.saturating_mul(2) >= u128::from(lease.0) {
+            let message = format!(
                 "the witness is too slow: it answers in {measured_ms} ms, but must answer within timing.lease/2 ({} ms)",
                 lease.0 / 2
             );
-            (AlarmCode::WitnessSlow, what)
-        })
+            return Some((AlarmCode::WitnessSlow, message));
+        }
+        None
     }
 
-    fn record_round_trip(&self, trip: Duration) {
-        let trip = u64::try_from(trip.as_micros()).unwrap_or(u64::MAX).max(1);
-        let old = self.round_trip_us.load(Relaxed);
-        let mean = if old == 0 { trip } else { old - old / 8 + trip / 8 };
-        self.round_trip_us.store(mean.max(1), Relaxed);
+    fn record_round_trip(&self, round_trip: Duration) {
+        // The stored value is at least 1, so that it differs from `NOT_MEASURED`.
+        let sample_us = u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX).max(1);
+        let average_us = match self.round_trip_us.load(Relaxed) {
+            NOT_MEASURED => sample_us,
+            previous_us => {
+                previous_us - previous_us / ROUND_TRIP_SMOOTHING + sample_us / ROUND_TRIP_SMOOTHING
+            }
+        };
+        self.round_trip_us.store(average_us.max(1), Relaxed);
     }
 }
 
-/// How to reach the witness.
+/// The secrets for the connection to the witness.
 pub(crate) struct WitnessAccess {
     /// The keys shared with the witness, never the cluster's own.
     pub(crate) witness_keyring: Keyring,
-    /// At its broker.
+    /// The login for the witness's broker.
     pub(crate) broker_credentials: palisade_broker::BrokerCredentials,
-    /// The cluster's own keys, if its hosts say through the broker that they have left.
+    /// The cluster's own keys, if hosts announce through the broker that they have left the cluster.
     pub(crate) cluster_keyring: Option<Keyring>,
 }
 
-/// What the engine sends to the witness's broker.
+/// A message from the engine to the witness's broker.
 pub(crate) enum WitnessOutgoing {
-    /// For the witness.
+    /// A request to the witness.
     Request(Box<WitnessRequest>),
-    /// For the other hosts: this life has left.
+    /// An announcement to the other hosts that this host has left the cluster.
     LeaveAnnouncement(Seq),
 }
 
-/// Keeps the session up until `asks` closes.
+/// Maintains the MQTT session until `outgoing` closes. Returns at once if no witness is configured.
 pub(crate) async fn run(
     cluster: &Cluster,
     me: Incarnation,
     access: WitnessAccess,
-    way: Arc<WitnessConnectionState>,
-    asks: mpsc::Receiver<WitnessOutgoing>,
+    state: Arc<WitnessConnectionState>,
+    outgoing: mpsc::Receiver<WitnessOutgoing>,
     answers: mpsc::Sender<EngineInput>,
     counters: Arc<Counters>,
 ) -> Result<(), KeyringError> {
@@ -122,9 +143,9 @@ pub(crate) async fn run(
         credentials: access.broker_credentials,
         keep_alive: KEEP_ALIVE,
         last_will: None,
-        queue_capacity: QUEUE,
+        queue_capacity: MQTT_QUEUE_CAPACITY,
     };
-    let talk = WitnessClient {
+    let handler = WitnessClient {
         request_topic: format!("palisade/{}/witness/ask/{}", cluster.name, me.host),
         answer_topic: format!("palisade/{}/witness/answer/{}", cluster.name, me.host),
         sealer: Sealer::new(
@@ -139,19 +160,21 @@ pub(crate) async fn run(
             .cluster_keyring
             .map(|keyring| LeaveRelay::new(&cluster.name, me, keyring))
             .transpose()?,
-        connection_state: way.clone(),
+        connection_state: state.clone(),
         answers,
         counters,
     };
-    palisade_broker::run_session(settings, &way.session, asks, talk).await;
+    palisade_broker::run_session(settings, &state.session, outgoing, handler).await;
     Ok(())
 }
 
+/// Handles the messages of the MQTT session.
 struct WitnessClient {
     request_topic: String,
     answer_topic: String,
     sealer: Sealer,
     opener: Opener<CACHED_INCARNATIONS>,
+    /// The sequence number and the send time of each unanswered request, oldest first.
     pending_requests: VecDeque<(Seq, Instant)>,
     leave_relay: Option<LeaveRelay>,
     connection_state: Arc<WitnessConnectionState>,
@@ -160,20 +183,61 @@ struct WitnessClient {
 }
 
 impl WitnessClient {
-    fn seal(&mut self, ask: &WitnessRequest) -> Result<Vec<u8>, String> {
+    /// Encodes and encrypts a request.
+    fn seal(&mut self, request: &WitnessRequest) -> Result<Vec<u8>, String> {
         let mut message = [0; MAX_MESSAGE];
         let mut datagram = [0; MAX_DATAGRAM];
-        let len = wire::encode_request(ask, &mut message).map_err(|error| error.to_string())?;
+        let len = wire::encode_request(request, &mut message).map_err(|error| error.to_string())?;
         let message = message.get(..len).unwrap_or_default();
-        let len = self.sealer.seal(ask.seq, message, &mut datagram).map_err(|error| error.to_string())?;
+        let len = self.sealer.seal(request.seq, message, &mut datagram).map_err(|error| error.to_string())?;
         Ok(datagram.get(..len).unwrap_or_default().to_vec())
     }
 
-    /// SAFE-7: an answer acts only if the witness sealed it. Whether it answers an open ask is the engine's to judge.
+    /// SAFE-7: returns the answer only if it was encrypted by the witness. The engine checks whether it
+    /// belongs to an open request.
     fn unseal_answer(&mut self, payload: &[u8]) -> Option<WitnessAnswer> {
         let mut message = [0; MAX_DATAGRAM];
         let opened = self.opener.open(payload, &mut message).ok()?;
         wire::decode_answer(opened.incarnation.0, opened.seq, opened.message).ok()
+    }
+
+    fn publish_request(&mut self, request: &WitnessRequest, client: &AsyncClient) {
+        let payload = match self.seal(request) {
+            Ok(payload) => payload,
+            Err(error) => {
+                tracing::error!("cannot encrypt a request to the witness: {error}");
+                return;
+            }
+        };
+        if client.try_publish(self.request_topic.as_str(), QoS::AtMostOnce, false, payload).is_err() {
+            self.counters.witness_requests_unsent.increment();
+            return;
+        }
+        self.counters.witness_requests.increment();
+        if self.pending_requests.len() == UNANSWERED_REQUESTS_MAX {
+            self.pending_requests.pop_front();
+        }
+        self.pending_requests.push_back((request.seq, Instant::now()));
+    }
+
+    fn publish_leave_announcement(&mut self, seq: Seq, client: &AsyncClient) {
+        let is_queued = self.leave_relay.as_mut().is_some_and(|relay| relay.announce(seq, client));
+        if !is_queued {
+            self.counters.witness_requests_unsent.increment();
+        }
+    }
+
+    /// Forgets the answered request and all older ones, and updates the state of the connection.
+    fn complete_request(&mut self, request_seq: Seq) {
+        let Some(index) = self.pending_requests.iter().position(|(seq, _)| *seq == request_seq) else {
+            return;
+        };
+        let Some((_, sent_at)) = self.pending_requests.drain(..=index).next_back() else { return };
+        self.connection_state.record_round_trip(sent_at.elapsed());
+        // The request was published after the relay's test message, so a broker that forwards the test
+        // message has done so by now.
+        let is_echo_missing = self.leave_relay.as_ref().is_some_and(|relay| !relay.has_received_test_echo());
+        self.connection_state.drops_leave_announcements.store(is_echo_missing, Relaxed);
     }
 }
 
@@ -186,33 +250,16 @@ impl SessionHandler for WitnessClient {
 
     fn on_connected(&mut self, client: &AsyncClient) {
         self.pending_requests.clear();
-        self.leave_relay.iter_mut().for_each(|relay| relay.on_connected(client));
+        if let Some(relay) = &mut self.leave_relay {
+            relay.on_connected(client);
+        }
     }
 
-    fn publish(&mut self, out: WitnessOutgoing, client: &AsyncClient) {
-        let ask = match out {
-            WitnessOutgoing::Request(ask) => ask,
-            WitnessOutgoing::LeaveAnnouncement(seq)
-                if self.leave_relay.as_mut().is_some_and(|relay| relay.announce(seq, client)) =>
-            {
-                return;
-            }
-            WitnessOutgoing::LeaveAnnouncement(_) => {
-                return self.counters.witness_requests_unsent.increment();
-            }
-        };
-        let payload = match self.seal(&ask) {
-            Ok(payload) => payload,
-            Err(error) => return tracing::error!("cannot encrypt a request to the witness: {error}"),
-        };
-        if client.try_publish(self.request_topic.as_str(), QoS::AtMostOnce, false, payload).is_err() {
-            return self.counters.witness_requests_unsent.increment();
+    fn publish(&mut self, message: WitnessOutgoing, client: &AsyncClient) {
+        match message {
+            WitnessOutgoing::Request(request) => self.publish_request(&request, client),
+            WitnessOutgoing::LeaveAnnouncement(seq) => self.publish_leave_announcement(seq, client),
         }
-        self.counters.witness_requests.increment();
-        if self.pending_requests.len() == UNANSWERED_REQUESTS_MAX {
-            self.pending_requests.pop_front();
-        }
-        self.pending_requests.push_back((ask.seq, Instant::now()));
     }
 
     fn on_oversized_message(&mut self) {
@@ -220,29 +267,27 @@ impl SessionHandler for WitnessClient {
     }
 
     fn on_message(&mut self, publish: Publish) {
-        if let Some(relay) = self.leave_relay.as_mut().filter(|relay| relay.matches_topic(&publish)) {
-            let passed_on = |who| self.answers.try_send(EngineInput::RelayedLeft(who)).is_ok();
-            if !relay.receive(&publish).is_ok_and(|who| who.is_none_or(passed_on)) {
+        if let Some(relay) = &mut self.leave_relay
+            && relay.matches_topic(&publish)
+        {
+            let is_dropped = match relay.receive(&publish) {
+                Ok(Some(departed)) => self.answers.try_send(EngineInput::RelayedLeft(departed)).is_err(),
+                Ok(None) => false,
+                Err(InvalidAnnouncement) => true,
+            };
+            if is_dropped {
                 self.counters.witness_answers_dropped.increment();
             }
             return;
         }
-        // A retained answer is an old one: never published so, hence not the witness's.
+        // The witness never sets the retain flag, so a retained message is a replay by another client.
         let answer = if publish.retain { None } else { self.unseal_answer(&publish.payload) };
         let Some(answer) = answer else {
-            return self.counters.witness_answers_dropped.increment();
+            self.counters.witness_answers_dropped.increment();
+            return;
         };
         self.counters.witness_answers.increment();
-        if let Some(at) = self.pending_requests.iter().position(|(seq, _)| *seq == answer.request_seq)
-            && let Some((_, asked)) = self.pending_requests.drain(..=at).next_back()
-        {
-            self.connection_state.record_round_trip(asked.elapsed());
-            // The ask was published after the test of the broker, so the echo would be here by now.
-            self.connection_state.drops_left.store(
-                self.leave_relay.as_ref().is_some_and(|relay| !relay.has_received_test_echo()),
-                Relaxed,
-            );
-        }
+        self.complete_request(answer.request_seq);
         if self.answers.try_send(EngineInput::WitnessAnswer(answer)).is_err() {
             self.counters.witness_answers_dropped.increment();
         }

@@ -1,4 +1,4 @@
-//! Whatever the broker hands over as an order.
+//! A fuzz target for the verification of signed orders, which is given arbitrary messages from the broker.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a fuzz test panics when a check fails")]
 
 use std::sync::OnceLock;
@@ -9,13 +9,13 @@ use palisade_proto::fuzz::assert_printable;
 use super::verification::{OrderVerdict, verify_order};
 use super::*;
 
-/// Whose signatures stand in the corpus. The private keys are gone.
+/// The operators whose signatures appear in the fuzzing corpus. Their private keys were discarded.
 const OPERATORS: [(&str, &str); 2] = [
     ("anna", "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAILMijCttSTyWaU1bNpDyzGg3O/V41m06lcfKW7vUIt6D"),
     ("bert", "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIM48J6w2TP1esvc6lmJ61jiZ6i9PIaISTs1HB6NOc19a"),
 ];
-/// The signed text.
-const SIGNED: &str = "palisade order, version 1\ncluster: edge-7\nto: h0\norder: maintenance-on\nabout: h1\nlength: 2h\n\
+/// The only text that these operators have signed.
+const SIGNED_TEXT: &str = "palisade order, version 1\ncluster: edge-7\nto: h0\norder: maintenance-on\nabout: h1\nlength: 2h\n\
     reason: a new board\nnonce: 000102030405060708090a0b0c0d0e0f\nmade: 2026-11-01T07:00:00Z\nexpires: 2026-11-01T07:05:00Z\n";
 
 fn cluster() -> &'static Cluster {
@@ -41,24 +41,27 @@ fn cluster() -> &'static Cluster {
     })
 }
 
-/// SAFE-7: nothing is an order but what an operator signed, word by word; and no refusal acts on a terminal.
+/// SAFE-7: checks that only the exact text that an operator has signed is accepted, and that no refusal
+/// contains control characters.
 pub fn remote_order(bytes: &[u8]) {
     let now = humantime::parse_rfc3339("2026-11-01T07:01:00Z").unwrap();
     let message = std::str::from_utf8(bytes).unwrap_or_default();
     let (text, _) = split_signatures(message);
-    if let Ok(written) = SignableOrder::parse(text) {
-        assert_eq!(written.text(), text);
-        assert_printable(&written.describe());
+    if let Ok(order) = SignableOrder::parse(text) {
+        assert_eq!(order.text(), text);
+        assert_printable(&order.describe());
     }
     match verify_order(bytes, cluster(), "h0", now) {
         OrderVerdict::ForOtherHost => {}
-        OrderVerdict::Verified(sound) => {
-            assert!(text == SIGNED && sound.signed_text == message && sound.action.validate().is_ok());
+        OrderVerdict::Verified(verified) => {
+            assert!(
+                text == SIGNED_TEXT && verified.signed_text == message && verified.action.validate().is_ok()
+            );
         }
-        OrderVerdict::Refused { error: refusal, signer: by, signed_text: kept, .. } => {
-            assert_printable(&refusal);
-            // Nothing is kept of what nobody signed.
-            assert!(kept.is_none() || (by.is_some() && text == SIGNED), "{refusal}");
+        OrderVerdict::Refused { error, signer, signed_text, .. } => {
+            assert_printable(&error);
+            // The text of a message is kept only if an operator has signed it.
+            assert!(signed_text.is_none() || (signer.is_some() && text == SIGNED_TEXT), "{error}");
         }
     }
 }

@@ -1,3 +1,6 @@
+//! Tests of signed orders: their text, their verification, the protection against replays, and the receiver
+//! as a whole. The tests that sign orders need `ssh-keygen`.
+
 use std::path::Path;
 
 use palisade_client::host_off_statement;
@@ -9,39 +12,38 @@ use super::*;
 use crate::remote_orders::verification::VerifiedOrder;
 use crate::testing::{TempDir, keys, run_async};
 
-const TEXT: &str = "palisade order, version 1\ncluster: edge-7\nto: h0\norder: fence\nabout: h1\nlength: -\nreason: its BMC burnt\n\
+const ORDER_TEXT: &str = "palisade order, version 1\ncluster: edge-7\nto: h0\norder: fence\nabout: h1\nlength: -\nreason: its BMC burnt\n\
                     nonce: 000102030405060708090a0b0c0d0e0f\nmade: 2026-11-01T07:00:00Z\nexpires: 2026-11-01T07:05:00Z\n";
 
-fn at(time: &str) -> SystemTime {
+fn time_of_day(time: &str) -> SystemTime {
     humantime::parse_rfc3339(&format!("2026-11-01T{time}Z")).unwrap()
 }
 
-fn written() -> SignableOrder {
-    let [cluster, to, about, reason, nonce] =
-        ["edge-7", "h0", "h1", "its BMC burnt", "000102030405060708090a0b0c0d0e0f"].map(str::to_owned);
-    let (made, expires) = (at("07:00:00"), at("07:05:00"));
+/// The order that [`ORDER_TEXT`] describes.
+fn example_order() -> SignableOrder {
     SignableOrder {
-        cluster,
-        recipient_host: to,
+        cluster: "edge-7".to_owned(),
+        recipient_host: "h0".to_owned(),
         kind: OrderKind::Fence,
-        subject: about,
+        subject: "h1".to_owned(),
         duration_ms: 0,
         restore_point: None,
         question: None,
-        reason,
-        nonce,
-        created_at: made,
-        expires_at: expires,
+        reason: "its BMC burnt".to_owned(),
+        nonce: "000102030405060708090a0b0c0d0e0f".to_owned(),
+        created_at: time_of_day("07:00:00"),
+        expires_at: time_of_day("07:05:00"),
     }
 }
 
-/// Two operators, of whom a fence and a disarming take both.
-struct People {
+/// A cluster with the operators anna and bert. mallory has a key too, but is not an operator.
+struct Fixture {
     dir: TempDir,
     cluster: Arc<Cluster>,
 }
 
-impl People {
+impl Fixture {
+    /// `two_operators` lists the kinds of orders that need two signatures, in TOML syntax.
     fn new(two_operators: &str) -> Self {
         let dir = TempDir::new();
         let known = ["anna", "bert"].map(|name| (name, keys::generate_key(&dir, name, "ed25519")));
@@ -55,33 +57,33 @@ impl People {
         Self { dir, cluster: Arc::new(cluster) }
     }
 
-    fn signed(&self, text: &str, by: &[&str]) -> String {
-        let signatures = by.iter().map(|name| keys::sign(&self.dir, name, SIGNATURE_NAMESPACE, text));
+    fn signed(&self, text: &str, signers: &[&str]) -> String {
+        let signatures = signers.iter().map(|name| keys::sign(&self.dir, name, SIGNATURE_NAMESPACE, text));
         text.to_owned() + &signatures.collect::<String>()
     }
 
-    fn judge(&self, message: &str, now: &str) -> OrderVerdict {
-        verify_order(message.as_bytes(), &self.cluster, "h0", at(now))
+    fn verify(&self, message: &str, now: &str) -> OrderVerdict {
+        verify_order(message.as_bytes(), &self.cluster, "h0", time_of_day(now))
     }
 
     fn refusal(&self, message: &str, now: &str) -> RemoteOrderError {
-        match self.judge(message, now) {
-            OrderVerdict::Refused { error: refusal, .. } => refusal,
+        match self.verify(message, now) {
+            OrderVerdict::Refused { error, .. } => error,
             other @ (OrderVerdict::ForOtherHost | OrderVerdict::Verified(_)) => panic!("{other:?}"),
         }
     }
 }
 
 #[test]
-fn the_text_is_written_and_read_letter_by_letter() {
-    assert_eq!(written().text(), TEXT);
-    assert_eq!(SignableOrder::parse(TEXT), Ok(written()));
-    assert_eq!(written().describe(), "fence h1 (its BMC burnt)");
+fn an_order_round_trips_and_any_deviation_from_its_format_is_rejected() {
+    assert_eq!(example_order().text(), ORDER_TEXT);
+    assert_eq!(SignableOrder::parse(ORDER_TEXT), Ok(example_order()));
+    assert_eq!(example_order().describe(), "fence h1 (its BMC burnt)");
     let long = SignableOrder {
         kind: OrderKind::Disarm,
         subject: String::new(),
         duration_ms: 5_400_000,
-        ..written()
+        ..example_order()
     };
     assert_eq!(SignableOrder::parse(&long.text()), Ok(long.clone()));
     assert_eq!(long.describe(), "disarm for 1h 30m (its BMC burnt)");
@@ -101,45 +103,46 @@ fn the_text_is_written_and_read_letter_by_letter() {
         ("07:05:00Z\n", "07:05:00Z", 11),
         ("07:05:00Z\n", "07:05:00Z\nmore\n", 11),
     ] {
-        assert_eq!(SignableOrder::parse(&TEXT.replacen(from, to, 1)), Err(line), "{from:?} {to:?}");
+        assert_eq!(SignableOrder::parse(&ORDER_TEXT.replacen(from, to, 1)), Err(line), "{from:?} {to:?}");
     }
 }
 
 /// SAFE-7
 #[test]
 #[ignore = "needs openssh-client"]
-fn the_time_of_a_restore_is_signed_by_as_many_operators_as_the_plan() {
-    const TEXT: &str = "palisade order, version 2\ncluster: edge-7\nto: h0\norder: plan-next\nabout: restore-shop\nlength: -\nreason: a DELETE\n\
+fn choosing_a_restore_point_needs_as_many_signatures_as_running_the_plan() {
+    const ORDER_TEXT: &str = "palisade order, version 2\ncluster: edge-7\nto: h0\norder: plan-next\nabout: restore-shop\nlength: -\nreason: a DELETE\n\
                         nonce: 000102030405060708090a0b0c0d0e0f\nmade: 2026-11-01T07:00:00Z\nexpires: 2026-11-01T07:05:00Z\nat: 2026-11-01T06:30:00Z\n";
-    let (people, now) = (People::new("\"plan-run\""), "07:01:00");
-    let message = people.signed(TEXT, &["anna", "bert"]);
-    let OrderVerdict::Verified(VerifiedOrder { action: wanted, .. }) = people.judge(&message, now) else {
+    let fixture = Fixture::new("\"plan-run\"");
+    let now = "07:01:00";
+    let message = fixture.signed(ORDER_TEXT, &["anna", "bert"]);
+    let OrderVerdict::Verified(VerifiedOrder { action, .. }) = fixture.verify(&message, now) else {
         panic!("refused")
     };
-    assert_eq!(wanted.restore_point.unwrap().time(), Some(at("06:30:00")));
+    assert_eq!(action.restore_point.unwrap().time(), Some(time_of_day("06:30:00")));
     assert!(matches!(
-        people.refusal(&people.signed(TEXT, &["anna"]), now),
+        fixture.refusal(&fixture.signed(ORDER_TEXT, &["anna"]), now),
         RemoteOrderError::TooFewOperators { .. }
     ));
     assert!(matches!(
-        people.refusal(&message.replace("06:30", "06:59"), now),
+        fixture.refusal(&message.replace("06:30", "06:59"), now),
         RemoteOrderError::InvalidSignature(_)
     ));
-    let fence = people.signed(&TEXT.replace("plan-next", "fence"), &["anna", "bert"]);
-    assert!(matches!(people.refusal(&fence, now), RemoteOrderError::Incomplete(_)));
+    let fence = fixture.signed(&ORDER_TEXT.replace("plan-next", "fence"), &["anna", "bert"]);
+    assert!(matches!(fixture.refusal(&fence, now), RemoteOrderError::Incomplete(_)));
     for (from, to, line) in [("version 2", "version 1", 1), ("2026-11-01T06:30:00Z", "10 min ago", 11)] {
-        assert_eq!(SignableOrder::parse(&TEXT.replace(from, to)), Err(line));
+        assert_eq!(SignableOrder::parse(&ORDER_TEXT.replace(from, to)), Err(line));
     }
 
-    let answer = TEXT.replace("version 2", "version 3") + "question: 4.1.0\n";
+    let answer = ORDER_TEXT.replace("version 2", "version 3") + "question: 4.1.0\n";
     for text in [answer.replace("at: 2026-11-01T06:30:00Z\n", ""), answer.clone()] {
-        let message = people.signed(&text, &["anna", "bert"]);
-        let OrderVerdict::Verified(VerifiedOrder { action: wanted, .. }) = people.judge(&message, now) else {
+        let message = fixture.signed(&text, &["anna", "bert"]);
+        let OrderVerdict::Verified(VerifiedOrder { action, .. }) = fixture.verify(&message, now) else {
             panic!("refused")
         };
-        assert_eq!(wanted.question, "4.1.0".parse().ok());
+        assert_eq!(action.question, "4.1.0".parse().ok());
         assert!(matches!(
-            people.refusal(&message.replace("4.1.0", "4.2.1"), now),
+            fixture.refusal(&message.replace("4.1.0", "4.2.1"), now),
             RemoteOrderError::InvalidSignature(_)
         ));
     }
@@ -149,18 +152,18 @@ fn the_time_of_a_restore_is_signed_by_as_many_operators_as_the_plan() {
 /// SAFE-7
 #[test]
 #[ignore = "needs openssh-client"]
-fn what_an_operator_signed_just_now_for_this_host_is_taken() {
-    let people = People::new("");
-    let message = people.signed(TEXT, &["anna"]);
+fn a_fresh_signed_order_for_this_host_is_accepted() {
+    let fixture = Fixture::new("");
+    let message = fixture.signed(ORDER_TEXT, &["anna"]);
     for now in ["06:59:00", "07:00:00", "07:05:00"] {
-        let OrderVerdict::Verified(VerifiedOrder { action: wanted, signer: by, signed_text: text, .. }) =
-            people.judge(&message, now)
+        let OrderVerdict::Verified(VerifiedOrder { action, signer, signed_text, .. }) =
+            fixture.verify(&message, now)
         else {
             panic!("{now}")
         };
         let name = "h1".to_owned();
         assert_eq!(
-            wanted,
+            action,
             UnresolvedOrder {
                 kind: OrderKind::Fence,
                 subject: name,
@@ -171,105 +174,109 @@ fn what_an_operator_signed_just_now_for_this_host_is_taken() {
                 reason: "its BMC burnt".to_owned()
             }
         );
-        assert_eq!((by.as_str(), text.as_str()), ("anna (signed order)", message.as_str()));
+        assert_eq!((signer.as_str(), signed_text.as_str()), ("anna (signed order)", message.as_str()));
     }
-    let elsewhere = people.signed(&TEXT.replacen("to: h0", "to: h1", 1), &["anna"]);
-    assert_eq!(people.judge(&elsewhere, "07:01:00"), OrderVerdict::ForOtherHost);
+    let elsewhere = fixture.signed(&ORDER_TEXT.replacen("to: h0", "to: h1", 1), &["anna"]);
+    assert_eq!(fixture.verify(&elsewhere, "07:01:00"), OrderVerdict::ForOtherHost);
     assert_eq!(split_signatures(&message).1.len(), 1);
 }
 
-/// SAFE-7: unsigned, wrongly signed, altered, of another purpose, another cluster, too old, too young: nothing of it is done.
+/// SAFE-7: an order is refused if it is unsigned, wrongly signed, altered, signed for another purpose, meant
+/// for another cluster, expired, or dated in the future.
 #[test]
 #[ignore = "needs openssh-client"]
-fn everything_else_is_refused_by_name() {
-    let people = People::new("");
-    let sound = people.signed(TEXT, &["anna"]);
+fn invalid_orders_are_refused_with_a_specific_error() {
+    let fixture = Fixture::new("");
+    let valid = fixture.signed(ORDER_TEXT, &["anna"]);
     let now = "07:01:00";
-    assert_eq!(people.refusal(TEXT, now), RemoteOrderError::Unsigned);
-    assert_eq!(people.refusal("", now), RemoteOrderError::Malformed { line: 1 });
-    assert_eq!(people.refusal(&"x".repeat(7_000), now), RemoteOrderError::Malformed { line: 0 });
-    let judged = verify_order(b"\xff", &people.cluster, "h0", at(now));
-    assert!(matches!(judged, OrderVerdict::Refused { error: RemoteOrderError::Malformed { line: 0 }, .. }));
-    let forged = sound.replacen("about: h1", "about: h0", 1);
-    let anna = RemoteOrderError::InvalidSignature(host_off_statement::StatementError::Forged {
+    assert_eq!(fixture.refusal(ORDER_TEXT, now), RemoteOrderError::Unsigned);
+    assert_eq!(fixture.refusal("", now), RemoteOrderError::Malformed { line: 1 });
+    assert_eq!(fixture.refusal(&"x".repeat(7_000), now), RemoteOrderError::Malformed { line: 0 });
+    let verdict = verify_order(b"\xff", &fixture.cluster, "h0", time_of_day(now));
+    assert!(matches!(verdict, OrderVerdict::Refused { error: RemoteOrderError::Malformed { line: 0 }, .. }));
+    let forged = valid.replacen("about: h1", "about: h0", 1);
+    let forged_error = RemoteOrderError::InvalidSignature(host_off_statement::StatementError::Forged {
         operator: "anna".to_owned(),
     });
-    assert_eq!(people.refusal(&forged, now), anna);
-    let stranger = people.signed(TEXT, &["mallory"]);
+    assert_eq!(fixture.refusal(&forged, now), forged_error);
+    let stranger = fixture.signed(ORDER_TEXT, &["mallory"]);
     assert_eq!(
-        people.refusal(&stranger, now),
+        fixture.refusal(&stranger, now),
         RemoteOrderError::InvalidSignature(host_off_statement::StatementError::UnknownSigner)
     );
-    // One good signature does not carry a bad one.
-    let both = people.signed(TEXT, &["anna", "mallory"]);
+    // A valid signature does not make up for an invalid one.
+    let with_stranger = fixture.signed(ORDER_TEXT, &["anna", "mallory"]);
     assert_eq!(
-        people.refusal(&both, now),
+        fixture.refusal(&with_stranger, now),
         RemoteOrderError::InvalidSignature(host_off_statement::StatementError::UnknownSigner)
     );
-    let purpose =
-        TEXT.to_owned() + &keys::sign(&people.dir, "anna", host_off_statement::STATEMENT_NAMESPACE, TEXT);
-    assert!(people.refusal(&purpose, now).to_string().contains("made for another purpose"));
-    let cut = &sound[..sound.len() - 40];
+    let other_purpose = ORDER_TEXT.to_owned()
+        + &keys::sign(&fixture.dir, "anna", host_off_statement::STATEMENT_NAMESPACE, ORDER_TEXT);
+    assert!(fixture.refusal(&other_purpose, now).to_string().contains("made for another purpose"));
+    let truncated = &valid[..valid.len() - 40];
     assert!(matches!(
-        people.refusal(cut, now),
+        fixture.refusal(truncated, now),
         RemoteOrderError::InvalidSignature(host_off_statement::StatementError::InvalidSignature { .. })
     ));
-    let elsewhere = people.signed(&TEXT.replacen("edge-7", "edge-8", 1), &["anna"]);
+    let other_cluster = fixture.signed(&ORDER_TEXT.replacen("edge-7", "edge-8", 1), &["anna"]);
     assert_eq!(
-        people.refusal(&elsewhere, now),
+        fixture.refusal(&other_cluster, now),
         RemoteOrderError::OtherCluster { cluster: "edge-8".to_owned() }
     );
-    let nobody = people.signed(&TEXT.replacen("about: h1", "about: -", 1), &["anna"]);
-    assert!(matches!(people.refusal(&nobody, now), RemoteOrderError::Incomplete(_)));
-    let forever = people.signed(&TEXT.replacen("07:05:00", "07:11:00", 1), &["anna"]);
-    assert_eq!(people.refusal(&forever, now), RemoteOrderError::ValidityTooLong);
-    let backwards = people.signed(&TEXT.replacen("07:05:00", "06:59:00", 1), &["anna"]);
-    assert!(matches!(people.refusal(&backwards, now), RemoteOrderError::Expired { .. }));
-    // By the host's clock, which may be wrong by an hour: nothing is done, and that is why.
-    for (now, says) in [
+    let no_subject = fixture.signed(&ORDER_TEXT.replacen("about: h1", "about: -", 1), &["anna"]);
+    assert!(matches!(fixture.refusal(&no_subject, now), RemoteOrderError::Incomplete(_)));
+    let too_long = fixture.signed(&ORDER_TEXT.replacen("07:05:00", "07:11:00", 1), &["anna"]);
+    assert_eq!(fixture.refusal(&too_long, now), RemoteOrderError::ValidityTooLong);
+    let expires_before_creation = fixture.signed(&ORDER_TEXT.replacen("07:05:00", "06:59:00", 1), &["anna"]);
+    assert!(matches!(fixture.refusal(&expires_before_creation, now), RemoteOrderError::Expired { .. }));
+    // If the host's clock is wrong, the order is refused, and the message points to the clock.
+    for (now, expected) in [
         ("07:05:01", "Make a new command, or set the clock"),
         ("08:01:00", "Make a new command, or set the clock"),
         ("06:58:59", "made at 2026-11-01T07:00:00Z, but this host's time is 2026-11-01T06:58:59Z"),
         ("06:01:00", "Set the clock that is wrong"),
     ] {
-        let refusal = people.refusal(&sound, now).to_string();
-        assert!(refusal.contains(says), "{now}: {refusal}");
+        let refusal = fixture.refusal(&valid, now).to_string();
+        assert!(refusal.contains(expected), "{now}: {refusal}");
     }
-    let OrderVerdict::Refused { signer: by, signed_text: text, .. } = people.judge(&sound, "08:01:00") else {
+    let OrderVerdict::Refused { signer, signed_text, .. } = fixture.verify(&valid, "08:01:00") else {
         panic!()
     };
     assert_eq!(
-        (by.as_deref(), text),
-        (Some("anna (signed order)"), Some(sound.clone())),
+        (signer.as_deref(), signed_text),
+        (Some("anna (signed order)"), Some(valid.clone())),
         "it is on the record whole"
     );
-    let OrderVerdict::Refused { signer: by, signed_text: text, order: written, .. } =
-        people.judge(&stranger, now)
-    else {
+    let OrderVerdict::Refused { signer, signed_text, order, .. } = fixture.verify(&stranger, now) else {
         panic!()
     };
     assert!(
-        by.is_none() && text.is_none() && written.is_some(),
+        signer.is_none() && signed_text.is_none() && order.is_some(),
         "of a stranger's nothing is kept but what it asks"
     );
 }
 
-/// SAFE-7: two different people, where the policy says so.
+/// SAFE-7: where the policy requires two signatures, they must come from different operators.
 #[test]
 #[ignore = "needs openssh-client"]
-fn two_operators_are_two() {
-    let people = People::new("\"fence\", \"disarm\"");
+fn two_signatures_must_come_from_different_operators() {
+    let fixture = Fixture::new("\"fence\", \"disarm\"");
     let now = "07:01:00";
     let too_few = RemoteOrderError::TooFewOperators { signer: "anna".to_owned(), kind: OrderKind::Fence };
-    assert_eq!(people.refusal(&people.signed(TEXT, &["anna"]), now), too_few);
-    assert_eq!(people.refusal(&people.signed(TEXT, &["anna", "anna"]), now), too_few, "and not one twice");
-    let OrderVerdict::Verified(both) = people.judge(&people.signed(TEXT, &["anna", "bert"]), now) else {
+    assert_eq!(fixture.refusal(&fixture.signed(ORDER_TEXT, &["anna"]), now), too_few);
+    assert_eq!(
+        fixture.refusal(&fixture.signed(ORDER_TEXT, &["anna", "anna"]), now),
+        too_few,
+        "and not one twice"
+    );
+    let OrderVerdict::Verified(both) = fixture.verify(&fixture.signed(ORDER_TEXT, &["anna", "bert"]), now)
+    else {
         panic!()
     };
     assert_eq!(both.signer, "anna and bert (signed order)");
-    let drain = TEXT.replacen("order: fence", "order: drain", 1);
+    let drain = ORDER_TEXT.replacen("order: fence", "order: drain", 1);
     assert!(
-        matches!(people.judge(&people.signed(&drain, &["bert"]), now), OrderVerdict::Verified(_)),
+        matches!(fixture.verify(&fixture.signed(&drain, &["bert"]), now), OrderVerdict::Verified(_)),
         "others take one"
     );
 }
@@ -278,193 +285,218 @@ fn path(dir: &TempDir, name: &str) -> &'static Path {
     Box::leak(dir.path().join(name).into_boxed_path())
 }
 
-fn numbered(nonce: u32, made: &str) -> SignableOrder {
-    let made = at(made);
+fn numbered_order(nonce: u32, created_at: &str) -> SignableOrder {
+    let created_at = time_of_day(created_at);
     SignableOrder {
         nonce: format!("{nonce:032x}"),
-        created_at: made,
-        expires_at: made + Duration::from_secs(300),
-        ..written()
+        created_at,
+        expires_at: created_at + Duration::from_secs(300),
+        ..example_order()
     }
 }
 
-/// SAFE-7: over a restart of the agent, and whatever its clock does.
+/// SAFE-7: this holds across a restart of the agent, and even if the host's clock jumps.
 #[test]
-fn an_order_is_taken_once() {
+fn an_order_can_be_used_only_once() {
     let dir = TempDir::new();
     let path = path(&dir, "orders");
     let mut used = UsedOrders::new(path);
-    let now = at("07:01:00");
-    used.mark_used(&numbered(1, "07:00:00"), now).unwrap();
-    assert_eq!(used.mark_used(&numbered(1, "07:00:00"), now), Err(RemoteOrderError::Replayed));
-    used.mark_used(&numbered(2, "07:01:30"), now).unwrap();
-    let mut again = UsedOrders::new(path);
+    let now = time_of_day("07:01:00");
+    used.mark_used(&numbered_order(1, "07:00:00"), now).unwrap();
+    assert_eq!(used.mark_used(&numbered_order(1, "07:00:00"), now), Err(RemoteOrderError::Replayed));
+    used.mark_used(&numbered_order(2, "07:01:30"), now).unwrap();
+    let mut restarted = UsedOrders::new(path);
     for nonce in [1, 2] {
-        assert_eq!(again.mark_used(&numbered(nonce, "07:00:00"), now), Err(RemoteOrderError::Replayed));
+        assert_eq!(
+            restarted.mark_used(&numbered_order(nonce, "07:00:00"), now),
+            Err(RemoteOrderError::Replayed)
+        );
     }
-    // A clock that runs away and comes back makes it forget nothing that could still count.
-    assert_eq!(again.mark_used(&numbered(1, "07:00:00"), at("09:00:00")), Err(RemoteOrderError::Replayed));
-    again.mark_used(&numbered(3, "07:30:00"), at("07:30:00")).unwrap();
-    let kept = std::fs::read_to_string(path).unwrap();
-    assert!(!kept.contains(&format!("{:032x}", 1)) && kept.contains(&format!("{:032x}", 3)), "{kept}");
-    let back = again.mark_used(&numbered(1, "07:00:00"), at("07:01:00")).unwrap_err();
-    assert!(matches!(back, RemoteOrderError::ClockWentBack { .. }), "{back}");
+    // A clock that jumps ahead does not remove a nonce that could be valid again when the clock is corrected.
+    assert_eq!(
+        restarted.mark_used(&numbered_order(1, "07:00:00"), time_of_day("09:00:00")),
+        Err(RemoteOrderError::Replayed)
+    );
+    restarted.mark_used(&numbered_order(3, "07:30:00"), time_of_day("07:30:00")).unwrap();
+    let stored = std::fs::read_to_string(path).unwrap();
+    assert!(!stored.contains(&format!("{:032x}", 1)) && stored.contains(&format!("{:032x}", 3)), "{stored}");
+    let error = restarted.mark_used(&numbered_order(1, "07:00:00"), time_of_day("07:01:00")).unwrap_err();
+    assert!(matches!(error, RemoteOrderError::ClockWentBack { .. }), "{error}");
 }
 
 #[test]
-fn an_order_that_cannot_be_noted_is_not_taken() {
+fn an_order_that_cannot_be_recorded_as_used_is_refused() {
     let dir = TempDir::new();
-    let now = at("07:01:00");
+    let now = time_of_day("07:01:00");
     let mut nowhere = UsedOrders::new(path(&dir, "gone/orders"));
-    let error = nowhere.mark_used(&numbered(1, "07:00:00"), now).unwrap_err().to_string();
+    let error = nowhere.mark_used(&numbered_order(1, "07:00:00"), now).unwrap_err().to_string();
     assert!(error.contains("could not be recorded as used") && error.contains("gone/orders"), "{error}");
     let torn = path(&dir, "torn");
     std::fs::write(torn, "{\"newest_ms\":1,").unwrap();
-    let error = UsedOrders::new(torn).mark_used(&numbered(1, "07:00:00"), now).unwrap_err().to_string();
+    let error = UsedOrders::new(torn).mark_used(&numbered_order(1, "07:00:00"), now).unwrap_err().to_string();
     assert!(error.contains("torn is damaged"), "{error}");
     let many = path(&dir, "many");
     let mut used = UsedOrders::new(many);
     for nonce in 0..256 {
-        used.mark_used(&numbered(nonce, "07:00:00"), now).unwrap();
+        used.mark_used(&numbered_order(nonce, "07:00:00"), now).unwrap();
     }
-    let full = used.mark_used(&numbered(256, "07:00:00"), now).unwrap_err();
+    let full = used.mark_used(&numbered_order(256, "07:00:00"), now).unwrap_err();
     assert!(full.to_string().contains("the limit of 256 commands"), "{full}");
 }
 
-/// The orders that the run loop of the test received: the order, its signer, its words, and when it came.
-type Handed = mpsc::UnboundedReceiver<(Result<UnresolvedOrder, String>, String, String, Time)>;
+/// An order as the fake run loop has received it.
+struct SubmittedOrder {
+    action: Result<UnresolvedOrder, String>,
+    signer: String,
+    description: String,
+    received_at: Time,
+}
 
-/// Takes these messages; what was handed to the run loop, what was said back, and the counters.
-fn take(people: &People, messages: Vec<String>) -> (Handed, Vec<OrderAnswer>, Arc<Counters>) {
+/// Passes `messages` to a receiver. Returns the orders that reached the run loop, the answers to the broker,
+/// and the counters.
+fn receive(
+    fixture: &Fixture,
+    messages: Vec<String>,
+) -> (mpsc::UnboundedReceiver<SubmittedOrder>, Vec<OrderAnswer>, Arc<Counters>) {
     run_async(async {
-        let (requests, mut asked) = mpsc::channel(4);
-        let (out, mut said) = mpsc::channel(256);
-        let (hand, handed) = mpsc::unbounded_channel();
+        let (requests, mut request_receiver) = mpsc::channel(4);
+        let (outbox, mut outbox_receiver) = mpsc::channel(256);
+        let (submit, submitted) = mpsc::unbounded_channel();
         let counters = Arc::new(Counters::default());
-        let orders = RemoteOrderReceiver {
-            cluster: people.cluster.clone(),
+        let receiver = RemoteOrderReceiver {
+            cluster: fixture.cluster.clone(),
             host: "h0".to_owned(),
-            used_orders: Arc::new(Mutex::new(UsedOrders::new(path(&people.dir, "orders")))),
+            used_orders: Arc::new(Mutex::new(UsedOrders::new(path(&fixture.dir, "orders")))),
             requests,
-            outbox: out.downgrade(),
+            outbox: outbox.downgrade(),
             counters: counters.clone(),
         };
-        let (send, heard) = mpsc::channel(messages.len().max(1));
+        let (message_sender, message_receiver) = mpsc::channel(messages.len().max(1));
         for message in messages {
-            send.send(message.into_bytes()).await.unwrap();
+            message_sender.message_sender(message.into_bytes()).await.unwrap();
         }
-        drop(send);
+        drop(message_sender);
         let run_loop = async {
             while let Some(ApiRequest::RemoteOrder(ReceivedRemoteOrder {
-                action: wanted,
-                signer: by,
-                description: order,
-                received_at: given,
+                action,
+                signer,
+                description,
+                received_at,
                 reply,
                 ..
-            })) = asked.recv().await
+            })) = request_receiver.recv().await
             {
-                let outcome = match &wanted {
+                let outcome = match &action {
                     Ok(_) => OrderResponse::Accepted { message: "the fence of h1 has begun".to_owned() },
-                    Err(why) => OrderResponse::refused(why.clone()),
+                    Err(reason) => OrderResponse::refused(reason.clone()),
                 };
-                hand.send((wanted, by, order, given)).unwrap();
-                reply.send(outcome).unwrap();
+                submit.message_sender(SubmittedOrder { action, signer, description, received_at }).unwrap();
+                reply.message_sender(outcome).unwrap();
             }
         };
-        tokio::join!(orders.run(heard), run_loop);
-        drop((out, hand));
+        tokio::join!(receiver.run(message_receiver), run_loop);
+        drop((outbox, submit));
         let mut answers = Vec::new();
-        while let Ok(TelemetryMessage::OrderAnswer(answer)) = said.try_recv() {
+        while let Ok(TelemetryMessage::OrderAnswer(answer)) = outbox_receiver.try_recv() {
             answers.push(serde_json::from_slice(&answer).unwrap());
         }
-        (handed, answers, counters)
+        (submitted, answers, counters)
     })
 }
 
-fn fresh() -> String {
-    let made = SystemTime::now();
-    SignableOrder { created_at: made, expires_at: made + Duration::from_secs(300), ..written() }.text()
+fn fresh_order_text() -> String {
+    let created_at = SystemTime::now();
+    SignableOrder { created_at, expires_at: created_at + Duration::from_secs(300), ..example_order() }.text()
 }
 
 #[test]
 #[ignore = "needs openssh-client"]
-fn an_order_is_done_once_and_each_answer_says_why() {
-    let people = People::new("");
-    let message = people.signed(&fresh(), &["anna"]);
-    let old = people.signed(TEXT, &["bert"]);
-    let (mut handed, answers, counters) = take(&people, vec![message.clone(), message, old, fresh()]);
-    let taken = handed.try_recv().unwrap();
-    assert!(taken.0.is_ok() && taken.1 == "anna (signed order)");
-    for (why, by, order) in [
+fn an_order_is_carried_out_once_and_each_refusal_gives_its_reason() {
+    let fixture = Fixture::new("");
+    let message = fixture.signed(&fresh_order_text(), &["anna"]);
+    let expired = fixture.signed(ORDER_TEXT, &["bert"]);
+    let (mut submitted, answers, counters) =
+        receive(&fixture, vec![message.clone(), message, expired, fresh_order_text()]);
+    let accepted_order = submitted.try_recv().unwrap();
+    assert!(accepted_order.action.is_ok() && accepted_order.signer == "anna (signed order)");
+    for (reason, expected_signer, expected_description) in [
         ("this command was accepted before", "anna (signed order)", "fence h1 (its BMC burnt)"),
         ("expired at", "bert (signed order)", "fence h1 (its BMC burnt)"),
         ("the command is not signed", "unknown", "a command without an operator's signature"),
     ] {
-        let (wanted, who, asked, _) = handed.try_recv().unwrap();
-        let refused = wanted.unwrap_err();
-        assert!(refused.contains(why) && who == by && asked == order, "{refused} {who} {asked}");
+        let SubmittedOrder { action, signer, description, .. } = submitted.try_recv().unwrap();
+        let refused = action.unwrap_err();
+        assert!(
+            refused.contains(reason) && signer == expected_signer && description == expected_description,
+            "{refused} {signer} {description}"
+        );
     }
-    assert!(handed.try_recv().is_err());
-    let said: Vec<(bool, &str)> =
+    assert!(submitted.try_recv().is_err());
+    let outcomes: Vec<(bool, &str)> =
         answers.iter().map(|answer| (answer.accepted, answer.message.as_str())).collect();
-    assert_eq!(said[0], (true, "the fence of h1 has begun"));
-    assert!(said[1..].iter().all(|(accepted, _)| !accepted) && said.len() == 4, "{said:?}");
-    assert!(answers.iter().all(|answer| answer.nonce == written().nonce && answer.schema == SCHEMA_VERSION));
+    assert_eq!(outcomes[0], (true, "the fence of h1 has begun"));
+    assert!(outcomes[1..].iter().all(|(accepted, _)| !accepted) && outcomes.len() == 4, "{outcomes:?}");
+    assert!(
+        answers.iter().all(|answer| answer.nonce == example_order().nonce && answer.schema == SCHEMA_VERSION)
+    );
     assert_eq!(counters.remote_orders_accepted.value(), 1);
-    for why in [OrderRefusalKind::Replayed, OrderRefusalKind::Expired, OrderRefusalKind::Unsigned] {
-        assert_eq!(counters.refused_orders(why), 1, "{why:?}");
+    for reason in [OrderRefusalKind::Replayed, OrderRefusalKind::Expired, OrderRefusalKind::Unsigned] {
+        assert_eq!(counters.refused_orders(reason), 1, "{reason:?}");
     }
 }
 
-/// SAFE-12: who may write to the broker fills no journal, and everything is counted.
+/// SAFE-12: a client of the broker cannot fill the audit log, but all its messages are counted.
 #[test]
 #[ignore = "needs openssh-client"]
-fn a_flood_is_counted_and_told_a_few_times() {
-    let people = People::new("");
-    let (mut handed, answers, counters) = take(&people, vec![fresh(); 200]);
-    let mut told = 0;
-    while handed.try_recv().is_ok() {
-        told += 1;
+fn a_flood_of_invalid_orders_is_counted_in_full_but_reported_only_up_to_the_limit() {
+    let fixture = Fixture::new("");
+    let (mut submitted, answers, counters) = receive(&fixture, vec![fresh_order_text(); 200]);
+    let mut reported = 0;
+    while submitted.try_recv().is_ok() {
+        reported += 1;
     }
-    assert_eq!((told, answers.len()), (16, 16));
+    assert_eq!((reported, answers.len()), (16, 16));
     assert_eq!(counters.refused_orders(OrderRefusalKind::Unsigned), 200);
 }
 
 #[test]
-fn refusals_are_told_again_after_a_while_with_how_many_there_were() {
-    let begin = Instant::now();
-    let mut refusals = RefusalReportLimiter { remaining_reports: 1, refilled_at: begin, suppressed_count: 0 };
-    assert_eq!(refusals.try_report(begin), Some(0));
-    assert_eq!([(); 3].map(|()| refusals.try_report(begin)), [None; 3]);
-    assert_eq!(refusals.try_report(begin + Duration::from_secs(11)), Some(3));
+fn reporting_resumes_after_a_pause_with_the_number_of_suppressed_refusals() {
+    let start = Instant::now();
+    let mut refusals = RefusalReportLimiter { remaining_reports: 1, refilled_at: start, suppressed_count: 0 };
+    assert_eq!(refusals.try_report(start), Some(0));
+    assert_eq!([(); 3].map(|()| refusals.try_report(start)), [None; 3]);
+    assert_eq!(refusals.try_report(start + Duration::from_secs(11)), Some(3));
 }
 
-/// SAFE-7: neither after its end nor, by the run loop's own rule, long after it came.
+/// SAFE-7: the order is checked again after the write. Its time of arrival is taken before the write, so that
+/// the run loop can apply its own deadline.
 #[test]
 #[ignore = "needs openssh-client"]
-fn an_order_that_the_disk_held_back_past_its_end_is_refused() {
-    let people = People::new("");
-    let made = SystemTime::now();
-    let expires = made + Duration::from_secs(2);
-    let message = people
-        .signed(&SignableOrder { created_at: made, expires_at: expires, ..written() }.text(), &["anna"]);
-    // Reading it blocks until somebody writes.
-    let disk = path(&people.dir, "orders");
-    nix::unistd::mkfifo(disk, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    let hung = std::thread::spawn(move || {
-        while SystemTime::now() <= expires {
+fn an_order_that_expires_while_waiting_for_the_disk_is_refused() {
+    let fixture = Fixture::new("");
+    let created_at = SystemTime::now();
+    let expires_at = created_at + Duration::from_secs(2);
+    let message =
+        fixture.signed(&SignableOrder { created_at, expires_at, ..example_order() }.text(), &["anna"]);
+    // The file of used orders is a FIFO, so reading it blocks until the other thread writes.
+    let fifo = path(&fixture.dir, "orders");
+    nix::unistd::mkfifo(fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let slow_disk = std::thread::spawn(move || {
+        while SystemTime::now() <= expires_at {
             std::thread::yield_now();
         }
-        let until = Time(boottime_ms());
-        std::fs::write(disk, "{\"newest_ms\":0,\"taken\":[]}").unwrap();
-        until
+        let unblocked_at = Time(boottime_ms());
+        std::fs::write(fifo, "{\"newest_ms\":0,\"taken\":[]}").unwrap();
+        unblocked_at
     });
-    let (mut handed, answers, counters) = take(&people, vec![message]);
-    let (wanted, by, _, given) = handed.try_recv().unwrap();
-    let why = wanted.unwrap_err();
-    assert!(why.contains("the command expired at") && by == "anna (signed order)", "{why} {by}");
-    assert!(given < hung.join().unwrap(), "it came before the disk answered");
+    let (mut submitted, answers, counters) = receive(&fixture, vec![message]);
+    let SubmittedOrder { action, signer, received_at, .. } = submitted.try_recv().unwrap();
+    let reason = action.unwrap_err();
+    assert!(
+        reason.contains("the command expired at") && signer == "anna (signed order)",
+        "{reason} {signer}"
+    );
+    assert!(received_at < slow_disk.join().unwrap(), "it came before the disk answered");
     assert!(!answers[0].accepted);
     assert_eq!(counters.refused_orders(OrderRefusalKind::Expired), 1);
 }

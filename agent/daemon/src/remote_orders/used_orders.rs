@@ -1,8 +1,10 @@
-//! Which orders were taken: a file of `/var/lib/palisade`, written and synced before anything is done for an order, so that none is
-//! taken twice, over a crash and a boot neither.
+//! Protects against replays of signed orders (operators' commands that arrive through the broker).
 //!
-//! The host's clock never makes it forget an order. An order is forgotten once a later order was made long enough after it, by the time of
-//! the signer.
+//! Each order has a random nonce. Before an order is carried out, its nonce is written and synced to a file
+//! in `/var/lib/palisade`, so the order cannot be used twice, even after a crash or a reboot.
+//!
+//! Old nonces are not removed according to this host's clock, which may be wrong. A nonce is removed only
+//! when its order had expired well before the signed creation time of a newer order.
 
 use std::fs;
 use std::io;
@@ -17,18 +19,20 @@ use serde::{Deserialize, Serialize};
 
 use super::verification::{MAX_CLOCK_SKEW, RemoteOrderError};
 
-/// Orders that count at once: more within ten minutes are refused.
-const KEPT_MAX: usize = 256;
+/// The maximum number of stored nonces. An order is valid for ten minutes at most, so this limits the number
+/// of orders in that time.
+const MAX_STORED_ORDERS: usize = 256;
 
 /// The file's content.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Content {
-    /// When the newest order that was taken was made, in ms since 1970.
+    /// The creation time of the newest used order, in Unix milliseconds.
     newest_ms: u64,
     taken: Vec<Taken>,
 }
 
+/// A used order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Taken {
@@ -36,10 +40,10 @@ struct Taken {
     expires_ms: u64,
 }
 
-/// The orders that were taken and could come again.
+/// The used orders that could still be replayed.
 pub(crate) struct UsedOrders {
     path: &'static Path,
-    /// Absent until the file has been read.
+    /// The cached content of the file, or `None` if the file has to be read.
     content: Option<Content>,
 }
 
@@ -48,77 +52,80 @@ impl UsedOrders {
         Self { path, content: None }
     }
 
-    /// Writes down that this order is taken.
+    /// Records on the disk that `order` has been used.
     ///
     /// # Errors
-    /// It was before; or nobody could know the next time.
+    /// Fails if the order was already used, if this host's clock has gone back, or if the order cannot be
+    /// recorded.
     pub(super) fn mark_used(
         &mut self,
-        written: &SignableOrder,
+        order: &SignableOrder,
         now: SystemTime,
     ) -> Result<(), RemoteOrderError> {
-        let before = match self.content.take() {
+        let previous = match self.content.take() {
             Some(content) => content,
             None => read(self.path).map_err(RemoteOrderError::NotRecorded)?,
         };
-        let next = before.with(written, now);
-        let stored = next.and_then(|next| {
-            let failed =
-                |error: io::Error| RemoteOrderError::NotRecorded(format!("{}: {error}", self.path.display()));
-            write(self.path, &next).map(|()| next).map_err(failed)
+        let stored = previous.with_order(order, now).and_then(|updated| match write(self.path, &updated) {
+            Ok(()) => Ok(updated),
+            Err(error) => Err(RemoteOrderError::NotRecorded(format!("{}: {error}", self.path.display()))),
         });
         match stored {
-            Ok(next) => {
-                self.content = Some(next);
+            Ok(updated) => {
+                self.content = Some(updated);
                 Ok(())
             }
-            // A write that failed may have been one: what the file holds is read again.
-            Err(refusal @ RemoteOrderError::NotRecorded(_)) => Err(refusal),
-            Err(refusal) => {
-                self.content = Some(before);
-                Err(refusal)
+            // A failed write may still have changed the file, so the cache stays empty and the file is read
+            // again next time.
+            Err(error @ RemoteOrderError::NotRecorded(_)) => Err(error),
+            Err(error) => {
+                self.content = Some(previous);
+                Err(error)
             }
         }
     }
 }
 
 impl Content {
-    fn with(&self, written: &SignableOrder, now: SystemTime) -> Result<Self, RemoteOrderError> {
-        let (made_ms, now_ms) = (unix_ms(written.created_at), unix_ms(now));
-        let ahead_ms = duration_ms(MAX_CLOCK_SKEW);
-        if now_ms.saturating_add(ahead_ms) < self.newest_ms {
+    /// Returns the content with `order` added, and without the nonces that are no longer needed.
+    fn with_order(&self, order: &SignableOrder, now: SystemTime) -> Result<Self, RemoteOrderError> {
+        let created_ms = unix_ms(order.created_at);
+        let now_ms = unix_ms(now);
+        let max_skew_ms = duration_ms(MAX_CLOCK_SKEW);
+        if now_ms.saturating_add(max_skew_ms) < self.newest_ms {
             let newest = from_unix_ms(self.newest_ms);
             return Err(RemoteOrderError::ClockWentBack { newest_order_at: newest, now });
         }
-        if self.taken.iter().any(|taken| taken.nonce == written.nonce) {
+        if self.taken.iter().any(|entry| entry.nonce == order.nonce) {
             return Err(RemoteOrderError::Replayed);
         }
-        let newest_ms = self.newest_ms.max(made_ms);
-        // Whoever still counted with one of these would be refused by the rule above.
+        let newest_ms = self.newest_ms.max(created_ms);
+        // A removed order cannot be replayed: for it to look unexpired, the clock would have to be so far
+        // behind `newest_ms` that the first check above fails.
         let mut taken: Vec<Taken> = self
             .taken
             .iter()
-            .filter(|taken| taken.expires_ms.saturating_add(ahead_ms) >= newest_ms)
+            .filter(|entry| entry.expires_ms.saturating_add(max_skew_ms) >= newest_ms)
             .cloned()
             .collect();
-        if taken.len() >= KEPT_MAX {
+        if taken.len() >= MAX_STORED_ORDERS {
             return Err(RemoteOrderError::NotRecorded(format!(
-                "the limit of {KEPT_MAX} commands within ten minutes is reached. Wait ten minutes, then make a new command"
+                "the limit of {MAX_STORED_ORDERS} commands within ten minutes is reached. Wait ten minutes, then make a new command"
             )));
         }
-        taken.push(Taken { nonce: written.nonce.clone(), expires_ms: unix_ms(written.expires_at) });
+        taken.push(Taken { nonce: order.nonce.clone(), expires_ms: unix_ms(order.expires_at) });
         Ok(Self { newest_ms, taken })
     }
 }
 
-/// Nothing there: no order has been taken on this host.
+/// Reads the file. A missing file means that this host has not used any order yet.
 fn read(path: &Path) -> Result<Content, String> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Content::default()),
         Err(error) => return Err(format!("{}: {error}", path.display())),
     };
-    ACCEPTED_ORDERS.check_version(&bytes).map_err(|newer| format!("{}: {newer}", path.display()))?;
+    ACCEPTED_ORDERS.check_version(&bytes).map_err(|error| format!("{}: {error}", path.display()))?;
     serde_json::from_slice(&bytes).map_err(|error| {
         let path = path.display();
         format!("{path} is damaged ({error}). Wait until ten minutes have passed since the last signed command, then delete the file")

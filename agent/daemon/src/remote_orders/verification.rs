@@ -1,7 +1,9 @@
-//! Whether a message is an order that this host is to take: pure, given what time it is.
+//! Verifies that a message from the MQTT broker is a valid *order*, that is, an operator's signed command for
+//! this host.
 //!
-//! Never: whether it was taken before, which is the disk's to say ([`super::used_orders`]), or whether what it asks is possible now, which is
-//! the engine's.
+//! This module checks the format, the signatures, the validity period and the number of signers. It does no
+//! I/O. [`super::used_orders`] rejects an order that was already used, and the engine decides whether the
+//! order can be carried out.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -15,92 +17,96 @@ use palisade_config::{Cluster, Operator, OrderKind};
 
 use crate::counters::OrderRefusalKind;
 
-/// So much the clocks of an operator and of a host may differ.
+/// The maximum difference between the clocks of an operator and a host.
 pub(super) const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
-/// More signatures than any policy asks for are not looked at.
-const SIGNATURES_MAX: usize = 4;
+/// A message with more signatures is rejected without verifying any. No policy requires this many.
+const MAX_SIGNATURES: usize = 4;
+/// The line number in [`RemoteOrderError::Malformed`] if the message is too long or is not UTF-8.
+const WHOLE_MESSAGE: usize = 0;
 
-/// The judgement of a message.
+/// The result of [`verify_order`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OrderVerdict {
-    /// For another host's agent.
+    /// The order is addressed to another host.
     ForOtherHost,
-    /// Authentic, fresh and signed by enough.
+    /// The order is authentic, has not expired, and is signed by enough operators.
     Verified(VerifiedOrder),
-    /// None that is taken.
+    /// The message must not be acted on.
     Refused {
         error: RemoteOrderError,
-        /// The order, if the message is one.
+        /// The parsed order, if the message could be parsed.
         order: Option<SignableOrder>,
-        /// Who has signed it, and the whole of it, if an operator has.
+        /// The names of the signers, if all signatures are valid.
         signer: Option<String>,
+        /// The whole message, if all signatures are valid.
         signed_text: Option<String>,
     },
 }
 
-/// An order to be taken, unless it was before.
+/// An order that may be carried out, unless it was already used.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct VerifiedOrder {
     pub(super) order: SignableOrder,
     pub(super) action: UnresolvedOrder,
-    /// Who signed it.
+    /// The names of the signers, for the audit log.
     pub(super) signer: String,
-    /// Word by word, with the signatures.
+    /// The whole message, including the signatures.
     pub(super) signed_text: String,
 }
 
-/// Why an order is not taken.
+/// The reason why an order is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RemoteOrderError {
-    /// The text is none that this version writes.
+    /// The message does not have the format of an order.
     Malformed {
-        /// The line that is missing or otherwise, from 1; 0: it is too long, or no text.
+        /// The number of the first missing or invalid line, starting at 1, or [`WHOLE_MESSAGE`].
         line: usize,
     },
-    /// Something that such an order needs is missing, or too much.
+    /// The order has missing or superfluous arguments, or too many signatures.
     Incomplete(String),
-    /// It is for another cluster.
+    /// The order is for another cluster.
     OtherCluster {
-        /// Which.
+        /// The name of that cluster.
         cluster: String,
     },
-    /// Nobody signed.
+    /// The order has no signature.
     Unsigned,
-    /// A signature under it is none of an operator's over this text.
+    /// A signature does not match the text, or is not from a configured operator.
     InvalidSignature(host_off_statement::StatementError),
-    /// The policy asks for more people.
+    /// The configuration requires more signers for this kind of order.
     TooFewOperators {
-        /// Who has signed.
+        /// The name of the operator who has signed.
         signer: String,
-        /// Which order takes two.
+        /// The kind of the order.
         kind: OrderKind,
     },
-    /// It counts for longer than any may.
+    /// The order's validity period exceeds [`VALIDITY_MAX`].
     ValidityTooLong,
-    /// It was made in the future.
+    /// The order's creation time is in the future.
     Early {
-        /// When it says that it was made.
-        made: SystemTime,
+        /// The creation time that the order states.
+        created_at: SystemTime,
         /// The time on this host.
         now: SystemTime,
     },
-    /// Its time is over.
+    /// The order has expired.
     Expired {
-        /// When it was.
-        expires: SystemTime,
+        /// The expiry time that the order states.
+        expires_at: SystemTime,
         /// The time on this host.
         now: SystemTime,
     },
-    /// It was taken before.
+    /// The order has already been used.
     Replayed,
-    /// A later order was taken at a time that this host's clock has yet to reach.
+    /// This host's clock is behind the creation time of an order that was already used, so a replay could go
+    /// undetected.
     ClockWentBack {
-        /// When the newest order that was taken was made.
+        /// The creation time of the newest used order.
         newest_order_at: SystemTime,
         /// The time on this host.
         now: SystemTime,
     },
-    /// That it was taken cannot be written down.
+    /// The order could not be recorded as used.
     NotRecorded(String),
 }
 
@@ -125,7 +131,7 @@ impl fmt::Display for RemoteOrderError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let time = |time: &SystemTime| humantime::format_rfc3339_seconds(*time);
         match self {
-            Self::Malformed { line: 0 } => {
+            Self::Malformed { line: WHOLE_MESSAGE } => {
                 f.write_str("the message is not a valid command: it is too long, or is not text")
             }
             Self::Malformed { line } => {
@@ -134,16 +140,16 @@ impl fmt::Display for RemoteOrderError {
                     "line {line} of the command is not valid. Make the command with the agent's version of `palisade`"
                 )
             }
-            Self::Incomplete(what) => write!(f, "the command is not valid: {what}"),
-            Self::OtherCluster { cluster: says } => {
-                write!(f, "the command is for another cluster, `{says}`")
+            Self::Incomplete(problem) => write!(f, "the command is not valid: {problem}"),
+            Self::OtherCluster { cluster } => {
+                write!(f, "the command is for another cluster, `{cluster}`")
             }
             Self::Unsigned => f.write_str("the command is not signed. Run `palisade order sign`"),
             Self::InvalidSignature(refusal) => write!(f, "{refusal}"),
-            Self::TooFewOperators { signer: by, kind: verb } => write!(
+            Self::TooFewOperators { signer, kind } => write!(
                 f,
-                "`{}` needs the signatures of two operators, and only {by} has signed. A second operator must run `palisade order sign`",
-                verb.name
+                "`{}` needs the signatures of two operators, and only {signer} has signed. A second operator must run `palisade order sign`",
+                kind.name
             ),
             Self::ValidityTooLong => {
                 write!(
@@ -152,26 +158,26 @@ impl fmt::Display for RemoteOrderError {
                     VALIDITY_MAX.as_secs() / 60
                 )
             }
-            Self::Early { made, now } => write!(
+            Self::Early { created_at, now } => write!(
                 f,
                 "the command was made at {}, but this host's time is {}. Set the clock that is wrong",
-                time(made),
+                time(created_at),
                 time(now)
             ),
-            Self::Expired { expires, now } => write!(
+            Self::Expired { expires_at, now } => write!(
                 f,
                 "the command expired at {}, and this host's time is {}. Make a new command, or set the clock that is wrong",
-                time(expires),
+                time(expires_at),
                 time(now)
             ),
             Self::Replayed => {
                 f.write_str("this command was accepted before, and is valid only once. Make a new one")
             }
-            Self::ClockWentBack { newest_order_at: newest, now } => write!(
+            Self::ClockWentBack { newest_order_at, now } => write!(
                 f,
                 "this host's clock shows {}, but this host has already accepted a command that was made at {}. Correct the clock",
                 time(now),
-                time(newest)
+                time(newest_order_at)
             ),
             Self::NotRecorded(error) => {
                 write!(
@@ -183,51 +189,44 @@ impl fmt::Display for RemoteOrderError {
     }
 }
 
+/// Verifies a message that the host named `host` has received at the time `now`.
 pub(super) fn verify_order(message: &[u8], cluster: &Cluster, host: &str, now: SystemTime) -> OrderVerdict {
-    let refused = |refusal, written| OrderVerdict::Refused {
-        error: refusal,
-        order: written,
-        signer: None,
-        signed_text: None,
-    };
-    let Some(message) = std::str::from_utf8(message).ok().filter(|text| text.len() <= MESSAGE_BYTES_MAX)
-    else {
-        return refused(RemoteOrderError::Malformed { line: 0 }, None);
+    let refuse_unauthenticated =
+        |error, order| OrderVerdict::Refused { error, order, signer: None, signed_text: None };
+    let message = match std::str::from_utf8(message) {
+        Ok(message) if message.len() <= MESSAGE_BYTES_MAX => message,
+        Ok(_) | Err(_) => {
+            return refuse_unauthenticated(RemoteOrderError::Malformed { line: WHOLE_MESSAGE }, None);
+        }
     };
     let (text, signatures) = split_signatures(message);
-    let written = match SignableOrder::parse(text) {
-        Ok(written) => written,
-        Err(line) => return refused(RemoteOrderError::Malformed { line }, None),
+    let order = match SignableOrder::parse(text) {
+        Ok(order) => order,
+        Err(line) => return refuse_unauthenticated(RemoteOrderError::Malformed { line }, None),
     };
-    if written.recipient_host != host {
+    if order.recipient_host != host {
         return OrderVerdict::ForOtherHost;
     }
-    let by = match signers(cluster, text, &signatures) {
-        Ok(by) => by,
-        Err(refusal) => return refused(refusal, Some(written)),
+    let signers = match verify_signatures(cluster, text, &signatures) {
+        Ok(signers) => signers,
+        Err(error) => return refuse_unauthenticated(error, Some(order)),
     };
-    let (names, text) = (named(&by), message.to_owned());
-    match allowed(&written, cluster, &by, now) {
-        Ok(wanted) => OrderVerdict::Verified(VerifiedOrder {
-            order: written,
-            action: wanted,
-            signer: format!("{names} (signed order)"),
-            signed_text: text,
-        }),
-        Err(refusal) => {
-            let by = Some(format!("{names} (signed order)"));
-            OrderVerdict::Refused {
-                error: refusal,
-                order: Some(written),
-                signer: by,
-                signed_text: Some(text),
-            }
-        }
+    let signer = format!("{} (signed order)", join_names(&signers));
+    let signed_text = message.to_owned();
+    match authorise(&order, cluster, &signers, now) {
+        Ok(action) => OrderVerdict::Verified(VerifiedOrder { order, action, signer, signed_text }),
+        Err(error) => OrderVerdict::Refused {
+            error,
+            order: Some(order),
+            signer: Some(signer),
+            signed_text: Some(signed_text),
+        },
     }
 }
 
-/// SAFE-7: who has signed, each once; and no signature under it is another's.
-fn signers<'a>(
+/// SAFE-7: returns the distinct operators who have signed `text`. A single invalid signature makes the whole
+/// order invalid.
+fn verify_signatures<'a>(
     cluster: &'a Cluster,
     text: &str,
     signatures: &[&str],
@@ -235,75 +234,69 @@ fn signers<'a>(
     if signatures.is_empty() {
         return Err(RemoteOrderError::Unsigned);
     }
-    if signatures.len() > SIGNATURES_MAX {
+    if signatures.len() > MAX_SIGNATURES {
         return Err(RemoteOrderError::Incomplete(format!(
-            "more than {SIGNATURES_MAX} signatures are not allowed"
+            "more than {MAX_SIGNATURES} signatures are not allowed"
         )));
     }
-    let mut by: Vec<&Operator> = Vec::new();
+    let mut signers: Vec<&Operator> = Vec::new();
     for signature in signatures {
         let operator = verify_signer(SIGNATURE_NAMESPACE, &cluster.operators, text, signature)
             .map_err(RemoteOrderError::InvalidSignature)?;
-        if !by.contains(&operator) {
-            by.push(operator);
+        if !signers.contains(&operator) {
+            signers.push(operator);
         }
     }
-    Ok(by)
+    Ok(signers)
 }
 
-fn allowed(
-    written: &SignableOrder,
+/// Checks the cluster, the validity period and the number of signers of an authentic order, and returns the
+/// action that it requests.
+fn authorise(
+    order: &SignableOrder,
     cluster: &Cluster,
-    by: &[&Operator],
+    signers: &[&Operator],
     now: SystemTime,
 ) -> Result<UnresolvedOrder, RemoteOrderError> {
-    let SignableOrder {
-        kind: verb,
-        subject: about,
-        duration_ms: length_ms,
-        restore_point: at,
-        question,
-        reason,
-        created_at: made,
-        expires_at: expires,
-        ..
-    } = written;
-    if written.cluster != cluster.name {
-        return Err(RemoteOrderError::OtherCluster { cluster: written.cluster.clone() });
+    if order.cluster != cluster.name {
+        return Err(RemoteOrderError::OtherCluster { cluster: order.cluster.clone() });
     }
-    let counts =
-        expires.duration_since(*made).map_err(|_| RemoteOrderError::Expired { expires: *expires, now })?;
-    // SAFE-7: wherever this host's clock is off by more, nothing is done: it fails closed.
-    match () {
-        () if counts > VALIDITY_MAX => return Err(RemoteOrderError::ValidityTooLong),
-        () if *made > now + MAX_CLOCK_SKEW => return Err(RemoteOrderError::Early { made: *made, now }),
-        () => check_not_expired(written, now)?,
+    let validity = order
+        .expires_at
+        .duration_since(order.created_at)
+        .map_err(|_| RemoteOrderError::Expired { expires_at: order.expires_at, now })?;
+    if validity > VALIDITY_MAX {
+        return Err(RemoteOrderError::ValidityTooLong);
     }
-    let needed = cluster
-        .signed_orders
-        .as_ref()
-        .map_or(usize::MAX, |orders| operators_needed(orders, *verb, at.as_ref()));
-    if by.len() < needed {
-        return Err(RemoteOrderError::TooFewOperators { signer: named(by), kind: *verb });
+    // SAFE-7: these checks fail closed. If this host's clock is far off, every order is refused.
+    if order.created_at > now + MAX_CLOCK_SKEW {
+        return Err(RemoteOrderError::Early { created_at: order.created_at, now });
     }
-    let wanted = UnresolvedOrder {
-        kind: *verb,
-        subject: about.clone(),
+    check_not_expired(order, now)?;
+
+    let has_enough_signers = cluster.signed_orders.as_ref().is_some_and(|policy| {
+        signers.len() >= operators_needed(policy, order.kind, order.restore_point.as_ref())
+    });
+    if !has_enough_signers {
+        return Err(RemoteOrderError::TooFewOperators { signer: join_names(signers), kind: order.kind });
+    }
+    let action = UnresolvedOrder {
+        kind: order.kind,
+        subject: order.subject.clone(),
         target_host: String::new(),
-        duration_ms: *length_ms,
-        restore_point: at.clone(),
-        question: *question,
-        reason: reason.clone(),
+        duration_ms: order.duration_ms,
+        restore_point: order.restore_point.clone(),
+        question: order.question,
+        reason: order.reason.clone(),
     };
-    wanted.validate().map_err(RemoteOrderError::Incomplete)
+    action.validate().map_err(RemoteOrderError::Incomplete)
 }
 
-/// Whether its time is not over.
-pub(super) fn check_not_expired(written: &SignableOrder, now: SystemTime) -> Result<(), RemoteOrderError> {
-    let expires = written.expires_at;
-    if expires < now { Err(RemoteOrderError::Expired { expires, now }) } else { Ok(()) }
+pub(super) fn check_not_expired(order: &SignableOrder, now: SystemTime) -> Result<(), RemoteOrderError> {
+    let expires_at = order.expires_at;
+    if expires_at < now { Err(RemoteOrderError::Expired { expires_at, now }) } else { Ok(()) }
 }
 
-fn named(by: &[&Operator]) -> String {
-    by.iter().map(|operator| operator.name.as_str()).collect::<Vec<_>>().join(" and ")
+fn join_names(operators: &[&Operator]) -> String {
+    operators.iter().map(|operator| operator.name.as_str()).collect::<Vec<_>>().join(" and ")
 }

@@ -1,4 +1,4 @@
-//! Whatever is published on the topic of answers.
+//! A fuzz target for the messages that arrive on the topic of the witness's answers.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -13,97 +13,117 @@ use palisade_proto::{HostId, IncarnationId};
 
 use super::*;
 
-/// Messages of one run: more than may wait.
-const ANSWERS: usize = 2 * QUEUED_ANSWERS_MAX;
+/// The maximum number of messages in one run, which is enough to overflow the queue to the run loop.
+const MAX_MESSAGES: usize = 2 * QUEUED_ANSWERS_MAX;
 const TOPIC: &str = "palisade/t/witness/answer/1";
+/// The byte that the key shared with the witness consists of.
+const WITNESS_KEY: u8 = 3;
+const WRONG_KEY: u8 = 4;
 
-fn ring(key: u8) -> Keyring {
+fn keyring(key: u8) -> Keyring {
     Keyring::new("t", [(1, RootKey::new([key; 32]))]).unwrap()
 }
 
-/// SAFE-7 and SAFE-11: only what the witness sealed, and what no broker kept, is an answer; it says what was sealed and no more;
-/// what finds no room is dropped and nothing waits.
+/// SAFE-7 and SAFE-11: checks that the engine receives exactly the answers that the witness has encrypted and
+/// that were not retained by the broker. Answers that do not fit into the queue must be dropped without
+/// blocking.
 ///
 /// # Panics
-/// If not.
+/// Panics if a check fails.
 pub fn witness_answer(bytes: &[u8]) {
     let me = Incarnation::new(HostId::new(1).unwrap(), [1; 8]);
-    let (answers, mut heard) = mpsc::channel(QUEUED_ANSWERS_MAX);
-    let mut talk = WitnessClient {
+    let (answers, mut engine_inputs) = mpsc::channel(QUEUED_ANSWERS_MAX);
+    let mut client = WitnessClient {
         request_topic: String::new(),
         answer_topic: TOPIC.to_owned(),
-        sealer: Sealer::new(&ring(3), MessageKind::WitnessRequest, MessageSender::Host(me.host), me.id)
-            .unwrap(),
-        opener: Opener::new(ring(3), MessageKind::WitnessAnswer),
+        sealer: Sealer::new(
+            &keyring(WITNESS_KEY),
+            MessageKind::WitnessRequest,
+            MessageSender::Host(me.host),
+            me.id,
+        )
+        .unwrap(),
+        opener: Opener::new(keyring(WITNESS_KEY), MessageKind::WitnessAnswer),
         pending_requests: (0..UNANSWERED_REQUESTS_MAX as u64).map(|seq| (seq, Instant::now())).collect(),
         leave_relay: None,
         connection_state: Arc::default(),
         answers,
         counters: Arc::default(),
     };
-    let mut bytes = FuzzInput::new(bytes);
-    if bytes.read_u8().is_multiple_of(4) {
+    let mut input = FuzzInput::new(bytes);
+    // A quarter of the runs deliver the raw input as one message.
+    if input.read_u8().is_multiple_of(4) {
         assert!(
-            talk.unseal_answer(bytes.rest()).is_none(),
+            client.unseal_answer(input.rest()).is_none(),
             "an answer of the witness was accepted without a valid key"
         );
-        talk.on_message(Publish::new(TOPIC, QoS::AtMostOnce, bytes.rest()));
-        return assert!(heard.try_recv().is_err() && talk.pending_requests.len() == UNANSWERED_REQUESTS_MAX);
+        client.on_message(Publish::new(TOPIC, QoS::AtMostOnce, input.rest()));
+        assert!(
+            engine_inputs.try_recv().is_err() && client.pending_requests.len() == UNANSWERED_REQUESTS_MAX
+        );
+        return;
     }
     let mut expected = Vec::new();
-    for _ in 0..ANSWERS {
-        if bytes.is_empty() {
+    for _ in 0..MAX_MESSAGES {
+        if input.is_empty() {
             break;
         }
-        answer(&mut talk, &mut bytes, &mut expected);
+        deliver_message(&mut client, &mut input, &mut expected);
         assert!(
-            talk.pending_requests.len() <= UNANSWERED_REQUESTS_MAX
-                && talk.opener.cached_key_count() <= CACHED_INCARNATIONS
+            client.pending_requests.len() <= UNANSWERED_REQUESTS_MAX
+                && client.opener.cached_key_count() <= CACHED_INCARNATIONS
         );
     }
-    drop(talk);
-    let mut came = Vec::new();
-    while let Ok(EngineInput::WitnessAnswer(answer)) = heard.try_recv() {
-        came.push(answer);
+    drop(client);
+    let mut received = Vec::new();
+    while let Ok(EngineInput::WitnessAnswer(answer)) = engine_inputs.try_recv() {
+        received.push(answer);
     }
     expected.truncate(QUEUED_ANSWERS_MAX);
-    assert_eq!(came, expected);
+    assert_eq!(received, expected);
 }
 
-fn answer(talk: &mut WitnessClient, bytes: &mut FuzzInput<'_>, expected: &mut Vec<WitnessAnswer>) {
-    let (kind, start, seq) =
-        (bytes.read_u8(), IncarnationId([bytes.read_u8() % 4; 8]), u64::from(bytes.read_u8()));
-    let message = if kind & 0x10 == 0 {
-        // The host, its life, the ask's seq, the verdict: as the encoder writes them.
-        let mut text = vec![wire::BASE_VERSION, bytes.read_u8() % 40];
+/// Builds one message from the fuzzer's input and delivers it. If it is a valid answer, adds it to
+/// `expected`.
+fn deliver_message(client: &mut WitnessClient, input: &mut FuzzInput<'_>, expected: &mut Vec<WitnessAnswer>) {
+    // Bit 4 selects the content of the message, and the low four bits select how it is encrypted.
+    let selector = input.read_u8();
+    let start_id = IncarnationId([input.read_u8() % 4; 8]);
+    let seq = u64::from(input.read_u8());
+    let is_well_formed = selector & 0x10 == 0;
+    let message = if is_well_formed {
+        // The wire format of an answer: version, host id, incarnation id, request number and verdict.
+        let mut text = vec![wire::BASE_VERSION, input.read_u8() % 40];
         text.extend([1; 8]);
-        text.extend([bytes.read_u8() & 0x7f, bytes.read_u8() % 10]);
+        text.extend([input.read_u8() & 0x7f, input.read_u8() % 10]);
         text
     } else {
-        bytes.read_chunk().to_vec()
+        input.read_chunk().to_vec()
     };
-    let (said, sender, key) = match kind & 0x0f {
-        0 => (MessageKind::WitnessRequest, MessageSender::Host(HostId::new(1).unwrap()), 3),
-        1 => (MessageKind::WitnessAnswer, MessageSender::Witness, 4),
-        // Sealed by a host under the key of an answer: a host holds that key, too.
-        2 => (MessageKind::WitnessAnswer, MessageSender::Host(HostId::new(2).unwrap()), 3),
-        _ => (MessageKind::WitnessAnswer, MessageSender::Witness, 3),
+    let (kind, sender, key) = match selector & 0x0f {
+        0 => (MessageKind::WitnessRequest, MessageSender::Host(HostId::new(1).unwrap()), WITNESS_KEY),
+        1 => (MessageKind::WitnessAnswer, MessageSender::Witness, WRONG_KEY),
+        // Hosts have the same key as the witness, so another host could encrypt an answer.
+        2 => (MessageKind::WitnessAnswer, MessageSender::Host(HostId::new(2).unwrap()), WITNESS_KEY),
+        _ => (MessageKind::WitnessAnswer, MessageSender::Witness, WITNESS_KEY),
     };
     let mut sealed = [0; MAX_DATAGRAM];
-    let mut sealer = Sealer::new(&ring(key), said, sender, start).unwrap();
+    let mut sealer = Sealer::new(&keyring(key), kind, sender, start_id).unwrap();
     let Ok(len) = sealer.seal(seq, &message, &mut sealed) else { return };
     let mut sealed = sealed[..len].to_vec();
-    let damage = bytes.read_u8();
-    if damage >= 0xe0 {
-        sealed[usize::from(bytes.read_u16()) % len] ^= 1 << (damage & 7);
+    // This byte flips a bit in one of eight messages, and sets the retain flag in one of sixteen.
+    let damage = input.read_u8();
+    let is_corrupted = damage >= 0xe0;
+    if is_corrupted {
+        sealed[usize::from(input.read_u16()) % len] ^= 1 << (damage & 7);
     }
     let mut publish = Publish::new(TOPIC, QoS::AtMostOnce, sealed);
     publish.retain = damage & 0x0f == 7;
-    let sound = (said, sender, key) == (MessageKind::WitnessAnswer, MessageSender::Witness, 3)
-        && damage < 0xe0
+    let is_valid = (kind, sender, key) == (MessageKind::WitnessAnswer, MessageSender::Witness, WITNESS_KEY)
+        && !is_corrupted
         && !publish.retain;
-    if sound && let Ok(answer) = wire::decode_answer(start.0, seq, &message) {
+    if is_valid && let Ok(answer) = wire::decode_answer(start_id.0, seq, &message) {
         expected.push(answer);
     }
-    talk.on_message(publish);
+    client.on_message(publish);
 }

@@ -1,52 +1,63 @@
-//! The word of a host that it has left, on its way through the witness's broker (PROTOCOL, "Sites", rule 11). It is sealed with the cluster
-//! key, so neither the broker nor the witness can forge it.
+//! Relays the announcement that a host has left the cluster through the witness's MQTT broker.
+//!
+//! When the link between two sites breaks, the hosts of the losing site stop their workloads and leave the
+//! cluster. If the other site learns of that through the broker, it can take over without waiting for their
+//! watchdogs to expire. An announcement refers to one *incarnation*, that is, one membership of a host, which
+//! never resumes once it has ended. It is authenticated with the cluster's key, so neither the broker nor the
+//! witness can forge it.
+//!
+//! A broker may silently drop messages on topics that its access list does not allow. To detect that, each
+//! host publishes an empty test message when it connects, and checks that the message is echoed back.
 
 use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, Opener, Sealer};
 use palisade_proto::wire::{HEADER_LEN, TAG_LEN};
 use palisade_proto::{Incarnation, Seq};
 use rumqttc::{AsyncClient, Publish, QoS};
 
-/// Lives whose keys are kept. The word is rare, and a key is quickly derived again.
-const LIVES: usize = 2;
+/// The number of senders whose session keys are cached. Announcements are rare, and deriving a key again is
+/// cheap.
+const CACHED_KEYS: usize = 2;
 
-/// After so many connections in a row without an echo, the next one is left to the witness alone. Some brokers close the connection of a
-/// client that uses a forbidden topic.
-const TESTS_MAX: u8 = 3;
+/// After this many consecutive connections without an echo, one connection skips the relay's topics. Some
+/// brokers disconnect a client that uses a forbidden topic, which would otherwise cut this host off from the
+/// witness.
+const MAX_FAILED_TESTS: u8 = 3;
 
-/// Both directions of the word.
+/// Sends this host's announcement, and authenticates those of other hosts.
 pub(super) struct LeaveRelay {
-    /// The topics of all hosts, without the id at their end.
-    topics: String,
+    /// The common prefix of all hosts' topics, which end with the host's id.
+    topic_prefix: String,
     me: Incarnation,
     sealer: Sealer,
-    opener: Opener<LIVES>,
-    /// Whether the broker has passed on the empty message that this host published when it connected.
+    opener: Opener<CACHED_KEYS>,
+    /// Whether the broker has echoed this host's test message on the current connection.
     has_echoed: bool,
-    /// Connections that were tested since the last echo.
-    tests: u8,
+    /// The number of consecutive connections, including the current one, that have sent a test message since
+    /// the last echo. Zero if the current one skips the test.
+    test_count: u8,
 }
 
 impl LeaveRelay {
     pub(super) fn new(cluster: &str, me: Incarnation, keyring: Keyring) -> Result<Self, KeyringError> {
         Ok(Self {
-            topics: format!("palisade/{cluster}/witness/left/"),
+            topic_prefix: format!("palisade/{cluster}/witness/left/"),
             me,
             sealer: Sealer::new(&keyring, MessageKind::LeaveNotice, MessageSender::Host(me.host), me.id)?,
             opener: Opener::new(keyring, MessageKind::LeaveNotice),
             has_echoed: false,
-            tests: 0,
+            test_count: 0,
         })
     }
 
-    /// Subscribes, and tests the broker's access list: a broker may drop what it does not allow without an error.
+    /// Subscribes to the announcements and publishes the test message, unless too many tests have failed.
     pub(super) fn on_connected(&mut self, client: &AsyncClient) {
-        let failed = if std::mem::take(&mut self.has_echoed) { 0 } else { self.tests };
-        self.tests = if failed < TESTS_MAX { failed + 1 } else { 0 };
-        if self.tests == 0 {
+        let failed_tests = if std::mem::take(&mut self.has_echoed) { 0 } else { self.test_count };
+        self.test_count = if failed_tests < MAX_FAILED_TESTS { failed_tests + 1 } else { 0 };
+        if self.test_count == 0 {
             return;
         }
-        // If either fails, the echo is missing.
-        drop(client.try_subscribe(format!("{}+", self.topics), QoS::AtMostOnce));
+        // Errors can be ignored here, because they result in a missing echo.
+        drop(client.try_subscribe(format!("{}+", self.topic_prefix), QoS::AtMostOnce));
         self.publish(Vec::new(), client);
     }
 
@@ -54,7 +65,7 @@ impl LeaveRelay {
         self.has_echoed
     }
 
-    /// Whether it was handed to the session.
+    /// Announces that this host has left. Returns whether the message was queued for sending.
     pub(super) fn announce(&mut self, seq: Seq, client: &AsyncClient) -> bool {
         let mut datagram = [0; HEADER_LEN + TAG_LEN];
         self.sealer.seal(seq, &[], &mut datagram).is_ok() && self.publish(datagram.to_vec(), client)
@@ -62,68 +73,74 @@ impl LeaveRelay {
 
     fn publish(&self, payload: Vec<u8>, client: &AsyncClient) -> bool {
         client
-            .try_publish(format!("{}{}", self.topics, self.me.host), QoS::AtMostOnce, false, payload)
+            .try_publish(format!("{}{}", self.topic_prefix, self.me.host), QoS::AtMostOnce, false, payload)
             .is_ok()
     }
 
     pub(super) fn matches_topic(&self, publish: &Publish) -> bool {
-        publish.topic.starts_with(&self.topics)
+        publish.topic.starts_with(&self.topic_prefix)
     }
 
-    /// SAFE-7, SAFE-11: the life that has sealed this word, whatever the topic says. `Ok(None)`: a host has only tested the broker.
-    pub(super) fn receive(&mut self, publish: &Publish) -> Result<Option<Incarnation>, NotSealed> {
+    /// Authenticates a message, and returns the incarnation that has left, or `None` for a test message.
+    ///
+    /// SAFE-7, SAFE-11: the sender is taken from the authenticated content, never from the topic, and a
+    /// retained message is rejected.
+    pub(super) fn receive(&mut self, publish: &Publish) -> Result<Option<Incarnation>, InvalidAnnouncement> {
         if publish.payload.is_empty() {
-            self.has_echoed |= publish.topic.strip_prefix(&self.topics) == Some(&self.me.host.to_string());
+            let is_own_test =
+                publish.topic.strip_prefix(&self.topic_prefix) == Some(&self.me.host.to_string());
+            self.has_echoed |= is_own_test;
             return Ok(None);
         }
         let mut tag = [0; TAG_LEN];
-        let opened = self.opener.open(&publish.payload, &mut tag).map_err(|_| NotSealed)?;
+        let opened = self.opener.open(&publish.payload, &mut tag).map_err(|_| InvalidAnnouncement)?;
         match opened.sender {
             MessageSender::Host(host) if !publish.retain => {
                 Ok(Some(Incarnation { host, id: opened.incarnation }))
             }
-            MessageSender::Host(_) | MessageSender::Witness => Err(NotSealed),
+            MessageSender::Host(_) | MessageSender::Witness => Err(InvalidAnnouncement),
         }
     }
 }
 
-/// No host has published this message as its word.
+/// The message is not an authentic announcement of a host, or was retained by the broker.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct NotSealed;
+pub(super) struct InvalidAnnouncement;
 
 #[cfg(test)]
-mod tests {
+mod test_count {
     use palisade_proto::HostId;
     use palisade_proto::seal::RootKey;
 
     use super::*;
 
     #[test]
-    fn safe_7_only_the_sealed_word_of_a_life_says_that_it_has_left() {
-        let ring = |key| Keyring::new("t", [(1, RootKey::new([key; 32]))]).unwrap();
-        let life = |id| Incarnation::new(HostId::new(id).unwrap(), [id; 8]);
-        let mut relay = LeaveRelay::new("t", life(0), ring(1)).unwrap();
-        let word = |key, kind| {
+    fn safe_7_only_an_authentic_announcement_shows_that_a_host_has_left() {
+        let keyring = |key| Keyring::new("t", [(1, RootKey::new([key; 32]))]).unwrap();
+        let incarnation = |id| Incarnation::new(HostId::new(id).unwrap(), [id; 8]);
+        let mut relay = LeaveRelay::new("t", incarnation(0), keyring(1)).unwrap();
+        let announcement = |key, kind| {
             let mut datagram = vec![0; HEADER_LEN + TAG_LEN];
             let mut sealer =
-                Sealer::new(&ring(key), kind, MessageSender::Host(life(2).host), life(2).id).unwrap();
+                Sealer::new(&keyring(key), kind, MessageSender::Host(incarnation(2).host), incarnation(2).id)
+                    .unwrap();
             sealer.seal(7, &[], &mut datagram).unwrap();
             Publish::new("palisade/t/witness/left/1", QoS::AtMostOnce, datagram)
         };
-        let good = word(1, MessageKind::LeaveNotice);
+        let valid = announcement(1, MessageKind::LeaveNotice);
         let golden = "0104010202020202020202020700000000000000b196fa15178205f9c20373843a6cb69b";
-        assert_eq!(hex::encode(&good.payload), golden);
-        assert_eq!(relay.receive(&good), Ok(Some(life(2))), "the seal names the life, not the topic");
-        let mut other_life = good.payload.to_vec();
-        other_life[4] ^= 1;
-        for (bad, what) in [
-            (word(2, MessageKind::LeaveNotice), "another key, such as the witness's"),
-            (word(1, MessageKind::Heartbeat), "another kind of message"),
-            (Publish { retain: true, ..good.clone() }, "retained"),
-            (Publish { payload: other_life.into(), ..good.clone() }, "changed"),
-            (Publish { payload: vec![1; 900].into(), ..good }, "too long"),
+        assert_eq!(hex::encode(&valid.payload), golden);
+        assert_eq!(relay.receive(&valid), Ok(Some(incarnation(2))), "the seal names the life, not the topic");
+        let mut other_incarnation = valid.payload.to_vec();
+        other_incarnation[4] ^= 1;
+        for (invalid, case) in [
+            (announcement(2, MessageKind::LeaveNotice), "another key, such as the witness's"),
+            (announcement(1, MessageKind::Heartbeat), "another kind of message"),
+            (Publish { retain: true, ..valid.clone() }, "retained"),
+            (Publish { payload: other_incarnation.into(), ..valid.clone() }, "changed"),
+            (Publish { payload: vec![1; 900].into(), ..valid }, "too long"),
         ] {
-            assert_eq!(relay.receive(&bad), Err(NotSealed), "{what}");
+            assert_eq!(relay.receive(&invalid), Err(InvalidAnnouncement), "{case}");
         }
     }
 }

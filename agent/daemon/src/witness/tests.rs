@@ -1,4 +1,4 @@
-//! Against the broker that users run: mosquitto. A witness that answers each ask plays the other end.
+//! Tests of the connection to the witness, with a real mosquitto broker and a fake witness.
 
 use palisade_proto::message::WitnessRequestKind;
 use palisade_proto::seal::RootKey;
@@ -26,7 +26,7 @@ fn cluster(port: u16) -> Cluster {
     Cluster::parse(&text, "t").unwrap()
 }
 
-fn ring() -> Keyring {
+fn keyring() -> Keyring {
     Keyring::new("t", [(1, RootKey::new([3; 32]))]).unwrap()
 }
 
@@ -34,8 +34,9 @@ fn me() -> Incarnation {
     Incarnation::new(HostId::new(1).unwrap(), [1; 8])
 }
 
-fn ask(seq: Seq) -> WitnessOutgoing {
-    let (lease, drift) = (palisade_proto::Duration::ms(1000), ClockDrift { ppm: 10_000 });
+fn beacon_request(seq: Seq) -> WitnessOutgoing {
+    let lease = palisade_proto::Duration::ms(1000);
+    let drift = ClockDrift { ppm: 10_000 };
     WitnessOutgoing::Request(Box::new(WitnessRequest {
         from: me(),
         seq,
@@ -46,19 +47,21 @@ fn ask(seq: Seq) -> WitnessOutgoing {
     }))
 }
 
-/// Answers every ask, after a forged answer to it. The broker keeps a message for the host that is too large, and sends it to each session.
-async fn witness(port: u16) {
+/// Answers each request twice: first with a forged message, and then with a valid one. Also leaves an
+/// oversized retained message on the host's topic, which the broker delivers to each new session.
+async fn run_fake_witness(port: u16) {
     let mut options = MqttOptions::new("the-witness", "127.0.0.1", port);
     options.set_keep_alive(Duration::from_secs(5)).set_max_packet_size(1 << 20, 1 << 20);
     let (client, mut events) = AsyncClient::new(options, 8);
-    let mut opener: Opener<2> = Opener::new(ring(), MessageKind::WitnessRequest);
-    let start = palisade_proto::IncarnationId([8; 8]);
-    let mut sealer = Sealer::new(&ring(), MessageKind::WitnessAnswer, MessageSender::Witness, start).unwrap();
+    let mut opener: Opener<2> = Opener::new(keyring(), MessageKind::WitnessRequest);
+    let start_id = palisade_proto::IncarnationId([8; 8]);
+    let mut sealer =
+        Sealer::new(&keyring(), MessageKind::WitnessAnswer, MessageSender::Witness, start_id).unwrap();
     loop {
         let publish = match events.poll().await {
             Ok(Event::Incoming(Packet::ConnAck(_))) => {
-                let large = vec![7; 100_000];
-                client.try_publish("palisade/t/witness/answer/1", QoS::AtMostOnce, true, large).unwrap();
+                let oversized = vec![7; 100_000];
+                client.try_publish("palisade/t/witness/answer/1", QoS::AtMostOnce, true, oversized).unwrap();
                 client.try_subscribe("palisade/t/witness/ask/+", QoS::AtMostOnce).unwrap();
                 continue;
             }
@@ -76,13 +79,14 @@ async fn witness(port: u16) {
             (MessageSender::Host(me().host), "palisade/t/witness/ask/1")
         );
         let answer = WitnessAnswer {
-            witness_start_id: start.0,
+            witness_start_id: start_id.0,
             seq: opened.seq,
             requester: me(),
             request_seq: opened.seq,
             verdict: WitnessVerdict::BeaconNoted,
         };
-        let (mut text, mut datagram) = ([0; MAX_MESSAGE], [0; MAX_DATAGRAM]);
+        let mut text = [0; MAX_MESSAGE];
+        let mut datagram = [0; MAX_DATAGRAM];
         let len = wire::encode_answer(&answer, &mut text).unwrap();
         let len = sealer.seal(answer.seq, &text[..len], &mut datagram).unwrap();
         let mut forged = datagram[..len].to_vec();
@@ -95,79 +99,82 @@ async fn witness(port: u16) {
 
 #[test]
 #[ignore = "needs mosquitto"]
-fn asks_are_answered_again_after_the_broker_was_away() {
+fn requests_are_answered_again_after_the_broker_restarts() {
     run_async(async {
-        let broker = TestBroker::start(None);
+        let broker = TestBroker::start_id(None);
         let port = broker.port;
-        let (way, counters) = (Arc::new(WitnessConnectionState::default()), Arc::new(Counters::default()));
-        let (asks, outbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
-        let (answers, mut heard) = mpsc::channel(QUEUED_ANSWERS_MAX);
-        let (session_way, session_counters) = (way.clone(), counters.clone());
+        let state = Arc::new(WitnessConnectionState::default());
+        let counters = Arc::new(Counters::default());
+        let (requests, outbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
+        let (answers, mut engine_inputs) = mpsc::channel(QUEUED_ANSWERS_MAX);
+        let session_state = state.clone();
+        let session_counters = counters.clone();
         let session = async move {
             let access = WitnessAccess {
-                witness_keyring: ring(),
+                witness_keyring: keyring(),
                 broker_credentials: palisade_broker::BrokerCredentials::default(),
-                cluster_keyring: Some(ring()),
+                cluster_keyring: Some(keyring()),
             };
-            super::run(&cluster(port), me(), access, session_way, outbox, answers, session_counters)
+            super::run(&cluster(port), me(), access, session_state, outbox, answers, session_counters)
                 .await
                 .unwrap();
         };
-        let play = async {
+        let scenario = async {
             let mut seq = 0;
-            // The first asks may go before the witness listens: asked until answered, as the engine does.
-            let mut answered = async |heard: &mut mpsc::Receiver<EngineInput>| {
-                let mut again = tokio::time::interval(Duration::from_millis(50));
+            // The first requests may be sent before the witness has subscribed, so they are repeated until
+            // one is answered, as the engine does.
+            let mut request_until_answered = async |engine_inputs: &mut mpsc::Receiver<EngineInput>| {
+                let mut retry = tokio::time::interval(Duration::from_millis(50));
                 loop {
                     tokio::select! {
-                        Some(EngineInput::WitnessAnswer(answer)) = heard.recv() => return answer,
-                        _ = again.tick() => {
+                        Some(EngineInput::WitnessAnswer(answer)) = engine_inputs.recv() => return answer,
+                        _ = retry.tick() => {
                             seq += 1;
-                            drop(asks.try_send(ask(seq)));
+                            drop(requests.try_send(beacon_request(seq)));
                         }
                     }
                 }
             };
-            let first = answered(&mut heard).await;
+            let first = request_until_answered(&mut engine_inputs).await;
             assert_eq!((first.requester, first.verdict), (me(), WitnessVerdict::BeaconNoted));
-            assert!(way.is_connected() && way.round_trip().is_some());
+            assert!(state.is_connected() && state.round_trip().is_some());
             assert!(counters.witness_answers_dropped.value() >= 1, "SAFE-7: the forged answer is dropped");
 
             let port = broker.kill();
-            while heard.try_recv().is_ok() {}
-            while way.is_connected() {
+            while engine_inputs.try_recv().is_ok() {}
+            while state.is_connected() {
                 tokio::task::yield_now().await;
             }
-            let (code, alarm) = way.alarm(palisade_proto::Duration::ms(1000)).unwrap();
+            let (code, alarm) = state.alarm(palisade_proto::Duration::ms(1000)).unwrap();
             assert_eq!(code, AlarmCode::WitnessBrokerFailed);
             assert!(alarm.starts_with("no connection to the witness's broker"), "{alarm}");
 
-            let _broker = TestBroker::start(Some(port));
-            let again = answered(&mut heard).await;
+            let _broker = TestBroker::start_id(Some(port));
+            let after_restart = request_until_answered(&mut engine_inputs).await;
             assert!(
-                again.request_seq > first.request_seq,
+                after_restart.request_seq > first.request_seq,
                 "subscribed again, and nothing of the old session came late"
             );
-            assert_eq!(way.alarm(palisade_proto::Duration::ms(60_000)), None);
-            drop(asks);
+            assert_eq!(state.alarm(palisade_proto::Duration::ms(60_000)), None);
+            drop(requests);
         };
         tokio::select! {
-            () = witness(port) => unreachable!("it answers for ever"),
-            ((), ()) = async { tokio::join!(session, play) } => {}
+            () = run_fake_witness(port) => unreachable!("it answers for ever"),
+            ((), ()) = async { tokio::join!(session, scenario) } => {}
         }
     });
 }
 
 #[test]
 fn safe_10_a_round_trip_of_half_a_lease_is_an_alarm() {
-    let way = WitnessConnectionState::default();
-    way.session.begin_session().set_failure(None);
-    way.record_round_trip(Duration::from_millis(499));
-    assert_eq!(way.alarm(palisade_proto::Duration::ms(1000)), None);
+    let state = WitnessConnectionState::default();
+    state.session.begin_session().set_failure(None);
+    state.record_round_trip(Duration::from_millis(499));
+    assert_eq!(state.alarm(palisade_proto::Duration::ms(1000)), None);
     for _ in 0..32 {
-        way.record_round_trip(Duration::from_millis(600));
+        state.record_round_trip(Duration::from_millis(600));
     }
-    let (code, alarm) = way.alarm(palisade_proto::Duration::ms(1000)).unwrap();
+    let (code, alarm) = state.alarm(palisade_proto::Duration::ms(1000)).unwrap();
     assert_eq!(code, AlarmCode::WitnessSlow);
     assert!(alarm.contains("within timing.lease/2 (500 ms)"), "{alarm}");
 }
