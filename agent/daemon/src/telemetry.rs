@@ -1,10 +1,13 @@
-//! The messages for central monitoring: this host's state (retained, with a last will) and each record. Nothing here decides or
-//! delays anything; it is the first to be shed under load (SAFE-12), and no host acts on it (SAFE-11). Signed orders come through the
-//! same session and are only passed on.
+//! Publishes this host's state, health and events to an MQTT broker, for central monitoring.
 //!
-//! Each event goes through the spool on the disk ([`spool`]) and leaves it once the broker has acknowledged it, so that a broker
-//! that is away, or a restart of the agent, costs none; it may come twice, with the same id. What is retained is not spooled: only
-//! the newest of each topic says anything, so of those one each waits, in memory, and an older one goes before any event does.
+//! Telemetry never influences or delays the cluster. No host acts on these messages (SAFE-11), and they are
+//! the first to be dropped under load (SAFE-12). Signed orders from operators arrive through the same MQTT
+//! session, and are forwarded without being inspected.
+//!
+//! Events go through the [`spool`], a queue on disk, and stay there until the broker has acknowledged them.
+//! They therefore survive an outage of the broker or a restart of the agent, but may be delivered twice with
+//! the same id. The state and the health are retained messages, of which only the newest matters, so they are
+//! not spooled.
 
 mod messages;
 mod parts;
@@ -34,33 +37,36 @@ pub(crate) use messages::{EventEncoder, SCHEMA_VERSION};
 use spool::OutgoingMessage;
 pub(crate) use spool_thread::{SpoolReceiver, SpoolSender, SpoolSessionHandle, spool_channel};
 
-/// The most messages that may wait for the session: events and states.
+/// The capacity of the queue of messages that wait for the MQTT session.
 pub(crate) const MAX_QUEUED_MESSAGES: usize = 64;
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// The space in an MQTT packet that is reserved for everything but the topic and the payload.
+const PACKET_HEADER_BYTES: usize = 16;
 
-/// One thing to tell.
+/// A message for the MQTT session to publish.
 pub(crate) enum TelemetryMessage {
-    /// This host's state changed, or its time has come.
+    /// This host's status, which is sent periodically and after a change.
     State(Box<Status>),
-    /// An event of the spool, for this session.
+    /// An event from the spool, with the id of the spool session for which it was read.
     SpooledEvent(OutgoingMessage, u64),
     /// The answer to a remote order.
     OrderAnswer(Vec<u8>),
 }
 
-/// Keeps the session up until `outbox` closes. A configuration without telemetry ends it at once. `out` is the other end of
-/// `outbox`, for the spool.
+/// Runs the MQTT session until `outbox` closes. Returns immediately if telemetry is not configured.
+///
+/// The spool uses `outbox_sender` to put events into `outbox`. Remote orders are forwarded to `orders`.
 pub(crate) async fn run(
     cluster: &Cluster,
     host: &str,
-    access: BrokerCredentials,
+    credentials: BrokerCredentials,
     session: &SessionStatus,
-    (out, outbox, orders): (
+    (outbox_sender, outbox, orders): (
         mpsc::WeakSender<TelemetryMessage>,
         mpsc::Receiver<TelemetryMessage>,
         Option<mpsc::Sender<Vec<u8>>>,
     ),
-    keeper: SpoolSessionHandle,
+    spool: SpoolSessionHandle,
     counters: Arc<Counters>,
     (health, members): (SharedHealth, MemberStatuses),
 ) {
@@ -68,69 +74,86 @@ pub(crate) async fn run(
         return;
     };
     let state_topic = format!("palisade/{}/host/{host}/state", cluster.name);
-    let gone = messages::encode_last_will(&cluster.name, host);
+    let last_will = messages::encode_last_will(&cluster.name, host);
     let settings = SessionSettings {
         broker: telemetry.broker.clone(),
         client_id: format!("palisade-{}-{host}-telemetry", cluster.name),
-        credentials: access,
+        credentials,
         keep_alive: KEEP_ALIVE,
-        last_will: Some(LastWill::new(state_topic.as_str(), gone, QoS::AtLeastOnce, true)),
+        last_will: Some(LastWill::new(state_topic.as_str(), last_will, QoS::AtLeastOnce, true)),
         queue_capacity: MAX_QUEUED_MESSAGES,
     };
-    let talk = Telling {
+    let handler = TelemetryHandler {
         event_topic: format!("palisade/{}/event", cluster.name),
         health_topic: format!("palisade/{}/host/{host}/health", cluster.name),
         health,
         members,
-        told_health: Vec::new(),
+        published_health: Vec::new(),
         parts_topic: format!("palisade/{}/host/{host}/parts", cluster.name),
         published_parts: None,
         order_topic: format!("palisade/{}/host/{host}/order", cluster.name),
         command_topic: format!("palisade/{}/command", cluster.name),
         orders,
         state_topic,
-        state: None,
-        keeper,
-        out,
-        begun: None,
-        unnamed: VecDeque::new(),
-        named: VecDeque::new(),
+        last_state: None,
+        spool,
+        outbox_sender,
+        spool_session_id: None,
+        unsent: VecDeque::new(),
+        unacknowledged: VecDeque::new(),
         counters,
     };
-    palisade_broker::run_session(settings, session, outbox, talk).await;
+    palisade_broker::run_session(settings, session, outbox, handler).await;
 }
 
-struct Telling {
+/// Handles the callbacks of the MQTT session.
+struct TelemetryHandler {
     state_topic: String,
     event_topic: String,
     order_topic: String,
     command_topic: String,
-    /// To whom remote orders go; absent where none are taken.
+    /// The queue for remote orders, or `None` if this host does not accept any.
     orders: Option<mpsc::Sender<Vec<u8>>>,
-    /// Of all four levels; each has one below it.
+    /// The common prefix of the health topics. Each probe level has a subtopic.
     health_topic: String,
     health: SharedHealth,
     members: MemberStatuses,
-    /// The levels as the broker retains them.
-    told_health: Vec<HealthLevelReport>,
+    /// The last report of each probe level that was published on this connection.
+    published_health: Vec<HealthLevelReport>,
     parts_topic: String,
-    /// The last message about the parts in this connection.
+    /// The last message about the host's hardware parts that was published on this connection.
     published_parts: Option<parts::PublishedParts>,
-    /// The retained state, which is published again after the last will has replaced it.
-    state: Option<Vec<u8>>,
-    keeper: SpoolSessionHandle,
-    out: mpsc::WeakSender<TelemetryMessage>,
-    /// By which number the spool knows this session.
-    begun: Option<u64>,
-    /// Messages that were published and have no packet identifier yet, in order: the number of an event, or `None` for other messages.
-    unnamed: VecDeque<Option<u64>>,
-    /// Packet identifiers that the broker is to acknowledge, with the number of the event.
-    named: VecDeque<(u16, Option<u64>)>,
+    /// The last encoded state, which is published again after a reconnection.
+    last_state: Option<Vec<u8>>,
+    spool: SpoolSessionHandle,
+    outbox_sender: mpsc::WeakSender<TelemetryMessage>,
+    /// The id of the current spool session. A new session makes the spool resend all unacknowledged events.
+    /// This is `None` while there is no connection, or if the spool's queue was full.
+    spool_session_id: Option<u64>,
+    /// The messages that the MQTT client has not sent yet, oldest first. Each entry is the event's number in
+    /// the spool, or `None` if the message is not an event.
+    unsent: VecDeque<Option<u64>>,
+    /// The messages that have been sent, and that the broker has not acknowledged yet.
+    unacknowledged: VecDeque<SentPacket>,
     counters: Arc<Counters>,
 }
 
-impl Telling {
-    fn publish(&mut self, topic: Topic, payload: Vec<u8>, number: Option<u64>, client: &AsyncClient) -> bool {
+struct SentPacket {
+    id: u16,
+    /// The event's number in the spool, or `None` if the packet does not carry an event.
+    event_number: Option<u64>,
+}
+
+impl TelemetryHandler {
+    /// Queues a message in the MQTT client. Returns `false` if it was dropped, because it is too large or the
+    /// queue is full.
+    fn try_publish(
+        &mut self,
+        topic: Topic,
+        payload: Vec<u8>,
+        event_number: Option<u64>,
+        client: &AsyncClient,
+    ) -> bool {
         let (topic, retain) = match topic {
             Topic::State => (self.state_topic.clone(), true),
             Topic::Health(level) => (format!("{}/{}", self.health_topic, level.name()), true),
@@ -138,29 +161,30 @@ impl Telling {
             Topic::Event => (self.event_topic.clone(), false),
             Topic::Order => (self.order_topic.clone(), false),
         };
-        let fits = payload.len() + topic.len() + 16 <= palisade_broker::MAX_SENT_BYTES;
+        let fits = payload.len() + topic.len() + PACKET_HEADER_BYTES <= palisade_broker::MAX_SENT_BYTES;
         if !fits || client.try_publish(topic, QoS::AtLeastOnce, retain, payload).is_err() {
             self.counters.telemetry_dropped.increment();
             return false;
         }
-        self.unnamed.push_back(number);
+        self.unsent.push_back(event_number);
         true
     }
 
-    /// Tells of each level that has changed, but for the ages of its samples.
-    fn tell_health(&mut self, client: &AsyncClient) {
+    /// Publishes each probe level that has changed in more than the age of its samples.
+    fn publish_changed_health(&mut self, client: &AsyncClient) {
         let levels = self.health.levels();
-        for (at, level) in levels.into_iter().enumerate() {
-            if self.told_health.get(at).is_some_and(|told| messages::is_same_report(told, &level)) {
+        for (index, level) in levels.into_iter().enumerate() {
+            let previous = self.published_health.get(index);
+            if previous.is_some_and(|previous| messages::is_same_report(previous, &level)) {
                 continue;
             }
             let payload = messages::encode_level(&level, SystemTime::now());
-            if !self.publish(Topic::Health(level.level), payload, None, client) {
+            if !self.try_publish(Topic::Health(level.level), payload, None, client) {
                 return;
             }
-            match self.told_health.get_mut(at) {
-                Some(told) => *told = level,
-                None => self.told_health.push(level),
+            match self.published_health.get_mut(index) {
+                Some(published) => *published = level,
+                None => self.published_health.push(level),
             }
         }
     }
@@ -173,14 +197,14 @@ impl Telling {
             SystemTime::now(),
         );
         if let Some((payload, published)) = due
-            && self.publish(Topic::Parts, payload, None, client)
+            && self.try_publish(Topic::Parts, payload, None, client)
         {
             self.published_parts = Some(published);
         }
     }
 
-    fn begin(&mut self) {
-        self.begun = self.keeper.begin_session(self.out.clone());
+    fn begin_spool_session(&mut self) {
+        self.spool_session_id = self.spool.begin_session(self.outbox_sender.clone());
     }
 }
 
@@ -193,7 +217,7 @@ enum Topic {
     Order,
 }
 
-impl SessionHandler for Telling {
+impl SessionHandler for TelemetryHandler {
     type Outgoing = TelemetryMessage;
 
     fn topic(&self) -> Option<&str> {
@@ -201,76 +225,80 @@ impl SessionHandler for Telling {
     }
 
     fn on_connected(&mut self, client: &AsyncClient) {
-        self.unnamed.clear();
-        self.named.clear();
+        self.unsent.clear();
+        self.unacknowledged.clear();
         self.counters.telemetry_connected.set(1);
-        // The last will has replaced what was retained.
-        if let Some(state) = self.state.clone() {
-            self.publish(Topic::State, state, None, client);
+
+        // When the previous connection broke, the broker replaced the retained state with the last will.
+        if let Some(state) = self.last_state.clone() {
+            self.try_publish(Topic::State, state, None, client);
         }
-        self.told_health.clear();
-        self.tell_health(client);
+        self.published_health.clear();
+        self.publish_changed_health(client);
         self.published_parts = None;
         self.publish_parts_if_due(client);
-        self.begin();
+
+        self.begin_spool_session();
     }
 
     fn on_disconnected(&mut self) {
-        self.begun = None;
+        self.spool_session_id = None;
         self.counters.telemetry_connected.set(0);
     }
 
-    fn publish(&mut self, tell: TelemetryMessage, client: &AsyncClient) {
-        match tell {
+    fn publish(&mut self, message: TelemetryMessage, client: &AsyncClient) {
+        match message {
             TelemetryMessage::State(status) => {
-                let state = state(*status, &self.members, &self.health);
-                self.state = Some(state.clone());
-                self.publish(Topic::State, state, None, client);
-                self.tell_health(client);
+                let state = encode_state(*status, &self.members, &self.health);
+                self.last_state = Some(state.clone());
+                self.try_publish(Topic::State, state, None, client);
+                self.publish_changed_health(client);
                 self.publish_parts_if_due(client);
             }
             TelemetryMessage::OrderAnswer(answer) => {
-                self.publish(Topic::Order, answer, None, client);
+                self.try_publish(Topic::Order, answer, None, client);
             }
-            // Handed over for the connection before this one: told again for this one, in order.
-            TelemetryMessage::SpooledEvent(_, session) if self.begun != Some(session) => {}
+            // This event belongs to an earlier spool session. The spool will send it again, in order.
+            TelemetryMessage::SpooledEvent(_, session_id) if self.spool_session_id != Some(session_id) => {}
             TelemetryMessage::SpooledEvent(OutgoingMessage { number, payload }, _) => {
-                if !self.publish(Topic::Event, payload, Some(number), client) {
-                    // It stays in the spool; what comes after it must not overtake it.
-                    self.begin();
+                if !self.try_publish(Topic::Event, payload, Some(number), client) {
+                    // Later events must not overtake this one, so make the spool start again from it.
+                    self.begin_spool_session();
                 }
             }
         }
     }
 
-    fn queue_offline(&mut self, tell: TelemetryMessage) {
-        match tell {
-            TelemetryMessage::State(status) => self.state = Some(state(*status, &self.members, &self.health)),
+    fn queue_offline(&mut self, message: TelemetryMessage) {
+        match message {
+            TelemetryMessage::State(status) => {
+                self.last_state = Some(encode_state(*status, &self.members, &self.health));
+            }
             TelemetryMessage::SpooledEvent(..) | TelemetryMessage::OrderAnswer(_) => {}
         }
     }
 
-    fn on_sent(&mut self, packet: u16) {
-        if let Some(number) = self.unnamed.pop_front() {
-            self.named.push_back((packet, number));
+    fn on_sent(&mut self, packet_id: u16) {
+        if let Some(event_number) = self.unsent.pop_front() {
+            self.unacknowledged.push_back(SentPacket { id: packet_id, event_number });
         }
     }
 
     fn after_event(&mut self) {
-        // The spool had no room to hear of this session.
-        if self.begun.is_none() {
-            self.begin();
+        // Try again if the spool's queue was too full for the previous attempt.
+        if self.spool_session_id.is_none() {
+            self.begin_spool_session();
         }
     }
 
-    fn on_acknowledged(&mut self, packet: u16) {
-        let at = self.named.iter().position(|(named, _)| *named == packet);
-        let number = at.and_then(|at| self.named.remove(at)).and_then(|(_, number)| number);
-        if let Some(number) = number
-            && !self.keeper.acknowledge(number)
+    fn on_acknowledged(&mut self, packet_id: u16) {
+        let index = self.unacknowledged.iter().position(|sent| sent.id == packet_id);
+        let acknowledged = index.and_then(|index| self.unacknowledged.remove(index));
+        if let Some(SentPacket { event_number: Some(number), .. }) = acknowledged
+            && !self.spool.acknowledge(number)
         {
-            // The spool does not know: it tells all again that it does not know of.
-            self.begin();
+            // The spool missed the acknowledgement, so make it resend all unacknowledged events.
+            self.begin_spool_session();
         }
     }
 
@@ -278,11 +306,12 @@ impl SessionHandler for Telling {
         self.counters.count_refused_order(OrderRefusalKind::Malformed);
     }
 
-    /// SAFE-11: nothing here looks at what it says.
+    /// Forwards a remote order. SAFE-11: this module never interprets the content of a received message.
     fn on_message(&mut self, publish: Publish) {
         let Some(orders) = &self.orders else { return };
         if publish.retain {
-            return self.counters.count_refused_order(OrderRefusalKind::RetainedByBroker);
+            self.counters.count_refused_order(OrderRefusalKind::RetainedByBroker);
+            return;
         }
         if orders.try_send(publish.payload.to_vec()).is_err() {
             self.counters.count_refused_order(OrderRefusalKind::Busy);
@@ -290,8 +319,8 @@ impl SessionHandler for Telling {
     }
 }
 
-/// This host's state as it is told, with what this thread finds out of it.
-fn state(mut status: Status, members: &MemberStatuses, health: &SharedHealth) -> Vec<u8> {
+/// Encodes the state message, after adding the details that the engine does not know.
+fn encode_state(mut status: Status, members: &MemberStatuses, health: &SharedHealth) -> Vec<u8> {
     health.add_parts_status(&mut status);
     address::add_address_status(&mut status, Path::new(RUN_DIR));
     messages::encode_state(&members.with_verdict(status), SystemTime::now())

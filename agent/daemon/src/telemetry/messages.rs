@@ -1,11 +1,15 @@
-//! The JSON of each topic for central monitoring, with its schema version. `manual/reference/metrics.md` documents it, and the examples
-//! beside it are checked against what is written here.
+//! Encodes the JSON messages for central monitoring. `manual/reference/metrics.md` documents them, and a test
+//! compares its examples with the output of this module.
 //!
-//! **The id of an event** is `HOST/LIFE/MICROSECONDS`: the configured name, the life's name of sixteen hexadecimal digits, and the
-//! time since boot at which the run loop passed the record on, made to rise strictly. A life never outlasts its boot, so no two
-//! records share an id, over restarts of the agent neither; and the id does not need the journal, whose own numbers are given by a
-//! disk that may be failing just then. The journal's line of the same record has the same `life`, and its `boot_ms` is these
-//! microseconds in whole milliseconds.
+//! Each event has an id of the form `HOST/INCARNATION/MICROSECONDS`, by which consumers detect duplicates. An
+//! *incarnation* is one membership of a host in the cluster, and is called `life` in JSON. The last part is
+//! the time since boot at which the agent submitted the event, adjusted to increase strictly. An incarnation
+//! never outlasts a boot, so ids are unique even across restarts of the agent.
+//!
+//! Ids do not use the sequence numbers of the journal (the audit log), because its disk may be failing. The
+//! matching journal line has the same `life`, and the same time in `boot_ms`.
+//!
+//! A *gap* is a message that takes the place of events that were lost.
 
 use std::time::SystemTime;
 
@@ -19,30 +23,30 @@ use serde::{Deserialize, Serialize};
 
 use super::spool_index::EventGap;
 
-/// Rises when a field changes its meaning or goes; a new field does not raise it.
+/// Incremented when a field is removed or changes its meaning, but not when one is added.
 pub(crate) const SCHEMA_VERSION: u32 = 1;
-/// The longest event as it is sent, twice the journal's: the record and its sentence. A longer one goes without its record.
-pub(super) const EVENT_BYTES_MAX: usize = 2 * palisade_journal::MAX_EVENT_BYTES;
+/// The maximum size of an event message. This is twice the journal's limit, because a message contains both
+/// the event and its description. A larger message is sent without the event's fields.
+pub(super) const MAX_MESSAGE_BYTES: usize = 2 * palisade_journal::MAX_EVENT_BYTES;
 
-/// Whose events these are.
+/// Encodes the events of one incarnation of a host.
 #[derive(Clone, Debug)]
 pub(crate) struct EventEncoder {
     /// The host's configured name.
     pub(crate) host: String,
-    /// The life's name.
+    /// The id of the incarnation, as sixteen hexadecimal digits.
     pub(crate) incarnation: String,
 }
 
 impl EventEncoder {
-    /// The id of the record that was passed on so many microseconds after the boot.
+    /// Returns the id of the event that was submitted `boot_us` microseconds after boot.
     pub(super) fn event_id(&self, boot_us: u64) -> String {
         format!("{}/{}/{boot_us}", self.host, self.incarnation)
     }
 
-    /// A record as consumers read it.
     pub(super) fn encode_event(&self, id: &str, boot_us: u64, time: SystemTime, event: &Event) -> Vec<u8> {
         let text = event.to_string();
-        let told = |event: EventBody<'_>| {
+        let encode = |event: EventBody<'_>| {
             let message = EventMessage {
                 schema: SCHEMA_VERSION,
                 id,
@@ -51,30 +55,35 @@ impl EventEncoder {
                 boot_us,
                 time_ms: unix_ms(time),
                 event,
-                text: shortened(&text),
+                text: truncate_text(&text),
             };
-            // Strings and numbers always serialise.
+            // Serializing strings and numbers cannot fail.
             serde_json::to_vec(&message).unwrap_or_default()
         };
-        let whole = told(EventBody::Record(event));
-        if whole.len() <= EVENT_BYTES_MAX { whole } else { told(EventBody::Own(Own::TooLong)) }
+        let complete = encode(EventBody::Record(event));
+        if complete.len() <= MAX_MESSAGE_BYTES {
+            complete
+        } else {
+            encode(EventBody::Substitute(SubstituteEvent::TooLong))
+        }
     }
 
-    /// That events are missing. The same gap has the same id each time that it is told.
+    /// Encodes a gap. A gap keeps its id if it is sent again.
     pub(super) fn encode_gap(&self, gap: &EventGap, boot_us: u64, time: SystemTime) -> Vec<u8> {
         let id = match &gap.last_id {
             Some(last) => format!("{last}/gap"),
-            // Its events could not be read any more; numbers of the spool never come again.
+            // The lost events were unreadable. Their number in the spool is unique too, so use that.
             None => format!("{}/{}/gap", self.host, gap.last_number),
         };
-        let named = match (&gap.first_id, &gap.last_id) {
+        let range = match (&gap.first_id, &gap.last_id) {
             (Some(first), Some(last)) => format!(", from {first} to {last}"),
             (Some(first), None) => format!(", from {first} on"),
             (None, Some(last)) => format!(", to {last}"),
             (None, None) => String::new(),
         };
-        let EventGap { lost_count: lost, first_id: first, last_id: last, last_number: _ } = gap;
-        let text = format!("{lost} events for central monitoring were lost{named}. The audit log has them");
+        let lost = gap.lost_count;
+        let text = format!("{lost} events for central monitoring were lost{range}. The audit log has them");
+
         let message = EventMessage {
             schema: SCHEMA_VERSION,
             id: &id,
@@ -82,10 +91,10 @@ impl EventEncoder {
             life: &self.incarnation,
             boot_us,
             time_ms: unix_ms(time),
-            event: EventBody::Own(Own::TelemetryGap {
-                lost: *lost,
-                first: first.as_deref(),
-                last: last.as_deref(),
+            event: EventBody::Substitute(SubstituteEvent::TelemetryGap {
+                lost,
+                first: gap.first_id.as_deref(),
+                last: gap.last_id.as_deref(),
             }),
             text: &text,
         };
@@ -110,16 +119,16 @@ struct EventMessage<'a> {
 #[serde(untagged)]
 enum EventBody<'a> {
     Record(&'a Event),
-    Own(Own<'a>),
+    Substitute(SubstituteEvent<'a>),
 }
 
-/// An event about telemetry itself, in the place of a record.
+/// An event that telemetry itself generates, as a substitute for events that it cannot deliver.
 #[derive(Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-enum Own<'a> {
-    /// Events were not kept.
+enum SubstituteEvent<'a> {
+    /// One or more events were lost. `first` and `last` are their ids, if known.
     TelemetryGap { lost: u64, first: Option<&'a str>, last: Option<&'a str> },
-    /// A record that is too long to be sent; the journal has it.
+    /// The event is too large to send. The journal still has it.
     TooLong,
 }
 
@@ -135,23 +144,28 @@ pub(super) struct StateMessage<'a> {
     pub(super) status: &'a Status,
 }
 
-/// The last will: the broker publishes it once the agent has fallen silent. No host acts on it (SAFE-11).
+/// The MQTT last will, which the broker publishes when it loses the connection to the agent. This is only for
+/// monitoring: no host takes it as evidence of a failure (SAFE-11).
 #[derive(Serialize)]
-pub(super) struct GoneMessage<'a> {
+pub(super) struct LastWillMessage<'a> {
     pub(super) schema: u32,
     pub(super) agent: &'static str,
     pub(super) cluster: &'a str,
     pub(super) host: &'a str,
 }
 
-/// The state as it is told.
 pub(super) fn encode_state(
     StatusWithVerdict { verdict, status }: &StatusWithVerdict,
     time: SystemTime,
 ) -> Vec<u8> {
-    let (time_ms, readiness) = (unix_ms(time), Readiness::from_status(status));
-    let message =
-        StateMessage { schema: SCHEMA_VERSION, agent: "running", time_ms, readiness, verdict, status };
+    let message = StateMessage {
+        schema: SCHEMA_VERSION,
+        agent: "running",
+        time_ms: unix_ms(time),
+        readiness: Readiness::from_status(status),
+        verdict,
+        status,
+    };
     serde_json::to_vec(&message).unwrap_or_default()
 }
 
@@ -164,56 +178,60 @@ struct LevelMessage<'a> {
     level: &'a HealthLevelReport,
 }
 
-/// A level as it is told.
 pub(super) fn encode_level(level: &HealthLevelReport, time: SystemTime) -> Vec<u8> {
     serde_json::to_vec(&LevelMessage { schema: SCHEMA_VERSION, time_ms: unix_ms(time), level })
         .unwrap_or_default()
 }
 
-/// Whether two reports say the same, whenever they were sampled.
-pub(super) fn is_same_report(one: &HealthLevelReport, other: &HealthLevelReport) -> bool {
-    let said = |probe: &ProbeReport| (probe.name.clone(), probe.verdict, probe.reason.clone(), probe.policy);
-    one.verdict == other.verdict && one.probes.iter().map(said).eq(other.probes.iter().map(said))
+/// Whether two reports are equal, ignoring the times and measured values of their samples.
+pub(super) fn is_same_report(left: &HealthLevelReport, right: &HealthLevelReport) -> bool {
+    let compared_fields =
+        |probe: &ProbeReport| (probe.name.clone(), probe.verdict, probe.reason.clone(), probe.policy);
+    left.verdict == right.verdict
+        && left.probes.iter().map(compared_fields).eq(right.probes.iter().map(compared_fields))
 }
 
-/// The last will.
 pub(super) fn encode_last_will(cluster: &str, host: &str) -> Vec<u8> {
-    let message = GoneMessage { schema: SCHEMA_VERSION, agent: "gone", cluster, host };
+    let message = LastWillMessage { schema: SCHEMA_VERSION, agent: "gone", cluster, host };
     serde_json::to_vec(&message).unwrap_or_default()
 }
 
-/// The gap that a lost message leaves: the message itself, or the gap that it stood for.
+/// Returns the gap to report if the message `payload` is dropped. If that message is itself a gap, the result
+/// covers the same events.
 pub(super) fn gap_if_dropped(number: u64, payload: &[u8]) -> EventGap {
+    // These types pick out the few fields that are needed.
     #[derive(Deserialize)]
-    struct Head {
+    struct PartialMessage {
         id: String,
-        event: Kind,
+        event: PartialEvent,
     }
     #[derive(Deserialize)]
-    struct Kind {
-        kind: KindName,
+    struct PartialEvent {
+        kind: EventKind,
         lost: Option<u64>,
         first: Option<String>,
         last: Option<String>,
     }
     #[derive(Deserialize)]
     #[serde(rename_all = "snake_case")]
-    enum KindName {
+    enum EventKind {
         TelemetryGap,
         #[serde(other)]
         Other,
     }
+
     match serde_json::from_slice(payload) {
-        Ok(Head { event: Kind { kind: KindName::TelemetryGap, lost: Some(lost), first, last }, .. }) => {
-            EventGap { last_number: number, lost_count: lost, first_id: first, last_id: last }
-        }
-        Ok(Head { id, .. }) => EventGap::for_event(number, &id),
-        Err(_) => EventGap { last_number: number, lost_count: 1, first_id: None, last_id: None },
+        Ok(PartialMessage {
+            event: PartialEvent { kind: EventKind::TelemetryGap, lost: Some(lost), first, last },
+            ..
+        }) => EventGap { last_number: number, lost_count: lost, first_id: first, last_id: last },
+        Ok(PartialMessage { id, .. }) => EventGap::for_event(number, &id),
+        Err(_) => EventGap::without_ids(number, 1),
     }
 }
 
-/// A sentence is for people; the longest that any of them reads.
-fn shortened(text: &str) -> &str {
-    const TEXT_BYTES_MAX: usize = 4096;
-    text.get(..text.floor_char_boundary(TEXT_BYTES_MAX)).unwrap_or_default()
+/// Truncates an event's description to a length that a person would still read.
+fn truncate_text(text: &str) -> &str {
+    const MAX_TEXT_BYTES: usize = 4096;
+    text.get(..text.floor_char_boundary(MAX_TEXT_BYTES)).unwrap_or_default()
 }

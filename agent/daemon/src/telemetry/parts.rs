@@ -1,4 +1,5 @@
-//! The message with the state and the value of each part of this host, and when it is due.
+//! Builds the telemetry message that lists the state and the measured value of each *part* of this host
+//! (drives, fans, power supplies and so on), and decides when to publish it.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::SystemTime;
@@ -10,13 +11,14 @@ use serde::Serialize;
 
 use super::SCHEMA_VERSION;
 
-/// Values drift with every reading, and a server has up to some hundred parts. So only a new state is published sooner.
+/// How often the message is published while no part changes its state. Measured values change with every
+/// reading, and a server can have hundreds of parts, so publishing every change would be wasteful.
 const VALUES_INTERVAL: Duration = Duration::secs(60);
 
-/// What is remembered of a published message, in order to tell when the next one is due.
+/// A summary of the last published message, which determines when the next one is due.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PublishedParts {
-    at: Time,
+    published_at: Time,
     states_hash: u64,
 }
 
@@ -47,20 +49,23 @@ struct PartEntry<'a> {
     is_accepted: bool,
 }
 
-/// The next message, if one is due after `last`. An agent that has not checked any part yet leaves the retained message alone.
+/// Encodes a new message if a state has changed since `last`, or if [`VALUES_INTERVAL`] has passed. Returns
+/// `None` before any part has been checked, so that the broker keeps its retained message.
 pub(super) fn encode_if_due(
     tracker: &FindingTracker,
     last: Option<PublishedParts>,
     now: Time,
-    time: SystemTime,
+    wall_time: SystemTime,
 ) -> Option<(Vec<u8>, PublishedParts)> {
     let reports = tracker.part_reports(now);
     let states_hash = hash_states(&reports);
-    let is_current =
-        last.is_some_and(|last| last.states_hash == states_hash && now < last.at.after(VALUES_INTERVAL));
+    let is_current = last.is_some_and(|last| {
+        last.states_hash == states_hash && now < last.published_at.after(VALUES_INTERVAL)
+    });
     if is_current || reports.is_empty() {
         return None;
     }
+
     let measurements = tracker.main_measurements();
     let mut parts = Vec::with_capacity(reports.len());
     for PartReport { check, reading, is_confirmed, is_accepted, .. } in &reports {
@@ -80,9 +85,12 @@ pub(super) fn encode_if_due(
             is_accepted: *is_accepted,
         });
     }
-    let message = PartsMessage { schema: SCHEMA_VERSION, time_ms: unix_ms(time), parts };
-    // Strings and numbers always serialise.
-    Some((serde_json::to_vec(&message).unwrap_or_default(), PublishedParts { at: now, states_hash }))
+    let message = PartsMessage { schema: SCHEMA_VERSION, time_ms: unix_ms(wall_time), parts };
+    // Serializing strings and numbers cannot fail.
+    Some((
+        serde_json::to_vec(&message).unwrap_or_default(),
+        PublishedParts { published_at: now, states_hash },
+    ))
 }
 
 fn hash_states(reports: &[PartReport]) -> u64 {
@@ -101,7 +109,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A host with a thermometer and a supply.
+    /// Returns the findings of a host with a temperature sensor and a power supply.
     pub(in crate::telemetry) fn example_tracker(degrees: f64, has_supply_failed: bool) -> FindingTracker {
         let thermometer = PartReading::ok(PartGroup::Cooling, "CPU Temp", &format!("{degrees} °C"))
             .with_measurement("temperature CPU Temp", degrees, MeasureKind::Plain);
@@ -126,15 +134,15 @@ pub(super) mod tests {
 
     #[test]
     fn a_new_state_is_published_at_once_and_a_new_value_after_a_minute() {
-        let time = SystemTime::now();
-        assert!(encode_if_due(&FindingTracker::default(), None, Time(0), time).is_none());
-        let (_, first) = encode_if_due(&example_tracker(41.0, false), None, Time(0), time).unwrap();
+        let wall_time = SystemTime::now();
+        assert!(encode_if_due(&FindingTracker::default(), None, Time(0), wall_time).is_none());
+        let (_, first) = encode_if_due(&example_tracker(41.0, false), None, Time(0), wall_time).unwrap();
         for (degrees, has_supply_failed, now_ms, is_due) in
             [(42.0, false, 10_000, false), (42.0, false, 60_000, true), (41.0, true, 10_000, true)]
         {
             let tracker = example_tracker(degrees, has_supply_failed);
             assert_eq!(
-                encode_if_due(&tracker, Some(first), Time(now_ms), time).is_some(),
+                encode_if_due(&tracker, Some(first), Time(now_ms), wall_time).is_some(),
                 is_due,
                 "{now_ms}"
             );

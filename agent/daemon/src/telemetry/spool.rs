@@ -1,4 +1,10 @@
-//! The spool: ledger and disk together, one step at a time. Its thread is in [`super::spool_thread`].
+//! The spool, a bounded queue on disk that keeps telemetry events until the broker has acknowledged them.
+//!
+//! [`SpoolIndex`] makes the decisions, and [`Spool`] carries them out on a [`SpoolStorage`], which stores the
+//! events in files called *segments*. While the disk cannot be written, events wait in memory. Events that
+//! have to be dropped, or that cannot be read back, are reported to the broker as a *gap*.
+//!
+//! The methods block on disk I/O, so they run on a thread of their own (see [`super::spool_thread`]).
 
 use std::io;
 use std::time::SystemTime;
@@ -7,268 +13,281 @@ use palisade_os::time::now_ms;
 
 use super::messages::{self, EventEncoder};
 use super::spool_index::{
-    EventGap, NextMessage, SpoolIndex, SpoolLimits, SpoolPosition, SpooledEvent, WritePlan,
+    BufferedEntry, EventGap, NextMessage, SpoolIndex, SpoolLimits, SpoolPosition, SpooledEvent, WritePlan,
 };
 use super::store::{self, SpoolRead, SpoolStorage};
 use crate::identity::boottime_us;
 
-/// Something on its way to the broker.
+/// An encoded event or gap that is ready to be published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OutgoingMessage {
-    /// The number for its acknowledgement.
+    /// The number to pass to [`Spool::mark_acknowledged`].
     pub(super) number: u64,
-    /// The message.
     pub(super) payload: Vec<u8>,
 }
 
 pub(super) struct Spool<S> {
     store: S,
-    ledger: SpoolIndex,
+    index: SpoolIndex,
     limits: SpoolLimits,
-    teller: EventEncoder,
-    opened: bool,
-    saved: Option<SpoolPosition>,
-    /// Why the disk takes nothing, as long as it does not.
-    trouble: Option<String>,
-    /// Events that were shed.
-    lost: u64,
+    encoder: EventEncoder,
+    is_open: bool,
+    saved_position: Option<SpoolPosition>,
+    /// The last error, for as long as the disk cannot be written.
+    disk_error: Option<String>,
+    lost_events: u64,
 }
 
 impl<S: SpoolStorage> Spool<S> {
-    /// Opens it; a disk that cannot be opened is tried again with each event.
-    pub(super) fn new(store: S, limits: SpoolLimits, teller: EventEncoder) -> Self {
-        let first = first_number();
-        let ledger = SpoolIndex::new(
+    /// Opens the spool. If the storage cannot be opened, every later flush tries again.
+    pub(super) fn new(store: S, limits: SpoolLimits, encoder: EventEncoder) -> Self {
+        let first = initial_event_number();
+        let index = SpoolIndex::new(
             limits,
             Vec::new(),
             first,
             SpoolPosition { oldest_unacknowledged: first, gap: None },
         );
-        let mut spool =
-            Self { store, ledger, limits, teller, opened: false, saved: None, trouble: None, lost: 0 };
+        let mut spool = Self {
+            store,
+            index,
+            limits,
+            encoder,
+            is_open: false,
+            saved_position: None,
+            disk_error: None,
+            lost_events: 0,
+        };
         spool.flush();
         spool
     }
 
     /// Keeps an event until the broker has acknowledged it.
     pub(super) fn push(&mut self, payload: Vec<u8>) {
-        let number = self.ledger.allocate_number();
-        let if_shed = messages::gap_if_dropped(number, &payload);
-        let before = self.ledger.lost_from_memory();
-        // Behind what waits already, so that all stay in order.
-        self.ledger.keep_in_memory(SpooledEvent { payload, gap_if_dropped: if_shed });
-        self.lost += self.ledger.lost_from_memory().saturating_sub(before);
+        let number = self.index.allocate_number();
+        let gap_if_dropped = messages::gap_if_dropped(number, &payload);
+        let lost_before = self.index.lost_from_memory();
+        // Every event goes through the memory buffer, so that it cannot overtake those waiting there.
+        self.index.keep_in_memory(SpooledEvent { payload, gap_if_dropped });
+        self.lost_events += self.index.lost_from_memory().saturating_sub(lost_before);
         self.flush();
     }
 
-    /// Events are missing before the next one.
-    pub(super) fn push_gap(&mut self, lost: u64, first_us: u64, last_us: u64) {
-        self.lost += lost;
-        let id = |us| Some(self.teller.event_id(us));
-        let gap = EventGap { last_number: 0, lost_count: lost, first_id: id(first_us), last_id: id(last_us) };
-        self.push(self.item(&gap).payload);
+    /// Queues a gap for events that were dropped before they reached the spool. `first_us` and `last_us` are
+    /// the timestamps of the first and the last of them.
+    pub(super) fn push_gap(&mut self, count: u64, first_us: u64, last_us: u64) {
+        self.lost_events += count;
+        // `push` assigns the number, which is not part of the payload.
+        let gap = EventGap {
+            last_number: 0,
+            lost_count: count,
+            first_id: Some(self.encoder.event_id(first_us)),
+            last_id: Some(self.encoder.event_id(last_us)),
+        };
+        self.push(self.gap_message(&gap).payload);
     }
 
-    /// Another size: what is too much goes with the next event.
+    /// Changes the limits. Any excess is dropped when the next event arrives.
     pub(super) fn set_limits(&mut self, limits: SpoolLimits) {
         self.limits = limits;
-        self.ledger.set_limits(limits);
+        self.index.set_limits(limits);
     }
 
-    /// Writes what waits in memory, oldest first, as far as the disk takes it.
+    /// Writes the buffered events to disk, oldest first, until a write fails.
     pub(super) fn flush(&mut self) {
-        let flushed = self.try_flush();
-        match (&self.trouble, flushed) {
+        let result = self.try_flush();
+        match (&self.disk_error, result) {
             (None, Err(error)) => {
                 tracing::error!(%error, "events for central monitoring are kept only in memory, because the disk cannot be written");
-                self.trouble = Some(error.to_string());
+                self.disk_error = Some(error.to_string());
             }
             (Some(_), Ok(())) => {
                 tracing::info!("events for central monitoring can be written to the disk again");
-                self.trouble = None;
+                self.disk_error = None;
             }
-            (Some(_), Err(error)) => self.trouble = Some(error.to_string()),
+            (Some(_), Err(error)) => self.disk_error = Some(error.to_string()),
             (None, Ok(())) => {}
         }
     }
 
     fn try_flush(&mut self) -> io::Result<()> {
-        if !self.opened {
+        if !self.is_open {
             self.open()?;
         }
-        let mut wrote = false;
-        while let Some(waiting) = self.ledger.oldest_buffered() {
-            let (number, line) = match waiting {
-                Ok(kept) => (
-                    kept.gap_if_dropped.last_number,
-                    store::encode_line(kept.gap_if_dropped.last_number, &kept.payload),
-                ),
-                Err(gap) => (gap.last_number, store::encode_line(gap.last_number, &self.item(gap).payload)),
+        let mut has_written = false;
+        while let Some(entry) = self.index.oldest_buffered() {
+            let (number, line) = match entry {
+                BufferedEntry::Event(event) => {
+                    (event.number(), store::encode_line(event.number(), &event.payload))
+                }
+                BufferedEntry::Gap(gap) => {
+                    (gap.last_number, store::encode_line(gap.last_number, &self.gap_message(gap).payload))
+                }
             };
             self.write(number, &line)?;
-            self.ledger.pop_buffered();
-            wrote = true;
+            self.index.pop_buffered();
+            has_written = true;
         }
-        if self.trouble.is_some() && !wrote {
-            // The broker took what waited. Whether the disk is well again shows in a write alone.
-            self.store.save_position(&self.ledger.position())?;
+        if self.disk_error.is_some() && !has_written {
+            // The broker has emptied the buffer. Only a successful write shows that the disk works again.
+            self.store.save_position(&self.index.position())?;
         }
         Ok(())
     }
 
     fn open(&mut self) -> io::Result<()> {
-        let found = self.store.open()?;
-        if found.torn_bytes > 0 {
+        let contents = self.store.open()?;
+        if contents.torn_bytes > 0 {
             tracing::warn!(
-                bytes = found.torn_bytes,
+                bytes = contents.torn_bytes,
                 "the agent removed an event for central monitoring that a crash had cut off"
             );
         }
-        let begins = found.segments.first().map_or_else(first_number, |(first, _)| *first);
-        let position = found.position.unwrap_or(SpoolPosition { oldest_unacknowledged: begins, gap: None });
-        let told =
-            position.gap.as_ref().map_or(0, |gap| gap.last_number + 1).max(position.oldest_unacknowledged);
-        let end = found.next_number.max(told);
-        let ledger = SpoolIndex::new(self.limits, found.segments, end, position);
-        let earlier = std::mem::replace(&mut self.ledger, ledger);
-        // Events from before the disk could be opened get their numbers after those on the disk.
-        self.ledger.adopt_buffered(earlier);
-        self.opened = true;
+
+        let oldest = contents.segments.first().map_or_else(initial_event_number, |segment| segment.start);
+        let position =
+            contents.position.unwrap_or(SpoolPosition { oldest_unacknowledged: oldest, gap: None });
+        let end = contents.next_number.max(position.first_pending());
+        let index = SpoolIndex::new(self.limits, contents.segments, end, position);
+        let earlier = std::mem::replace(&mut self.index, index);
+        self.index.adopt_buffered(earlier);
+        self.is_open = true;
         Ok(())
     }
 
     fn write(&mut self, number: u64, line: &[u8]) -> io::Result<()> {
         loop {
-            match self.ledger.plan_write(line.len() as u64) {
-                WritePlan::DropSegment { segment, first_number: from } => {
-                    let end = self.ledger.segment_end(segment);
-                    if from < end && !self.ledger.is_lost(end - 1) {
-                        let lost = store::segment_gap(&mut self.store, segment, from, end);
-                        self.lost += lost.as_ref().map_or(0, |gap| gap.lost_count);
-                        self.ledger.record_loss(lost);
+            match self.index.plan_write(line.len() as u64) {
+                WritePlan::DropSegment { segment, first_number: first_unacknowledged } => {
+                    let end = self.index.segment_end(segment);
+                    if first_unacknowledged < end && !self.index.is_lost(end - 1) {
+                        let gap = store::segment_gap(&mut self.store, segment, first_unacknowledged, end);
+                        self.lost_events += gap.as_ref().map_or(0, |gap| gap.lost_count);
+                        self.index.record_loss(gap);
                         self.save_position();
                     }
                     self.store.remove_segment(segment)?;
-                    self.ledger.note_segment_deleted();
+                    self.index.note_segment_deleted();
                 }
-                WritePlan::BeginSegment { segment } => {
+                WritePlan::CreateSegment { segment } => {
                     self.store.create_segment(segment)?;
-                    self.ledger.note_segment_created(segment);
+                    self.index.note_segment_created(segment);
                 }
-                WritePlan::WriteAt { segment, offset: at } => {
-                    self.store.write(segment, at, line)?;
-                    self.ledger.note_written(number, line.len() as u64);
+                WritePlan::WriteAt { segment, offset } => {
+                    self.store.write(segment, offset, line)?;
+                    self.index.note_written(number, line.len() as u64);
                     return Ok(());
                 }
             }
         }
     }
 
-    /// A session with the broker begins.
+    /// Starts a new session with the broker, in which all unacknowledged events are resent in order.
     pub(super) fn begin_session(&mut self) {
-        self.ledger.begin_session();
+        self.index.begin_session();
     }
 
-    /// The next message to publish, if there is one and the window has room. The caller says [`Self::mark_sent`] once it is handed over.
+    /// Returns the next message to publish, or `None` if there is none or too many are in flight. The caller
+    /// must pass the message to [`Self::mark_sent`] before asking for another.
     pub(super) fn next_message(&mut self) -> Option<OutgoingMessage> {
         loop {
-            let (segment, from) = match self.ledger.next_message()? {
-                NextMessage::Gap(gap) => return Some(self.item(&gap)),
+            let (segment, wanted) = match self.index.next_message()? {
+                NextMessage::Gap(gap) => return Some(self.gap_message(&gap)),
                 NextMessage::FromMemory { number, payload } => {
                     return Some(OutgoingMessage { number, payload: payload.to_vec() });
                 }
-                NextMessage::FromDisk { segment, first_number: from } => (segment, from),
+                NextMessage::FromDisk { segment, first_number } => (segment, first_number),
             };
-            let end = self.ledger.segment_end(segment);
-            let read = self.store.read(segment, from).unwrap_or_else(|error| {
+            let end = self.index.segment_end(segment);
+            let read = self.store.read(segment, wanted).unwrap_or_else(|error| {
                 tracing::warn!(%error, "some events for central monitoring cannot be read from the disk, and are skipped");
-                SpoolRead::End { damaged_lines: end.saturating_sub(from).max(1) }
+                SpoolRead::End { damaged_lines: end.saturating_sub(wanted).max(1) }
             });
-            let (next, damaged) = match read {
-                // Damage before the very one that is looked for was told already.
-                SpoolRead::Event { number, payload, damaged_lines: damaged }
-                    if number < end && (damaged == 0 || number == from) =>
+            let (resume_at, damaged_lines) = match read {
+                // If the wanted event is intact, any damage before it has already been reported.
+                SpoolRead::Event { number, payload, damaged_lines }
+                    if number < end && (damaged_lines == 0 || number == wanted) =>
                 {
                     return Some(OutgoingMessage { number, payload });
                 }
-                SpoolRead::Event { number, damaged_lines: damaged, .. } if number < end => (number, damaged),
-                SpoolRead::Event { damaged_lines: damaged, .. }
-                | SpoolRead::End { damaged_lines: damaged } => (end, damaged),
+                SpoolRead::Event { number, damaged_lines, .. } if number < end => (number, damaged_lines),
+                SpoolRead::Event { damaged_lines, .. } | SpoolRead::End { damaged_lines } => {
+                    (end, damaged_lines)
+                }
             };
-            self.ledger.skip_to(next);
-            if damaged > 0 && next > from {
-                self.lost += damaged;
-                return Some(self.item(&EventGap {
-                    last_number: next - 1,
-                    lost_count: damaged,
-                    first_id: None,
-                    last_id: None,
-                }));
+
+            self.index.skip_to(resume_at);
+            if damaged_lines > 0 && resume_at > wanted {
+                self.lost_events += damaged_lines;
+                return Some(self.gap_message(&EventGap::without_ids(resume_at - 1, damaged_lines)));
             }
         }
     }
 
-    /// A gap as a message.
-    fn item(&self, gap: &EventGap) -> OutgoingMessage {
+    fn gap_message(&self, gap: &EventGap) -> OutgoingMessage {
         OutgoingMessage {
             number: gap.last_number,
-            payload: self.teller.encode_gap(gap, boottime_us(), SystemTime::now()),
+            payload: self.encoder.encode_gap(gap, boottime_us(), SystemTime::now()),
         }
     }
 
-    /// That item is on its way.
-    pub(super) fn mark_sent(&mut self, item: &OutgoingMessage) {
-        self.ledger.mark_sent(item.number, item.payload.len());
+    pub(super) fn mark_sent(&mut self, message: &OutgoingMessage) {
+        self.index.mark_sent(message.number, message.payload.len());
     }
 
-    /// The broker has it.
+    /// Records an acknowledgement, and deletes the segments that are no longer needed.
     pub(super) fn mark_acknowledged(&mut self, number: u64) {
-        self.ledger.mark_acknowledged(number);
-        while let Some(segment) = self.ledger.finished_segment() {
-            // First, so that a restart takes nothing for lost.
+        self.index.mark_acknowledged(number);
+        while let Some(segment) = self.index.finished_segment() {
+            // Save the position first, or a restart would report the deleted events as lost.
             self.save_position();
-            // Left for the next time if the disk does not do it.
+            // If the deletion fails, the next acknowledgement tries again.
             if self.store.remove_segment(segment).is_err() {
                 break;
             }
-            self.ledger.note_segment_deleted();
+            self.index.note_segment_deleted();
         }
     }
 
-    /// Remembers up to where the broker has acknowledged, if that changed. A failure costs no more than events told again.
+    /// Saves how far the broker has acknowledged, if that has changed. Errors are ignored, because they only
+    /// cause events to be sent again after a restart.
     pub(super) fn save_position(&mut self) {
-        let position = self.ledger.position();
-        if self.opened
-            && self.saved.as_ref() != Some(&position)
+        let position = self.index.position();
+        if self.is_open
+            && self.saved_position.as_ref() != Some(&position)
             && self.store.save_position(&position).is_ok()
         {
-            self.saved = Some(position);
+            self.saved_position = Some(position);
         }
     }
 
-    /// Why the disk takes nothing.
+    /// Returns the reason why the disk cannot be written, or `None` if it works.
     pub(super) fn disk_error(&self) -> Option<&str> {
-        self.trouble.as_deref()
+        self.disk_error.as_deref()
     }
 
-    /// Events that were shed since the start.
+    /// Returns the number of events that have been lost since the agent started.
     pub(super) fn lost_events(&self) -> u64 {
-        self.lost
+        self.lost_events
     }
 
-    /// Events without an acknowledgement.
     pub(super) fn unacknowledged_events(&self) -> u64 {
-        self.ledger.unacknowledged_events()
+        self.index.unacknowledged_events()
     }
 
-    /// Bytes on the disk, and in memory for want of it.
-    pub(super) fn used_bytes(&self) -> (u64, usize) {
-        (self.ledger.disk_bytes(), self.ledger.memory_bytes())
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.index.disk_bytes()
+    }
+
+    /// Returns the size of the events that are in memory because they could not be written to disk.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.index.memory_bytes()
     }
 }
 
-/// The number of the first event of a new spool: the wall clock's ms, so that a spool that was deleted does not begin anew.
-fn first_number() -> u64 {
+/// Returns the first event number for an empty spool. The number is taken from the wall clock, so that
+/// numbers are not reused after the spool has been deleted.
+fn initial_event_number() -> u64 {
     now_ms().max(1)
 }
 

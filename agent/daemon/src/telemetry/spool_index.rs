@@ -1,61 +1,71 @@
-//! Decides which events the spool keeps while the broker is away, which it drops if there is no room, where the gap is, and how many may be
-//! on their way to the broker at once. It opens no file and knows no time.
+//! The bookkeeping of the spool, which is the queue of events that the telemetry broker has not acknowledged
+//! yet. The index decides where an event is written, which events are dropped when space runs out, and what
+//! is sent next. It performs no I/O and reads no clock.
 //!
-//! Events are numbered in their order. The oldest lie in segments of the disk; what the disk did not take waits in memory, and is
-//! always younger than what lies on the disk. Each of the two sheds its oldest when it is full, and keeps one [`EventGap`] in the
-//! place of what it shed, which is told in its turn like any event.
+//! Events are numbered consecutively. They are stored in files called *segments*, each of which is identified
+//! by the number at which it starts. Events that cannot be written wait in a memory buffer, so buffered
+//! events are always newer than those on disk.
+//!
+//! When the disk or the buffer is full, its oldest events are dropped. An [`EventGap`] takes their place in
+//! the queue, and is sent to the broker like an event.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Events under way to the broker at once. More would only lie in its buffers, and be sent again after each lost connection.
+/// The maximum number of events that have been sent but not acknowledged. More would only wait in the
+/// broker's buffers, and would have to be resent after each lost connection.
 pub(super) const MAX_IN_FLIGHT: usize = 16;
-/// And their bytes: they lie in memory until the broker has acknowledged them (SAFE-12).
-pub(super) const WINDOW_BYTES: usize = 256 * 1024;
+/// SAFE-12: sending pauses when the events in flight reach this size, because they stay in memory until they
+/// are acknowledged.
+pub(super) const MAX_IN_FLIGHT_BYTES: usize = 256 * 1024;
 
-/// How much is kept.
+const SEGMENTS_PER_SPOOL: u64 = 16;
+const MIN_SEGMENT_BYTES: u64 = 1024;
+const MAX_SEGMENT_BYTES: u64 = 1024 * 1024;
+const MAX_BUFFER_BYTES: usize = 256 * 1024;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SpoolLimits {
-    /// Of all segments together.
+    /// The maximum total size of all segments.
     pub(super) disk_bytes: u64,
-    /// Of one segment: what is shed at once.
+    /// The size at which a segment is full. Events on disk are dropped one segment at a time.
     pub(super) segment_bytes: u64,
-    /// Of what waits for a disk that takes nothing.
+    /// The maximum size of the memory buffer.
     pub(super) memory_bytes: usize,
 }
 
 impl SpoolLimits {
-    /// Of a spool of so many bytes: segments of a sixteenth of it, so that little is shed at once, and of no more than
-    /// 1 MiB, so that one is read through quickly.
+    /// Returns the limits for a spool of the given size. Segments are small, so that few events are dropped
+    /// at once and a segment can be scanned quickly.
     pub(super) fn for_disk_size(disk_bytes: u64) -> Self {
         Self {
             disk_bytes,
-            segment_bytes: (disk_bytes / 16).clamp(1024, 1024 * 1024),
-            memory_bytes: 256 * 1024,
+            segment_bytes: (disk_bytes / SEGMENTS_PER_SPOOL).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES),
+            memory_bytes: MAX_BUFFER_BYTES,
         }
     }
 }
 
-/// Events that were shed before the broker had acknowledged them. Some of them may have reached it all the same.
+/// A range of events that were dropped before the broker acknowledged them. The broker may still have
+/// received some of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EventGap {
-    /// The number of the last one: the gap stands in its place.
+    /// The number of the last lost event, which is also the gap's position in the queue.
     #[serde(rename = "number")]
     pub(super) last_number: u64,
-    /// How many.
     #[serde(rename = "lost")]
     pub(super) lost_count: u64,
-    /// The id of the first one, unless it could not be read any more.
+    /// The id of the first lost event, or `None` if it could not be read.
     #[serde(rename = "first")]
     pub(super) first_id: Option<String>,
-    /// And of the last one.
+    /// The id of the last lost event, or `None` if it could not be read.
     #[serde(rename = "last")]
     pub(super) last_id: Option<String>,
 }
 
 impl EventGap {
-    /// The gap that one lost event leaves.
+    /// Returns the gap for a single lost event.
     pub(super) fn for_event(number: u64, id: &str) -> Self {
         Self {
             last_number: number,
@@ -65,7 +75,12 @@ impl EventGap {
         }
     }
 
-    /// `later` follows at once.
+    /// Returns the gap for events whose ids are unknown.
+    pub(super) fn without_ids(last_number: u64, lost_count: u64) -> Self {
+        Self { last_number, lost_count, first_id: None, last_id: None }
+    }
+
+    /// Merges `later`, which must directly follow this gap, into it.
     pub(super) fn extend(&mut self, later: Self) {
         self.last_number = later.last_number;
         self.lost_count = self.lost_count.saturating_add(later.lost_count);
@@ -74,7 +89,7 @@ impl EventGap {
     }
 }
 
-/// Takes `later` into the gap that stands already, if one does.
+/// Merges `later` into `gap`, or stores it there if there is no gap yet.
 pub(super) fn extend_gap(gap: &mut Option<EventGap>, later: EventGap) {
     match gap {
         Some(gap) => gap.extend(later),
@@ -82,175 +97,191 @@ pub(super) fn extend_gap(gap: &mut Option<EventGap>, later: EventGap) {
     }
 }
 
-/// Where a restart goes on.
+/// The progress of delivery, which is saved so that the agent can resume after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SpoolPosition {
-    /// The oldest event that the broker has not acknowledged.
+    /// The number of the oldest event that the broker has not acknowledged.
     #[serde(rename = "unacknowledged")]
     pub(super) oldest_unacknowledged: u64,
-    /// The gap to report before it.
+    /// A gap that has to be reported before the remaining events.
     pub(super) gap: Option<EventGap>,
 }
 
-/// An event with what is lost when it is shed: of a gap that was written down, what it stands for.
+impl SpoolPosition {
+    /// Returns the number of the first event that is neither acknowledged nor known to be lost.
+    pub(super) fn first_pending(&self) -> u64 {
+        let after_gap = self.gap.as_ref().map_or(0, |gap| gap.last_number + 1);
+        after_gap.max(self.oldest_unacknowledged)
+    }
+}
+
+/// An encoded event in the memory buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SpooledEvent {
     pub(super) payload: Vec<u8>,
+    /// The gap to report if this event is dropped.
     pub(super) gap_if_dropped: EventGap,
 }
 
-/// The step that makes room for more bytes.
+impl SpooledEvent {
+    pub(super) fn number(&self) -> u64 {
+        self.gap_if_dropped.last_number
+    }
+}
+
+/// An entry of the memory buffer, which is waiting to be written to disk.
+pub(super) enum BufferedEntry<'a> {
+    Gap(&'a EventGap),
+    Event(&'a SpooledEvent),
+}
+
+/// The next step towards writing an event to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WritePlan {
-    /// Delete this segment, and say what was in it with numbers of at least `from`.
+    /// Make room by deleting this segment, and report its events from `first_number` onwards as lost.
     DropSegment { segment: u64, first_number: u64 },
-    /// Begin a segment of this name: the number after the last one on the disk, so that a hole before it is a loss. Numbers
-    /// that memory shed lie within it.
-    BeginSegment { segment: u64 },
-    /// Nothing: write at this place of this segment.
+    /// Create this segment. It starts directly after the last event on disk, even if the following events
+    /// were dropped from the buffer, so that missing numbers before a segment always mean lost files.
+    CreateSegment { segment: u64 },
+    /// There is room, so write the event at this offset.
     WriteAt { segment: u64, offset: u64 },
 }
 
-/// The next message.
+/// Where to find the next message for the broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NextMessage<'a> {
-    /// That events are missing.
+    /// A report of lost events.
     Gap(EventGap),
-    /// The first event of the disk with this number or a later one, in this segment.
+    /// The first event in `segment` whose number is at least `first_number`.
     FromDisk { segment: u64, first_number: u64 },
-    /// An event that waits in memory.
+    /// An event in the memory buffer.
     FromMemory { number: u64, payload: &'a [u8] },
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Segment {
-    first: u64,
-    bytes: u64,
+pub(super) struct Segment {
+    /// The number at which the segment starts, which also identifies it.
+    pub(super) start: u64,
+    pub(super) bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct UnderWay {
+struct InFlightEvent {
     number: u64,
     bytes: usize,
     acknowledged: bool,
 }
 
-/// See the module.
+/// Tracks where each event of the spool is stored, and whether it has been sent and acknowledged.
 #[derive(Debug)]
 pub(super) struct SpoolIndex {
     limits: SpoolLimits,
-    /// Oldest first; the last one is written.
+    /// The segments, oldest first. New events are appended to the last one.
     segments: VecDeque<Segment>,
-    /// The number after the last one on the disk.
+    /// The number that follows the last event on disk.
     disk_end: u64,
+    /// The events that have been lost from disk.
     disk_gap: Option<EventGap>,
-    memory: VecDeque<SpooledEvent>,
-    memory_used: usize,
-    memory_gap: Option<EventGap>,
-    memory_lost: u64,
-    /// The number of the next event.
-    next: u64,
-    /// The oldest one that the broker has not acknowledged.
-    unacknowledged: u64,
-    /// The next one to be told; `None` without a session.
-    to_tell: Option<u64>,
-    under_way: VecDeque<UnderWay>,
+    buffer: VecDeque<SpooledEvent>,
+    buffer_bytes: usize,
+    /// The events that have been dropped from the buffer.
+    buffer_gap: Option<EventGap>,
+    dropped_from_buffer: u64,
+    next_number: u64,
+    oldest_unacknowledged: u64,
+    /// The number of the next event to send, or `None` before the first session with the broker.
+    next_to_send: Option<u64>,
+    in_flight: VecDeque<InFlightEvent>,
 }
 
 impl SpoolIndex {
-    /// Begins with the content of the disk: the segments, each with its first number and its bytes, the number after the last event, and the
-    /// place of the next message.
+    /// Creates the index from the contents of the disk. `disk_end` is the number for the next new event.
     pub(super) fn new(
         limits: SpoolLimits,
-        found: Vec<(u64, u64)>,
-        end: u64,
+        segments: Vec<Segment>,
+        disk_end: u64,
         position: SpoolPosition,
     ) -> Self {
-        let segments: VecDeque<Segment> =
-            found.into_iter().map(|(first, bytes)| Segment { first, bytes }).collect();
-        let SpoolPosition { oldest_unacknowledged: unacknowledged, gap } = position;
-        let mut ledger = Self {
-            limits,
-            segments,
-            disk_end: end,
-            disk_gap: gap,
-            memory: VecDeque::new(),
-            memory_used: 0,
-            memory_gap: None,
-            memory_lost: 0,
-            next: end,
-            unacknowledged,
-            to_tell: None,
-            under_way: VecDeque::new(),
-        };
-        // Events that should be there and are missing, as after a loss of power.
-        let begins = ledger.segments.front().map_or(end, |segment| segment.first);
-        let should = unacknowledged.max(ledger.disk_gap.as_ref().map_or(0, |gap| gap.last_number + 1));
-        if should < begins {
-            let lost = begins - should;
-            extend_gap(
-                &mut ledger.disk_gap,
-                EventGap { last_number: begins - 1, lost_count: lost, first_id: None, last_id: None },
-            );
+        let expected_start = position.first_pending();
+        let actual_start = segments.first().map_or(disk_end, |segment| segment.start);
+        let mut disk_gap = position.gap;
+        // Unacknowledged events can be missing from the disk, for example after a power failure.
+        if expected_start < actual_start {
+            extend_gap(&mut disk_gap, EventGap::without_ids(actual_start - 1, actual_start - expected_start));
         }
-        ledger
+
+        Self {
+            limits,
+            segments: segments.into(),
+            disk_end,
+            disk_gap,
+            buffer: VecDeque::new(),
+            buffer_bytes: 0,
+            buffer_gap: None,
+            dropped_from_buffer: 0,
+            next_number: disk_end,
+            oldest_unacknowledged: position.oldest_unacknowledged,
+            next_to_send: None,
+            in_flight: VecDeque::new(),
+        }
     }
 
     pub(super) fn set_limits(&mut self, limits: SpoolLimits) {
         self.limits = limits;
     }
 
-    /// The number of an event that is to be kept.
+    /// Returns the number for a new event.
     pub(super) fn allocate_number(&mut self) -> u64 {
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_number;
+        self.next_number += 1;
         number
     }
 
-    /// Whether `bytes` more can be written to the disk, and where.
+    /// Returns the next step towards writing `bytes` more bytes to disk.
     pub(super) fn plan_write(&self, bytes: u64) -> WritePlan {
-        // SAFE-12: the oldest goes first, before the limit is passed.
+        // SAFE-12: the oldest segment is deleted before the write, so the limit is never exceeded.
         if let Some(oldest) = self.segments.front()
             && self.disk_bytes().saturating_add(bytes) > self.limits.disk_bytes
         {
             return WritePlan::DropSegment {
-                segment: oldest.first,
-                first_number: self.unacknowledged.max(oldest.first),
+                segment: oldest.start,
+                first_number: self.oldest_unacknowledged.max(oldest.start),
             };
         }
         match self.segments.back() {
             Some(last)
                 if last.bytes == 0 || last.bytes.saturating_add(bytes) <= self.limits.segment_bytes =>
             {
-                WritePlan::WriteAt { segment: last.first, offset: last.bytes }
+                WritePlan::WriteAt { segment: last.start, offset: last.bytes }
             }
-            Some(_) | None => WritePlan::BeginSegment { segment: self.disk_end },
+            Some(_) | None => WritePlan::CreateSegment { segment: self.disk_end },
         }
     }
 
-    /// This is lost with the oldest segment. Said before it is deleted, so that no crash hides it.
+    /// Records the events that will be lost with the oldest segment. This must be called before the segment
+    /// is deleted, so that a crash cannot hide the loss.
     pub(super) fn record_loss(&mut self, lost: Option<EventGap>) {
         if let Some(lost) = lost {
             extend_gap(&mut self.disk_gap, lost);
         }
     }
 
-    /// Whether that event is known to be lost already: its segment was not deleted at the first try.
+    /// Whether the event has already been recorded as lost. This happens if an earlier attempt to delete its
+    /// segment failed.
     pub(super) fn is_lost(&self, number: u64) -> bool {
         self.disk_gap.as_ref().is_some_and(|gap| gap.last_number >= number)
     }
 
-    /// The oldest segment is deleted.
+    /// Records that the oldest segment has been deleted.
     pub(super) fn note_segment_deleted(&mut self) {
         self.segments.pop_front();
     }
 
-    /// That segment was begun.
     pub(super) fn note_segment_created(&mut self, segment: u64) {
-        self.segments.push_back(Segment { first: segment, bytes: 0 });
+        self.segments.push_back(Segment { start: segment, bytes: 0 });
     }
 
-    /// This event was written.
+    /// Records that an event has been appended to the newest segment.
     pub(super) fn note_written(&mut self, number: u64, bytes: u64) {
         if let Some(last) = self.segments.back_mut() {
             last.bytes += bytes;
@@ -258,152 +289,156 @@ impl SpoolIndex {
         self.disk_end = number + 1;
     }
 
-    /// The disk did not take this event: memory keeps it, and sheds its oldest for it (SAFE-12).
-    pub(super) fn keep_in_memory(&mut self, kept: SpooledEvent) {
-        self.memory_used += kept.payload.len();
-        self.memory.push_back(kept);
-        // The newest stays, whatever its size.
-        while self.memory_used > self.limits.memory_bytes
-            && self.memory.len() > 1
-            && let Some(oldest) = self.memory.pop_front()
+    /// Appends an event to the memory buffer. SAFE-12: the oldest events are dropped to keep the buffer
+    /// within its limit.
+    pub(super) fn keep_in_memory(&mut self, event: SpooledEvent) {
+        self.buffer_bytes += event.payload.len();
+        self.buffer.push_back(event);
+        // The newest event is always kept, even if it exceeds the limit by itself.
+        while self.buffer_bytes > self.limits.memory_bytes
+            && self.buffer.len() > 1
+            && let Some(oldest) = self.buffer.pop_front()
         {
-            self.memory_used -= oldest.payload.len();
-            self.memory_lost += oldest.gap_if_dropped.lost_count;
-            extend_gap(&mut self.memory_gap, oldest.gap_if_dropped);
+            self.buffer_bytes -= oldest.payload.len();
+            self.dropped_from_buffer += oldest.gap_if_dropped.lost_count;
+            extend_gap(&mut self.buffer_gap, oldest.gap_if_dropped);
         }
     }
 
-    /// Takes over the events that were kept in memory before the disk could be opened. They follow those on the disk.
+    /// Takes over the events that `earlier` buffered before the disk could be opened, and renumbers them to
+    /// follow the events on disk.
     pub(super) fn adopt_buffered(&mut self, earlier: Self) {
-        if let Some(mut gap) = earlier.memory_gap {
+        if let Some(mut gap) = earlier.buffer_gap {
             gap.last_number = self.allocate_number();
-            self.memory_gap = Some(gap);
+            self.buffer_gap = Some(gap);
         }
-        for mut kept in earlier.memory {
-            kept.gap_if_dropped.last_number = self.allocate_number();
-            self.memory_used += kept.payload.len();
-            self.memory.push_back(kept);
+        for mut event in earlier.buffer {
+            event.gap_if_dropped.last_number = self.allocate_number();
+            self.buffer_bytes += event.payload.len();
+            self.buffer.push_back(event);
         }
-        self.memory_lost = earlier.memory_lost;
-        if earlier.to_tell.is_some() {
+        self.dropped_from_buffer = earlier.dropped_from_buffer;
+        if earlier.next_to_send.is_some() {
             self.begin_session();
         }
     }
 
-    /// The oldest that waits in memory for the disk: a gap, or an event.
-    pub(super) fn oldest_buffered(&self) -> Option<Result<&SpooledEvent, &EventGap>> {
-        match &self.memory_gap {
-            Some(gap) => Some(Err(gap)),
-            None => self.memory.front().map(Ok),
+    /// Returns the next entry to write to disk.
+    pub(super) fn oldest_buffered(&self) -> Option<BufferedEntry<'_>> {
+        match &self.buffer_gap {
+            Some(gap) => Some(BufferedEntry::Gap(gap)),
+            None => self.buffer.front().map(BufferedEntry::Event),
         }
     }
 
-    /// That is on the disk now.
+    /// Removes the entry that [`Self::oldest_buffered`] returns, after it has been written.
     pub(super) fn pop_buffered(&mut self) {
-        if self.memory_gap.take().is_none()
-            && let Some(kept) = self.memory.pop_front()
+        if self.buffer_gap.take().is_none()
+            && let Some(event) = self.buffer.pop_front()
         {
-            self.memory_used -= kept.payload.len();
+            self.buffer_bytes -= event.payload.len();
         }
     }
 
-    /// A session with the broker begins: what was under way before it is told again, in order.
+    /// Starts a new session with the broker, in which all unacknowledged events are resent in order.
     pub(super) fn begin_session(&mut self) {
-        self.under_way.clear();
-        self.to_tell = Some(self.unacknowledged);
+        self.in_flight.clear();
+        self.next_to_send = Some(self.oldest_unacknowledged);
     }
 
-    /// The next message, if one waits and the window has room.
+    /// Returns the next message to send, or `None` if there is none or too many are in flight.
     pub(super) fn next_message(&self) -> Option<NextMessage<'_>> {
-        let from = self.to_tell?;
-        let bytes: usize = self.under_way.iter().map(|under_way| under_way.bytes).sum();
-        if self.under_way.len() >= MAX_IN_FLIGHT || bytes >= WINDOW_BYTES {
+        let wanted = self.next_to_send?;
+        let bytes: usize = self.in_flight.iter().map(|event| event.bytes).sum();
+        if self.in_flight.len() >= MAX_IN_FLIGHT || bytes >= MAX_IN_FLIGHT_BYTES {
             return None;
         }
-        if let Some(gap) = self.disk_gap.as_ref().filter(|gap| gap.last_number >= from) {
+
+        if let Some(gap) = self.disk_gap.as_ref().filter(|gap| gap.last_number >= wanted) {
             return Some(NextMessage::Gap(gap.clone()));
         }
-        if from < self.disk_end
-            && let Some(segment) = self.segments.iter().rev().find(|segment| segment.first <= from)
+        if wanted < self.disk_end
+            && let Some(segment) = self.segments.iter().rev().find(|segment| segment.start <= wanted)
         {
-            return Some(NextMessage::FromDisk { segment: segment.first, first_number: from });
+            return Some(NextMessage::FromDisk { segment: segment.start, first_number: wanted });
         }
-        if from < self.disk_end
+        if wanted < self.disk_end
             && let Some(segment) = self.segments.front()
         {
-            return Some(NextMessage::FromDisk { segment: segment.first, first_number: segment.first });
+            // The wanted event is older than all segments, so continue with the oldest one.
+            return Some(NextMessage::FromDisk { segment: segment.start, first_number: segment.start });
         }
-        if let Some(gap) = self.memory_gap.as_ref().filter(|gap| gap.last_number >= from) {
+
+        if let Some(gap) = self.buffer_gap.as_ref().filter(|gap| gap.last_number >= wanted) {
             return Some(NextMessage::Gap(gap.clone()));
         }
-        let kept = self.memory.iter().find(|kept| kept.gap_if_dropped.last_number >= from)?;
-        Some(NextMessage::FromMemory { number: kept.gap_if_dropped.last_number, payload: &kept.payload })
+        let event = self.buffer.iter().find(|event| event.number() >= wanted)?;
+        Some(NextMessage::FromMemory { number: event.number(), payload: &event.payload })
     }
 
-    /// It is under way.
     pub(super) fn mark_sent(&mut self, number: u64, bytes: usize) {
-        self.under_way.push_back(UnderWay { number, bytes, acknowledged: false });
-        self.to_tell = Some(number + 1);
+        self.in_flight.push_back(InFlightEvent { number, bytes, acknowledged: false });
+        self.next_to_send = Some(number + 1);
     }
 
-    /// From here to `to` the disk holds nothing that can be told.
-    pub(super) fn skip_to(&mut self, to: u64) {
-        self.to_tell = self.to_tell.map(|from| from.max(to));
+    /// Skips all events before `number`, because they cannot be read from disk.
+    pub(super) fn skip_to(&mut self, number: u64) {
+        self.next_to_send = self.next_to_send.map(|current| current.max(number));
     }
 
-    /// The first number of the segment after this one, or of what comes after the last one.
+    /// Returns the number at which `segment` ends, exclusive.
     pub(super) fn segment_end(&self, segment: u64) -> u64 {
-        self.segments.iter().find(|later| later.first > segment).map_or(self.disk_end, |later| later.first)
+        self.segments.iter().find(|later| later.start > segment).map_or(self.disk_end, |later| later.start)
     }
 
-    /// The broker acknowledged this one. It leaves only once everything before it has.
+    /// Records an acknowledgement. An event leaves the spool only when all earlier events have been
+    /// acknowledged too.
     pub(super) fn mark_acknowledged(&mut self, number: u64) {
-        if let Some(under_way) = self.under_way.iter_mut().find(|under_way| under_way.number == number) {
-            under_way.acknowledged = true;
+        if let Some(event) = self.in_flight.iter_mut().find(|event| event.number == number) {
+            event.acknowledged = true;
         }
-        while let Some(first) = self.under_way.pop_front_if(|first| first.acknowledged) {
-            self.unacknowledged = self.unacknowledged.max(first.number + 1);
+        while let Some(event) = self.in_flight.pop_front_if(|event| event.acknowledged) {
+            self.oldest_unacknowledged = self.oldest_unacknowledged.max(event.number + 1);
         }
-        self.disk_gap.take_if(|gap| gap.last_number < self.unacknowledged);
-        self.memory_gap.take_if(|gap| gap.last_number < self.unacknowledged);
-        while let Some(kept) =
-            self.memory.pop_front_if(|kept| kept.gap_if_dropped.last_number < self.unacknowledged)
+
+        self.disk_gap.take_if(|gap| gap.last_number < self.oldest_unacknowledged);
+        self.buffer_gap.take_if(|gap| gap.last_number < self.oldest_unacknowledged);
+        while let Some(event) = self.buffer.pop_front_if(|event| event.number() < self.oldest_unacknowledged)
         {
-            self.memory_used -= kept.payload.len();
+            self.buffer_bytes -= event.payload.len();
         }
     }
 
-    /// A segment with nothing in it that is still to be acknowledged: to be deleted, then [`Self::note_segment_deleted`]. The one that is
-    /// written stays until it is worth it.
+    /// Returns the oldest segment if it can be deleted because all its events have been acknowledged. The
+    /// caller deletes it and then calls [`Self::note_segment_deleted`].
+    ///
+    /// The last remaining segment is kept until it is half full, to avoid creating a file for each event.
     pub(super) fn finished_segment(&self) -> Option<u64> {
         let oldest = self.segments.front()?;
-        let end = self.segment_end(oldest.first);
-        let worth = self.segments.len() > 1 || oldest.bytes >= self.limits.segment_bytes / 2;
-        (end <= self.unacknowledged && worth).then_some(oldest.first)
+        let end = self.segment_end(oldest.start);
+        let is_worth_deleting = self.segments.len() > 1 || oldest.bytes >= self.limits.segment_bytes / 2;
+        if end <= self.oldest_unacknowledged && is_worth_deleting { Some(oldest.start) } else { None }
     }
 
-    /// Where a restart would go on.
     pub(super) fn position(&self) -> SpoolPosition {
-        SpoolPosition { oldest_unacknowledged: self.unacknowledged, gap: self.disk_gap.clone() }
+        SpoolPosition { oldest_unacknowledged: self.oldest_unacknowledged, gap: self.disk_gap.clone() }
     }
 
-    /// Bytes on the disk.
     pub(super) fn disk_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Events that memory has shed.
+    /// Returns the total number of events that have been dropped from the memory buffer.
     pub(super) fn lost_from_memory(&self) -> u64 {
-        self.memory_lost
+        self.dropped_from_buffer
     }
 
-    /// Bytes that wait in memory for the disk.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.memory_used
+        self.buffer_bytes
     }
 
-    /// Events that the broker has not acknowledged, gaps counted as the events that they stand for.
+    /// Returns the number of unacknowledged events, including lost events whose gap is still unacknowledged.
     pub(super) fn unacknowledged_events(&self) -> u64 {
-        self.next.saturating_sub(self.unacknowledged)
+        self.next_number.saturating_sub(self.oldest_unacknowledged)
     }
 }

@@ -1,4 +1,10 @@
-//! The spool's thread, the only one of telemetry that waits for a disk; and the run loop's end of it, which never waits.
+//! Runs the spool (the disk queue of telemetry events) on a thread of its own, so that a slow disk cannot
+//! delay the agent.
+//!
+//! The agent's run loop submits events through a [`SpoolSender`]. The thread stores them and passes them to
+//! the MQTT session, which reports connections and acknowledgements through a [`SpoolSessionHandle`]. Both
+//! handles share one bounded queue, and neither ever blocks. Events that do not fit in the queue are dropped,
+//! and reported later as a *gap*.
 
 use std::io;
 use std::path::Path;
@@ -19,143 +25,170 @@ use crate::counters::Counters;
 use crate::identity::boottime_us;
 use crate::realtime::THREAD_STACK_BYTES;
 
-/// Events that may wait for the spool; an incident makes some hundreds within minutes.
-const EVENTS_MAX: usize = 256;
-/// Room for what is no event: an acknowledgement for each event under way, and sessions that begin.
-const OTHERS_MAX: usize = 2 * MAX_IN_FLIGHT;
-/// Half of other threads': what is locked is resident, and this one's deepest call writes JSON.
+/// The number of queue slots for events. A failover produces a few hundred events within minutes.
+const MAX_QUEUED_EVENTS: usize = 256;
+/// The number of queue slots that are reserved for acknowledgements and other control messages.
+const MAX_QUEUED_CONTROL_MESSAGES: usize = 2 * MAX_IN_FLIGHT;
+/// Stacks are locked in memory, so this one is kept small. The thread's deepest call only encodes JSON.
 const STACK_BYTES: usize = THREAD_STACK_BYTES / 2;
-/// Between two tries on a disk that refuses, or at a session whose queue is full.
-const RETRY: Duration = Duration::from_secs(1);
+/// The delay before retrying after a disk error, or after the MQTT session's queue was full.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A message to the thread.
-enum Input {
+enum SpoolInput {
     Event { boot_us: u64, time: SystemTime, event: Box<Event> },
-    Lost { lost: u64, first_us: u64, last_us: u64 },
-    Size(u64),
-    Session(mpsc::WeakSender<TelemetryMessage>, u64),
+    Dropped(DroppedEvents),
+    SetMaxDiskBytes(u64),
+    BeginSession(Session),
     Acknowledged(u64),
     Close(mpsc::Sender<TelemetryMessage>),
 }
 
-/// The state of the spool for the other threads.
-#[derive(Debug, Default)]
-struct SpoolState {
-    events_queued: AtomicUsize,
-    sessions: AtomicU64,
-    trouble: Mutex<Option<String>>,
-}
-
-/// The run loop's end.
-pub(crate) struct SpoolSender {
-    inputs: SyncSender<Input>,
-    seen: Arc<SpoolState>,
-    counters: Arc<Counters>,
+/// Consecutive events that did not fit in the queue, with the timestamps of the first and the last one.
+#[derive(Clone, Copy)]
+struct DroppedEvents {
+    count: u64,
+    first_us: u64,
     last_us: u64,
-    /// How many events found no room, and when the first and the last of them were passed on.
-    lost: Option<(u64, u64, u64)>,
 }
 
-/// The receiving end, which the thread gets once there is telemetry to keep.
+/// The MQTT session to which the thread forwards events.
+struct Session {
+    id: u64,
+    outbox: mpsc::WeakSender<TelemetryMessage>,
+}
+
+/// The state that the thread shares with its handles.
+#[derive(Debug, Default)]
+struct SharedState {
+    events_queued: AtomicUsize,
+    last_session_id: AtomicU64,
+    disk_error: Mutex<Option<String>>,
+}
+
+/// The handle through which the agent's run loop submits events.
+pub(crate) struct SpoolSender {
+    inputs: SyncSender<SpoolInput>,
+    shared: Arc<SharedState>,
+    counters: Arc<Counters>,
+    last_timestamp_us: u64,
+    /// The events that did not fit in the queue, and that have not been reported to the thread yet.
+    dropped: Option<DroppedEvents>,
+}
+
+/// The receiving end of the queue. [`Self::spawn`] turns it into a thread once telemetry is configured.
 pub(crate) struct SpoolReceiver {
-    inputs: Receiver<Input>,
-    keeper: SpoolSessionHandle,
-    teller: EventEncoder,
+    inputs: Receiver<SpoolInput>,
+    session_handle: SpoolSessionHandle,
+    encoder: EventEncoder,
     counters: Arc<Counters>,
 }
 
-/// A session's end.
+/// The handle through which an MQTT session requests and acknowledges events.
 #[derive(Clone)]
 pub(crate) struct SpoolSessionHandle {
-    inputs: SyncSender<Input>,
-    seen: Arc<SpoolState>,
+    inputs: SyncSender<SpoolInput>,
+    shared: Arc<SharedState>,
 }
 
-/// The two ends of a spool that is not begun.
-pub(crate) fn spool_channel(teller: EventEncoder, counters: Arc<Counters>) -> (SpoolSender, SpoolReceiver) {
-    let (sender, inputs) = sync_channel(EVENTS_MAX + OTHERS_MAX);
-    let seen = Arc::new(SpoolState::default());
-    let keeper = SpoolSessionHandle { inputs: sender.clone(), seen: seen.clone() };
-    let outlet = SpoolSender { inputs: sender, seen, counters: counters.clone(), last_us: 0, lost: None };
-    (outlet, SpoolReceiver { inputs, keeper, teller, counters })
+/// Creates the queue to the spool, without starting the thread.
+pub(crate) fn spool_channel(encoder: EventEncoder, counters: Arc<Counters>) -> (SpoolSender, SpoolReceiver) {
+    let (input_sender, inputs) = sync_channel(MAX_QUEUED_EVENTS + MAX_QUEUED_CONTROL_MESSAGES);
+    let shared = Arc::new(SharedState::default());
+    let session_handle = SpoolSessionHandle { inputs: input_sender.clone(), shared: shared.clone() };
+    let sender = SpoolSender {
+        inputs: input_sender,
+        shared,
+        counters: counters.clone(),
+        last_timestamp_us: 0,
+        dropped: None,
+    };
+    (sender, SpoolReceiver { inputs, session_handle, encoder, counters })
 }
 
 impl SpoolSender {
-    /// The time of a record, in us since the boot: rises strictly, for the id (see `said`).
+    /// Returns the timestamp for a new event, in microseconds since boot. Timestamps increase strictly,
+    /// because they are part of the event's id.
     pub(crate) fn next_timestamp_us(&mut self) -> u64 {
-        self.last_us = boottime_us().max(self.last_us + 1);
-        self.last_us
+        self.last_timestamp_us = boottime_us().max(self.last_timestamp_us + 1);
+        self.last_timestamp_us
     }
 
-    /// Passes a record on. Never waits: one that finds no room is counted, and a gap told in its place.
+    /// Submits an event without blocking. If the queue is full, the event is dropped and later reported as
+    /// part of a gap.
     pub(crate) fn push_event(&mut self, boot_us: u64, event: Box<Event>) {
         self.report_dropped_events();
-        let passed =
-            self.lost.is_none() && self.send_event(Input::Event { boot_us, time: SystemTime::now(), event });
-        if !passed {
-            // SAFE-12: telemetry is shed first.
+        // No event may be queued before the gap that precedes it.
+        let is_queued = self.dropped.is_none()
+            && self.send_event(SpoolInput::Event { boot_us, time: SystemTime::now(), event });
+        if !is_queued {
+            // SAFE-12: under overload, telemetry is the first thing to be dropped.
             self.counters.telemetry_dropped.increment();
-            let (lost, first_us, _) = self.lost.unwrap_or((0, boot_us, boot_us));
-            self.lost = Some((lost + 1, first_us, boot_us));
+            let dropped =
+                self.dropped.get_or_insert(DroppedEvents { count: 0, first_us: boot_us, last_us: boot_us });
+            dropped.count += 1;
+            dropped.last_us = boot_us;
         }
     }
 
-    /// Says what was shed, once there is room again.
+    /// Reports the dropped events to the thread, if the queue has room again.
     pub(crate) fn report_dropped_events(&mut self) {
-        if let Some((lost, first_us, last_us)) = self.lost
-            && self.send_event(Input::Lost { lost, first_us, last_us })
+        if let Some(dropped) = self.dropped
+            && self.send_event(SpoolInput::Dropped(dropped))
         {
-            self.lost = None;
+            self.dropped = None;
         }
     }
 
-    /// The configured size.
     pub(crate) fn set_max_disk_bytes(&self, bytes: u64) {
-        // Full: the next reload says it again.
-        drop(self.inputs.try_send(Input::Size(bytes)));
+        // If the queue is full, the size is sent again at the next reload of the configuration.
+        drop(self.inputs.try_send(SpoolInput::SetMaxDiskBytes(bytes)));
     }
 
-    /// No more events: the session ends once it has been handed all there are.
-    pub(crate) fn close(&self, session: mpsc::Sender<TelemetryMessage>) {
-        drop(self.inputs.try_send(Input::Close(session)));
+    /// Passes the caller's sender to the thread, which drops it after forwarding the pending events. This
+    /// closes the MQTT session's queue, and so ends the session.
+    pub(crate) fn close(&self, outbox: mpsc::Sender<TelemetryMessage>) {
+        drop(self.inputs.try_send(SpoolInput::Close(outbox)));
     }
 
-    /// The alarm if the spool fails.
+    /// Returns the text of the alarm to raise while the spool cannot write to disk.
     pub(crate) fn alarm(&self) -> Option<String> {
-        let trouble = self.seen.trouble.lock().ok().and_then(|trouble| trouble.clone())?;
+        let disk_error = self.shared.disk_error.lock().ok().and_then(|disk_error| disk_error.clone())?;
         Some(format!(
-            "events for central monitoring are kept only in memory, because the disk cannot be written: {trouble}"
+            "events for central monitoring are kept only in memory, because the disk cannot be written: {disk_error}"
         ))
     }
 
-    fn send_event(&self, input: Input) -> bool {
-        // Only so many of the places are for events.
-        if self.seen.events_queued.fetch_add(1, Ordering::AcqRel) < EVENTS_MAX
+    fn send_event(&self, input: SpoolInput) -> bool {
+        // Events must not use the slots that are reserved for control messages.
+        if self.shared.events_queued.fetch_add(1, Ordering::AcqRel) < MAX_QUEUED_EVENTS
             && self.inputs.try_send(input).is_ok()
         {
             return true;
         }
-        self.seen.events_queued.fetch_sub(1, Ordering::AcqRel);
+        self.shared.events_queued.fetch_sub(1, Ordering::AcqRel);
         false
     }
 }
 
 impl SpoolSessionHandle {
-    /// A session wants to be handed events from the oldest that is not acknowledged on, marked with the number returned. `None`:
-    /// ask again.
-    pub(super) fn begin_session(&self, out: mpsc::WeakSender<TelemetryMessage>) -> Option<u64> {
-        let number = self.seen.sessions.fetch_add(1, Ordering::Relaxed) + 1;
-        self.inputs.try_send(Input::Session(out, number)).is_ok().then_some(number)
+    /// Asks the thread to send all unacknowledged events to `outbox`, oldest first. Returns the session id
+    /// with which they will be tagged, or `None` if the queue is full and the caller has to retry.
+    pub(super) fn begin_session(&self, outbox: mpsc::WeakSender<TelemetryMessage>) -> Option<u64> {
+        let id = self.shared.last_session_id.fetch_add(1, Ordering::Relaxed) + 1;
+        self.inputs.try_send(SpoolInput::BeginSession(Session { id, outbox })).ok()?;
+        Some(id)
     }
 
-    /// The broker has it. False: not taken, so begin again.
+    /// Reports that the broker has acknowledged an event. Returns `false` if the queue is full, in which case
+    /// the caller has to begin a new session.
     pub(super) fn acknowledge(&self, number: u64) -> bool {
-        self.inputs.try_send(Input::Acknowledged(number)).is_ok()
+        self.inputs.try_send(SpoolInput::Acknowledged(number)).is_ok()
     }
 }
 
 impl SpoolReceiver {
-    /// Begins the thread. It ends with the process, or once every sender is gone.
+    /// Starts the thread, which runs until all handles have been dropped.
     pub(crate) fn spawn(self, dir: &Path, bytes: u64) -> io::Result<SpoolSessionHandle> {
         self.spawn_with_store(SpoolDisk::new(dir), SpoolLimits::for_disk_size(bytes))
     }
@@ -165,48 +198,56 @@ impl SpoolReceiver {
         store: impl SpoolStorage,
         limits: SpoolLimits,
     ) -> io::Result<SpoolSessionHandle> {
-        let Self { inputs, keeper, teller, counters } = self;
-        let seen = keeper.seen.clone();
+        let Self { inputs, session_handle, encoder, counters } = self;
+        let shared = session_handle.shared.clone();
         std::thread::Builder::new().name("palisade-spool".to_owned()).stack_size(STACK_BYTES).spawn(
             move || {
-                let spool = Spool::new(store, limits, teller.clone());
-                let session = None;
-                Thread { spool, teller, inputs, seen, counters, session, refused: false }.run();
+                let spool = Spool::new(store, limits, encoder.clone());
+                SpoolThread {
+                    spool,
+                    encoder,
+                    inputs,
+                    shared,
+                    counters,
+                    session: None,
+                    is_outbox_full: false,
+                }
+                .run();
             },
         )?;
-        Ok(keeper)
+        Ok(session_handle)
     }
 }
 
-struct Thread<S> {
+struct SpoolThread<S> {
     spool: Spool<S>,
-    teller: EventEncoder,
-    inputs: Receiver<Input>,
-    seen: Arc<SpoolState>,
+    encoder: EventEncoder,
+    inputs: Receiver<SpoolInput>,
+    shared: Arc<SharedState>,
     counters: Arc<Counters>,
-    session: Option<(mpsc::WeakSender<TelemetryMessage>, u64)>,
-    /// Whether the session's queue was full.
-    refused: bool,
+    session: Option<Session>,
+    /// Whether the last attempt to forward events found the MQTT session's queue full.
+    is_outbox_full: bool,
 }
 
-impl<S: SpoolStorage> Thread<S> {
+impl<S: SpoolStorage> SpoolThread<S> {
     fn run(mut self) {
         loop {
-            self.say_how_it_stands();
-            let input = if self.spool.disk_error().is_some() || self.refused {
-                self.inputs.recv_timeout(RETRY)
+            self.report_status();
+            let input = if self.spool.disk_error().is_some() || self.is_outbox_full {
+                self.inputs.recv_timeout(RETRY_INTERVAL)
             } else {
                 self.inputs.recv().map_err(|_| RecvTimeoutError::Disconnected)
             };
             match input {
-                Ok(input) => self.take(input),
+                Ok(input) => self.handle_input(input),
                 Err(RecvTimeoutError::Timeout) => self.spool.flush(),
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            // All waiting messages are taken first, so that the position is written only once.
+            // Handle all waiting messages first, so that the position is written only once.
             loop {
                 match self.inputs.try_recv() {
-                    Ok(input) => self.take(input),
+                    Ok(input) => self.handle_input(input),
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => return,
                 }
@@ -215,51 +256,52 @@ impl<S: SpoolStorage> Thread<S> {
         }
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: SpoolInput) {
         match input {
-            Input::Event { boot_us, time, event } => {
-                let id = self.teller.event_id(boot_us);
-                self.spool.push(self.teller.encode_event(&id, boot_us, time, &event));
-                self.seen.events_queued.fetch_sub(1, Ordering::AcqRel);
+            SpoolInput::Event { boot_us, time, event } => {
+                let id = self.encoder.event_id(boot_us);
+                self.spool.push(self.encoder.encode_event(&id, boot_us, time, &event));
+                self.shared.events_queued.fetch_sub(1, Ordering::AcqRel);
             }
-            Input::Lost { lost, first_us, last_us } => {
-                self.spool.push_gap(lost, first_us, last_us);
-                self.seen.events_queued.fetch_sub(1, Ordering::AcqRel);
+            SpoolInput::Dropped(DroppedEvents { count, first_us, last_us }) => {
+                self.spool.push_gap(count, first_us, last_us);
+                self.shared.events_queued.fetch_sub(1, Ordering::AcqRel);
             }
-            Input::Size(bytes) => self.spool.set_limits(SpoolLimits::for_disk_size(bytes)),
-            Input::Session(out, number) => {
-                self.session = Some((out, number));
+            SpoolInput::SetMaxDiskBytes(bytes) => self.spool.set_limits(SpoolLimits::for_disk_size(bytes)),
+            SpoolInput::BeginSession(session) => {
+                self.session = Some(session);
                 self.spool.begin_session();
             }
-            Input::Acknowledged(number) => {
+            SpoolInput::Acknowledged(number) => {
                 self.counters.telemetry_acknowledged.increment();
                 self.spool.mark_acknowledged(number);
             }
-            Input::Close(session) => {
-                self.hand_over();
-                // With the last sender the session ends, after what was handed to it.
-                drop(session);
+            SpoolInput::Close(outbox) => {
+                self.forward_events();
+                // Dropping the last sender ends the session once it has published the queued messages.
+                drop(outbox);
             }
         }
-        self.hand_over();
+        self.forward_events();
     }
 
-    fn hand_over(&mut self) {
-        self.refused = false;
-        let Some((out, number)) = &self.session else { return };
-        let Some(out) = out.upgrade() else {
+    /// Sends events to the MQTT session until its queue is full, or the spool has no more to send.
+    fn forward_events(&mut self) {
+        self.is_outbox_full = false;
+        let Some(session) = &self.session else { return };
+        let Some(outbox) = session.outbox.upgrade() else {
             self.session = None;
             return;
         };
         loop {
-            match out.try_reserve() {
-                Ok(place) => {
-                    let Some(item) = self.spool.next_message() else { return };
-                    self.spool.mark_sent(&item);
-                    place.send(TelemetryMessage::SpooledEvent(item, *number));
+            match outbox.try_reserve() {
+                Ok(permit) => {
+                    let Some(message) = self.spool.next_message() else { return };
+                    self.spool.mark_sent(&message);
+                    permit.send(TelemetryMessage::SpooledEvent(message, session.id));
                 }
                 Err(mpsc::error::TrySendError::Full(())) => {
-                    self.refused = true;
+                    self.is_outbox_full = true;
                     return;
                 }
                 Err(mpsc::error::TrySendError::Closed(())) => {
@@ -270,17 +312,17 @@ impl<S: SpoolStorage> Thread<S> {
         }
     }
 
-    fn say_how_it_stands(&mut self) {
-        let (disk, memory) = self.spool.used_bytes();
-        self.counters.spool_bytes.set(disk);
-        self.counters.spool_memory_bytes.set(memory as u64);
+    /// Updates the metrics, and the disk error that [`SpoolSender::alarm`] reports.
+    fn report_status(&mut self) {
+        self.counters.spool_bytes.set(self.spool.disk_bytes());
+        self.counters.spool_memory_bytes.set(self.spool.memory_bytes() as u64);
         self.counters.spool_events.set(self.spool.unacknowledged_events());
         self.counters.spool_lost_events.set(self.spool.lost_events());
         self.counters.spool_failing.set(u64::from(self.spool.disk_error().is_some()));
-        if let Ok(mut trouble) = self.seen.trouble.lock()
-            && trouble.as_deref() != self.spool.disk_error()
+        if let Ok(mut disk_error) = self.shared.disk_error.lock()
+            && disk_error.as_deref() != self.spool.disk_error()
         {
-            *trouble = self.spool.disk_error().map(str::to_owned);
+            *disk_error = self.spool.disk_error().map(str::to_owned);
         }
     }
 }

@@ -1,9 +1,13 @@
-//! The spool on the disk: segments of lines, each `CHECK NUMBER JSON`, and the place up to which the broker has acknowledged. It
-//! does what the ledger says and decides nothing.
+//! The files of the spool, which is the disk queue of telemetry events.
 //!
-//! **Nothing here is synced.** What a process wrote outlives its end; a loss of power may cost the last seconds, which the
-//! journal has, and which is a smaller evil than a second sync a record. A line that a crash tore is cut off, one that was damaged
-//! is passed over and told as a gap.
+//! Events are stored in files called *segments*, one per line, as `CHECKSUM NUMBER JSON`. A segment is named
+//! after the event number at which it starts. The file `position` records how far the broker has
+//! acknowledged. [`super::spool_index`] decides what is written and deleted.
+//!
+//! Nothing is synced to disk. The data survives a crash of the agent, but a power failure may lose the last
+//! few seconds. The journal (the audit log) has the same events and is synced, so a second sync for each
+//! event is not worth its cost. An incomplete last line is removed when the spool is opened. A damaged line
+//! is skipped, and reported to the broker as a *gap*.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, BufReader, Seek, SeekFrom};
@@ -17,34 +21,36 @@ use palisade_os::file::{self, Durability, FileAccess};
 use ring::digest;
 
 use super::messages;
-use super::spool_index::{EventGap, SpoolPosition, extend_gap};
+use super::spool_index::{EventGap, Segment, SpoolPosition, extend_gap};
 use crate::files::with_path;
 
-/// Digits of the check before each line: of the SHA-256 over what follows it.
-const CHECK_DIGITS: usize = 8;
-/// The longest line: the check, the number, the event, and two spaces.
-const LINE_BYTES_MAX: usize = CHECK_DIGITS + 20 + messages::EVENT_BYTES_MAX + 2;
-/// The size of one read: most events fit, and a longer one takes several reads.
-const READ_BYTES: usize = 8 * 1024;
-const POSITION: &str = "position";
+/// The length of a line's checksum, which is a prefix of the hexadecimal SHA-256 of the rest of the line.
+const CHECKSUM_DIGITS: usize = 8;
+/// The maximum number of decimal digits in a `u64`.
+const MAX_NUMBER_DIGITS: usize = 20;
+/// The maximum length of a line: the checksum, the number, the event and two spaces.
+const MAX_LINE_BYTES: usize = CHECKSUM_DIGITS + MAX_NUMBER_DIGITS + messages::MAX_MESSAGE_BYTES + 2;
+/// The size of the read buffer, which is enough for most events.
+const READ_BUFFER_BYTES: usize = 8 * 1024;
+const POSITION_FILE: &str = "position";
 
-/// The content of the spool when it was opened.
+/// The contents of the spool at the time when it was opened.
 pub(super) struct SpoolContents {
-    /// First number and bytes of each segment, oldest first.
-    pub(super) segments: Vec<(u64, u64)>,
-    /// The number after the last event.
+    /// The segments, oldest first.
+    pub(super) segments: Vec<Segment>,
+    /// The number that follows the last event, or 0 if there are no segments.
     pub(super) next_number: u64,
     pub(super) position: Option<SpoolPosition>,
-    /// Bytes of a torn end that were cut off.
+    /// The number of bytes that were removed after the last valid line.
     pub(super) torn_bytes: u64,
 }
 
-/// The content at the place where the next event was expected.
+/// The result of looking for an event in a segment.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SpoolRead {
-    /// An event, and whether lines before it were damaged.
+    /// An event was found, after skipping `damaged_lines` lines directly before it.
     Event { number: u64, payload: Vec<u8>, damaged_lines: u64 },
-    /// The segment holds none, but for damaged lines.
+    /// The end of the segment was reached, after skipping `damaged_lines` lines.
     End { damaged_lines: u64 },
 }
 
@@ -52,39 +58,32 @@ pub(super) enum SpoolRead {
 pub(super) trait SpoolStorage: Send + 'static {
     fn open(&mut self) -> io::Result<SpoolContents>;
     fn create_segment(&mut self, segment: u64) -> io::Result<()>;
-    fn write(&mut self, segment: u64, at: u64, line: &[u8]) -> io::Result<()>;
+    fn write(&mut self, segment: u64, offset: u64, line: &[u8]) -> io::Result<()>;
     fn remove_segment(&mut self, segment: u64) -> io::Result<()>;
-    fn read(&mut self, segment: u64, from: u64) -> io::Result<SpoolRead>;
+    /// Reads the first event in `segment` whose number is at least `min_number`.
+    fn read(&mut self, segment: u64, min_number: u64) -> io::Result<SpoolRead>;
     fn save_position(&mut self, position: &SpoolPosition) -> io::Result<()>;
 }
 
-/// The gap that a lost segment leaves, from this number on.
+/// Returns the gap that results from dropping the events of `segment` with numbers in `start..end`.
 pub(super) fn segment_gap(
     store: &mut impl SpoolStorage,
     segment: u64,
-    from: u64,
+    start: u64,
     end: u64,
 ) -> Option<EventGap> {
     let mut gap: Option<EventGap> = None;
-    let mut at = from;
-    while at < end {
-        match store.read(segment, at) {
+    let mut next_number = start;
+    while next_number < end {
+        match store.read(segment, next_number) {
             Ok(SpoolRead::Event { number, payload, .. }) if number < end => {
                 extend_gap(&mut gap, messages::gap_if_dropped(number, &payload));
-                at = number + 1;
+                next_number = number + 1;
             }
             Ok(SpoolRead::Event { .. } | SpoolRead::End { .. }) => break,
             Err(error) => {
                 tracing::warn!(%error, "old events for central monitoring are deleted to make room for new events. The old events cannot be read, so the report of the deleted events may lack their ids");
-                extend_gap(
-                    &mut gap,
-                    EventGap {
-                        last_number: end.saturating_sub(1),
-                        lost_count: end - at,
-                        first_id: None,
-                        last_id: None,
-                    },
-                );
+                extend_gap(&mut gap, EventGap::without_ids(end.saturating_sub(1), end - next_number));
                 break;
             }
         }
@@ -92,160 +91,184 @@ pub(super) fn segment_gap(
     gap
 }
 
-/// One event as a line.
 pub(super) fn encode_line(number: u64, payload: &[u8]) -> Vec<u8> {
     let number = number.to_string();
-    let mut line = format!("{} {number} ", check(number.as_bytes(), payload)).into_bytes();
+    let mut line = format!("{} {number} ", checksum(number.as_bytes(), payload)).into_bytes();
     line.extend_from_slice(payload);
     line.push(b'\n');
     line
 }
 
-fn check(number: &[u8], payload: &[u8]) -> String {
+fn checksum(number: &[u8], payload: &[u8]) -> String {
     let mut context = digest::Context::new(&digest::SHA256);
-    [number, b" ", payload].iter().for_each(|part| context.update(part));
+    context.update(number);
+    context.update(b" ");
+    context.update(payload);
     let mut digits = hex::encode(context.finish());
-    digits.truncate(CHECK_DIGITS);
+    digits.truncate(CHECKSUM_DIGITS);
     digits
 }
 
-/// The number and the event of a line without its newline, if it is whole.
-fn parse(line: &[u8]) -> Option<(u64, &[u8])> {
-    let (stated, rest) = line.split_at_checked(CHECK_DIGITS)?;
+/// Parses a line without its newline into the event's number and payload. Returns `None` if the line is
+/// damaged.
+fn parse_line(line: &[u8]) -> Option<(u64, &[u8])> {
+    let (stored_checksum, rest) = line.split_at_checked(CHECKSUM_DIGITS)?;
     let rest = rest.strip_prefix(b" ")?;
     let space = rest.iter().position(|byte| *byte == b' ')?;
     let (number, payload) = rest.split_at_checked(space)?;
     let payload = payload.strip_prefix(b" ")?;
-    if check(number, payload).as_bytes() != stated {
+    if checksum(number, payload).as_bytes() != stored_checksum {
         return None;
     }
     Some((std::str::from_utf8(number).ok()?.parse().ok()?, payload))
 }
 
-/// The disk itself.
+/// Stores the spool in a directory.
 pub(super) struct SpoolDisk {
     dir: PathBuf,
-    written: Option<(u64, File)>,
-    /// The segment that is read, and where the event after the last one read begins.
-    reading: Option<(u64, File, u64, u64)>,
+    /// The newest segment, which is open for writing.
+    write_target: Option<(u64, File)>,
+    /// Where the last read ended, so that consecutive reads do not have to scan the segment again.
+    read_cursor: Option<ReadCursor>,
+}
+
+struct ReadCursor {
+    segment: u64,
+    file: File,
+    /// The number that follows the last event that was read.
+    next_number: u64,
+    /// The offset at which the next line starts.
+    offset: u64,
 }
 
 impl SpoolDisk {
     pub(super) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), written: None, reading: None }
+        Self { dir: dir.to_owned(), write_target: None, read_cursor: None }
     }
 
-    fn path(&self, segment: u64) -> PathBuf {
+    fn segment_path(&self, segment: u64) -> PathBuf {
         self.dir.join(format!("{segment:020}.spool"))
     }
 }
 
 impl SpoolStorage for SpoolDisk {
     fn open(&mut self) -> io::Result<SpoolContents> {
-        (self.written, self.reading) = (None, None);
+        self.write_target = None;
+        self.read_cursor = None;
         // Only root may read the events of this host.
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).map_err(with_path(&self.dir))?;
-        let position = SPOOL.read_if_intact(&self.dir.join(POSITION))?;
-        let (mut segments, mut end, mut torn) = (Vec::new(), 0, 0);
-        let found = list_numbered(&self.dir, "", ".spool").map_err(with_path(&self.dir))?;
-        let newest = found.last().map(|(segment, _)| *segment);
-        for (segment, path) in found {
+        let position = SPOOL.read_if_intact(&self.dir.join(POSITION_FILE))?;
+
+        let mut segments = Vec::new();
+        let mut next_number = 0;
+        let mut torn_bytes = 0;
+        let segment_files = list_numbered(&self.dir, "", ".spool").map_err(with_path(&self.dir))?;
+        let newest = segment_files.last().map(|(segment, _)| *segment);
+        for (segment, path) in segment_files {
             let file = OpenOptions::new().read(true).write(true).open(&path).map_err(with_path(&path))?;
             let mut bytes = file.metadata().map_err(with_path(&path))?.len();
             if Some(segment) == newest {
-                let (last, whole) = end_of(&file).map_err(with_path(&path))?;
-                if bytes > whole {
-                    torn = bytes - whole;
-                    file.set_len(whole).map_err(with_path(&path))?;
-                    bytes = whole;
+                let (last_number, valid_bytes) = find_last_valid_line(&file).map_err(with_path(&path))?;
+                if bytes > valid_bytes {
+                    torn_bytes = bytes - valid_bytes;
+                    file.set_len(valid_bytes).map_err(with_path(&path))?;
+                    bytes = valid_bytes;
                 }
-                end = last.map_or(segment, |last| last + 1);
-                self.written = Some((segment, file));
+                next_number = last_number.map_or(segment, |number| number + 1);
+                self.write_target = Some((segment, file));
             }
-            segments.push((segment, bytes));
+            segments.push(Segment { start: segment, bytes });
         }
-        Ok(SpoolContents { segments, next_number: end, position, torn_bytes: torn })
+        Ok(SpoolContents { segments, next_number, position, torn_bytes })
     }
 
     fn create_segment(&mut self, segment: u64) -> io::Result<()> {
-        let path = self.path(segment);
+        let path = self.segment_path(segment);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true).mode(0o600);
         let file = options.open(&path).map_err(with_path(&path))?;
-        self.written = Some((segment, file));
+        self.write_target = Some((segment, file));
         Ok(())
     }
 
     fn write(&mut self, segment: u64, offset: u64, line: &[u8]) -> io::Result<()> {
-        let path = self.path(segment);
-        let written = self.written.as_ref().filter(|(number, _)| *number == segment);
-        let gone = || {
+        let path = self.segment_path(segment);
+        let write_target = self.write_target.as_ref().filter(|(number, _)| *number == segment);
+        let not_open = || {
             io::Error::new(
                 io::ErrorKind::NotFound,
                 "events cannot be written, because the agent has not opened this file",
             )
         };
-        let (_, file) = written.ok_or_else(gone).map_err(with_path(&path))?;
-        // Always at the same place until it succeeds: what a failed write left is written over.
+        let (_, file) = write_target.ok_or_else(not_open).map_err(with_path(&path))?;
+        // The caller retries at the same offset, which overwrites the remains of a failed write.
         file.write_all_at(line, offset).map_err(with_path(&path))
     }
 
     fn remove_segment(&mut self, segment: u64) -> io::Result<()> {
-        self.written.take_if(|(number, _)| *number == segment);
-        self.reading.take_if(|(number, ..)| *number == segment);
-        let path = self.path(segment);
+        self.write_target.take_if(|(number, _)| *number == segment);
+        self.read_cursor.take_if(|cursor| cursor.segment == segment);
+        let path = self.segment_path(segment);
         PrivateFiles.remove(&path).map_err(with_path(&path))
     }
 
-    fn read(&mut self, segment: u64, from: u64) -> io::Result<SpoolRead> {
-        let path = self.path(segment);
-        let continued =
-            self.reading.take().filter(|(number, _, next, _)| (*number, *next) == (segment, from));
-        let (file, offset) = match continued {
-            Some((_, file, _, offset)) => (file, offset),
+    fn read(&mut self, segment: u64, min_number: u64) -> io::Result<SpoolRead> {
+        let path = self.segment_path(segment);
+        let cursor = self
+            .read_cursor
+            .take()
+            .filter(|cursor| cursor.segment == segment && cursor.next_number == min_number);
+        let (file, offset) = match cursor {
+            Some(cursor) => (cursor.file, cursor.offset),
             None => (File::open(&path).map_err(with_path(&path))?, 0),
         };
-        let mut damaged = 0;
-        let mut lines = lines(&file, offset).map_err(with_path(&path))?;
+
+        let mut damaged_lines = 0;
+        let mut lines = line_reader(&file, offset).map_err(with_path(&path))?;
         while let Some(line) = lines.next().map_err(with_path(&path))? {
-            match parse(line.bytes).filter(|_| line.is_terminated) {
-                Some((number, _)) if number < from => damaged = 0,
+            let event = if line.is_terminated { parse_line(line.bytes) } else { None };
+            match event {
+                Some((number, _)) if number < min_number => damaged_lines = 0,
                 Some((number, payload)) => {
-                    let (payload, end_at) = (payload.to_vec(), offset + line.end_offset);
-                    self.reading = Some((segment, file, number + 1, end_at));
-                    return Ok(SpoolRead::Event { number, payload, damaged_lines: damaged });
+                    let payload = payload.to_vec();
+                    let offset = offset + line.end_offset;
+                    self.read_cursor = Some(ReadCursor { segment, file, next_number: number + 1, offset });
+                    return Ok(SpoolRead::Event { number, payload, damaged_lines });
                 }
-                None if line.is_terminated || line.bytes.len() > LINE_BYTES_MAX => damaged += 1,
-                // Torn, or being written.
+                None if line.is_terminated || line.bytes.len() > MAX_LINE_BYTES => damaged_lines += 1,
+                // The last line is incomplete.
                 None => break,
             }
         }
-        Ok(SpoolRead::End { damaged_lines: damaged })
+        Ok(SpoolRead::End { damaged_lines })
     }
 
     fn save_position(&mut self, position: &SpoolPosition) -> io::Result<()> {
-        let path = self.dir.join(POSITION);
+        let path = self.dir.join(POSITION_FILE);
         file::replace(&path, &SPOOL.encode(position)?, FileAccess::Private, Durability::ProcessCrash)
             .map_err(with_path(&path))
     }
 }
 
-/// The number of the last whole line, and where it ends.
-fn end_of(file: &File) -> io::Result<(Option<u64>, u64)> {
-    let (mut last, mut whole) = (None, 0);
-    let mut lines = lines(file, 0)?;
+/// Returns the event number in the last valid line, if there is one, and the offset at which that line ends.
+fn find_last_valid_line(file: &File) -> io::Result<(Option<u64>, u64)> {
+    let mut last_number = None;
+    let mut valid_bytes = 0;
+    let mut lines = line_reader(file, 0)?;
     while let Some(line) = lines.next()? {
         if line.is_terminated
-            && let Some((number, _)) = parse(line.bytes)
+            && let Some((number, _)) = parse_line(line.bytes)
         {
-            (last, whole) = (Some(number), line.end_offset);
+            last_number = Some(number);
+            valid_bytes = line.end_offset;
         }
     }
-    Ok((last, whole))
+    Ok((last_number, valid_bytes))
 }
 
-/// The lines from there on. Read anew for each event: what lies behind the last whole line may be written over.
-fn lines(mut file: &File, offset: u64) -> io::Result<LineReader<&File>> {
+/// Returns a reader for the lines from `offset` onwards. A reader must not be kept between events, because
+/// the bytes that it has buffered beyond the last valid line may be overwritten.
+fn line_reader(mut file: &File, offset: u64) -> io::Result<LineReader<&File>> {
     file.seek(SeekFrom::Start(offset))?;
-    Ok(LineReader::new(BufReader::with_capacity(READ_BYTES, file), LINE_BYTES_MAX))
+    Ok(LineReader::new(BufReader::with_capacity(READ_BUFFER_BYTES, file), MAX_LINE_BYTES))
 }

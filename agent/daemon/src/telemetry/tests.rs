@@ -1,3 +1,7 @@
+//! Tests of telemetry from the agent's run loop to a subscriber, most of them through a real MQTT broker.
+
+use std::collections::BTreeSet;
+
 use palisade_core::record::{self, AlarmSubject, Event};
 use rumqttc::{Event as Mqtt, MqttOptions, Packet};
 
@@ -33,29 +37,31 @@ fn cluster(port: u16) -> Cluster {
     Cluster::parse(&text, "t").unwrap()
 }
 
-/// An agent's telemetry: what its run loop holds, and the session.
-struct Agent {
-    outlet: SpoolSender,
-    tell: Option<mpsc::Sender<TelemetryMessage>>,
+/// The telemetry handles that an agent's run loop holds.
+struct TestAgent {
+    spool: SpoolSender,
+    outbox_sender: Option<mpsc::Sender<TelemetryMessage>>,
     counters: Arc<Counters>,
 }
 
-impl Agent {
-    fn event(&mut self, event: Box<Event>) {
-        let boot_us = self.outlet.next_timestamp_us();
-        self.outlet.push_event(boot_us, event);
+impl TestAgent {
+    fn push_event(&mut self, event: Box<Event>) {
+        let boot_us = self.spool.next_timestamp_us();
+        self.spool.push_event(boot_us, event);
     }
 }
 
-fn agent(port: u16, dir: &TempDir) -> (Agent, impl Future<Output = ()>) {
+/// Returns the handles of a new agent, and the future that runs its MQTT session.
+fn start_agent(port: u16, dir: &TempDir) -> (TestAgent, impl Future<Output = ()>) {
     let counters = Arc::new(Counters::default());
-    let teller = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
-    let (outlet, seat) = spool_channel(teller, counters.clone());
-    let keeper =
-        seat.spawn_with_store(SpoolDisk::new(dir.path()), SpoolLimits::for_disk_size(1 << 20)).unwrap();
-    let (tell, outbox) = mpsc::channel(MAX_QUEUED_MESSAGES);
-    let ends = (tell.downgrade(), outbox, None);
-    let agent = Agent { outlet, tell: Some(tell), counters: counters.clone() };
+    let encoder = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
+    let (spool, spool_receiver) = spool_channel(encoder, counters.clone());
+    let spool_handle = spool_receiver
+        .spawn_with_store(SpoolDisk::new(dir.path()), SpoolLimits::for_disk_size(1 << 20))
+        .unwrap();
+    let (outbox_sender, outbox) = mpsc::channel(MAX_QUEUED_MESSAGES);
+    let channels = (outbox_sender.downgrade(), outbox, None);
+    let agent = TestAgent { spool, outbox_sender: Some(outbox_sender), counters: counters.clone() };
     let session = async move {
         let session = SessionStatus::default();
         super::run(
@@ -63,8 +69,8 @@ fn agent(port: u16, dir: &TempDir) -> (Agent, impl Future<Output = ()>) {
             "a",
             BrokerCredentials::default(),
             &session,
-            ends,
-            keeper,
+            channels,
+            spool_handle,
             counters,
             Default::default(),
         )
@@ -73,24 +79,25 @@ fn agent(port: u16, dir: &TempDir) -> (Agent, impl Future<Output = ()>) {
     (agent, session)
 }
 
-/// A consumer of everything.
-struct Central {
+/// An MQTT client that subscribes to all topics of the cluster, as central monitoring does.
+struct Subscriber {
     client: AsyncClient,
-    events: rumqttc::EventLoop,
+    event_loop: rumqttc::EventLoop,
 }
 
-impl Central {
+impl Subscriber {
     fn new(port: u16) -> Self {
         let mut options = MqttOptions::new("central", "127.0.0.1", port);
         options.set_max_packet_size(palisade_broker::MAX_SENT_BYTES, palisade_broker::MAX_SENT_BYTES);
-        let (client, events) = AsyncClient::new(options, 8);
-        Self { client, events }
+        let (client, event_loop) = AsyncClient::new(options, 8);
+        Self { client, event_loop }
     }
 
-    /// Waits for the next message: `None` once a subscription stands.
+    /// Waits for the next message, and returns its topic and payload. Returns `None` when the broker confirms
+    /// the subscription.
     async fn next(&mut self) -> Option<(String, serde_json::Value)> {
         loop {
-            match self.events.poll().await {
+            match self.event_loop.poll().await {
                 Ok(Mqtt::Incoming(Packet::ConnAck(_))) => {
                     self.client.try_subscribe("palisade/t/#", QoS::AtLeastOnce).unwrap();
                 }
@@ -106,9 +113,9 @@ impl Central {
     }
 }
 
-fn event(n: u32) -> Box<Event> {
+fn numbered_alarm(number: u32) -> Box<Event> {
     Box::new(Event::Alarm(record::Alarm {
-        message: format!("number {n}"),
+        message: format!("number {number}"),
         code: None,
         subject: AlarmSubject::default(),
     }))
@@ -116,153 +123,158 @@ fn event(n: u32) -> Box<Event> {
 
 #[test]
 #[ignore = "needs mosquitto"]
-fn monitoring_hears_events_and_the_state_and_that_the_agent_is_gone() {
+fn a_subscriber_receives_events_state_health_and_the_last_will() {
     run_async(async {
         let broker = TestBroker::start(None);
         let dir = TempDir::new();
-        let (mut agent, session) = agent(broker.port, &dir);
-        let central = async {
-            let mut central = Central::new(broker.port);
-            while central.next().await.is_some() {}
-            agent.event(Box::new(Event::Away(record::Away {})));
+        let (mut agent, session) = start_agent(broker.port, &dir);
+        let test = async {
+            let mut subscriber = Subscriber::new(broker.port);
+            while subscriber.next().await.is_some() {}
+            agent.push_event(Box::new(Event::Away(record::Away {})));
             let mut state: Box<palisade_client::Status> = serde_json::from_str(STATUS).unwrap();
-            // As many as the backups of the most guests have.
+            // Make the message large, with three backup jobs for each of the maximum number of workloads.
             state.jobs.resize_with(3 * palisade_proto::MAX_WORKLOADS, Default::default);
-            assert!(agent.tell.as_ref().unwrap().try_send(TelemetryMessage::State(state)).is_ok());
-            let (mut away, mut quorate, mut levels) = (false, false, std::collections::BTreeSet::new());
+            assert!(agent.outbox_sender.as_ref().unwrap().try_send(TelemetryMessage::State(state)).is_ok());
+            let mut has_away_event = false;
+            let mut is_quorate = false;
+            let mut levels = BTreeSet::new();
             loop {
-                let Some((topic, said)) = central.next().await else { continue };
-                assert_eq!(said["schema"], messages::SCHEMA_VERSION, "{topic}");
+                let Some((topic, message)) = subscriber.next().await else { continue };
+                assert_eq!(message["schema"], messages::SCHEMA_VERSION, "{topic}");
                 match topic.as_str() {
-                    "palisade/t/event" => away = said["host"] == "a" && said["event"]["kind"] == "away",
-                    "palisade/t/host/a/state" if said["agent"] == "gone" => break,
-                    "palisade/t/host/a/state" => quorate = said["quorate"] == true,
+                    "palisade/t/event" => {
+                        has_away_event = message["host"] == "a" && message["event"]["kind"] == "away"
+                    }
+                    "palisade/t/host/a/state" if message["agent"] == "gone" => break,
+                    "palisade/t/host/a/state" => is_quorate = message["quorate"] == true,
                     health => {
                         let level = health.strip_prefix("palisade/t/host/a/health/").expect(health);
-                        assert_eq!(said["level"], level);
+                        assert_eq!(message["level"], level);
                         levels.insert(level.to_owned());
                     }
                 }
-                if away && quorate && levels.len() == 4 {
-                    // The agent ends.
-                    agent.tell.take();
+                if has_away_event && is_quorate && levels.len() == 4 {
+                    // Closing the queue ends the agent's session.
+                    agent.outbox_sender.take();
                 }
             }
         };
-        tokio::join!(session, central);
+        tokio::join!(session, test);
     });
 }
 
 /// The last events, such as the stop of the agent, are published before the agent ends.
 #[test]
 #[ignore = "needs mosquitto"]
-fn the_last_events_before_the_end_are_handed_over() {
+fn pending_events_are_published_before_the_session_ends() {
     run_async(async {
         let broker = TestBroker::start(None);
         let dir = TempDir::new();
-        let (mut agent, session) = agent(broker.port, &dir);
-        let central = async {
-            let mut central = Central::new(broker.port);
-            while central.next().await.is_some() {}
+        let (mut agent, session) = start_agent(broker.port, &dir);
+        let test = async {
+            let mut subscriber = Subscriber::new(broker.port);
+            while subscriber.next().await.is_some() {}
             while agent.counters.telemetry_connected.value() == 0 {
                 tokio::task::yield_now().await;
             }
-            agent.event(event(1));
-            agent.event(Box::new(Event::Left(record::Left { reason: "stopped".to_owned() })));
-            agent.outlet.close(agent.tell.take().unwrap());
+            agent.push_event(numbered_alarm(1));
+            agent.push_event(Box::new(Event::Left(record::Left { reason: "stopped".to_owned() })));
+            agent.spool.close(agent.outbox_sender.take().unwrap());
             let mut kinds = Vec::new();
             while kinds.len() < 2 {
-                if let Some((topic, said)) = central.next().await
+                if let Some((topic, message)) = subscriber.next().await
                     && topic == "palisade/t/event"
                 {
-                    kinds.push(said["event"]["kind"].as_str().unwrap().to_owned());
+                    kinds.push(message["event"]["kind"].as_str().unwrap().to_owned());
                 }
             }
             assert_eq!(kinds, ["alarm", "left"]);
         };
-        tokio::join!(session, central);
+        tokio::join!(session, test);
     });
 }
 
-/// The broker is killed, events go on, the agent itself restarts meanwhile, and the broker comes back.
+/// The broker is killed while events keep coming, and the agent restarts before the broker is back.
 #[test]
 #[ignore = "needs mosquitto"]
-fn events_outlast_the_broker_and_the_agent() {
+fn events_survive_a_broker_outage_and_an_agent_restart() {
     run_async(async {
         let broker = TestBroker::start(None);
         let dir = TempDir::new();
         let port = broker.port;
-        let (mut first, session) = agent(port, &dir);
-        let before = async {
-            first.event(event(0));
-            while first.counters.telemetry_acknowledged.value() == 0 {
+        let (mut first_agent, session) = start_agent(port, &dir);
+        let before_restart = async {
+            first_agent.push_event(numbered_alarm(0));
+            while first_agent.counters.telemetry_acknowledged.value() == 0 {
                 tokio::task::yield_now().await;
             }
             broker.kill();
-            while first.counters.telemetry_connected.value() == 1 {
+            while first_agent.counters.telemetry_connected.value() == 1 {
                 tokio::task::yield_now().await;
             }
-            for n in 1..100 {
-                first.event(event(n));
+            for number in 1..100 {
+                first_agent.push_event(numbered_alarm(number));
             }
-            first.outlet.close(first.tell.take().unwrap());
+            first_agent.spool.close(first_agent.outbox_sender.take().unwrap());
         };
-        tokio::join!(session, before);
-        drop(first);
+        tokio::join!(session, before_restart);
+        drop(first_agent);
 
-        // Another process, the same spool.
-        let (mut second, session) = agent(port, &dir);
-        let after = async {
-            for n in 100..200 {
-                second.event(event(n));
+        // The restarted agent uses the same spool directory.
+        let (mut second_agent, session) = start_agent(port, &dir);
+        let after_restart = async {
+            for number in 100..200 {
+                second_agent.push_event(numbered_alarm(number));
             }
-            // The consumer is there before the first of them is sent.
             let _broker = TestBroker::start(Some(port));
-            let mut central = Central::new(port);
-            let (mut heard, mut ids) = (Vec::new(), std::collections::BTreeSet::new());
-            while heard.last() != Some(&199) {
-                let Some((topic, said)) = central.next().await else { continue };
+            let mut subscriber = Subscriber::new(port);
+            let mut received = Vec::new();
+            let mut ids = BTreeSet::new();
+            while received.last() != Some(&199) {
+                let Some((topic, message)) = subscriber.next().await else { continue };
                 if topic == "palisade/t/event" {
-                    let n = said["event"]["what"].as_str().unwrap().strip_prefix("number ").unwrap();
-                    assert!(ids.insert(said["id"].as_str().unwrap().to_owned()), "{said}");
-                    heard.push(n.parse::<u32>().unwrap());
+                    let number = message["event"]["what"].as_str().unwrap().strip_prefix("number ").unwrap();
+                    assert!(ids.insert(message["id"].as_str().unwrap().to_owned()), "{message}");
+                    received.push(number.parse::<u32>().unwrap());
                 }
             }
-            assert!(heard.is_sorted(), "{heard:?}");
-            second.tell.take();
-            heard
+            assert!(received.is_sorted(), "{received:?}");
+            second_agent.outbox_sender.take();
+            received
         };
-        let ((), heard) = tokio::join!(session, after);
-        // The consumer subscribed while the agent was already telling: what it heard has no hole.
-        let first = heard[0];
-        assert_eq!(heard, (first..200).collect::<Vec<_>>());
+        let ((), received) = tokio::join!(session, after_restart);
+        // The subscriber may have missed the first events, because the agent can connect before it does. From
+        // then on, no event may be missing.
+        let first_number = received[0];
+        assert_eq!(received, (first_number..200).collect::<Vec<_>>());
     });
 }
 
 #[test]
-fn what_finds_no_room_is_told_as_a_gap() {
+fn events_that_do_not_fit_in_the_queue_are_counted_as_dropped() {
     let counters = Arc::new(Counters::default());
-    let teller = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
-    let (mut outlet, _seat) = spool_channel(teller, counters.clone());
-    // Nobody takes anything from the queue: the run loop is not held up, and counts.
-    for n in 0..1000 {
-        let boot_us = outlet.next_timestamp_us();
-        outlet.push_event(boot_us, event(n));
+    let encoder = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
+    let (mut spool, _seat) = spool_channel(encoder, counters.clone());
+    // The spool's thread is not running, so its queue fills up. Further events are counted, and do not block.
+    for number in 0..1000 {
+        let boot_us = spool.next_timestamp_us();
+        spool.push_event(boot_us, numbered_alarm(number));
     }
     assert_eq!(counters.telemetry_dropped.value(), 1000 - 256);
 }
 
-/// SAFE-6: nothing that a record holds comes from a secret, and what is long is cut.
+/// SAFE-6: events contain no secrets, so they need no redaction. Only their size has to be limited.
 #[test]
-fn a_record_that_is_too_long_goes_without_its_body() {
-    let teller = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
-    let long = Event::Alarm(record::Alarm {
-        message: "é".repeat(messages::EVENT_BYTES_MAX),
+fn an_oversized_event_is_sent_without_its_fields() {
+    let encoder = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
+    let long_alarm = Event::Alarm(record::Alarm {
+        message: "é".repeat(messages::MAX_MESSAGE_BYTES),
         code: None,
         subject: AlarmSubject::default(),
     });
-    let said = teller.encode_event(&teller.event_id(1), 1, SystemTime::UNIX_EPOCH, &long);
-    assert!(said.len() < 8192, "{}", said.len());
-    let said: serde_json::Value = serde_json::from_slice(&said).unwrap();
-    assert_eq!(said["event"], serde_json::json!({"kind": "too_long"}));
+    let message = encoder.encode_event(&encoder.event_id(1), 1, SystemTime::UNIX_EPOCH, &long_alarm);
+    assert!(message.len() < 8192, "{}", message.len());
+    let message: serde_json::Value = serde_json::from_slice(&message).unwrap();
+    assert_eq!(message["event"], serde_json::json!({"kind": "too_long"}));
 }

@@ -1,5 +1,5 @@
-//! Central monitoring as people run it: mosquitto with the configuration and the access list of `doc/`, certificates on both
-//! sides, `mosquitto_sub` as the consumer.
+//! An end-to-end test of central monitoring in a production-like setup. Mosquitto runs with the configuration
+//! and the access list from `doc/`, both sides use TLS certificates, and `mosquitto_sub` is the subscriber.
 
 use std::collections::BTreeSet;
 use std::io::BufRead as _;
@@ -10,32 +10,39 @@ use palisade_broker::tls;
 use super::*;
 use crate::testing::broker::{TestCa, free_port};
 
-/// Ten events a second and host, each with a long text: an incident that does not end.
-const TWO_MINUTES: u64 = 120 * 10;
-const BEFORE: u64 = 50;
-const AFTER: u64 = 500;
+/// The number of events that each host produces while the broker is down: ten per second for two minutes.
+const EVENTS_DURING_OUTAGE: u64 = 120 * 10;
+const EVENTS_BEFORE_OUTAGE: u64 = 50;
+const EVENTS_AFTER_OUTAGE: u64 = 500;
 const TEXT_BYTES: usize = 1000;
+/// How many events the test may submit ahead of the spool. This is less than the capacity of its queue.
+const MAX_LEAD: u64 = 100;
+const PAGE_BYTES: u64 = 4096;
 
-struct Site {
+/// The certificates, database directory and port of the broker, which stay the same when it restarts.
+struct BrokerSetup {
     ca: TestCa,
-    kept: TempDir,
+    database_dir: TempDir,
     port: u16,
 }
 
-impl Site {
+impl BrokerSetup {
     fn new() -> Self {
         let ca = TestCa::new();
         ca.sign("broker", "IP:127.0.0.1");
-        ["a", "b", "monitoring"].iter().for_each(|name| ca.sign(name, &format!("DNS:{name}")));
+        for name in ["a", "b", "monitoring"] {
+            ca.sign(name, &format!("DNS:{name}"));
+        }
         for name in ["a.key", "b.key"] {
             use std::os::unix::fs::PermissionsExt;
             std::fs::set_permissions(ca.file_path(name), std::fs::Permissions::from_mode(0o600)).unwrap();
         }
-        Self { ca, kept: TempDir::new(), port: free_port() }
+        Self { ca, database_dir: TempDir::new(), port: free_port() }
     }
 
-    fn broker(&self) -> TestBroker {
-        let (doc, kept) = (concat!(env!("CARGO_MANIFEST_DIR"), "/doc/"), self.kept.path());
+    fn start_broker(&self) -> TestBroker {
+        let doc = concat!(env!("CARGO_MANIFEST_DIR"), "/doc/");
+        let database_dir = self.database_dir.path();
         let config = std::fs::read_to_string(format!("{doc}mosquitto.conf")).unwrap();
         let certs = self.ca.file_path("");
         let mut config = config
@@ -43,14 +50,15 @@ impl Site {
             .replace("/etc/mosquitto/certs/palisade-ca.pem", &format!("{}ca.pem", certs.display()))
             .replace("/etc/mosquitto/certs/", &certs.display().to_string())
             .replace("/etc/mosquitto/palisade.acl", &format!("{doc}mosquitto.acl"));
-        // The settings of Debian's own file, which includes this one.
-        config.insert_str(0, &format!("persistence true\npersistence_location {}/\n", kept.display()));
-        // Whatever is said is said here.
+        // On Debian, these settings come from the main configuration file, which includes ours.
+        config
+            .insert_str(0, &format!("persistence true\npersistence_location {}/\n", database_dir.display()));
+        // Keep the broker's log out of the test's output.
         config.push_str("log_dest none\n");
         TestBroker::start_with_config(&config, self.port)
     }
 
-    fn client(&self, program: &str, user: &str) -> Command {
+    fn client_command(&self, program: &str, user: &str) -> Command {
         let mut command = Command::new(program);
         let port = self.port.to_string();
         command
@@ -61,7 +69,7 @@ impl Site {
         command
     }
 
-    /// The configuration with this host's certificate.
+    /// Returns a cluster configuration that uses the certificate of the host `name`.
     fn cluster(&self, name: &str) -> Cluster {
         let host = |id: u8, name: &str| {
             format!(
@@ -86,31 +94,45 @@ impl Site {
         Cluster::parse(&text, "t").unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The telemetry of this host.
-    fn agent(&self, name: &'static str, dir: &TempDir) -> (Agent, impl Future<Output = ()> + use<>) {
+    /// Returns the telemetry handles of the host `name`, and the future that runs its MQTT session.
+    fn start_agent(
+        &self,
+        name: &'static str,
+        dir: &TempDir,
+    ) -> (TestAgent, impl Future<Output = ()> + use<>) {
         let counters = Arc::new(Counters::default());
-        let teller = EventEncoder { host: name.to_owned(), incarnation: "00000000000000aa".to_owned() };
-        let (outlet, seat) = spool_channel(teller, counters.clone());
-        let keeper =
-            seat.spawn_with_store(SpoolDisk::new(dir.path()), SpoolLimits::for_disk_size(64 << 20)).unwrap();
-        let (tell, outbox) = mpsc::channel(MAX_QUEUED_MESSAGES);
-        let ends = (tell.downgrade(), outbox, None);
-        let agent = Agent { outlet, tell: Some(tell), counters: counters.clone() };
+        let encoder = EventEncoder { host: name.to_owned(), incarnation: "00000000000000aa".to_owned() };
+        let (spool, spool_receiver) = spool_channel(encoder, counters.clone());
+        let spool_handle = spool_receiver
+            .spawn_with_store(SpoolDisk::new(dir.path()), SpoolLimits::for_disk_size(64 << 20))
+            .unwrap();
+        let (outbox_sender, outbox) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        let channels = (outbox_sender.downgrade(), outbox, None);
+        let agent = TestAgent { spool, outbox_sender: Some(outbox_sender), counters: counters.clone() };
         let cluster = self.cluster(name);
-        let own = cluster.telemetry.as_ref().unwrap().broker.tls.as_ref().unwrap();
-        let tls = tls::load(own, &mut ring::digest::Context::new(&ring::digest::SHA256));
-        let access =
+        let tls_settings = cluster.telemetry.as_ref().unwrap().broker.tls.as_ref().unwrap();
+        let tls = tls::load(tls_settings, &mut ring::digest::Context::new(&ring::digest::SHA256));
+        let credentials =
             BrokerCredentials { login: None, tls: Some(tls.unwrap_or_else(|error| panic!("{error}"))) };
         let session = async move {
             let session = SessionStatus::default();
-            super::super::run(&cluster, name, access, &session, ends, keeper, counters, Default::default())
-                .await;
+            super::super::run(
+                &cluster,
+                name,
+                credentials,
+                &session,
+                channels,
+                spool_handle,
+                counters,
+                Default::default(),
+            )
+            .await;
         };
         (agent, session)
     }
 }
 
-/// A consumer with a session of its own at the broker.
+/// A `mosquitto_sub` process with a persistent session, for which the broker queues messages.
 struct Monitoring {
     process: Child,
     lines: mpsc::Receiver<String>,
@@ -124,16 +146,16 @@ impl Drop for Monitoring {
 }
 
 impl Monitoring {
-    fn subscribe(site: &Site) -> Self {
-        let mut command = site.client("mosquitto_sub", "monitoring");
+    fn subscribe(setup: &BrokerSetup) -> Self {
+        let mut command = setup.client_command("mosquitto_sub", "monitoring");
         command.args(["-i", "central", "-c", "-F", "%t %p", "-t", "palisade/edge-a/#"]);
         let process = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
         let mut process = process.expect("mosquitto_sub is not installed: apt-get install mosquitto-clients");
-        let (heard, lines) = mpsc::channel(64);
+        let (line_sender, lines) = mpsc::channel(64);
         let stdout = std::io::BufReader::new(process.stdout.take().unwrap());
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
-                if heard.blocking_send(line).is_err() {
+                if line_sender.blocking_send(line).is_err() {
                     return;
                 }
             }
@@ -141,155 +163,179 @@ impl Monitoring {
         Self { process, lines }
     }
 
-    /// The next line, if one is there. `mosquitto_sub` ends with its connection: another one goes on with its session.
-    fn next(&mut self, site: &Site) -> Option<String> {
+    /// Returns the next line of output, if one is waiting. `mosquitto_sub` exits when it loses its
+    /// connection, so it is restarted here and resumes its session.
+    fn next(&mut self, setup: &BrokerSetup) -> Option<String> {
         match self.lines.try_recv() {
             Ok(line) => Some(line),
             Err(mpsc::error::TryRecvError::Empty) => None,
             Err(mpsc::error::TryRecvError::Disconnected) => {
-                *self = Self::subscribe(site);
+                *self = Self::subscribe(setup);
                 None
             }
         }
     }
 }
 
-/// The knowledge of central monitoring about a host: the numbers of its events, in the order of their arrival.
+/// The events that central monitoring has received from one host.
 #[derive(Default)]
-struct Known {
+struct ReceivedEvents {
     ids: BTreeSet<String>,
+    /// The numbers of the events in order of arrival, without duplicates.
     events: Vec<u64>,
-    again: usize,
+    duplicates: usize,
 }
 
-impl Known {
-    fn hear(&mut self, said: &serde_json::Value) {
-        if !self.ids.insert(said["id"].as_str().unwrap().to_owned()) {
-            self.again += 1;
+impl ReceivedEvents {
+    fn receive(&mut self, message: &serde_json::Value) {
+        if !self.ids.insert(message["id"].as_str().unwrap().to_owned()) {
+            self.duplicates += 1;
             return;
         }
-        assert_eq!(said["event"]["kind"], "alarm", "no gap, nothing else: {said}");
-        let n = said["event"]["what"].as_str().unwrap().split(' ').nth(1).unwrap();
-        self.events.push(n.parse().unwrap());
+        assert_eq!(message["event"]["kind"], "alarm", "no gap, nothing else: {message}");
+        let number = message["event"]["what"].as_str().unwrap().split(' ').nth(1).unwrap();
+        self.events.push(number.parse().unwrap());
     }
 }
 
-fn long_event(n: u64) -> Box<Event> {
+fn long_event(number: u64) -> Box<Event> {
     Box::new(Event::Alarm(record::Alarm {
-        message: format!("number {n} {}", "x".repeat(TEXT_BYTES)),
+        message: format!("number {number} {}", "x".repeat(TEXT_BYTES)),
         code: None,
         subject: AlarmSubject::default(),
     }))
 }
 
-/// Hands over events as the run loop does, no faster than the spool takes them.
-async fn load(agent: &mut Agent, numbers: std::ops::Range<u64>) {
-    for n in numbers {
-        agent.event(long_event(n));
-        while agent.counters.spool_events.value() + agent.counters.telemetry_acknowledged.value() + 100 < n {
+/// Submits events as the agent's run loop does, but slowly enough that the spool drops none.
+async fn submit_events(agent: &mut TestAgent, numbers: std::ops::Range<u64>) {
+    for number in numbers {
+        agent.push_event(long_event(number));
+        while agent.counters.spool_events.value() + agent.counters.telemetry_acknowledged.value() + MAX_LEAD
+            < number
+        {
             tokio::task::yield_now().await;
         }
-        // SAFE-12: what waits, waits on the disk.
+        // SAFE-12: memory use stays bounded, because the backlog is on disk.
         assert!(agent.counters.spool_memory_bytes.value() < 256 * 1024);
     }
 }
 
-/// The memory of this process.
+/// Returns the resident set size of this process.
 fn resident_bytes() -> u64 {
     let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
-    pages.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096
+    pages.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * PAGE_BYTES
 }
 
-/// Mosquitto is killed, two minutes of load go by without it, it comes back, is stopped and started once more while the hosts
-/// catch up, and central monitoring has every event, in order per host, once by id. Meanwhile a host tries to speak for another.
+/// Mosquitto is killed, and the hosts produce two minutes' worth of events without it. It then comes back,
+/// and is restarted once more while the hosts catch up. The subscriber must receive every event of each host
+/// in order, apart from duplicates. The test also checks that one host cannot publish as another.
 #[test]
 #[ignore = "needs openssl and mosquitto"]
-fn two_minutes_of_load_without_a_broker_cost_nothing() {
-    let site = Site::new();
+fn no_event_is_lost_during_a_two_minute_broker_outage() {
+    let setup = BrokerSetup::new();
     run_async(async {
-        let broker = site.broker();
-        while std::net::TcpStream::connect(("127.0.0.1", site.port)).is_err() {
+        let broker = setup.start_broker();
+        while std::net::TcpStream::connect(("127.0.0.1", setup.port)).is_err() {
             tokio::task::yield_now().await;
         }
-        let mut monitoring = Monitoring::subscribe(&site);
-        let (dir_a, dir_b) = (TempDir::new(), TempDir::new());
-        let ((mut a, session_a), (mut b, session_b)) = (site.agent("a", &dir_a), site.agent("b", &dir_b));
-        // The access list: taken with thanks, and told to nobody.
-        let mut rogue = site.client("mosquitto_pub", "a");
+        let mut monitoring = Monitoring::subscribe(&setup);
+        let dir_a = TempDir::new();
+        let dir_b = TempDir::new();
+        let (mut agent_a, session_a) = setup.start_agent("a", &dir_a);
+        let (mut agent_b, session_b) = setup.start_agent("b", &dir_b);
+
+        // Host `a` publishes to a topic of host `b`. The broker acknowledges the message, but its access list
+        // must keep it from being delivered.
+        let mut rogue = setup.client_command("mosquitto_pub", "a");
         rogue.args(["-t", "palisade/edge-a/host/b/state", "-r", "-m", "{\"rogue\":true}"]);
         assert!(rogue.status().expect("mosquitto_pub is not installed").success());
 
         let test = async {
-            let (mut known_a, mut known_b, mut states) =
-                (Known::default(), Known::default(), BTreeSet::new());
-            let mut hear = |line: String, known_a: &mut Known, known_b: &mut Known| {
-                let (topic, payload) = line.split_once(' ').unwrap();
-                let said: serde_json::Value = serde_json::from_str(payload).unwrap();
-                assert!(said.get("rogue").is_none(), "{line}");
-                match (topic, said["host"].as_str()) {
-                    ("palisade/edge-a/event", Some("a")) => known_a.hear(&said),
-                    ("palisade/edge-a/event", Some("b")) => known_b.hear(&said),
-                    _ => drop(states.insert(topic.to_owned())),
-                }
-            };
+            let mut received_a = ReceivedEvents::default();
+            let mut received_b = ReceivedEvents::default();
+            let mut other_topics = BTreeSet::new();
+            let mut receive_line =
+                |line: String, received_a: &mut ReceivedEvents, received_b: &mut ReceivedEvents| {
+                    let (topic, payload) = line.split_once(' ').unwrap();
+                    let message: serde_json::Value = serde_json::from_str(payload).unwrap();
+                    assert!(message.get("rogue").is_none(), "{line}");
+                    match (topic, message["host"].as_str()) {
+                        ("palisade/edge-a/event", Some("a")) => received_a.receive(&message),
+                        ("palisade/edge-a/event", Some("b")) => received_b.receive(&message),
+                        _ => drop(other_topics.insert(topic.to_owned())),
+                    }
+                };
+
             let state = TelemetryMessage::State(serde_json::from_str(STATUS).unwrap());
-            assert!(a.tell.as_ref().unwrap().try_send(state).is_ok());
-            load(&mut a, 0..BEFORE).await;
-            load(&mut b, 0..BEFORE).await;
-            while known_a.events.len() + known_b.events.len() < 2 * usize::try_from(BEFORE).unwrap() {
-                match monitoring.next(&site) {
-                    Some(line) => hear(line, &mut known_a, &mut known_b),
+            assert!(agent_a.outbox_sender.as_ref().unwrap().try_send(state).is_ok());
+            submit_events(&mut agent_a, 0..EVENTS_BEFORE_OUTAGE).await;
+            submit_events(&mut agent_b, 0..EVENTS_BEFORE_OUTAGE).await;
+            while received_a.events.len() + received_b.events.len()
+                < 2 * usize::try_from(EVENTS_BEFORE_OUTAGE).unwrap()
+            {
+                match monitoring.next(&setup) {
+                    Some(line) => receive_line(line, &mut received_a, &mut received_b),
                     None => tokio::task::yield_now().await,
                 }
             }
-            // The broker writes down who has subscribed.
+            // SIGUSR1 makes the broker save its database, so that the subscription survives the kill.
             nix::sys::signal::kill(broker.pid(), nix::sys::signal::Signal::SIGUSR1).unwrap();
-            let kept = site.kept.path().join("mosquitto.db");
-            while !std::fs::read(&kept).is_ok_and(|kept| kept.windows(7).any(|part| part == b"central")) {
+            let database = setup.database_dir.path().join("mosquitto.db");
+            while !std::fs::read(&database).is_ok_and(|bytes| bytes.windows(7).any(|part| part == b"central"))
+            {
                 tokio::task::yield_now().await;
             }
             broker.kill();
 
-            let up_to = BEFORE + TWO_MINUTES;
-            load(&mut a, BEFORE..up_to / 2).await;
-            load(&mut b, BEFORE..up_to / 2).await;
-            let half = resident_bytes();
-            load(&mut a, up_to / 2..up_to).await;
-            load(&mut b, up_to / 2..up_to).await;
-            // Some 12 MB of events went to the disk.
-            let grown = resident_bytes().saturating_sub(half);
-            assert!(grown < 4 << 20, "memory grew by {grown} bytes");
+            let outage_end = EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE;
+            submit_events(&mut agent_a, EVENTS_BEFORE_OUTAGE..outage_end / 2).await;
+            submit_events(&mut agent_b, EVENTS_BEFORE_OUTAGE..outage_end / 2).await;
+            let resident_at_half_time = resident_bytes();
+            submit_events(&mut agent_a, outage_end / 2..outage_end).await;
+            submit_events(&mut agent_b, outage_end / 2..outage_end).await;
+            // The backlog must go to disk instead of accumulating in memory.
+            let growth = resident_bytes().saturating_sub(resident_at_half_time);
+            assert!(growth < 4 << 20, "memory grew by {growth} bytes");
 
-            let broker = site.broker();
-            while a.counters.telemetry_acknowledged.value() < TWO_MINUTES / 3 {
-                match monitoring.next(&site) {
-                    Some(line) => hear(line, &mut known_a, &mut known_b),
+            let broker = setup.start_broker();
+            while agent_a.counters.telemetry_acknowledged.value() < EVENTS_DURING_OUTAGE / 3 {
+                match monitoring.next(&setup) {
+                    Some(line) => receive_line(line, &mut received_a, &mut received_b),
                     None => tokio::task::yield_now().await,
                 }
             }
+
             broker.stop_gracefully();
-            let _broker = site.broker();
-            let all = up_to + AFTER;
-            for n in up_to..all {
-                load(&mut a, n..n + 1).await;
-                load(&mut b, n..n + 1).await;
-                while let Some(line) = monitoring.next(&site) {
-                    hear(line, &mut known_a, &mut known_b);
+            let _broker = setup.start_broker();
+            let total = outage_end + EVENTS_AFTER_OUTAGE;
+            for number in outage_end..total {
+                submit_events(&mut agent_a, number..number + 1).await;
+                submit_events(&mut agent_b, number..number + 1).await;
+                while let Some(line) = monitoring.next(&setup) {
+                    receive_line(line, &mut received_a, &mut received_b);
                 }
             }
-            let whole: Vec<u64> = (0..all).collect();
-            while known_a.events.len() < whole.len() || known_b.events.len() < whole.len() {
-                match monitoring.next(&site) {
-                    Some(line) => hear(line, &mut known_a, &mut known_b),
+
+            let expected: Vec<u64> = (0..total).collect();
+            while received_a.events.len() < expected.len() || received_b.events.len() < expected.len() {
+                match monitoring.next(&setup) {
+                    Some(line) => receive_line(line, &mut received_a, &mut received_b),
                     None => tokio::task::yield_now().await,
                 }
             }
-            // Every one, in order, once.
-            assert!(known_a.events == whole && known_b.events == whole);
-            eprintln!("{} events of each host; again: {} and {}", all, known_a.again, known_b.again);
-            assert!(states.contains("palisade/edge-a/host/a/state"), "{states:?}");
-            assert_eq!(a.counters.spool_lost_events.value() + b.counters.spool_lost_events.value(), 0);
-            (a.tell, b.tell) = (None, None);
+            // Every event has arrived, in order.
+            assert!(received_a.events == expected && received_b.events == expected);
+            eprintln!(
+                "{} events of each host; again: {} and {}",
+                total, received_a.duplicates, received_b.duplicates
+            );
+            assert!(other_topics.contains("palisade/edge-a/host/a/state"), "{other_topics:?}");
+            assert_eq!(
+                agent_a.counters.spool_lost_events.value() + agent_b.counters.spool_lost_events.value(),
+                0
+            );
+            agent_a.outbox_sender = None;
+            agent_b.outbox_sender = None;
         };
         tokio::join!(session_a, session_b, test);
     });
