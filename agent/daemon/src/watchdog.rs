@@ -1,8 +1,21 @@
-//! The hardware watchdog: opened, fed and disarmed when told to. When that may happen is the core's business; this module
-//! never feeds on its own account, and it keeps away from a device that it could not stop again.
+//! Controls the hardware watchdog, a timer that resets the host unless it is *fed* regularly.
 //!
-//! Opening a watchdog device starts it, so what can be learnt without opening (the driver's options in sysfs) is checked
-//! first. Setting a time-out feeds it, so an adopted device is only read.
+//! A host that loses quorum stops feeding its watchdog, so the other hosts know when it must have been reset,
+//! and can then take over its workloads. The engine decides when to arm, feed and disarm the device. This
+//! module only carries out those decisions, and refuses a device that it could not stop again.
+//!
+//! Two properties of the kernel's API shape the code. Opening a device starts it, so as much as possible is
+//! checked in sysfs beforehand. Setting the time-out also feeds the device, so the settings of a device that
+//! is inherited from an earlier agent process are only read until this host is known to have quorum.
+
+pub(crate) mod deadline;
+pub(crate) mod feeder;
+mod inspection;
+mod proof;
+mod reset_test;
+#[cfg(test)]
+mod tests;
+mod virtualization;
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -20,15 +33,16 @@ pub use inspection::{WatchdogInfo, find_usable, list_watchdogs};
 pub use proof::check_runs_while_frozen;
 pub use reset_test::{ResetTiming, TrialVerdict, WatchdogTrial};
 
-/// WDIOF_MAGICCLOSE of linux/watchdog.h: the driver stops on a `V` before close.
+/// `WDIOF_MAGICCLOSE` from linux/watchdog.h: the driver stops the timer if `V` is written before the device
+/// is closed.
 const MAGIC_CLOSE: u32 = 0x0100;
-/// The name under which systemd keeps the device's descriptor for our next process.
+/// The name under which systemd stores the device's descriptor while the agent restarts.
 pub(crate) const STORED_FD_NAME: &str = "watchdog";
 
-/// Why the watchdog is not armed, or does not answer.
+/// The reason why a watchdog cannot be used, or why an operation on it failed.
 #[derive(Debug)]
 pub enum WatchdogError {
-    /// Another process has it.
+    /// Another process has opened the device.
     InUse {
         /// The device.
         device: PathBuf,
@@ -38,41 +52,43 @@ pub enum WatchdogError {
         /// The device.
         device: PathBuf,
     },
-    /// The driver was told never to stop.
+    /// The driver was loaded with `nowayout`, so the device can never be stopped.
     NoWayOut {
         /// The device.
         device: PathBuf,
     },
-    /// The driver runs with another time-out than configured.
+    /// The driver's time-out differs from the configured one.
     TimeoutDiffers {
         /// The device.
         device: PathBuf,
-        /// As configured.
+        /// The configured time-out, in seconds.
         wanted_s: u32,
-        /// As the driver says.
+        /// The time-out that the driver reports, in seconds.
         found_s: u32,
     },
-    /// The driver acts before the time-out is over (`hpwdt` takes 9 s off), and that cannot be switched off.
+    /// The driver has a pretimeout that cannot be disabled, so it may stop the host early. For example,
+    /// `hpwdt` has a pretimeout of 9 s by default.
     HasPretimeout {
         /// The device.
         device: PathBuf,
-        /// So long before.
+        /// How many seconds before the time-out the driver acts.
         pretimeout_s: u32,
     },
-    /// It is to prove a death, and may leave its host alive.
+    /// The configuration relies on this watchdog to prove that the host is down, but it may fail to reset the
+    /// host.
     UnusableAsProof {
         /// The device.
         device: PathBuf,
-        /// The reason, and the setting to write instead.
+        /// An explanation, with advice on what to change.
         reason: &'static str,
     },
-    /// The device refuses a step.
+    /// A system call on the device failed.
     OperationFailed {
         /// The device.
         device: PathBuf,
-        /// Which step failed: "cannot ...".
+        /// A description of the failure, which starts with "cannot".
         step: &'static str,
-        /// The kernel's answer.
+        /// The error from the kernel.
         source: io::Error,
     },
 }
@@ -106,7 +122,7 @@ impl fmt::Display for WatchdogError {
                 "{}: its driver may stop the host {pretimeout_s} s before the time-out. Load it with pretimeout=0",
                 device.display()
             ),
-            Self::UnusableAsProof { device, reason: why } => write!(f, "{}: {why}", device.display()),
+            Self::UnusableAsProof { device, reason } => write!(f, "{}: {reason}", device.display()),
             Self::OperationFailed { device, step, source } => {
                 write!(f, "{}: {step}: {source}", device.display())
             }
@@ -128,28 +144,31 @@ impl std::error::Error for WatchdogError {
     }
 }
 
-/// An open watchdog device.
+/// The operations of an open watchdog device. Tests replace them with a fake.
 pub trait WatchdogDevice {
-    /// The driver's WDIOF options.
+    /// Returns the driver's `WDIOF_*` capability flags.
     fn options(&self) -> io::Result<u32>;
-    /// The time-out in seconds.
+    /// Returns the time-out in seconds.
     fn timeout_s(&self) -> io::Result<u32>;
-    /// Sets the time-out, and feeds; returns what the driver made of it.
+    /// Sets the time-out, which also feeds the device. Returns the value that the driver actually uses.
     fn set_timeout_s(&self, seconds: u32) -> io::Result<u32>;
-    /// How many seconds before the time-out it acts already; 0 where it cannot.
+    /// Returns how many seconds before the time-out the driver acts, or 0 if it has no pretimeout.
     fn pretimeout_s(&self) -> io::Result<u32>;
-    /// Switches that off, which may feed.
+    /// Disables the pretimeout. This may also feed the device.
     fn clear_pretimeout(&self) -> io::Result<()>;
-    /// Feeds. SAFE-4: it also takes back a `V`, which `WDIOC_KEEPALIVE` does not. The kernel remembers one that was written before the device
-    /// was disabled, and would stop the device when a later agent is killed (`watchdog_write` and `watchdog_release`).
+    /// Feeds the device.
+    ///
+    /// SAFE-4: this must also cancel an earlier `V`, which a write does but `WDIOC_KEEPALIVE` does not. The
+    /// kernel remembers a `V` from before the device was disabled, and would otherwise stop the device when a
+    /// later agent is killed (see `watchdog_write` and `watchdog_release` in the kernel).
     fn keep_alive(&self) -> io::Result<()>;
-    /// Stops it at once.
+    /// Stops the timer immediately.
     fn disable(&self) -> io::Result<()>;
     /// Writes to the device.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 }
 
-/// An open watchdog: it runs, and resets the host unless it is fed.
+/// A running watchdog, which resets the host unless it is fed.
 #[derive(Debug)]
 pub struct OpenWatchdog<D = KernelWatchdog> {
     device: D,
@@ -157,13 +176,15 @@ pub struct OpenWatchdog<D = KernelWatchdog> {
 }
 
 impl OpenWatchdog {
-    /// Opens `path`, which starts it, and sets its time-out to whole seconds. Only right after a check says quorate, or at
-    /// admission. Store its descriptor at once (`as_fd`).
+    /// Opens and starts the device, and sets its time-out, rounded down to whole seconds.
+    ///
+    /// This feeds the device, so the agent may call it only when it joins the cluster, or directly after it
+    /// has checked its quorum. It must then store the descriptor with systemd immediately.
     pub fn open(path: &Path, timeout: Duration) -> Result<Self, WatchdogError> {
         OpenWatchdog::arm(Self::start(path)?.device, path, timeout)
     }
 
-    /// Opens `path`, which starts it with the time-out that it had last.
+    /// Opens the device, which starts it with its previous time-out.
     pub(crate) fn start(path: &Path) -> Result<Self, WatchdogError> {
         check_before_opening(path, &sysfs_path(path))?;
         let mut options = OpenOptions::new();
@@ -181,13 +202,13 @@ impl OpenWatchdog {
         Ok(Self { device: KernelWatchdog(file), path: path.to_owned() })
     }
 
-    /// Takes over the descriptor that the process before us opened, and says whether it is as configured. It runs on unfed
-    /// until [`Self::feed`] or [`Self::rearm`].
+    /// Takes over a descriptor that the previous agent process opened, and checks whether the device has the
+    /// configured settings. The device is not fed until [`Self::feed`] or [`Self::rearm`] is called.
     pub(crate) fn adopt(fd: OwnedFd, path: &Path, timeout: Duration) -> (Self, Result<(), WatchdogError>) {
         OpenWatchdog::take_over(KernelWatchdog(File::from(fd)), path, timeout)
     }
 
-    /// The descriptor, to be stored with systemd under [`STORED_FD_NAME`].
+    /// Returns the descriptor, which the caller stores with systemd under [`STORED_FD_NAME`].
     pub(crate) fn as_fd(&self) -> BorrowedFd<'_> {
         self.device.0.as_fd()
     }
@@ -199,22 +220,21 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
         match watchdog.set_up(timeout) {
             Ok(()) => Ok(watchdog),
             Err(error) => {
-                // It runs since it was opened: a device that is refused is stopped, as far as it can be.
-                match watchdog.disarm() {
-                    Ok(()) => Err(error),
-                    Err((_, and_then)) => {
-                        tracing::error!(%and_then, "the hardware watchdog can be neither used nor stopped, and may reset this host");
-                        Err(error)
-                    }
+                // The device has been running since it was opened, so try to stop it again.
+                if let Err((_, stop_error)) = watchdog.disarm() {
+                    tracing::error!(and_then = %stop_error, "the hardware watchdog can be neither used nor stopped, and may reset this host");
                 }
+                Err(error)
             }
         }
     }
 
-    /// Gives a device that was just opened its time-out, and feeds it. After an error it still runs.
+    /// Configures and feeds a device that has just been opened. The device keeps running after an error.
     pub(crate) fn set_up(&self, timeout: Duration) -> Result<(), WatchdogError> {
-        // Setting a time-out that is right would only be one more feed after the check of the quorum.
-        self.check_settings(timeout).or_else(|_| self.set_timeout(timeout))?;
+        // Setting the time-out counts as an extra feed, so skip it if the settings are already correct.
+        if self.check_settings(timeout).is_err() {
+            self.set_timeout(timeout)?;
+        }
         self.feed()
     }
 
@@ -222,40 +242,50 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
     pub(crate) fn set_timeout(&self, timeout: Duration) -> Result<(), WatchdogError> {
         self.check_options()?;
         let wanted_s = whole_seconds(timeout);
-        let found_s =
-            self.device.set_timeout_s(wanted_s).map_err(self.at("cannot set the watchdog's time-out"))?;
+        let found_s = self
+            .device
+            .set_timeout_s(wanted_s)
+            .map_err(self.operation_error("cannot set the watchdog's time-out"))?;
         self.check_timeout(wanted_s, found_s)?;
-        // A device with a pretimeout is not armed yet, so no bound counts this second feed.
-        self.check_pretimeout().or_else(|early| {
-            self.device.clear_pretimeout().map_err(|_| early)?;
-            self.check_pretimeout()
-        })
+
+        // Clearing the pretimeout may feed the device again. That is safe, because such a device does not
+        // count as armed yet, so no other host relies on its reset time.
+        if let Err(pretimeout_error) = self.check_pretimeout() {
+            self.device.clear_pretimeout().map_err(|_| pretimeout_error)?;
+            self.check_pretimeout()?;
+        }
+        Ok(())
     }
 
-    /// Kept whatever the check says: it runs, and nobody but its holder can feed it.
+    /// Returns the watchdog even if its settings are wrong, because it is running and no other process can
+    /// feed it.
     fn take_over(device: D, path: &Path, timeout: Duration) -> (Self, Result<(), WatchdogError>) {
         let watchdog = Self { device, path: path.to_owned() };
-        let checked = watchdog.check_settings(timeout);
-        (watchdog, checked)
+        let settings_check = watchdog.check_settings(timeout);
+        (watchdog, settings_check)
     }
 
     fn check_settings(&self, timeout: Duration) -> Result<(), WatchdogError> {
         self.check_options()?;
-        // Read, never set: setting feeds, and this process does not know yet that it is quorate.
-        let found_s = self.device.timeout_s().map_err(self.at("cannot read the watchdog's time-out"))?;
+        // Only read the time-out. Setting it would feed the device, possibly on a host without quorum.
+        let found_s =
+            self.device.timeout_s().map_err(self.operation_error("cannot read the watchdog's time-out"))?;
         self.check_timeout(whole_seconds(timeout), found_s)?;
         self.check_pretimeout()
     }
 
-    /// Feeds a device that is open but not armed as configured, then sets its time-out. Only right after a check says quorate. On
-    /// an error it may have been fed all the same: a driver that cannot do the time-out must not reset a healthy host.
+    /// Feeds a running device whose settings are wrong, and then sets its time-out. Call this only directly
+    /// after checking that the host has quorum.
+    ///
+    /// The device is fed first, so that a driver that rejects the time-out does not reset a healthy host.
     pub(crate) fn rearm(&self, timeout: Duration) -> Result<(), WatchdogError> {
         self.feed()?;
         self.set_timeout(timeout)
     }
 
     fn check_options(&self) -> Result<(), WatchdogError> {
-        let options = self.device.options().map_err(self.at("cannot read the watchdog's options"))?;
+        let options =
+            self.device.options().map_err(self.operation_error("cannot read the watchdog's options"))?;
         if options & MAGIC_CLOSE == 0 {
             return Err(WatchdogError::NoMagicClose { device: self.path.clone() });
         }
@@ -270,35 +300,43 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
     }
 
     fn check_pretimeout(&self) -> Result<(), WatchdogError> {
-        match self.device.pretimeout_s().map_err(self.at("cannot read the watchdog's pretimeout"))? {
+        match self
+            .device
+            .pretimeout_s()
+            .map_err(self.operation_error("cannot read the watchdog's pretimeout"))?
+        {
             0 => Ok(()),
             pretimeout_s => Err(WatchdogError::HasPretimeout { device: self.path.clone(), pretimeout_s }),
         }
     }
 
-    /// Feeds it. Only right after a check says quorate.
+    /// Feeds the device. Call this only directly after checking that the host has quorum.
     pub(crate) fn feed(&self) -> Result<(), WatchdogError> {
-        self.device.keep_alive().map_err(self.at("cannot feed the watchdog"))
+        self.device.keep_alive().map_err(self.operation_error("cannot feed the watchdog"))
     }
 
-    /// Feeds it, and stops it. On an error it still runs, and comes back to be tried again.
+    /// Feeds the device once more and stops it. After an error, the device is still running, and is returned
+    /// so that the caller can try again.
     pub fn disarm(mut self) -> Result<(), (Self, WatchdogError)> {
-        // The magic close waits for the last descriptor, which a busy systemd may keep for longer than the time-out. It remains for a driver
-        // that does not know the request to stop.
+        // A magic close takes effect only when the last descriptor is closed, and a busy systemd may hold its
+        // copy for longer than the time-out. So the device is disabled explicitly, and the magic close is the
+        // fallback for drivers that do not support that.
         let stopped = self.device.write(b"V").and_then(|()| match self.device.disable() {
             Err(error) if is_unsupported(&error) => Ok(()),
-            answer => answer,
+            result => result,
         });
-        stopped.map_err(self.at("cannot stop the watchdog")).map_err(|error| (self, error))
+        stopped.map_err(self.operation_error("cannot stop the watchdog")).map_err(|error| (self, error))
     }
 
-    fn at(&self, step: &'static str) -> impl FnOnce(io::Error) -> WatchdogError {
+    /// Returns a function that wraps an I/O error in [`WatchdogError::OperationFailed`].
+    fn operation_error(&self, step: &'static str) -> impl FnOnce(io::Error) -> WatchdogError {
         let device = self.path.clone();
         move |source| WatchdogError::OperationFailed { device, step, source }
     }
 }
 
-/// The answers of the watchdog core and of other drivers to a request that the device does not have.
+/// Whether the driver does not implement an ioctl. The kernel's watchdog core and older drivers report this
+/// with different errors.
 fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOTTY))
 }
@@ -317,7 +355,7 @@ pub struct KernelWatchdog(File);
 /// `struct watchdog_info` of linux/watchdog.h.
 #[repr(C)]
 #[derive(Default)]
-struct Info {
+struct RawWatchdogInfo {
     options: u32,
     firmware_version: u32,
     identity: [u8; 32],
@@ -325,7 +363,7 @@ struct Info {
 
 mod ioctls {
     use nix::libc::c_int;
-    nix::ioctl_read!(get_support, b'W', 0, super::Info);
+    nix::ioctl_read!(get_support, b'W', 0, super::RawWatchdogInfo);
     nix::ioctl_read!(set_options, b'W', 4, c_int);
     nix::ioctl_readwrite!(set_timeout, b'W', 6, c_int);
     nix::ioctl_read!(get_timeout, b'W', 7, c_int);
@@ -349,8 +387,8 @@ impl KernelWatchdog {
 
 impl WatchdogDevice for KernelWatchdog {
     fn options(&self) -> io::Result<u32> {
-        let mut info = Info::default();
-        // SAFETY: the descriptor is open, and the kernel fills one watchdog_info, whose layout `Info` has.
+        let mut info = RawWatchdogInfo::default();
+        // SAFETY: the descriptor is open, and `RawWatchdogInfo` has the layout that the kernel writes.
         unsafe { ioctls::get_support(self.0.as_raw_fd(), &raw mut info) }?;
         Ok(info.options)
     }
@@ -366,7 +404,7 @@ impl WatchdogDevice for KernelWatchdog {
     fn pretimeout_s(&self) -> io::Result<u32> {
         match self.integer_ioctl(0, ioctls::get_pretimeout) {
             Err(error) if is_unsupported(&error) => Ok(0),
-            answer => answer,
+            result => result,
         }
     }
 
@@ -381,21 +419,12 @@ impl WatchdogDevice for KernelWatchdog {
     fn disable(&self) -> io::Result<()> {
         let mut option = WDIOS_DISABLECARD;
         // SAFETY: the descriptor is open, and the ioctl reads the one integer behind the pointer.
-        let answer = unsafe { ioctls::set_options(self.0.as_raw_fd(), &raw mut option) }?;
-        // `i6300esb` refuses with a positive number, which the kernel passes on.
-        if answer == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EPERM)) }
+        let return_code = unsafe { ioctls::set_options(self.0.as_raw_fd(), &raw mut option) }?;
+        // The `i6300esb` driver reports a failure with a positive return code instead of an errno.
+        if return_code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::EPERM)) }
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.write_all(bytes)
     }
 }
-
-pub(crate) mod deadline;
-pub(crate) mod feeder;
-mod inspection;
-mod proof;
-mod reset_test;
-#[cfg(test)]
-mod tests;
-mod virtualization;

@@ -1,6 +1,12 @@
-//! The time until which a watchdog with a short time-out may be fed (PROTOCOL, "The watchdog"). The agent and the feeder share it in a file.
+//! The deadline until which the hardware watchdog may be fed.
 //!
-//! SAFE-4: each of them compares the clock and feeds under the lock of that file. So however both hang, at most one feed comes too late.
+//! The agent extends the deadline each time it has checked that the host has quorum. A watchdog with a short
+//! time-out is also fed by a separate process, the *feeder*, which reads the deadline from a shared file. See
+//! "The watchdog" in `witness/proto/PROTOCOL.md`.
+//!
+//! SAFE-4: both processes hold the file's lock while they check the clock and feed. So even if both hang at
+//! the worst moment, at most one feed happens after the deadline. Other hosts rely on this when they
+//! calculate by what time this host must have been reset.
 
 use std::fs::File;
 use std::io;
@@ -12,20 +18,22 @@ use palisade_proto::{Duration, Time};
 
 use crate::record_lock;
 
-/// A feeder outlives an upgrade of the agent, so other content needs another name.
+/// The path must change whenever the format does, because an old feeder keeps running after an upgrade.
 pub(crate) const FILE: &str = "/run/palisade/watchdog-deadline";
 
-/// The content of the file: both numbers in ms, with 8 bytes each, little-endian.
+/// The content of the file, which is stored as two little-endian `u64` values in milliseconds. A time-out of
+/// 0 represents `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FeedDeadline {
-    /// On the engine's clock.
+    /// The last time at which a feed is allowed, on the engine's clock.
     pub(crate) feed_until: Time,
-    /// The short time-out of the device. `None`: it still has the long one, and only the agent feeds it.
+    /// The device's short time-out. While this is `None`, the device still has its long time-out, and only
+    /// the agent feeds it.
     pub(crate) short_timeout: Option<Duration>,
 }
 
 impl FeedDeadline {
-    /// No watchdog is armed.
+    /// The deadline while no watchdog is armed. An empty file reads as this value.
     pub(crate) const NONE: Self = Self { feed_until: Time(0), short_timeout: None };
 }
 
@@ -38,23 +46,21 @@ impl DeadlineFile {
     }
 
     pub(crate) fn read(&self) -> io::Result<FeedDeadline> {
-        let mut numbers = [[0; 8]; 2];
-        self.0.read_at(numbers.as_flattened_mut(), 0)?;
-        let [until, timeout] = numbers.map(u64::from_le_bytes);
-        Ok(FeedDeadline {
-            feed_until: Time(until),
-            short_timeout: (timeout > 0).then_some(Duration(timeout)),
-        })
+        let mut fields = [[0; 8]; 2];
+        self.0.read_at(fields.as_flattened_mut(), 0)?;
+        let [feed_until_ms, timeout_ms] = fields.map(u64::from_le_bytes);
+        let short_timeout = if timeout_ms > 0 { Some(Duration(timeout_ms)) } else { None };
+        Ok(FeedDeadline { feed_until: Time(feed_until_ms), short_timeout })
     }
 
-    pub(crate) fn write(
-        &self,
-        FeedDeadline { feed_until: until, short_timeout: timeout }: FeedDeadline,
-    ) -> io::Result<()> {
-        self.0.write_all_at([until.0, timeout.map_or(0, |ms| ms.0)].map(u64::to_le_bytes).as_flattened(), 0)
+    pub(crate) fn write(&self, deadline: FeedDeadline) -> io::Result<()> {
+        let timeout_ms = deadline.short_timeout.map_or(0, |timeout| timeout.0);
+        let fields = [deadline.feed_until.0, timeout_ms].map(u64::to_le_bytes);
+        self.0.write_all_at(fields.as_flattened(), 0)
     }
 
-    /// Writes a new deadline, and takes a step that feeds the device once. `None`: the deadline has passed, or the feeder has the lock.
+    /// Writes a new deadline and calls `feed`, which must feed the device at most once. Returns `None`
+    /// without feeding if that deadline has already passed, or if the feeder holds the lock.
     pub(crate) fn renew<T>(
         &self,
         deadline: FeedDeadline,
@@ -65,31 +71,38 @@ impl DeadlineFile {
             Err(std::fs::TryLockError::WouldBlock) => return Ok(None),
             locked => locked?,
         }
-        let fed = self.write(deadline).map(|()| (now() <= deadline.feed_until).then(feed));
-        self.0.unlock().and(fed)
+        let result =
+            self.write(deadline).map(|()| if now() <= deadline.feed_until { Some(feed()) } else { None });
+        self.0.unlock().and(result)
     }
 
-    /// Feeds a device with a short time-out. Returns the deadline, unless it has passed.
+    /// Calls `feed` if the deadline has not passed and the device has its short time-out. Returns the
+    /// deadline, or `None` if it has passed.
     pub(super) fn feed_unless_expired(
         &self,
         now: impl FnOnce() -> Time,
         feed: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<Option<FeedDeadline>> {
         self.0.lock()?;
-        let fed = self.read().and_then(|deadline| match deadline.short_timeout {
-            _ if now() > deadline.feed_until => Ok(None),
-            Some(_) => feed().map(|()| Some(deadline)),
-            None => Ok(Some(deadline)),
+        let result = self.read().and_then(|deadline| {
+            if now() > deadline.feed_until {
+                return Ok(None);
+            }
+            if deadline.short_timeout.is_some() {
+                feed()?;
+            }
+            Ok(Some(deadline))
         });
-        self.0.unlock().and(fed)
+        self.0.unlock().and(result)
     }
 
-    /// Makes this process the only feeder, for as long as it runs. This lock of fcntl(2) is independent of the other one, of flock(2).
+    /// Makes this process the only feeder until it exits. This takes an fcntl(2) lock, which is independent
+    /// of the flock(2) lock that protects the deadline.
     pub(super) fn become_feeder(&self) -> io::Result<()> {
         record_lock::try_lock(&self.0)
     }
 
-    /// The feeder, by what the kernel says.
+    /// Returns the process that holds the feeder's lock, if any.
     pub(crate) fn feeder_pid(&self) -> Option<Pid> {
         record_lock::holder(&self.0)
     }
@@ -100,24 +113,25 @@ mod tests {
     use super::*;
     use crate::testing::TempDir;
 
-    const SHORT: FeedDeadline = FeedDeadline { feed_until: Time(5000), short_timeout: Some(Duration(3000)) };
+    const SHORT_TIMEOUT_DEADLINE: FeedDeadline =
+        FeedDeadline { feed_until: Time(5000), short_timeout: Some(Duration(3000)) };
 
-    /// The file of the agent, and that of the feeder.
-    fn both(dir: &TempDir) -> [DeadlineFile; 2] {
+    /// Opens the same file twice, once for the agent and once for the feeder.
+    fn open_twice(dir: &TempDir) -> [DeadlineFile; 2] {
         [(); 2].map(|()| DeadlineFile::open(&dir.path().join("deadline")).unwrap())
     }
 
     #[test]
-    fn safe_4_neither_feeds_after_the_deadline_and_the_feeder_leaves_a_long_timeout_alone() {
+    fn safe_4_nothing_feeds_after_the_deadline_and_the_feeder_feeds_only_with_a_short_timeout() {
         let dir = TempDir::new();
-        let [agent, feeder] = both(&dir);
+        let [agent, feeder] = open_twice(&dir);
         assert_eq!(feeder.read().unwrap(), FeedDeadline::NONE);
-        let long = FeedDeadline { short_timeout: None, ..SHORT };
+        let long_timeout_deadline = FeedDeadline { short_timeout: None, ..SHORT_TIMEOUT_DEADLINE };
         for (deadline, now, is_in_time, feeder_feeds) in [
-            (SHORT, 5000, true, true),
-            (SHORT, 5001, false, false),
-            (long, 0, true, false),
-            (long, 5001, false, false),
+            (SHORT_TIMEOUT_DEADLINE, 5000, true, true),
+            (SHORT_TIMEOUT_DEADLINE, 5001, false, false),
+            (long_timeout_deadline, 0, true, false),
+            (long_timeout_deadline, 5001, false, false),
         ] {
             assert_eq!(agent.renew(deadline, || Time(now), || ()).unwrap().is_some(), is_in_time);
             let mut has_fed = false;
@@ -125,10 +139,8 @@ mod tests {
                 has_fed = true;
                 Ok(())
             };
-            assert_eq!(
-                feeder.feed_unless_expired(|| Time(now), feed).unwrap(),
-                is_in_time.then_some(deadline)
-            );
+            let expected = if is_in_time { Some(deadline) } else { None };
+            assert_eq!(feeder.feed_unless_expired(|| Time(now), feed).unwrap(), expected);
             assert_eq!(has_fed, feeder_feeds, "{deadline:?} at {now}");
         }
     }
@@ -136,14 +148,18 @@ mod tests {
     #[test]
     fn safe_4_the_agent_does_not_feed_between_the_feeders_check_and_its_feed() {
         let dir = TempDir::new();
-        let [agent, feeder] = both(&dir);
-        agent.write(SHORT).unwrap();
-        let meanwhile = || {
-            assert_eq!(agent.renew(SHORT, || Time(0), || ()).unwrap(), None);
+        let [agent, feeder] = open_twice(&dir);
+        agent.write(SHORT_TIMEOUT_DEADLINE).unwrap();
+        let now_with_concurrent_renewal = || {
+            assert_eq!(agent.renew(SHORT_TIMEOUT_DEADLINE, || Time(0), || ()).unwrap(), None);
             Time(0)
         };
-        assert_eq!(feeder.feed_unless_expired(meanwhile, || Ok(())).unwrap(), Some(SHORT));
-        assert_eq!(agent.renew(SHORT, || Time(0), || ()).unwrap(), Some(()));
+        assert_eq!(
+            feeder.feed_unless_expired(now_with_concurrent_renewal, || Ok(())).unwrap(),
+            Some(SHORT_TIMEOUT_DEADLINE)
+        );
+        assert_eq!(agent.renew(SHORT_TIMEOUT_DEADLINE, || Time(0), || ()).unwrap(), Some(()));
+
         let bytes = std::fs::read(dir.path().join("deadline")).unwrap();
         assert_eq!(bytes, b"\x88\x13\0\0\0\0\0\0\xb8\x0b\0\0\0\0\0\0");
     }

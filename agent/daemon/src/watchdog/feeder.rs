@@ -1,5 +1,9 @@
-//! The feeder: a process that feeds a watchdog with a short time-out while the agent restarts, hangs or has no quorum. It gets the open device
-//! as its standard input, never extends the deadline, and ends when that has passed.
+//! The *feeder*, a small process that feeds a hardware watchdog with a short time-out.
+//!
+//! Without it, a short time-out would reset the host whenever the agent restarts, stalls or loses quorum for
+//! a moment. The feeder bridges such interruptions, but only until the deadline that the agent has last set
+//! (see [`deadline`]). It never extends that deadline, and exits when it has passed. The open device is the
+//! feeder's standard input.
 
 use std::fs::File;
 use std::io;
@@ -19,55 +23,68 @@ use crate::bus::{SystemdJobResult, SystemdManager};
 use crate::realtime;
 use crate::run::clock::EngineClock;
 
-/// The argument with which `palisade-agent` is the feeder.
+/// The command-line argument that makes `palisade-agent` run as the feeder.
 pub(crate) const FEEDER_ARGUMENT: &str = "feed-watchdog";
-const UNIT: &str = "palisade-watchdog.service";
-/// Four times in the shortest time-out.
-const INTERVAL_MS: u64 = 250;
-/// The last feed is planned so long before the deadline, because a process wakes up a little late.
-const BEFORE_DEADLINE_MS: u64 = 10;
+const FEEDER_UNIT: &str = "palisade-watchdog.service";
+/// How often the deadline is checked while the device still has its long time-out. This is a quarter of the
+/// shortest time-out that the agent might set next.
+const IDLE_INTERVAL_MS: u64 = 250;
+/// The last feed is scheduled this long before the deadline, because a process wakes up slightly late.
+const WAKE_UP_MARGIN_MS: u64 = 10;
+const FEEDS_PER_TIMEOUT: u64 = 4;
 
 pub(crate) fn main() -> ExitCode {
-    // Only for `ps`.
+    // The name only serves to identify the process in `ps`, so an error does not matter.
     let _ = nix::sys::prctl::set_name(c"palisade-feeder");
-    realtime::apply_to_small_process().iter().for_each(|missing| eprintln!("{missing}"));
-    feed().map_or_else(
-        |error| {
+    for warning in &realtime::apply_to_small_process() {
+        eprintln!("{warning}");
+    }
+
+    match feed_until_deadline() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
             eprintln!("cannot feed the watchdog: {error}");
             ExitCode::FAILURE
-        },
-        |()| ExitCode::SUCCESS,
-    )
+        }
+    }
 }
 
-fn feed() -> io::Result<()> {
+fn feed_until_deadline() -> io::Result<()> {
     let device = KernelWatchdog(File::from(io::stdin().as_fd().try_clone_to_owned()?));
-    let (file, mut clock) = (DeadlineFile::open(Path::new(deadline::FILE))?, EngineClock::new());
-    file.become_feeder()?;
-    while let Some(deadline) = file.feed_unless_expired(|| clock.now(), || device.keep_alive())? {
-        let left = deadline.feed_until.since(clock.now()).0.saturating_sub(BEFORE_DEADLINE_MS);
-        let interval = deadline.short_timeout.map_or(INTERVAL_MS, |timeout| timeout.0 / 4);
-        wait::pause(Duration::from_millis(if left == 0 { interval } else { left.min(interval) }));
+    let deadline_file = DeadlineFile::open(Path::new(deadline::FILE))?;
+    let mut clock = EngineClock::new();
+    deadline_file.become_feeder()?;
+
+    while let Some(deadline) = deadline_file.feed_unless_expired(|| clock.now(), || device.keep_alive())? {
+        let remaining_ms = deadline.feed_until.since(clock.now()).0.saturating_sub(WAKE_UP_MARGIN_MS);
+        let interval_ms =
+            deadline.short_timeout.map_or(IDLE_INTERVAL_MS, |timeout| timeout.0 / FEEDS_PER_TIMEOUT);
+        let pause_ms = if remaining_ms == 0 { interval_ms } else { remaining_ms.min(interval_ms) };
+        wait::pause(Duration::from_millis(pause_ms));
     }
     Ok(())
 }
 
 /// Starts the feeder. Under systemd it gets a unit of its own, because all children of the agent end with the agent.
 pub(crate) async fn start(device: OwnedFd) -> Result<(), String> {
-    let own = std::env::current_exe().map_err(|error| error.to_string())?;
-    // The name of a replaced program ends with "(deleted)".
-    let program = own.with_file_name("palisade-agent").display().to_string();
+    let executable = std::env::current_exe().map_err(|error| error.to_string())?;
+    // After an upgrade has replaced the executable, its path ends with "(deleted)", so set the name
+    // explicitly.
+    let program = executable.with_file_name("palisade-agent").display().to_string();
+
     if sd_notify::booted().unwrap_or(false) {
         let argv = [program, FEEDER_ARGUMENT.to_owned()];
-        let job =
-            async { SystemdManager::connect().await?.run_watchdog_feeder(UNIT, &argv, device.as_fd()).await };
+        let job = async {
+            SystemdManager::connect().await?.run_watchdog_feeder(FEEDER_UNIT, &argv, device.as_fd()).await
+        };
         return match job.await.map_err(|error| error.to_string())? {
             SystemdJobResult::Done => Ok(()),
             failed @ (SystemdJobResult::Failed | SystemdJobResult::Other(_)) => {
-                Err(format!("systemd could not start {UNIT}: {}", failed.name()))
+                Err(format!("systemd could not start {FEEDER_UNIT}: {}", failed.name()))
             }
         };
     }
+
     let mut feeder = tokio::process::Command::new(&program);
     feeder
         .arg(FEEDER_ARGUMENT)
@@ -80,15 +97,16 @@ pub(crate) async fn start(device: OwnedFd) -> Result<(), String> {
     feeder.spawn().map(drop).map_err(|error| format!("{program}: {error}"))
 }
 
-/// The feeder's open device, for a new agent on a host without systemd. A watchdog cannot be opened twice.
+/// Duplicates the feeder's descriptor of the device. A restarted agent needs this on a host without systemd,
+/// because a watchdog cannot be opened twice.
 pub(crate) fn duplicate_feeder_device(feeder: Pid) -> io::Result<OwnedFd> {
-    let owned = |result: libc::c_long| {
+    let to_owned_fd = |result: libc::c_long| {
         let fd = Errno::result(result)?.try_into().map_err(io::Error::other)?;
         // SAFETY: both system calls return a new descriptor.
         io::Result::Ok(unsafe { OwnedFd::from_raw_fd(fd) })
     };
-    // SAFETY: they take only numbers.
-    let process = owned(unsafe { libc::syscall(libc::SYS_pidfd_open, feeder.as_raw(), 0) })?;
-    // SAFETY: as above.
-    owned(unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), libc::STDIN_FILENO, 0) })
+    // SAFETY: `pidfd_open` takes only integer arguments.
+    let pidfd = to_owned_fd(unsafe { libc::syscall(libc::SYS_pidfd_open, feeder.as_raw(), 0) })?;
+    // SAFETY: `pidfd_getfd` takes only integer arguments.
+    to_owned_fd(unsafe { libc::syscall(libc::SYS_pidfd_getfd, pidfd.as_raw_fd(), libc::STDIN_FILENO, 0) })
 }

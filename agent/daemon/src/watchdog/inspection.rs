@@ -1,4 +1,8 @@
-//! Checks of a watchdog that work without opening it. Opening would start it.
+//! Lists and checks this host's watchdogs through sysfs, because opening a device would start its timer.
+//!
+//! A watchdog is *usable* if the agent can stop it again, and if the other hosts can rely on it to reset this
+//! host (see [`super::proof`]). The argument `never_paused` is the operator's promise that this host, if it
+//! is a virtual machine, is never paused or migrated.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,12 +12,13 @@ use palisade_os::file;
 use super::proof::{check_runs_while_frozen, freeze_unsafe_reason};
 use super::{MAGIC_CLOSE, WatchdogError};
 
-/// One device for each watchdog, with links to the drivers.
-const CLASS: &str = "/sys/class/watchdog";
+/// The sysfs directory that has an entry for each watchdog.
+const SYSFS_CLASS_DIR: &str = "/sys/class/watchdog";
 
-/// The first watchdog of this host that can prove that the host is off.
+/// Returns the first watchdog of a usable kind. Kernel parameters that would stop it during a reboot or a
+/// panic are ignored here, because the operator can change them.
 pub fn find_usable(never_paused: bool) -> Option<PathBuf> {
-    devices().into_iter().find(|device| {
+    device_paths().into_iter().find(|device| {
         check_before_opening(device, &sysfs_path(device)).is_ok()
             && freeze_unsafe_reason(device, never_paused).is_none()
     })
@@ -26,47 +31,47 @@ pub struct WatchdogInfo {
     pub device: PathBuf,
     /// The name that its driver gives it.
     pub identity: String,
-    /// Why it cannot prove that this host is off, as the host is set up now.
+    /// The reason why the watchdog is not usable with the host's current settings, if there is one.
     pub unusable_reason: Option<WatchdogError>,
 }
 
-/// Every watchdog of this host. None of them is opened.
+/// Describes every watchdog of this host, without opening any.
 #[must_use]
 pub fn list_watchdogs(never_paused: bool) -> Vec<WatchdogInfo> {
     let describe = |device: PathBuf| {
         let sysfs = sysfs_path(&device);
         let identity = read_identity(&device);
-        let obstacle = check_before_opening(&device, &sysfs)
+        let unusable_reason = check_before_opening(&device, &sysfs)
             .and_then(|()| check_runs_while_frozen(&device, never_paused))
             .err();
-        WatchdogInfo { device, identity, unusable_reason: obstacle }
+        WatchdogInfo { device, identity, unusable_reason }
     };
-    devices().into_iter().map(describe).collect()
+    device_paths().into_iter().map(describe).collect()
 }
 
-/// The name that its driver gives a watchdog.
+/// Returns the name that the driver reports for a watchdog, or an empty string if it cannot be read.
 pub(super) fn read_identity(device: &Path) -> String {
     fs::read_to_string(sysfs_path(device).join("identity")).unwrap_or_default().trim().to_owned()
 }
 
-fn devices() -> Vec<PathBuf> {
-    // A device that is not listed is not used, so no proof rests on it.
-    file::list_names(Path::new(CLASS))
+fn device_paths() -> Vec<PathBuf> {
+    // Treating an error as an empty list is safe, because nothing relies on a watchdog that was not found.
+    file::list_names(Path::new(SYSFS_CLASS_DIR))
         .unwrap_or_default()
         .iter()
         .map(|name| Path::new("/dev").join(name))
         .collect()
 }
 
-/// `/dev/watchdog` is the first one's second name.
+/// Returns the sysfs directory of a device. `/dev/watchdog` is an alias of `/dev/watchdog0`.
 pub(super) fn sysfs_path(path: &Path) -> PathBuf {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let name = if name == "watchdog" { "watchdog0" } else { name };
-    Path::new(CLASS).join(name)
+    Path::new(SYSFS_CLASS_DIR).join(name)
 }
 
-/// Checks the device in sysfs before it is opened, which would start it. A kernel without CONFIG_WATCHDOG_SYSFS is asked once the device is
-/// open.
+/// Checks in sysfs that the device can be stopped again. A kernel without `CONFIG_WATCHDOG_SYSFS` lacks these
+/// attributes, so the check passes, and the driver's options are checked after the device is opened.
 pub(super) fn check_before_opening(path: &Path, sysfs: &Path) -> Result<(), WatchdogError> {
     let read = |name: &str| fs::read_to_string(sysfs.join(name)).ok();
     let options =

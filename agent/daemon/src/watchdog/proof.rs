@@ -1,5 +1,11 @@
-//! Whether a watchdog can prove that its host is off (SAFE-4): it must reset the host within its time-out, whatever the host does. What is
-//! known of the drivers here stands in the kernel's source (`drivers/watchdog/`, `drivers/char/ipmi/ipmi_watchdog.c`).
+//! Decides whether the other hosts may rely on a watchdog to reset this host.
+//!
+//! SAFE-4: with `runs_while_frozen = true`, the other hosts take over this host's workloads once its watchdog
+//! must have expired. That is safe only if the watchdog keeps counting whatever happens to the host,
+//! including a frozen kernel, a panic, and a reboot that hangs.
+//!
+//! The rules about individual drivers come from the kernel's source, in `drivers/watchdog/` and
+//! `drivers/char/ipmi/ipmi_watchdog.c`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,52 +14,67 @@ use super::WatchdogError;
 use super::inspection::sysfs_path;
 use super::virtualization::is_virtual_machine;
 
-/// Parameters of the kernel's watchdog core.
-const CORE: &str = "/sys/module/watchdog/parameters";
-/// There while this driver is loaded.
-const IPMI: &str = "/sys/module/ipmi_watchdog";
-/// The name of the driver `hpwdt`. Of the drivers for servers, it alone goes on by itself when the host reboots.
-const HPE: &str = "HPE iLO2+ HW Watchdog Timer";
+/// The parameters of the watchdog core, which is the kernel's common framework for watchdog drivers.
+const CORE_PARAMETERS_DIR: &str = "/sys/module/watchdog/parameters";
+/// This directory exists while the IPMI watchdog driver is loaded.
+const IPMI_MODULE_DIR: &str = "/sys/module/ipmi_watchdog";
+/// The identity of `hpwdt`, the only driver for servers that keeps running during a reboot by default.
+const HPE_IDENTITY: &str = "HPE iLO2+ HW Watchdog Timer";
 
-/// Whether `runs_while_frozen = true` is so, as far as can be told.
+/// Checks that nothing known about the device or the kernel contradicts `runs_while_frozen = true`.
+/// `never_paused` is the operator's promise that this host, if it is a virtual machine, is never paused or
+/// migrated.
 pub fn check_runs_while_frozen(path: &Path, never_paused: bool) -> Result<(), WatchdogError> {
-    let why = freeze_unsafe_reason(path, never_paused)
+    let reason = freeze_unsafe_reason(path, never_paused)
         .or_else(|| WatchdogKernelInfo::read(path).may_stop_early_reason());
-    why.map_or(Ok(()), |why| Err(WatchdogError::UnusableAsProof { device: path.to_owned(), reason: why }))
+    match reason {
+        Some(reason) => Err(WatchdogError::UnusableAsProof { device: path.to_owned(), reason }),
+        None => Ok(()),
+    }
 }
 
-/// Why this kind of watchdog proves nothing, whatever the parameters of the kernel are.
+/// Returns the reason why this kind of watchdog is unreliable regardless of the kernel's parameters, if there
+/// is one.
 pub(super) fn freeze_unsafe_reason(path: &Path, never_paused: bool) -> Option<&'static str> {
     WatchdogKernelInfo::read(path).freeze_unsafe_reason(is_virtual_machine(Path::new("/")), never_paused)
 }
 
-/// The facts from the kernel about a watchdog that is not open.
+/// The information about a watchdog that is available without opening it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WatchdogKernelInfo {
-    /// `None`: it is not a device of the watchdog core.
+    /// The name that the driver reports, or `None` if the driver does not use the watchdog core.
     pub(super) identity: Option<String>,
-    /// The driver that puts a watchdog into the BMC is loaded.
+    /// Whether `ipmi_watchdog`, the driver for the BMC's watchdog, is loaded.
     pub(super) has_ipmi: bool,
+    /// The value of `watchdog.stop_on_reboot`: `0` for no, `1` for yes, and `-1` to let the driver decide.
     pub(super) stop_on_reboot: Option<String>,
+    /// The value of `watchdog.stop_on_panic`, which is `Y` or `N`.
     pub(super) stop_on_panic: Option<String>,
 }
 
 impl WatchdogKernelInfo {
     fn read(path: &Path) -> Self {
-        let text = |path: PathBuf| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
+        let read_value =
+            |path: PathBuf| fs::read_to_string(path).ok().map(|content| content.trim().to_owned());
         let sysfs = sysfs_path(path);
-        // A kernel without CONFIG_WATCHDOG_SYSFS has the directory, and not the file. Without the device itself there is nothing to tell.
-        let is_of_core = sysfs.exists() || !path.exists();
+        // A kernel without `CONFIG_WATCHDOG_SYSFS` has the directory, but not the file `identity`. A missing
+        // device is not rejected here, because opening it gives a clearer error.
+        let uses_watchdog_core = sysfs.exists() || !path.exists();
         Self {
-            identity: is_of_core.then(|| text(sysfs.join("identity")).unwrap_or_default()),
-            has_ipmi: Path::new(IPMI).exists(),
-            stop_on_reboot: text(Path::new(CORE).join("stop_on_reboot")),
-            stop_on_panic: text(Path::new(CORE).join("stop_on_panic")),
+            identity: if uses_watchdog_core {
+                Some(read_value(sysfs.join("identity")).unwrap_or_default())
+            } else {
+                None
+            },
+            has_ipmi: Path::new(IPMI_MODULE_DIR).exists(),
+            stop_on_reboot: read_value(Path::new(CORE_PARAMETERS_DIR).join("stop_on_reboot")),
+            stop_on_panic: read_value(Path::new(CORE_PARAMETERS_DIR).join("stop_on_panic")),
         }
     }
 
-    /// A watchdog made of the kernel's own timers stands still with the kernel, and an emulated one with its machine.
-    pub(super) fn freeze_unsafe_reason(&self, is_guest: bool, never_paused: bool) -> Option<&'static str> {
+    /// Returns the reason why this watchdog may not reset a frozen host in time. For example, a software
+    /// watchdog freezes with the kernel, and an emulated one is paused with its virtual machine.
+    pub(super) fn freeze_unsafe_reason(&self, is_virtual: bool, never_paused: bool) -> Option<&'static str> {
         match self.identity.as_deref() {
             Some("Software Watchdog") => Some(
                 "softdog stops when the kernel freezes, so it cannot prove that this host is dead. Set runs_while_frozen = false, or use a hardware watchdog",
@@ -64,7 +85,7 @@ impl WatchdogKernelInfo {
             None => Some(
                 "the driver of this watchdog does not use the kernel's watchdog core, so it is not known when it resets this host. Set runs_while_frozen = false, or use another watchdog",
             ),
-            Some(_) if is_guest && !never_paused => Some(
+            Some(_) if is_virtual && !never_paused => Some(
                 "the watchdog of a virtual machine stops while the machine is paused or migrated, so it proves no death. Set \
                  runs_while_frozen = false, or never_paused = true if this machine is never paused or migrated",
             ),
@@ -72,20 +93,24 @@ impl WatchdogKernelInfo {
         }
     }
 
-    /// A reboot ends the processes of the host only at its end, and may hang in a driver before.
+    /// Returns the reason why the kernel may stop this watchdog without resetting the host. A reboot is a
+    /// risk because it can hang in a driver while workloads are still running.
     pub(super) fn may_stop_early_reason(&self) -> Option<&'static str> {
-        let goes_on = match self.stop_on_reboot.as_deref() {
+        let runs_during_reboot = match self.stop_on_reboot.as_deref() {
             Some("0") => true,
-            Some("-1") | None => self.identity.as_deref() == Some(HPE),
+            Some("-1") | None => self.identity.as_deref() == Some(HPE_IDENTITY),
             Some(_) => false,
         };
-        if !goes_on {
+        if !runs_during_reboot {
             return Some(
                 "the kernel stops this watchdog when the host reboots. If the reboot then hangs, workloads could run on while the other hosts count this host as dead. Add watchdog.stop_on_reboot=0 to the kernel's command line and reboot the host, or set runs_while_frozen = false",
             );
         }
-        (self.stop_on_panic.as_deref() == Some("Y")).then_some(
-            "the kernel stops this watchdog after a panic, so nothing resets the host. Remove watchdog.stop_on_panic from the kernel's command line and reboot the host, or set runs_while_frozen = false",
-        )
+        if self.stop_on_panic.as_deref() == Some("Y") {
+            return Some(
+                "the kernel stops this watchdog after a panic, so nothing resets the host. Remove watchdog.stop_on_panic from the kernel's command line and reboot the host, or set runs_while_frozen = false",
+            );
+        }
+        None
     }
 }

@@ -1,5 +1,12 @@
-//! The record of `palisade check watchdog`, and what it proves. A watchdog that has failed is never armed as a proof, and the agent uses a short
-//! time-out only on a machine that this time-out has reset.
+//! Stores and evaluates the result of `palisade check watchdog`.
+//!
+//! That command runs a *trial*: it starts the watchdog, does not feed it, and keeps recording the elapsed
+//! time until the host is reset. After the next boot, the record shows how late the reset came.
+//!
+//! Other hosts assume that this host is down after three watchdog time-outs plus the configured `margin`, so
+//! the margin must cover three times the measured delay. The agent never lets them rely on a watchdog that
+//! has failed its trial. It uses the *short time-out* (`device_timeout`) instead of the regular one only if a
+//! trial with that time-out has reset this machine.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,30 +20,38 @@ use serde::{Deserialize, Serialize};
 use super::inspection::{read_identity, sysfs_path};
 use crate::identity;
 
-/// A test of a watchdog. It is written again and again while it runs, so the last one tells when the host was reset.
+/// The number of time-outs that can pass between a host's last quorum check and its reset. A process can hang
+/// for one time-out before it feeds, the kernel feeds once more when the device is closed, and the third
+/// time-out ends in the reset. Each of them can be late.
+const TIMEOUTS_UNTIL_RESET: u64 = 3;
+
+/// The record of a trial. It is rewritten continually during the trial, so the last version shows when the
+/// host was reset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchdogTrial {
-    /// The boot in which it ran.
+    /// The id of the boot in which the trial ran.
     #[serde(rename = "boot")]
     pub boot_id: String,
-    /// The watchdog.
+    /// The path of the watchdog device.
     pub device: PathBuf,
-    /// The time-out that the device had.
+    /// The device's time-out during the trial.
     pub timeout_ms: u64,
-    /// The setting `margin` at that time.
+    /// The configured `margin` at the time of the trial.
     pub margin_ms: u64,
-    /// How long the host still ran after the watchdog was started: until this was last written.
+    /// The time from the start of the watchdog to the last write of this record. This is 0 if the trial is
+    /// known to have ended without a reset.
     #[serde(rename = "ran_ms")]
     pub ran_after_start_ms: u64,
     /// See [`Self::hardware_id`].
     #[serde(default)]
     #[serde(rename = "hardware")]
     pub hardware_id: String,
-    /// An operator has seen the result.
+    /// Whether an operator has seen the result.
     #[serde(default)]
     #[serde(rename = "was_shown")]
     pub was_shown_to_operator: bool,
-    /// The watchdog has failed this test or an earlier one. Only a reset in time ends that, so an interrupted test does not.
+    /// Whether the watchdog has failed this trial or an earlier one. Only a timely reset overrides a failure,
+    /// so an interrupted trial does not hide it.
     #[serde(default)]
     pub has_failed: bool,
     /// The `hardware_id` of other watchdogs that have failed their last test.
@@ -45,39 +60,43 @@ pub struct WatchdogTrial {
     pub other_failed_hardware_ids: Vec<String>,
 }
 
-/// What a trial says, once the host has booted again.
+/// When the host went down in a trial, compared with the watchdog's time-out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetTiming {
-    /// As the bound assumes.
+    /// The reset came at the expected time, within the margin.
     InTime,
-    /// The test was interrupted, or something else has ended the host.
+    /// The record ends well before the time-out, so the trial was interrupted or something else stopped the
+    /// host.
     Early,
-    /// The bound holds only with a `margin` of so many seconds.
+    /// The reset is too late unless `margin` is at least this many seconds.
     NeedsMarginSecs(u64),
 }
 
 /// What the last trial says about the configured watchdog of this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrialVerdict {
-    /// No test has ended, or only one of another machine or device.
+    /// No trial has been completed with this machine and device.
     NotTested,
-    /// It resets this host in time, also with this short time-out.
+    /// The watchdog resets this host in time. The value is the configured short time-out, if the trial used
+    /// it.
     Passed(Option<Duration>),
-    /// It resets this host in time only with this short time-out.
+    /// The watchdog resets this host in time with this short time-out, but not with the regular one.
     PassedOnlyShortTimeout(Duration),
-    /// The bound holds only with a `margin` of so many seconds.
+    /// The reset is too late unless `margin` is at least this many seconds.
     NeedsMarginSecs(u64),
-    /// It has not reset this host.
+    /// The watchdog has failed to reset this host.
     Failed,
 }
 
 impl WatchdogTrial {
-    /// The last trial of this host.
+    /// The file that stores this host's last trial.
     pub const FILE: &str = "/var/lib/palisade/watchdog-test";
-    /// The time between two writes, by which the reset can be later than [`Self::ran_after_start_ms`].
+    /// The interval between writes of the record. The reset can be this much later than
+    /// [`Self::ran_after_start_ms`].
     pub const WRITE_INTERVAL_MS: u64 = 100;
 
-    /// This machine and the driver of a device. A disk can be moved to another machine.
+    /// Returns an id for the combination of this machine and the device's driver, or an empty string if the
+    /// machine has no UUID. The id is recorded because the disk may be moved to another machine.
     #[must_use]
     pub fn hardware_id(device: &Path) -> String {
         identity::machine_uuid()
@@ -85,36 +104,46 @@ impl WatchdogTrial {
             .unwrap_or_default()
     }
 
-    /// The last trial of this host, for an agent that starts. The host has outlived a trial of this boot, whose record would pass for a reset
-    /// after the next one.
+    /// Loads the last trial when the agent starts.
+    ///
+    /// If the trial ran during the current boot, it has not reset the host. The record is updated to say so,
+    /// because after the next boot it would look like a successful reset.
     pub(crate) fn load_last() -> Option<Self> {
         let last: io::Result<Option<Self>> = WATCHDOG_TEST.read(Path::new(Self::FILE));
-        let last =
-            last.inspect_err(|error| tracing::warn!(%error, "the watchdog counts as untested")).ok()??;
+        let last = match last {
+            Ok(last) => last?,
+            Err(error) => {
+                tracing::warn!(%error, "the watchdog counts as untested");
+                return None;
+            }
+        };
         if last.ran_after_start_ms == 0
-            || identity::boot_id().is_ok_and(|boot| boot.to_string() != last.boot_id)
+            || identity::boot_id().is_ok_and(|current_boot| current_boot.to_string() != last.boot_id)
         {
             return Some(last);
         }
-        let outlived = last.ended_without_reset();
-        if let Err(error) = outlived.store() {
+
+        let interrupted = last.ended_without_reset();
+        if let Err(error) = interrupted.store() {
             tracing::warn!(%error, "cannot record in {} that the test of the watchdog was interrupted", Self::FILE);
         }
-        Some(outlived)
+        Some(interrupted)
     }
 
-    /// Writes it to the disk itself: the host is about to be reset.
+    /// Writes the record and syncs it to disk, because the host is about to be reset.
     ///
     /// # Errors
-    /// The error of the system, which does not name the file.
+    /// Returns the underlying I/O error, which does not include the path.
     pub fn store(&self) -> io::Result<()> {
         let path = Path::new(Self::FILE);
         let text = WATCHDOG_TEST.encode(self).map_err(io::Error::other)?;
-        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        if let Some(dir) = path.parent() {
+            std::fs::create_dir_all(dir)?;
+        }
         file::replace(path, &text, FileAccess::Private, Durability::PowerFailure)
     }
 
-    /// This trial, after it has ended without a reset.
+    /// Returns the record to store if this trial has ended without a reset.
     #[must_use]
     pub fn ended_without_reset(&self) -> Self {
         let has_failed =
@@ -122,86 +151,121 @@ impl WatchdogTrial {
         Self { ran_after_start_ms: 0, was_shown_to_operator: true, has_failed, ..self.clone() }
     }
 
-    /// The bound has three time-outs, and the `margin` must cover the delay of each.
+    /// Classifies the recorded time, assuming that the host was reset when the record ends.
     #[must_use]
     pub fn reset_timing(&self, margin_ms: u64) -> ResetTiming {
-        let delays = self.delay_ms().saturating_mul(3);
-        if delays > margin_ms {
-            ResetTiming::NeedsMarginSecs(delays.div_ceil(1000))
-        } else if self.ran_after_start_ms < self.timeout_ms - self.timeout_ms / 3 {
+        let total_delay_ms = self.delay_ms().saturating_mul(TIMEOUTS_UNTIL_RESET);
+        if total_delay_ms > margin_ms {
+            ResetTiming::NeedsMarginSecs(total_delay_ms.div_ceil(1000))
+        } else if self.ran_after_start_ms < self.min_expiry_ms() {
             ResetTiming::Early
         } else {
             ResetTiming::InTime
         }
     }
 
-    /// Whether the watchdog with this `hardware` has failed, and has not passed since. The first releases have not recorded the hardware.
+    /// Whether the watchdog `hardware_id` has failed a trial and has not passed one since. A record without a
+    /// hardware id comes from an early release, and applies to any watchdog.
     #[must_use]
-    pub fn has_failed_on(&self, hardware: &str, margin_ms: u64, boot: &str) -> bool {
-        if !self.hardware_id.is_empty() && self.hardware_id != hardware {
-            return self.other_failed_hardware_ids.iter().any(|other| other == hardware);
+    pub fn has_failed_on(&self, hardware_id: &str, margin_ms: u64, current_boot: &str) -> bool {
+        if !self.hardware_id.is_empty() && self.hardware_id != hardware_id {
+            return self.lists_as_failed(hardware_id);
         }
         match self.reset_timing(margin_ms) {
             ResetTiming::NeedsMarginSecs(_) => true,
-            ResetTiming::InTime if self.boot_id != boot => false,
+            ResetTiming::InTime if self.boot_id != current_boot => false,
             ResetTiming::InTime | ResetTiming::Early => self.has_failed,
         }
     }
 
-    /// The failed watchdogs that the record of a test of this `hardware` has to remember.
+    /// Returns the failed watchdogs other than `hardware_id`, which the record of a new trial of
+    /// `hardware_id` has to carry over.
     #[must_use]
-    pub fn other_failed_hardware(&self, hardware: &str, margin_ms: u64, boot: &str) -> Vec<String> {
-        let all = self.other_failed_hardware_ids.iter().chain([&self.hardware_id]);
-        all.filter(|it| !it.is_empty() && *it != hardware && self.has_failed_on(it, margin_ms, boot))
+    pub fn other_failed_hardware(
+        &self,
+        hardware_id: &str,
+        margin_ms: u64,
+        current_boot: &str,
+    ) -> Vec<String> {
+        self.other_failed_hardware_ids
+            .iter()
+            .chain([&self.hardware_id])
+            .filter(|id| {
+                !id.is_empty() && *id != hardware_id && self.has_failed_on(id, margin_ms, current_boot)
+            })
             .cloned()
             .collect()
     }
 
-    /// What it says about the configured watchdog, in this boot of this machine.
+    /// Evaluates this trial for the configured watchdog on this machine.
     #[must_use]
     pub fn verdict(&self, watchdog: &WatchdogSettings) -> TrialVerdict {
-        // Without the id of this boot, no reset is proven.
-        let boot = identity::boot_id().map_or_else(|_| self.boot_id.clone(), |boot| boot.to_string());
-        self.says_on(watchdog, &boot, &Self::hardware_id(&watchdog.device))
+        // If the boot id cannot be read, assume that the host has not rebooted, so that no reset counts as
+        // proven.
+        let current_boot = identity::boot_id().map_or_else(|_| self.boot_id.clone(), |id| id.to_string());
+        self.verdict_for(watchdog, &current_boot, &Self::hardware_id(&watchdog.device))
     }
 
-    fn says_on(&self, watchdog: &WatchdogSettings, boot: &str, hardware: &str) -> TrialVerdict {
+    fn verdict_for(
+        &self,
+        watchdog: &WatchdogSettings,
+        current_boot: &str,
+        hardware_id: &str,
+    ) -> TrialVerdict {
         let margin_ms = watchdog.reset_margin.0;
-        let reset = Some(self.reset_timing(margin_ms)).filter(|_| self.boot_id != boot);
-        if self.has_failed_on(hardware, margin_ms, boot) {
-            let own = reset.filter(|_| !self.other_failed_hardware_ids.iter().any(|other| other == hardware));
-            return if let Some(ResetTiming::NeedsMarginSecs(margin)) = own {
-                TrialVerdict::NeedsMarginSecs(margin)
-            } else {
-                TrialVerdict::Failed
+        // The trial can have reset the host only if it ran in an earlier boot.
+        let reset = if self.boot_id == current_boot { None } else { Some(self.reset_timing(margin_ms)) };
+        if self.has_failed_on(hardware_id, margin_ms, current_boot) {
+            return match reset {
+                Some(ResetTiming::NeedsMarginSecs(margin)) if !self.lists_as_failed(hardware_id) => {
+                    TrialVerdict::NeedsMarginSecs(margin)
+                }
+                Some(_) | None => TrialVerdict::Failed,
             };
         }
-        let is_same = sysfs_path(&self.device) == sysfs_path(&watchdog.device)
-            && !hardware.is_empty()
-            && self.hardware_id == hardware;
-        if !is_same || reset != Some(ResetTiming::InTime) {
+
+        let is_same_watchdog = sysfs_path(&self.device) == sysfs_path(&watchdog.device)
+            && !hardware_id.is_empty()
+            && self.hardware_id == hardware_id;
+        if !is_same_watchdog || reset != Some(ResetTiming::InTime) {
             return TrialVerdict::NotTested;
         }
-        let short = watchdog.short_timeout().filter(|timeout| timeout.0 == self.timeout_ms);
-        let delays = self.delay_with_ms(watchdog.timeout).saturating_mul(3);
-        if delays <= margin_ms {
-            return TrialVerdict::Passed(short);
+
+        let tested_short_timeout = watchdog.short_timeout().filter(|timeout| timeout.0 == self.timeout_ms);
+        let total_delay_ms = self.estimated_delay_ms(watchdog.timeout).saturating_mul(TIMEOUTS_UNTIL_RESET);
+        if total_delay_ms <= margin_ms {
+            return TrialVerdict::Passed(tested_short_timeout);
         }
-        short.map_or(
-            TrialVerdict::NeedsMarginSecs(delays.div_ceil(1000)),
-            TrialVerdict::PassedOnlyShortTimeout,
-        )
+        match tested_short_timeout {
+            Some(timeout) => TrialVerdict::PassedOnlyShortTimeout(timeout),
+            None => TrialVerdict::NeedsMarginSecs(total_delay_ms.div_ceil(1000)),
+        }
     }
 
+    fn lists_as_failed(&self, hardware_id: &str) -> bool {
+        self.other_failed_hardware_ids.iter().any(|id| id == hardware_id)
+    }
+
+    /// Returns the shortest time that counts as one expiry of the time-out, allowing for an inexact timer.
+    fn min_expiry_ms(&self) -> u64 {
+        self.timeout_ms - self.timeout_ms / 3
+    }
+
+    /// Returns by how much, at most, the reset was later than the time-out.
     fn delay_ms(&self) -> u64 {
         self.ran_after_start_ms.saturating_add(Self::WRITE_INTERVAL_MS).saturating_sub(self.timeout_ms)
     }
 
-    /// SAFE-4: some Intel chipsets reset their host only when the time-out has run out twice. Their delay grows with the time-out.
-    fn delay_with_ms(&self, timeout: Duration) -> u64 {
-        let counts_twice = self.delay_ms() >= self.timeout_ms - self.timeout_ms / 3;
-        let grown = self.delay_ms().saturating_mul(timeout.0).checked_div(self.timeout_ms);
-        grown.filter(|_| counts_twice).unwrap_or(self.delay_ms())
+    /// Estimates how late the reset would be with a different time-out.
+    ///
+    /// SAFE-4: some Intel chipsets reset the host only when the time-out has expired twice, so their delay
+    /// grows with the time-out. Other devices are assumed to have a constant delay.
+    fn estimated_delay_ms(&self, timeout: Duration) -> u64 {
+        let expires_twice = self.delay_ms() >= self.min_expiry_ms();
+        if !expires_twice {
+            return self.delay_ms();
+        }
+        self.delay_ms().saturating_mul(timeout.0).checked_div(self.timeout_ms).unwrap_or(self.delay_ms())
     }
 }
 
@@ -211,69 +275,81 @@ mod tests {
 
     use super::*;
 
-    const HARDWARE: &str = "m iTCO_wdt";
-    const SHORT: Duration = Duration::secs(3);
+    const HARDWARE_ID: &str = "m iTCO_wdt";
+    const SHORT_TIMEOUT: Duration = Duration::secs(3);
 
-    /// As the first release has written it, in boot 1.
-    fn released() -> WatchdogTrial {
+    /// Returns a record from boot 1 in the format of the first release, which had no hardware id.
+    fn first_release_trial() -> WatchdogTrial {
         let text =
             r#"{"boot":"1","device":"/dev/watchdog0","timeout_ms":3000,"margin_ms":2000,"ran_ms":2950}"#;
         WATCHDOG_TEST.decode(text.as_bytes()).unwrap()
     }
 
-    fn good() -> WatchdogTrial {
-        WatchdogTrial { hardware_id: HARDWARE.to_owned(), ..released() }
+    fn passed_trial() -> WatchdogTrial {
+        WatchdogTrial { hardware_id: HARDWARE_ID.to_owned(), ..first_release_trial() }
     }
 
     #[test]
-    fn the_test_of_another_watchdog_does_not_end_a_failure() {
-        let failed = WatchdogTrial { has_failed: true, ran_after_start_ms: 0, ..good() };
+    fn a_trial_of_another_watchdog_does_not_clear_a_failure() {
+        let failed = WatchdogTrial { has_failed: true, ran_after_start_ms: 0, ..passed_trial() };
         let others_failed = failed.other_failed_hardware("m IPMI", 2000, "1");
         let other = WatchdogTrial {
             hardware_id: "m IPMI".to_owned(),
             other_failed_hardware_ids: others_failed,
-            ..good()
+            ..passed_trial()
         };
-        assert_eq!(says(&other, ""), TrialVerdict::Failed);
-        assert!(other.other_failed_hardware(HARDWARE, 2000, "2").is_empty());
+        assert_eq!(verdict_after_reboot(&other, ""), TrialVerdict::Failed);
+        assert!(other.other_failed_hardware(HARDWARE_ID, 2000, "2").is_empty());
     }
 
-    /// In boot 2, with these further settings.
-    fn says(trial: &WatchdogTrial, settings: &str) -> TrialVerdict {
+    /// Returns the verdict in boot 2, with `settings` added to the `[watchdog]` table.
+    fn verdict_after_reboot(trial: &WatchdogTrial, settings: &str) -> TrialVerdict {
         let text = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
             [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:1\"]\n\
             [watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
         let watchdog = Cluster::parse(&format!("{text}{settings}"), "t").unwrap().watchdog.unwrap();
-        trial.says_on(&watchdog, "2", HARDWARE)
+        trial.verdict_for(&watchdog, "2", HARDWARE_ID)
     }
 
     #[test]
-    fn safe_4_only_a_reset_of_this_machine_in_time_proves_the_configured_timeout() {
-        for (trial, tested) in [
-            (good(), TrialVerdict::Passed(Some(SHORT))),
-            (WatchdogTrial { device: "/dev/watchdog".into(), ..good() }, TrialVerdict::Passed(Some(SHORT))),
-            (WatchdogTrial { timeout_ms: 4000, ..good() }, TrialVerdict::Passed(None)),
-            (released(), TrialVerdict::NotTested),
-            (WatchdogTrial { boot_id: "2".to_owned(), ..good() }, TrialVerdict::NotTested),
-            (WatchdogTrial { device: "/dev/watchdog1".into(), ..good() }, TrialVerdict::NotTested),
-            (WatchdogTrial { hardware_id: "other iTCO_wdt".to_owned(), ..good() }, TrialVerdict::NotTested),
-            (WatchdogTrial { hardware_id: "m wdat_wdt".to_owned(), ..good() }, TrialVerdict::NotTested),
-            (WatchdogTrial { ran_after_start_ms: 1900, ..good() }, TrialVerdict::NotTested),
-            (good().ended_without_reset(), TrialVerdict::NotTested),
+    fn safe_4_only_a_timely_reset_of_this_machine_and_device_passes() {
+        for (trial, expected) in [
+            (passed_trial(), TrialVerdict::Passed(Some(SHORT_TIMEOUT))),
             (
-                WatchdogTrial { ran_after_start_ms: 3600, margin_ms: 9000, ..good() },
+                WatchdogTrial { device: "/dev/watchdog".into(), ..passed_trial() },
+                TrialVerdict::Passed(Some(SHORT_TIMEOUT)),
+            ),
+            (WatchdogTrial { timeout_ms: 4000, ..passed_trial() }, TrialVerdict::Passed(None)),
+            (first_release_trial(), TrialVerdict::NotTested),
+            (WatchdogTrial { boot_id: "2".to_owned(), ..passed_trial() }, TrialVerdict::NotTested),
+            (WatchdogTrial { device: "/dev/watchdog1".into(), ..passed_trial() }, TrialVerdict::NotTested),
+            (
+                WatchdogTrial { hardware_id: "other iTCO_wdt".to_owned(), ..passed_trial() },
+                TrialVerdict::NotTested,
+            ),
+            (
+                WatchdogTrial { hardware_id: "m wdat_wdt".to_owned(), ..passed_trial() },
+                TrialVerdict::NotTested,
+            ),
+            (WatchdogTrial { ran_after_start_ms: 1900, ..passed_trial() }, TrialVerdict::NotTested),
+            (passed_trial().ended_without_reset(), TrialVerdict::NotTested),
+            (
+                WatchdogTrial { ran_after_start_ms: 3600, margin_ms: 9000, ..passed_trial() },
                 TrialVerdict::NeedsMarginSecs(3),
             ),
-            (WatchdogTrial { ran_after_start_ms: 3600, ..released() }, TrialVerdict::NeedsMarginSecs(3)),
+            (
+                WatchdogTrial { ran_after_start_ms: 3600, ..first_release_trial() },
+                TrialVerdict::NeedsMarginSecs(3),
+            ),
         ] {
-            assert_eq!(says(&trial, ""), tested, "{trial:?}");
+            assert_eq!(verdict_after_reboot(&trial, ""), expected, "{trial:?}");
         }
     }
 
     #[test]
-    fn safe_4_a_failed_test_stands_until_one_passes_or_the_hardware_changes() {
-        let failed = WatchdogTrial { ran_after_start_ms: 15_000, ..good() }.ended_without_reset();
-        for (trial, tested) in [
+    fn safe_4_a_failure_persists_until_a_trial_passes_or_the_hardware_changes() {
+        let failed = WatchdogTrial { ran_after_start_ms: 15_000, ..passed_trial() }.ended_without_reset();
+        for (trial, expected) in [
             (failed.clone(), TrialVerdict::Failed),
             (WatchdogTrial { device: "/dev/watchdog1".into(), ..failed.clone() }, TrialVerdict::Failed),
             (WatchdogTrial { ran_after_start_ms: 1000, ..failed.clone() }, TrialVerdict::Failed),
@@ -282,34 +358,37 @@ mod tests {
                 TrialVerdict::Failed,
             ),
             (
-                WatchdogTrial { ran_after_start_ms: 8000, boot_id: "2".to_owned(), ..good() },
+                WatchdogTrial { ran_after_start_ms: 8000, boot_id: "2".to_owned(), ..passed_trial() },
                 TrialVerdict::Failed,
             ),
-            (WatchdogTrial { ran_after_start_ms: 2950, ..failed.clone() }, TrialVerdict::Passed(Some(SHORT))),
+            (
+                WatchdogTrial { ran_after_start_ms: 2950, ..failed.clone() },
+                TrialVerdict::Passed(Some(SHORT_TIMEOUT)),
+            ),
             (
                 WatchdogTrial { hardware_id: "other iTCO_wdt".to_owned(), ..failed.clone() },
                 TrialVerdict::NotTested,
             ),
         ] {
-            assert_eq!(says(&trial, ""), tested, "{trial:?}");
+            assert_eq!(verdict_after_reboot(&trial, ""), expected, "{trial:?}");
         }
-        assert_eq!(says(&failed, "margin = \"60s\""), TrialVerdict::Failed);
+        assert_eq!(verdict_after_reboot(&failed, "margin = \"60s\""), TrialVerdict::Failed);
     }
 
     #[test]
-    fn safe_4_a_chipset_that_counts_twice_does_not_get_the_long_timeout_with_the_margin_of_the_short_one() {
-        let twice = WatchdogTrial { ran_after_start_ms: 5900, ..good() };
-        for (settings, tested) in [
+    fn safe_4_a_chipset_that_expires_twice_needs_a_larger_margin_for_the_regular_timeout() {
+        let double_expiry = WatchdogTrial { ran_after_start_ms: 5900, ..passed_trial() };
+        for (settings, expected) in [
             ("", TrialVerdict::NeedsMarginSecs(9)),
-            ("margin = \"9s\"", TrialVerdict::PassedOnlyShortTimeout(SHORT)),
+            ("margin = \"9s\"", TrialVerdict::PassedOnlyShortTimeout(SHORT_TIMEOUT)),
             ("margin = \"9s\"\ndevice_timeout = \"10s\"", TrialVerdict::NeedsMarginSecs(30)),
-            ("margin = \"30s\"", TrialVerdict::Passed(Some(SHORT))),
+            ("margin = \"30s\"", TrialVerdict::Passed(Some(SHORT_TIMEOUT))),
         ] {
-            assert_eq!(says(&twice, settings), tested, "{settings}");
+            assert_eq!(verdict_after_reboot(&double_expiry, settings), expected, "{settings}");
         }
         assert_eq!(
-            says(&WatchdogTrial { ran_after_start_ms: 3500, ..good() }, ""),
-            TrialVerdict::Passed(Some(SHORT))
+            verdict_after_reboot(&WatchdogTrial { ran_after_start_ms: 3500, ..passed_trial() }, ""),
+            TrialVerdict::Passed(Some(SHORT_TIMEOUT))
         );
     }
 }
