@@ -4,7 +4,7 @@
 //! module encrypts the engine's requests, authenticates the answers, and measures the round-trip time. Only
 //! the engine interprets the answers. SAFE-11: a missing answer is never evidence that a host is dead.
 //!
-//! The same session carries the announcements of hosts that have left the cluster (see [`leave_relay`]).
+//! The session also carries the announcements of hosts that have left the cluster (see [`leave_relay`]).
 
 mod leave_relay;
 

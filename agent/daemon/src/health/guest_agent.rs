@@ -13,7 +13,8 @@ use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 /// The extra time that `virsh` is given. libvirt first waits up to 5 s for the guest agent to synchronise,
 /// regardless of the command's timeout.
 const AGENT_SYNC_ALLOWANCE: Duration = Duration::from_secs(6);
-/// libvirt's messages if the channel is open and the agent is silent (`qemuAgentSend`, `qemuDomainAgentAvailable`).
+/// The errors that libvirt reports if the channel is open but the guest agent does not answer (see
+/// `qemuAgentSend` and `qemuDomainAgentAvailable` in libvirt).
 const SILENT_AGENT_MESSAGES: [&str; 2] = ["Guest agent not available for now", "Guest agent didn't respond"];
 
 impl ProbeDriver for probe::GuestAgent {

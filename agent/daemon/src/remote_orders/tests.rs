@@ -107,7 +107,7 @@ fn an_order_round_trips_and_any_deviation_from_its_format_is_rejected() {
     }
 }
 
-/// SAFE-7
+/// SAFE-7: choosing a restore point is as destructive as running the plan, so it needs the same authority.
 #[test]
 #[ignore = "needs openssh-client"]
 fn choosing_a_restore_point_needs_as_many_signatures_as_running_the_plan() {
@@ -149,7 +149,7 @@ fn choosing_a_restore_point_needs_as_many_signatures_as_running_the_plan() {
     assert_eq!(SignableOrder::parse(&answer.replace("4.1.0", "4")), Err(12));
 }
 
-/// SAFE-7
+/// SAFE-7: an order is accepted when it is authentic, has not expired, and is addressed to this host.
 #[test]
 #[ignore = "needs openssh-client"]
 fn a_fresh_signed_order_for_this_host_is_accepted() {

@@ -26,16 +26,16 @@ const MAX_STORED_ORDERS: usize = 256;
 /// The file's content.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Content {
+struct UsedOrdersFile {
     /// The creation time of the newest used order, in Unix milliseconds.
     newest_ms: u64,
-    taken: Vec<Taken>,
+    taken: Vec<UsedOrder>,
 }
 
 /// A used order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Taken {
+struct UsedOrder {
     nonce: String,
     expires_ms: u64,
 }
@@ -44,7 +44,7 @@ struct Taken {
 pub(crate) struct UsedOrders {
     path: &'static Path,
     /// The cached content of the file, or `None` if the file has to be read.
-    content: Option<Content>,
+    content: Option<UsedOrdersFile>,
 }
 
 impl UsedOrders {
@@ -86,7 +86,7 @@ impl UsedOrders {
     }
 }
 
-impl Content {
+impl UsedOrdersFile {
     /// Returns the content with `order` added, and without the nonces that are no longer needed.
     fn with_order(&self, order: &SignableOrder, now: SystemTime) -> Result<Self, RemoteOrderError> {
         let created_ms = unix_ms(order.created_at);
@@ -102,7 +102,7 @@ impl Content {
         let newest_ms = self.newest_ms.max(created_ms);
         // A removed order cannot be replayed: for it to look unexpired, the clock would have to be so far
         // behind `newest_ms` that the first check above fails.
-        let mut taken: Vec<Taken> = self
+        let mut taken: Vec<UsedOrder> = self
             .taken
             .iter()
             .filter(|entry| entry.expires_ms.saturating_add(max_skew_ms) >= newest_ms)
@@ -113,16 +113,16 @@ impl Content {
                 "the limit of {MAX_STORED_ORDERS} commands within ten minutes is reached. Wait ten minutes, then make a new command"
             )));
         }
-        taken.push(Taken { nonce: order.nonce.clone(), expires_ms: unix_ms(order.expires_at) });
+        taken.push(UsedOrder { nonce: order.nonce.clone(), expires_ms: unix_ms(order.expires_at) });
         Ok(Self { newest_ms, taken })
     }
 }
 
 /// Reads the file. A missing file means that this host has not used any order yet.
-fn read(path: &Path) -> Result<Content, String> {
+fn read(path: &Path) -> Result<UsedOrdersFile, String> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Content::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(UsedOrdersFile::default()),
         Err(error) => return Err(format!("{}: {error}", path.display())),
     };
     ACCEPTED_ORDERS.check_version(&bytes).map_err(|error| format!("{}: {error}", path.display()))?;
@@ -132,6 +132,6 @@ fn read(path: &Path) -> Result<Content, String> {
     })
 }
 
-fn write(path: &Path, content: &Content) -> io::Result<()> {
+fn write(path: &Path, content: &UsedOrdersFile) -> io::Result<()> {
     file::replace(path, &serde_json::to_vec(content)?, FileAccess::Private, Durability::PowerFailure)
 }

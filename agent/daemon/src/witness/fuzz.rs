@@ -16,7 +16,7 @@ use super::*;
 /// The maximum number of messages in one run, which is enough to overflow the queue to the run loop.
 const MAX_MESSAGES: usize = 2 * QUEUED_ANSWERS_MAX;
 const TOPIC: &str = "palisade/t/witness/answer/1";
-/// The byte that the key shared with the witness consists of.
+/// The key shared with the witness consists of this byte, repeated.
 const WITNESS_KEY: u8 = 3;
 const WRONG_KEY: u8 = 4;
 

@@ -108,7 +108,7 @@ impl LeaveRelay {
 pub(super) struct InvalidAnnouncement;
 
 #[cfg(test)]
-mod test_count {
+mod tests {
     use palisade_proto::HostId;
     use palisade_proto::seal::RootKey;
 

@@ -101,7 +101,7 @@ async fn run_fake_witness(port: u16) {
 #[ignore = "needs mosquitto"]
 fn requests_are_answered_again_after_the_broker_restarts() {
     run_async(async {
-        let broker = TestBroker::start_id(None);
+        let broker = TestBroker::start(None);
         let port = broker.port;
         let state = Arc::new(WitnessConnectionState::default());
         let counters = Arc::new(Counters::default());
@@ -149,7 +149,7 @@ fn requests_are_answered_again_after_the_broker_restarts() {
             assert_eq!(code, AlarmCode::WitnessBrokerFailed);
             assert!(alarm.starts_with("no connection to the witness's broker"), "{alarm}");
 
-            let _broker = TestBroker::start_id(Some(port));
+            let _broker = TestBroker::start(Some(port));
             let after_restart = request_until_answered(&mut engine_inputs).await;
             assert!(
                 after_restart.request_seq > first.request_seq,
