@@ -117,7 +117,7 @@ mod tests {
             });
             assert_eq!(first.await, ProbeSample::Hung { duration_ms: 20 });
             for _ in 0..3 {
-                let next = guard.sample(short_timeout, || panic!("a second thread was made")).await;
+                let next = guard.sample(short_timeout, || panic!("a second thread was started")).await;
                 assert!(matches!(next, ProbeSample::Hung { .. }), "{next:?}");
             }
             release.send(()).unwrap();

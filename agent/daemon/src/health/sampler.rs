@@ -443,7 +443,11 @@ mod tests {
             probe.grade(&take_sample(&settings)).verdict
         };
         set_clock_status(libc::STA_UNSYNC, 1_000);
-        assert_eq!(verdict("1h"), ProbeVerdict::Degraded, "as after a boot");
+        assert_eq!(
+            verdict("1h"),
+            ProbeVerdict::Degraded,
+            "an unsynchronised clock, as after a boot, must be degraded"
+        );
         set_clock_status(0, 1_200_000);
         assert_eq!([verdict("500ms"), verdict("50ms")], [ProbeVerdict::Healthy, ProbeVerdict::Degraded]);
         set_clock_status(libc::STA_UNSYNC, 1_000);

@@ -123,10 +123,13 @@ mod tests {
         let dir = TempDir::new();
         let file = test_file_path(dir.path(), "a");
         assert!(matches!(sample_write(&file), ProbeSample::FileWritten { .. }));
-        assert!(matches!(sample_write(&file), ProbeSample::FileWritten { .. }), "a second time");
+        assert!(
+            matches!(sample_write(&file), ProbeSample::FileWritten { .. }),
+            "the second write must succeed too"
+        );
         assert_eq!(std::fs::read(dir.path().join(".palisade-probe-a")).unwrap().len(), TEST_WRITE_BYTES);
         let file_count = palisade_testing::read_dir(dir.path()).unwrap().count();
-        assert_eq!(file_count, 1, "one file, however often it looks");
+        assert_eq!(file_count, 1, "repeated samples must leave only one file");
     }
 
     #[test]

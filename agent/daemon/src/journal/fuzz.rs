@@ -37,7 +37,7 @@ pub fn journal_file(bytes: &[u8]) {
     let path = dir.join(files::file_name(1));
     fs::write(&path, &damaged).unwrap();
     let before = verify_file(&damaged);
-    let recovered = file::recover(&dir, FILE_BYTES).expect("it opens again");
+    let recovered = file::recover(&dir, FILE_BYTES).expect("a damaged journal must be recoverable");
     match &recovered.current_file {
         Some(current) => {
             let kept = fs::read(&path).unwrap();
@@ -59,7 +59,8 @@ pub fn journal_file(bytes: &[u8]) {
         ),
     }
     for file::TornTail { bytes: torn_bytes, moved_to } in &recovered.torn_tails {
-        let saved_tail = fs::read(moved_to.as_ref().expect("there is room")).unwrap();
+        let saved_tail =
+            fs::read(moved_to.as_ref().expect("the torn tail must be saved when the disk has room")).unwrap();
         assert!(
             saved_tail.len() as u64 == *torn_bytes && damaged.ends_with(&saved_tail),
             "the end of the journal that was cut off is not saved"

@@ -114,23 +114,23 @@ fn verification_reports_the_file_and_line_of_any_change() {
             verify_lines(&[1, 2, 4, 5]),
             Err((3, ChainErrorKind::UnexpectedNumber { expected: 3, found: 4 }))
         ),
-        "a line left out"
+        "a missing line must be detected"
     );
     assert!(
         matches!(verify_lines(&[1, 3, 2, 4, 5]), Err((2, ChainErrorKind::UnexpectedNumber { .. }))),
-        "two lines exchanged"
+        "swapped lines must be detected"
     );
     assert!(
         matches!(
             verify_lines(&[2, 3, 4, 5]),
             Err((1, ChainErrorKind::UnexpectedNumber { expected: 1, found: 2 }))
         ),
-        "the first cut off"
+        "a missing first line must be detected"
     );
     assert_eq!(
         verify_lines(&[1, 2, 3]).unwrap().last_number,
         3,
-        "the end cut off is seen by whoever noted the last hash"
+        "missing last lines can be detected only by comparing with a hash that was saved elsewhere"
     );
     // A forged line with a valid hash is detected, because the next line refers to the hash of the original.
     let draft = DraftRecord { time: SystemTime::UNIX_EPOCH, boot_ms: 0, event: b"\"forged\"".to_vec() };
@@ -170,7 +170,7 @@ fn a_torn_tail_is_moved_to_another_file_and_the_chain_continues() {
             (Some("journal_torn"), Some(tail.len() as u64))
         );
         assert_eq!(fs::read(torn["moved_to"].as_str().unwrap()).unwrap(), tail);
-        assert!(fs::read(&path).unwrap().starts_with(&before), "what was whole stays");
+        assert!(fs::read(&path).unwrap().starts_with(&before), "the complete lines must be kept");
     }
 }
 
@@ -189,7 +189,10 @@ fn safe_12_a_torn_tail_on_a_full_disk_is_dropped_and_the_journal_continues() {
     tear();
     write_records(options(), 1);
     let reserved = std::os::unix::fs::MetadataExt::blocks(&fs::metadata(&path).unwrap()) * 512;
-    assert!(reserved >= 128 * 1024, "reserved again after the end was cut off: {reserved}");
+    assert!(
+        reserved >= 128 * 1024,
+        "space must be reserved again after the torn tail is removed: {reserved}"
+    );
     tear();
     let mut filler = File::create(dir.path().join("filler")).unwrap();
     while filler.write(&[0; 4096]).is_ok() {}
@@ -217,7 +220,7 @@ fn recovery_leaves_a_damaged_earlier_line_for_verification_to_report() {
     write_records(options(dir.path()), 1);
     let error = verify(dir.path()).unwrap_err();
     assert!(matches!(error, ChainError { line: 1, kind: ChainErrorKind::HashMismatch, .. }), "{error}");
-    assert_eq!(read_events(dir.path()).len(), 5, "the damaged line is passed over, the other five are read");
+    assert_eq!(read_events(dir.path()).len(), 5, "only the damaged line may be skipped");
 }
 
 #[test]
@@ -379,7 +382,7 @@ fn safe_5_a_hung_disk_is_detected_without_blocking_the_caller() {
     };
     assert!(matches!(refused, AppendError::QueueFull), "{refused}");
     assert!(accepted > 1000, "{accepted}");
-    assert!(confirmations.try_recv().is_err(), "nothing is durable yet");
+    assert!(confirmations.try_recv().is_err(), "no record may be confirmed before its sync");
     faults.set(Fault::None);
     wait_until_durable(&mut confirmations, [1]);
     wait_until(|| journal.health() == JournalHealth::Ok);

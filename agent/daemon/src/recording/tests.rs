@@ -183,7 +183,7 @@ fn a_truncated_segment_yields_the_complete_steps_before_the_cut() {
             "cut at {length}"
         );
     }
-    assert_eq!(step_count, all_steps.len(), "all but the last mark");
+    assert_eq!(step_count, all_steps.len(), "a segment without its end marker must yield all steps");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn a_corrupted_byte_is_detected_and_no_later_step_is_returned() {
 #[test]
 fn a_wrong_digest_is_reported_as_a_divergence() {
     let mut segment = SegmentReader::parse(with_wrong_digest(&short_segment())).unwrap();
-    let divergence = replay_segment(&mut segment).divergence.expect("they part");
+    let divergence = replay_segment(&mut segment).divergence.expect("the replay must diverge");
     assert_eq!(divergence.recorded_events, divergence.replayed_events);
 }
 

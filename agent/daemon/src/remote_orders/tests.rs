@@ -117,7 +117,7 @@ fn choosing_a_restore_point_needs_as_many_signatures_as_running_the_plan() {
     let now = "07:01:00";
     let message = fixture.signed(ORDER_TEXT, &["anna", "bert"]);
     let OrderVerdict::Verified(VerifiedOrder { action, .. }) = fixture.verify(&message, now) else {
-        panic!("refused")
+        panic!("the order was refused")
     };
     assert_eq!(action.restore_point.unwrap().time(), Some(time_of_day("06:30:00")));
     assert!(matches!(
@@ -138,7 +138,7 @@ fn choosing_a_restore_point_needs_as_many_signatures_as_running_the_plan() {
     for text in [answer.replace("at: 2026-11-01T06:30:00Z\n", ""), answer.clone()] {
         let message = fixture.signed(&text, &["anna", "bert"]);
         let OrderVerdict::Verified(VerifiedOrder { action, .. }) = fixture.verify(&message, now) else {
-            panic!("refused")
+            panic!("the order was refused")
         };
         assert_eq!(action.question, "4.1.0".parse().ok());
         assert!(matches!(
@@ -245,14 +245,14 @@ fn invalid_orders_are_refused_with_a_specific_error() {
     assert_eq!(
         (signer.as_deref(), signed_text),
         (Some("anna (signed order)"), Some(valid.clone())),
-        "it is on the record whole"
+        "the full text of an operator's refused order must be kept"
     );
     let OrderVerdict::Refused { signer, signed_text, order, .. } = fixture.verify(&stranger, now) else {
         panic!()
     };
     assert!(
         signer.is_none() && signed_text.is_none() && order.is_some(),
-        "of a stranger's nothing is kept but what it asks"
+        "the signer and the text of an unauthenticated order must not be kept"
     );
 }
 
@@ -267,7 +267,7 @@ fn two_signatures_must_come_from_different_operators() {
     assert_eq!(
         fixture.refusal(&fixture.signed(ORDER_TEXT, &["anna", "anna"]), now),
         too_few,
-        "and not one twice"
+        "two signatures of the same operator must count as one"
     );
     let OrderVerdict::Verified(both) = fixture.verify(&fixture.signed(ORDER_TEXT, &["anna", "bert"]), now)
     else {
@@ -277,7 +277,7 @@ fn two_signatures_must_come_from_different_operators() {
     let drain = ORDER_TEXT.replacen("order: fence", "order: drain", 1);
     assert!(
         matches!(fixture.verify(&fixture.signed(&drain, &["bert"]), now), OrderVerdict::Verified(_)),
-        "others take one"
+        "other kinds of orders must need only one signature"
     );
 }
 
@@ -496,7 +496,10 @@ fn an_order_that_expires_while_waiting_for_the_disk_is_refused() {
         reason.contains("the command expired at") && signer == "anna (signed order)",
         "{reason} {signer}"
     );
-    assert!(received_at < slow_disk.join().unwrap(), "it came before the disk answered");
+    assert!(
+        received_at < slow_disk.join().unwrap(),
+        "the order must have arrived while the disk was still blocked"
+    );
     assert!(!answers[0].accepted);
     assert_eq!(counters.refused_orders(OrderRefusalKind::Expired), 1);
 }

@@ -152,7 +152,10 @@ fn adopting_a_device_does_not_feed_it() {
     let (watchdog, settings_check) =
         OpenWatchdog::take_over(fake.clone(), Path::new(PATH), Duration::from_secs(10));
     settings_check.unwrap();
-    assert!(fake.calls.borrow().is_empty(), "setting the time-out would feed");
+    assert!(
+        fake.calls.borrow().is_empty(),
+        "the time-out must not be set, because that would feed the device"
+    );
     watchdog.feed().unwrap();
     assert_eq!(*fake.calls.borrow(), ["feed"]);
 }
@@ -163,14 +166,14 @@ fn rearming_feeds_the_device_even_if_the_timeout_cannot_be_set() {
     let wanted = Duration::from_secs(12);
     let (watchdog, settings_check) = OpenWatchdog::take_over(fake.clone(), Path::new(PATH), wanted);
     assert!(matches!(settings_check, Err(WatchdogError::TimeoutDiffers { wanted_s: 12, found_s: 10, .. })));
-    assert!(fake.calls.borrow().is_empty(), "neither fed nor stopped: the life before us armed it");
+    assert!(fake.calls.borrow().is_empty(), "an adopted device must be neither fed nor stopped");
     watchdog.rearm(wanted).unwrap();
     assert_eq!(*fake.calls.borrow(), ["feed", "set 12"]);
     let fake = FakeDevice { timeout_s: 10, granularity_s: 16, ..FakeDevice::new() };
     let (watchdog, _) = OpenWatchdog::take_over(fake.clone(), Path::new(PATH), wanted);
     let error = watchdog.rearm(wanted);
     assert!(matches!(error, Err(WatchdogError::TimeoutDiffers { wanted_s: 12, found_s: 16, .. })));
-    assert_eq!(*fake.calls.borrow(), ["feed", "set 12"], "fed, and not stopped");
+    assert_eq!(*fake.calls.borrow(), ["feed", "set 12"], "the device must be fed, and must not be stopped");
 }
 
 #[test]
@@ -197,7 +200,10 @@ fn a_failed_disarm_returns_the_device() {
         assert!(error.to_string().contains("/dev/watchdog7: cannot stop"));
         watchdog.feed().unwrap();
     }
-    assert!(disarm(failing_with(libc::ENOTTY)).is_ok(), "the magic close stops it");
+    assert!(
+        disarm(failing_with(libc::ENOTTY)).is_ok(),
+        "the magic close must be enough if the driver cannot be disabled"
+    );
 }
 
 #[test]

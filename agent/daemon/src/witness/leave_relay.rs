@@ -130,7 +130,11 @@ mod tests {
         let valid = announcement(1, MessageKind::LeaveNotice);
         let golden = "0104010202020202020202020700000000000000b196fa15178205f9c20373843a6cb69b";
         assert_eq!(hex::encode(&valid.payload), golden);
-        assert_eq!(relay.receive(&valid), Ok(Some(incarnation(2))), "the seal names the life, not the topic");
+        assert_eq!(
+            relay.receive(&valid),
+            Ok(Some(incarnation(2))),
+            "the sender must come from the authenticated content, not from the topic"
+        );
         let mut other_incarnation = valid.payload.to_vec();
         other_incarnation[4] ^= 1;
         for (invalid, case) in [

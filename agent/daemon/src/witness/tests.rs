@@ -153,13 +153,13 @@ fn requests_are_answered_again_after_the_broker_restarts() {
             let after_restart = request_until_answered(&mut engine_inputs).await;
             assert!(
                 after_restart.request_seq > first.request_seq,
-                "subscribed again, and nothing of the old session came late"
+                "the answer must belong to a request of the new session"
             );
             assert_eq!(state.alarm(palisade_proto::Duration::ms(60_000)), None);
             drop(requests);
         };
         tokio::select! {
-            () = run_fake_witness(port) => unreachable!("it answers for ever"),
+            () = run_fake_witness(port) => unreachable!("the fake witness never returns"),
             ((), ()) = async { tokio::join!(session, scenario) } => {}
         }
     });

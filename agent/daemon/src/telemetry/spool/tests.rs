@@ -86,11 +86,11 @@ impl SpoolStorage for FakeDisk {
             assert_eq!(
                 lines.iter().map(|(_, line)| line.len() as u64).sum::<u64>(),
                 offset,
-                "written elsewhere"
+                "a line must be written at the end of its segment"
             );
             let text = std::str::from_utf8(line).unwrap();
             let number = text.split(' ').nth(1).unwrap().parse().unwrap();
-            assert!(lines.last().is_none_or(|(last, _)| *last < number), "numbers rise");
+            assert!(lines.last().is_none_or(|(last, _)| *last < number), "event numbers must increase");
             lines.push((number, line.to_vec()));
             let total = files.segments.values().flatten().map(|(_, line)| line.len()).sum();
             files.peak_bytes = files.peak_bytes.max(total);
@@ -171,7 +171,7 @@ impl Consumer {
             let is_in_gap = self.gaps.iter().any(|gap| (gap.first..=gap.last).contains(&id));
             assert!(
                 was_received || is_in_gap,
-                "{id} of {event_count} is lost without a word: {:?}",
+                "event {id} of {event_count} is neither delivered nor reported as lost: {:?}",
                 self.gaps
             );
         }
@@ -188,7 +188,7 @@ fn drain<S: SpoolStorage>(spool: &mut Spool<S>, consumer: &mut Consumer) {
         consumer.receive(&message.payload);
         spool.mark_acknowledged(message.number);
         rounds += 1;
-        assert!(rounds < 10_000, "no end");
+        assert!(rounds < 10_000, "the spool never runs out of messages");
     }
     spool.save_position();
     assert_eq!(spool.unacknowledged_events(), 0);
@@ -287,7 +287,7 @@ fn an_event_is_kept_until_all_earlier_events_are_acknowledged() {
     spool.mark_acknowledged(messages[1].number);
     assert_eq!(spool.unacknowledged_events(), 3);
     spool.begin_session();
-    assert_eq!(spool.next_message().as_ref(), messages.first(), "told again from the first one on");
+    assert_eq!(spool.next_message().as_ref(), messages.first(), "resending must start at the first event");
 }
 
 #[test]
@@ -302,9 +302,13 @@ fn safe_12_a_full_spool_drops_the_oldest_events_and_reports_their_ids() {
     let mut consumer = Consumer::default();
     drain(&mut spool, &mut consumer);
     let [ReceivedGap { first: 0, last, lost }] = consumer.gaps[..] else {
-        panic!("one gap from the first on: {:?}", consumer.gaps)
+        panic!("expected one gap that starts at the first event: {:?}", consumer.gaps)
     };
-    assert_eq!((lost, consumer.received[0]), (last + 1, last + 1), "the gap ends where the events begin");
+    assert_eq!(
+        (lost, consumer.received[0]),
+        (last + 1, last + 1),
+        "the gap must end where the delivered events begin"
+    );
     assert_eq!(*consumer.received.last().unwrap(), event_count - 1);
     assert_eq!(consumer.received.len() as u64 + lost, event_count);
 }
@@ -335,7 +339,7 @@ fn a_disk_error_is_cleared_only_by_a_successful_write() {
     spool.push(payload(0));
     let mut consumer = Consumer::default();
     drain(&mut spool, &mut consumer);
-    assert_eq!((consumer.received, spool.memory_bytes()), (vec![0], 0), "told from memory");
+    assert_eq!((consumer.received, spool.memory_bytes()), (vec![0], 0), "the event must be sent from memory");
     spool.flush();
     assert!(spool.disk_error().is_some());
     disk.with_files(|files| files.is_full = false);

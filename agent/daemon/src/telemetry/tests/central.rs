@@ -192,7 +192,7 @@ impl ReceivedEvents {
             self.duplicates += 1;
             return;
         }
-        assert_eq!(message["event"]["kind"], "alarm", "no gap, nothing else: {message}");
+        assert_eq!(message["event"]["kind"], "alarm", "expected only alarms: {message}");
         let number = message["event"]["what"].as_str().unwrap().split(' ').nth(1).unwrap();
         self.events.push(number.parse().unwrap());
     }

@@ -32,7 +32,7 @@ fn assert_matches_example(name: &str, written: &[u8]) {
     );
     assert_eq!(example["schema"], messages::SCHEMA_VERSION);
     let manual = std::fs::read_to_string(crate_path("../manual/reference/metrics.md")).unwrap();
-    assert!(manual.contains(&format!("doc/examples/{name}")), "{name} is not told of");
+    assert!(manual.contains(&format!("doc/examples/{name}")), "the manual does not mention {name}");
 }
 
 fn example_status() -> Status {

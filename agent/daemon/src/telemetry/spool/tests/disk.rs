@@ -66,7 +66,7 @@ fn an_incomplete_last_line_of_any_length_is_removed() {
     let mut spool = Spool::new(SpoolDisk::new(dir.path()), LIMITS, encoder());
     push_events(&mut spool, 0..3);
     drop(spool);
-    let [path] = &segment_paths(&dir)[..] else { panic!("one segment") };
+    let [path] = &segment_paths(&dir)[..] else { panic!("expected exactly one segment") };
     let original = std::fs::read(path).unwrap();
     let third_line_start =
         original.iter().enumerate().filter(|(_, byte)| **byte == b'\n').nth(1).unwrap().0 + 1;
@@ -88,7 +88,7 @@ fn a_damaged_line_is_reported_as_a_gap_and_later_events_are_delivered() {
     let mut spool = Spool::new(SpoolDisk::new(dir.path()), LIMITS, encoder());
     push_events(&mut spool, 0..3);
     drop(spool);
-    let [path] = &segment_paths(&dir)[..] else { panic!("one segment") };
+    let [path] = &segment_paths(&dir)[..] else { panic!("expected exactly one segment") };
     let mut bytes = std::fs::read(path).unwrap();
     let second_line_start = bytes.iter().position(|byte| *byte == b'\n').unwrap() + 1;
     bytes[second_line_start + 40] ^= 1;
