@@ -373,7 +373,7 @@ fn receive(
         };
         let (message_sender, message_receiver) = mpsc::channel(messages.len().max(1));
         for message in messages {
-            message_sender.message_sender(message.into_bytes()).await.unwrap();
+            message_sender.send(message.into_bytes()).await.unwrap();
         }
         drop(message_sender);
         let run_loop = async {
@@ -390,8 +390,8 @@ fn receive(
                     Ok(_) => OrderResponse::Accepted { message: "the fence of h1 has begun".to_owned() },
                     Err(reason) => OrderResponse::refused(reason.clone()),
                 };
-                submit.message_sender(SubmittedOrder { action, signer, description, received_at }).unwrap();
-                reply.message_sender(outcome).unwrap();
+                submit.send(SubmittedOrder { action, signer, description, received_at }).unwrap();
+                reply.send(outcome).unwrap();
             }
         };
         tokio::join!(receiver.run(message_receiver), run_loop);
