@@ -1,7 +1,9 @@
-//! A device's own task: takes commands one at a time, and proves the fence path in between.
+//! Runs the driver of a fence device in its own task, which executes commands one at a time.
 //!
-//! Whoever drops the answer cancels the command. A command that comes while the path is being proven goes first: the proof is
-//! dropped, never waited for.
+//! A fence device is rarely used, so a wrong password or a broken cable could go unnoticed until a host has
+//! to be fenced. While the task is idle, it therefore runs a periodic *path check*, which logs in and
+//! verifies the device's identity without switching anything. Commands have priority: a command that arrives
+//! during a path check cancels the check.
 
 use std::time::Duration;
 
@@ -12,263 +14,297 @@ use tokio::time::{self, Instant};
 use crate::warrant::no_answer_since;
 use crate::{FenceDriver, Warrant};
 
-/// Commands that may wait for one device. A fence has one on its way at a time; the rest is an operator's.
+/// The number of commands that can be queued for one device. A fence issues one command at a time, and the
+/// remaining slots are for an operator's commands.
 const QUEUE_LEN: usize = 4;
-/// A refused login is tried again this many times more slowly at most: BMCs lock accounts, and an operator needs this one.
-const REFUSED_SLOWDOWN_MAX: u32 = 8;
-/// A path that does not work is tried again within this: its alarm should not outlast the fault for long.
-const BROKEN_EVERY: Duration = Duration::from_secs(60);
-/// After so many refused logins in a row an order does not try another one before [`REFUSED_REST`] is over.
-const REFUSED_MAX: u32 = 2;
-const REFUSED_REST: Duration = Duration::from_secs(30);
-/// Before a proof that an order interrupted is made up for.
-const INTERRUPTED_REST: Duration = Duration::from_secs(1);
-/// For taking leave when the agent ends.
-const CLOSE_WAIT: Duration = Duration::from_millis(500);
-/// For the logout after a proof. An order interrupts it, and a slow BMC would otherwise keep one more session after each proof.
-const LOGOUT_WAIT: Duration = Duration::from_secs(5);
+/// The largest factor by which refused logins stretch the interval between path checks. Checks back off
+/// because a server's management controller (BMC) locks an account after repeated failed logins.
+const MAX_LOGIN_BACKOFF_FACTOR: u32 = 8;
+/// The longest interval between checks of a broken path, so that the alarm clears soon after a repair.
+const BROKEN_PATH_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// After this many refused logins, commands fail without trying to log in until [`LOGIN_COOLDOWN`] has
+/// passed.
+const MAX_REFUSED_LOGINS: u32 = 2;
+const LOGIN_COOLDOWN: Duration = Duration::from_secs(30);
+/// The delay before a path check that a command has interrupted is repeated.
+const INTERRUPTED_CHECK_DELAY: Duration = Duration::from_secs(1);
+/// The time allowed for the logout when the task ends. A caller also waits this long beyond the deadline of
+/// its command, so that it receives the driver's own error if there is one.
+const GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// The time allowed for the logout after a path check. A shorter time would leak one session per check on a
+/// slow BMC. Commands are not delayed, because they interrupt the logout.
+const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often the fence path is proven, and how long one proof may take.
+/// How often the path to a device is checked, and how long a check may take.
 #[derive(Clone, Copy, Debug)]
 pub struct PathCheckSchedule {
-    /// From one proof to the next, shortened at random by up to a quarter so that many hosts do not ask one BMC at once.
+    /// The time between two checks. Each interval is randomly shortened by up to a quarter, so that the hosts
+    /// of a cluster do not all query one BMC at the same moment.
     pub interval: Duration,
-    /// For one proof.
+    /// The time limit for one check.
     pub timeout: Duration,
-    /// Whether the device keeps its session from one proof to the next. BMCs have a handful of sessions, and only who may have to
-    /// fence needs one at hand.
+    /// Whether the driver stays logged in between checks. A BMC supports only a few sessions, so only a host
+    /// that may have to fence keeps one open.
     pub keeps_session: bool,
 }
 
-/// What is known of a fence path.
+/// The results of the path checks of one device.
 #[derive(Clone, Debug, Default)]
 pub struct FencePathHealth {
-    /// When it was last found in working order.
+    /// The time of the last successful check.
     pub verified_at: Option<Instant>,
-    /// The newest proof, and how it ended.
+    /// The result of the last check, or `None` before the first check has finished.
     pub last_result: Option<Result<VerifiedFencePath, DeviceError>>,
 }
 
-/// A device as the agent holds it. The task ends when the last handle is dropped.
+/// A handle to the task of a device. The task ends when the last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct DeviceHandle {
-    orders: mpsc::Sender<Order>,
+    requests: mpsc::Sender<Request>,
     health: watch::Receiver<FencePathHealth>,
-    pace: watch::Sender<Option<PathCheckSchedule>>,
+    schedule: watch::Sender<Option<PathCheckSchedule>>,
 }
 
 #[derive(Debug)]
-struct Order {
+struct Request {
     command: DeviceCommand,
     warrant: Warrant,
     reply: oneshot::Sender<Result<DeviceResponse, DeviceError>>,
 }
 
-/// Gives `device` a task on the current runtime. With `reprove` absent it only does as it is told.
-pub fn spawn<D: FenceDriver + 'static>(device: D, reprove: Option<PathCheckSchedule>) -> DeviceHandle {
-    let (orders, inbox) = mpsc::channel(QUEUE_LEN);
-    let (publish, health) = watch::channel(FencePathHealth::default());
-    let (pace, reprove) = watch::channel(reprove);
-    tokio::spawn(Actor { device, inbox, publish, reprove, slowdown: 1, refused: None }.live());
-    DeviceHandle { orders, health, pace }
+/// Spawns a task for `driver` on the current runtime. Without a `schedule`, the task runs no periodic checks.
+pub fn spawn<D: FenceDriver + 'static>(driver: D, schedule: Option<PathCheckSchedule>) -> DeviceHandle {
+    let (request_tx, request_rx) = mpsc::channel(QUEUE_LEN);
+    let (health_tx, health_rx) = watch::channel(FencePathHealth::default());
+    let (schedule_tx, schedule_rx) = watch::channel(schedule);
+    let task = DeviceTask {
+        driver,
+        requests: request_rx,
+        health: health_tx,
+        schedule: schedule_rx,
+        login_backoff_factor: 1,
+        refused_logins: None,
+    };
+    tokio::spawn(task.run());
+    DeviceHandle { requests: request_tx, health: health_rx, schedule: schedule_tx }
 }
 
 impl DeviceHandle {
-    /// Carries out `command` while `warrant` holds. Dropping the future cancels it.
+    /// Executes `command` within the limits of `warrant`. Dropping the future cancels the command.
     ///
     /// # Errors
-    /// The device's failure; [`DeviceError::NoAnswer`] if the deadline passes while other commands go first;
-    /// [`DeviceError::Cancelled`] if the quorum ends before the command is sent.
+    /// Returns [`DeviceError::NoAnswer`] if the deadline passes while the command is queued,
+    /// [`DeviceError::Cancelled`] if this host loses its quorum before the command is sent, and otherwise the
+    /// driver's error.
     pub async fn run(
         &self,
         command: DeviceCommand,
         warrant: impl Into<Warrant>,
     ) -> Result<DeviceResponse, DeviceError> {
-        let (started, warrant) = (Instant::now(), warrant.into());
+        let started = Instant::now();
+        let warrant = warrant.into();
         let deadline = warrant.deadline;
-        let (reply, answer) = oneshot::channel();
-        let order = Order { command, warrant, reply };
-        let outcome = time::timeout_at(deadline + CLOSE_WAIT, async {
-            self.orders.send(order).await.map_err(|_| DeviceError::Cancelled)?;
-            answer.await.map_err(|_| DeviceError::Cancelled)?
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let request = Request { command, warrant, reply: reply_tx };
+        let response = time::timeout_at(deadline + GRACE_PERIOD, async {
+            self.requests.send(request).await.map_err(|_| DeviceError::Cancelled)?;
+            reply_rx.await.map_err(|_| DeviceError::Cancelled)?
         });
-        outcome.await.unwrap_or_else(|_| Err(no_answer_since(started)))
+        response.await.unwrap_or_else(|_| Err(no_answer_since(started)))
     }
 
-    /// Proves the path at another pace from now on, and once at once: a host that becomes responsible for this device
-    /// wants it warm.
-    pub fn set_schedule(&self, reprove: Option<PathCheckSchedule>) {
-        self.pace.send_replace(reprove);
+    /// Replaces the schedule of the path checks. The first check of the new schedule runs immediately, so
+    /// that a host that has just become responsible for this device is already logged in when it has to
+    /// fence.
+    pub fn set_schedule(&self, schedule: Option<PathCheckSchedule>) {
+        self.schedule.send_replace(schedule);
     }
 
-    /// The state of the fence path, and a way to wait for the next proof of it.
+    /// Returns a receiver that is updated after each path check.
     #[must_use]
     pub fn health(&self) -> watch::Receiver<FencePathHealth> {
         self.health.clone()
     }
 }
 
-struct Actor<D> {
-    device: D,
-    inbox: mpsc::Receiver<Order>,
-    publish: watch::Sender<FencePathHealth>,
-    reprove: watch::Receiver<Option<PathCheckSchedule>>,
-    slowdown: u32,
-    refused: Option<Refused>,
+struct DeviceTask<D> {
+    driver: D,
+    requests: mpsc::Receiver<Request>,
+    health: watch::Sender<FencePathHealth>,
+    schedule: watch::Receiver<Option<PathCheckSchedule>>,
+    /// The factor for the interval between path checks. The factor is 1 unless the last check's login was
+    /// refused.
+    login_backoff_factor: u32,
+    refused_logins: Option<RefusedLogins>,
 }
 
-/// Logins refused, with none that went through since.
-struct Refused {
-    times: u32,
-    newest: Instant,
-    failure: DeviceError,
+/// The logins that the device has refused since the last successful command or check.
+struct RefusedLogins {
+    count: u32,
+    last_refused_at: Instant,
+    last_error: DeviceError,
 }
 
-impl<D: FenceDriver> Actor<D> {
-    async fn live(mut self) {
-        let mut next_proof = Instant::now();
+/// How a periodic path check has ended. A request of `None` means that the last handle was dropped.
+enum PathCheckEnd {
+    Completed,
+    /// The check has completed, but a request arrived during the logout that follows it.
+    LogoutInterrupted(Option<Request>),
+    /// A request arrived before the check had a result.
+    CheckInterrupted(Option<Request>),
+}
+
+impl<D: FenceDriver> DeviceTask<D> {
+    async fn run(mut self) {
+        let mut next_check = Instant::now();
         loop {
-            let proves = self.reprove.borrow().is_some();
-            let due = async {
-                if proves {
-                    time::sleep_until(next_proof).await;
+            let has_schedule = self.schedule.borrow().is_some();
+            let check_due = async {
+                if has_schedule {
+                    time::sleep_until(next_check).await;
                 } else {
                     std::future::pending::<()>().await;
                 }
             };
-            let mut cut_short = false;
-            let order = tokio::select! {
+            let mut check_was_interrupted = false;
+            let request = tokio::select! {
                 biased;
-                order = self.inbox.recv() => order,
-                Ok(()) = self.reprove.changed() => {
-                    next_proof = Instant::now();
+                request = self.requests.recv() => request,
+                Ok(()) = self.schedule.changed() => {
+                    next_check = Instant::now();
                     continue;
                 }
-                () = due => {
-                    let proof = self.prove().await;
-                    next_proof = self.next_proof();
-                    match proof {
-                        Proof::Ended => continue,
-                        Proof::EndedFor(order) => order,
-                        Proof::CutShortBy(order) => {
-                            cut_short = true;
-                            order
+                () = check_due => {
+                    let end = self.run_path_check().await;
+                    next_check = self.next_check_time();
+                    match end {
+                        PathCheckEnd::Completed => continue,
+                        PathCheckEnd::LogoutInterrupted(request) => request,
+                        PathCheckEnd::CheckInterrupted(request) => {
+                            check_was_interrupted = true;
+                            request
                         }
                     }
                 }
             };
-            match order {
-                Some(order) => {
-                    self.obey(order).await;
-                    // A refused login is still not tried again before its time.
-                    if cut_short && self.slowdown == 1 {
-                        next_proof = Instant::now() + INTERRUPTED_REST;
-                    }
-                }
-                None => break,
+            let Some(request) = request else { break };
+            self.handle_request(request).await;
+            if check_was_interrupted && !self.is_backing_off() {
+                next_check = Instant::now() + INTERRUPTED_CHECK_DELAY;
             }
         }
-        self.device.close(Instant::now() + CLOSE_WAIT).await;
+        self.driver.close(Instant::now() + GRACE_PERIOD).await;
     }
 
-    async fn obey(&mut self, mut order: Order) {
-        if order.warrant.deadline <= Instant::now() {
-            // Never sent: an order that waited out its deadline is one that somebody has given up.
-            let _ = order.reply.send(Err(DeviceError::NoAnswer { waited_ms: 0 }));
+    /// Executes one command. Errors from sending the reply are ignored, because they only mean that the
+    /// caller has stopped waiting.
+    async fn handle_request(&mut self, mut request: Request) {
+        if request.warrant.deadline <= Instant::now() {
+            // The deadline passed while the command was queued, so the command must not reach the device.
+            let _ = request.reply.send(Err(DeviceError::NoAnswer { waited_ms: 0 }));
             return;
         }
-        if !order.warrant.is_authorized() {
-            // SAFE-2: what waited here until the quorum was lost is not begun.
-            let _ = order.reply.send(Err(DeviceError::Cancelled));
+        if !request.warrant.is_authorized() {
+            // SAFE-2: this host lost its quorum while the command was queued, so it may no longer fence.
+            let _ = request.reply.send(Err(DeviceError::Cancelled));
             return;
         }
-        if let Some(Refused { times: REFUSED_MAX.., newest, failure }) = &self.refused
-            && newest.elapsed() < REFUSED_REST
+        if let Some(refused) = &self.refused_logins
+            && refused.count >= MAX_REFUSED_LOGINS
+            && refused.last_refused_at.elapsed() < LOGIN_COOLDOWN
         {
-            let _ = order.reply.send(Err(failure.clone()));
+            let _ = request.reply.send(Err(refused.last_error.clone()));
             return;
         }
-        let outcome = tokio::select! {
+        let result = tokio::select! {
             biased;
-            () = order.reply.closed() => return,
-            outcome = self.device.run(order.command, order.warrant) => outcome,
+            () = request.reply.closed() => return,
+            result = self.driver.run(request.command, request.warrant) => result,
         };
-        self.count_refusals(&outcome);
-        if order.command == DeviceCommand::VerifyPath {
-            self.record(&outcome);
+        self.track_refused_logins(&result);
+        if request.command == DeviceCommand::VerifyPath {
+            self.record_path_check(&result);
         }
-        // Whoever asked may have gone in this very moment.
-        let _ = order.reply.send(outcome);
+        let _ = request.reply.send(result);
     }
 
-    /// Proves the path, unless a command comes meanwhile.
-    async fn prove(&mut self) -> Proof {
-        let Some(reprove) = *self.reprove.borrow() else { return Proof::Ended };
-        let outcome = tokio::select! {
+    /// Checks the path, and logs out unless the schedule keeps the session. A request interrupts either step.
+    async fn run_path_check(&mut self) -> PathCheckEnd {
+        let Some(schedule) = *self.schedule.borrow() else { return PathCheckEnd::Completed };
+        let result = tokio::select! {
             biased;
-            order = self.inbox.recv() => return Proof::CutShortBy(order),
-            outcome = self.device.check_path(reprove.timeout) => outcome,
+            request = self.requests.recv() => return PathCheckEnd::CheckInterrupted(request),
+            result = self.driver.check_path(schedule.timeout) => result,
         };
-        self.count_refusals(&outcome);
-        self.record(&outcome);
-        if reprove.keeps_session {
-            return Proof::Ended;
+        self.track_refused_logins(&result);
+        self.record_path_check(&result);
+        if schedule.keeps_session {
+            return PathCheckEnd::Completed;
         }
         tokio::select! {
             biased;
-            order = self.inbox.recv() => Proof::EndedFor(order),
-            () = self.device.close(Instant::now() + LOGOUT_WAIT) => Proof::Ended,
+            request = self.requests.recv() => PathCheckEnd::LogoutInterrupted(request),
+            () = self.driver.close(Instant::now() + LOGOUT_TIMEOUT) => PathCheckEnd::Completed,
         }
     }
 
-    fn count_refusals(&mut self, outcome: &Result<DeviceResponse, DeviceError>) {
-        match outcome {
-            Err(failure @ DeviceError::LoginRefused { .. }) => {
-                let times = self.refused.take().map_or(1, |refused| refused.times.saturating_add(1));
-                self.refused = Some(Refused { times, newest: Instant::now(), failure: failure.clone() });
+    fn track_refused_logins(&mut self, result: &Result<DeviceResponse, DeviceError>) {
+        match result {
+            Err(error @ DeviceError::LoginRefused { .. }) => {
+                let count = self.refused_logins.take().map_or(1, |refused| refused.count.saturating_add(1));
+                self.refused_logins =
+                    Some(RefusedLogins { count, last_refused_at: Instant::now(), last_error: error.clone() });
             }
-            Ok(_) => self.refused = None,
+            Ok(_) => self.refused_logins = None,
             Err(_) => {}
         }
     }
 
-    fn record(&mut self, outcome: &Result<DeviceResponse, DeviceError>) {
-        let proof = match outcome {
-            Ok(DeviceResponse::PathVerified(proven)) => Ok(proven.clone()),
-            Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::Reading(_)) => Err(DeviceError::MalformedResponse {
-                detail: "internal error: the driver of the fence device gave an unexpected answer when the agent checked the device".into(),
-            }),
-            Err(failure) => Err(failure.clone()),
+    /// Publishes the result of a path check, and updates the backoff.
+    fn record_path_check(&mut self, response: &Result<DeviceResponse, DeviceError>) {
+        let result = match response {
+            Ok(DeviceResponse::PathVerified(path)) => Ok(path.clone()),
+            Ok(
+                DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::Reading(_),
+            ) => {
+                let detail = "internal error: the driver of the fence device gave an unexpected answer when \
+                              the agent checked the device";
+                Err(DeviceError::MalformedResponse { detail: detail.into() })
+            }
+            Err(error) => Err(error.clone()),
         };
-        self.slowdown = match &proof {
-            Err(DeviceError::LoginRefused { .. }) => (self.slowdown * 2).min(REFUSED_SLOWDOWN_MAX),
-            Ok(_) | Err(_) => 1,
+        self.login_backoff_factor = if matches!(result, Err(DeviceError::LoginRefused { .. })) {
+            (self.login_backoff_factor * 2).min(MAX_LOGIN_BACKOFF_FACTOR)
+        } else {
+            1
         };
-        self.publish.send_modify(|health| {
-            if proof.is_ok() {
+        self.health.send_modify(|health| {
+            if result.is_ok() {
                 health.verified_at = Some(Instant::now());
             }
-            health.last_result = Some(proof);
+            health.last_result = Some(result);
         });
     }
 
-    fn next_proof(&self) -> Instant {
-        let every = self.reprove.borrow().map_or(Duration::MAX, |reprove| reprove.interval);
-        // What a refused login slows down is not made faster here.
-        let broken = self.slowdown == 1 && matches!(self.publish.borrow().last_result, Some(Err(_)));
-        let every = if broken { every.min(BROKEN_EVERY) } else { every };
-        let jitter = ring::rand::generate::<[u8; 1]>(&ring::rand::SystemRandom::new())
-            .map_or(0, |random| u32::from(random.expose()[0]));
-        let shorter = (every / 4).saturating_mul(jitter) / u32::from(u8::MAX);
-        let every = every.saturating_sub(shorter).saturating_mul(self.slowdown);
-        Instant::now().checked_add(every).unwrap_or_else(Instant::now)
+    fn is_backing_off(&self) -> bool {
+        self.login_backoff_factor > 1
+    }
+
+    fn next_check_time(&self) -> Instant {
+        let mut interval = self.schedule.borrow().map_or(Duration::MAX, |schedule| schedule.interval);
+        // A broken path is checked more often, unless the extra logins could get the account locked.
+        if !self.is_backing_off() && matches!(self.health.borrow().last_result, Some(Err(_))) {
+            interval = interval.min(BROKEN_PATH_CHECK_INTERVAL);
+        }
+        let delay = shorten_randomly(interval).saturating_mul(self.login_backoff_factor);
+        Instant::now().checked_add(delay).unwrap_or_else(Instant::now)
     }
 }
 
-/// How a proof of the path ended; with the order that came meanwhile, or `None` if the last handle is gone.
-enum Proof {
-    Ended,
-    /// While the session was being closed.
-    EndedFor(Option<Order>),
-    CutShortBy(Option<Order>),
+/// Shortens `interval` by a random amount of up to a quarter.
+fn shorten_randomly(interval: Duration) -> Duration {
+    let random_byte = ring::rand::generate::<[u8; 1]>(&ring::rand::SystemRandom::new())
+        .map_or(0, |random| u32::from(random.expose()[0]));
+    let jitter = (interval / 4).saturating_mul(random_byte) / u32::from(u8::MAX);
+    interval.saturating_sub(jitter)
 }

@@ -1,62 +1,65 @@
-//! A device that wraps another and fails on purpose, for tests and drills. It keeps to the rules of a device: it ends by
-//! the deadline, and says nothing that a real device could not say.
+//! Injects faults into the commands of a fence driver, for tests and drills.
+//!
+//! [`FaultyDevice`] wraps another driver. Like a real driver, it returns by the deadline, and only produces
+//! responses that a real device could produce.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse, VerifiedFencePath};
 use tokio::time::{self, Instant};
 
 use crate::warrant::no_answer_since;
 use crate::{FenceDriver, Warrant};
 
-/// One thing that goes wrong with one command.
+/// A fault that affects a single command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceFault {
-    /// The command goes through, late.
+    /// The command reaches the device after this delay.
     Delay(Duration),
-    /// The command is carried out, and its answer is lost.
+    /// The device executes the command, but its response is lost.
     LoseAnswer,
     /// The command never reaches the device.
     LoseCommand,
-    /// What comes back makes no sense.
+    /// The command is not executed, and the response is malformed.
     Garbage,
-    /// The device refuses, and does nothing.
+    /// The device refuses the command.
     Refuse,
-    /// The device acknowledges and does nothing; asked for power, it says so.
+    /// The device acknowledges off and on commands without executing them, and always reports this reading.
     FakeReading(DeviceReading),
 }
 
-/// `inner`, failing as told.
+/// A driver that passes commands to another driver, and injects the configured faults.
 #[derive(Debug)]
 pub struct FaultyDevice<D> {
     inner: D,
-    next: VecDeque<Option<DeviceFault>>,
-    always: Option<DeviceFault>,
+    queued_faults: VecDeque<Option<DeviceFault>>,
+    default_fault: Option<DeviceFault>,
 }
 
 impl<D> FaultyDevice<D> {
-    /// Fails never, until told.
+    /// Wraps `inner`, initially without any faults.
     #[must_use]
     pub fn new(inner: D) -> Self {
-        Self { inner, next: VecDeque::new(), always: None }
+        Self { inner, queued_faults: VecDeque::new(), default_fault: None }
     }
 
-    /// Fails so with every command that no [`Self::with_next_fault`] speaks of.
+    /// Sets the fault for all commands that have no entry from [`Self::with_next_fault`].
     #[must_use]
     pub fn with_default_fault(mut self, fault: DeviceFault) -> Self {
-        self.always = Some(fault);
+        self.default_fault = Some(fault);
         self
     }
 
-    /// Fails so (or not) with the next command, then with the one after it, and so on.
+    /// Queues a fault for one command. Each command consumes one entry, and `None` lets its command pass
+    /// unaffected.
     #[must_use]
     pub fn with_next_fault(mut self, fault: Option<DeviceFault>) -> Self {
-        self.next.push_back(fault);
+        self.queued_faults.push_back(fault);
         self
     }
 
-    /// The wrapped device.
+    /// Returns the wrapped driver.
     pub fn inner(&self) -> &D {
         &self.inner
     }
@@ -64,35 +67,33 @@ impl<D> FaultyDevice<D> {
 
 impl<D: FenceDriver> FenceDriver for FaultyDevice<D> {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        let (started, deadline) = (Instant::now(), warrant.deadline);
-        let fault = self.next.pop_front().unwrap_or_else(|| self.always.clone());
+        let started = Instant::now();
+        let deadline = warrant.deadline;
+        let fault = self.queued_faults.pop_front().unwrap_or_else(|| self.default_fault.clone());
         match fault {
             None => self.inner.run(command, warrant).await,
-            Some(DeviceFault::Delay(by)) => {
-                if Instant::now() + by >= deadline {
-                    return silence(started, deadline).await;
+            Some(DeviceFault::Delay(delay)) => {
+                if Instant::now() + delay >= deadline {
+                    return time_out(started, deadline).await;
                 }
-                time::sleep(by).await;
+                time::sleep(delay).await;
                 self.inner.run(command, warrant).await
             }
             Some(DeviceFault::LoseAnswer) => {
                 let _ = self.inner.run(command, warrant).await;
-                silence(started, deadline).await
+                time_out(started, deadline).await
             }
-            Some(DeviceFault::LoseCommand) => silence(started, deadline).await,
+            Some(DeviceFault::LoseCommand) => time_out(started, deadline).await,
             Some(DeviceFault::Garbage) => {
                 Err(DeviceError::MalformedResponse { detail: "fault injected".into() })
             }
             Some(DeviceFault::Refuse) => Err(DeviceError::Refused { code: "0xd5 (fault injected)".into() }),
-            Some(DeviceFault::FakeReading(power)) => match command {
+            Some(DeviceFault::FakeReading(reading)) => match command {
                 DeviceCommand::Off | DeviceCommand::On => Ok(DeviceResponse::Acknowledged),
-                DeviceCommand::Read => Ok(DeviceResponse::Reading(power)),
+                DeviceCommand::Read => Ok(DeviceResponse::Reading(reading)),
                 DeviceCommand::VerifyPath => match self.inner.run(command, warrant).await? {
-                    DeviceResponse::PathVerified(proven) => {
-                        Ok(DeviceResponse::PathVerified(palisade_ladder::VerifiedFencePath {
-                            reading: power,
-                            ..proven
-                        }))
+                    DeviceResponse::PathVerified(path) => {
+                        Ok(DeviceResponse::PathVerified(VerifiedFencePath { reading, ..path }))
                     }
                     other @ (DeviceResponse::Acknowledged
                     | DeviceResponse::AlreadyInState
@@ -107,7 +108,8 @@ impl<D: FenceDriver> FenceDriver for FaultyDevice<D> {
     }
 }
 
-async fn silence(started: Instant, deadline: Instant) -> Result<DeviceResponse, DeviceError> {
+/// Behaves like a device that never answers.
+async fn time_out(started: Instant, deadline: Instant) -> Result<DeviceResponse, DeviceError> {
     time::sleep_until(deadline).await;
     Err(no_answer_since(started))
 }

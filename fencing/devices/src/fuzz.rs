@@ -1,5 +1,5 @@
-//! What the fuzzing of the drivers calls (tests/fuzz): each function takes bytes from outside and panics if a property that
-//! must hold for all of them does not.
+//! Entry points for the fuzz targets in `tests/fuzz`. Each function feeds arbitrary bytes to a driver as if a
+//! device had sent them, and panics if the driver violates one of its invariants.
 
 pub use crate::agent::fuzz::agent_reply;
 pub use crate::haproxy::fuzz::haproxy_reply;

@@ -1,8 +1,14 @@
-//! Drivers for the devices that fence a host: one module a device kind.
+//! Drivers for fence devices, with one module for each kind of device. A fence device powers a failed host
+//! off, or cuts it off from its storage or network, so that another host can safely take over its workloads.
 //!
-//! A driver carries out one [`DeviceCommand`] and hands back what the device said. It never judges whether a fence succeeded, and it
-//! never repeats by itself what a second time could harm. [`spawn`] gives a device its own task, which keeps its fence
-//! path proven between orders; [`fault`] wraps a device for tests and drills.
+//! A driver executes one [`DeviceCommand`] and returns the device's response. A driver never decides whether
+//! a fence has succeeded, and never repeats a command that could do harm if it took effect twice.
+//!
+//! [`spawn`] runs a driver in its own task, which regularly checks the *fence path*: that the device is
+//! reachable, accepts the login and belongs to the right host. [`fault`] injects failures for tests and
+//! drills.
+//!
+//! Tags that begin with `SAFE` refer to the safety rules in `agent/ARCHITECTURE.md`.
 #![deny(unsafe_code)]
 
 mod access;
@@ -36,7 +42,6 @@ pub mod unverified_tls;
 mod warrant;
 
 use std::future::Future;
-
 use std::time::Duration;
 
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
@@ -47,42 +52,53 @@ pub use actor::{DeviceHandle, FencePathHealth, PathCheckSchedule, spawn};
 pub use secret::Secret;
 pub use warrant::{SendDeadline, Warrant};
 
-/// One device that can fence one host.
+/// How often [`FenceDriver::check_path`] grants a slow device another timeout.
+const MAX_PATH_CHECK_EXTENSIONS: u32 = 3;
+
+/// The driver for one device, which can fence one host.
 pub trait FenceDriver: Send {
-    /// Carries out `command` and ends by the warrant's deadline, whatever the device does. Each copy of a power order is sent
-    /// only if [`Warrant::permit_send`] right before it (SAFE-2); without it the end is [`DeviceError::Cancelled`]. Dropping the future
-    /// cancels it: the device may or may not have taken the command then, and the driver remembers that it might have.
+    /// Executes `command`, and returns by the warrant's deadline even if the device does not answer.
+    ///
+    /// SAFE-2: the driver calls [`Warrant::permit_send`] immediately before each transmission of an off or on
+    /// command, and fails with [`DeviceError::Cancelled`] if permission is denied.
+    ///
+    /// Dropping the future cancels the command. The device may already have received the command by then, and
+    /// the driver takes that into account in later commands.
     fn run(
         &mut self,
         command: DeviceCommand,
         warrant: Warrant,
     ) -> impl Future<Output = Result<DeviceResponse, DeviceError>> + Send;
 
-    /// Counts the steps of a login, or of a search, that a later command need not repeat.
+    /// Counts the completed steps of login and discovery, which a later command does not have to repeat. An
+    /// increase shows that a slow device is making progress.
     fn completed_steps(&self) -> u64 {
         0
     }
 
-    /// Proves the path. That takes several answers, so a device that gets ahead has the time `within` again, up to three more times.
+    /// Checks the fence path. The check takes several round trips, so if it times out after making progress,
+    /// it is retried with a new `timeout`, up to three times.
     fn check_path(
         &mut self,
-        within: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<DeviceResponse, DeviceError>> + Send {
         async move {
-            let mut extensions = 0..3;
+            let mut extensions = 0;
             loop {
-                let before = self.completed_steps();
-                let answer = self.run(DeviceCommand::VerifyPath, (Instant::now() + within).into()).await;
-                let is_slow =
-                    matches!(answer, Err(DeviceError::NoAnswer { .. })) && self.completed_steps() > before;
-                if !is_slow || extensions.next().is_none() {
-                    return answer;
+                let steps_before = self.completed_steps();
+                let result = self.run(DeviceCommand::VerifyPath, (Instant::now() + timeout).into()).await;
+                let timed_out = matches!(result, Err(DeviceError::NoAnswer { .. }));
+                let is_slow_but_progressing = timed_out && self.completed_steps() > steps_before;
+                if !is_slow_but_progressing || extensions == MAX_PATH_CHECK_EXTENSIONS {
+                    return result;
                 }
+                extensions += 1;
             }
         }
     }
 
-    /// Takes leave of the device, as far as it answers by `deadline`. Nothing to do for a driver that holds no session between commands.
+    /// Logs out of the device, and gives up at the deadline. The default does nothing, which suits a driver
+    /// that keeps no session between commands.
     fn close(&mut self, _deadline: Instant) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }

@@ -1,4 +1,7 @@
-//! One run of a program: what it needs on its standard input, a clean environment, an end by the deadline.
+//! Runs external programs, such as fence agents, `ssh` and `virsh`, without blocking the runtime.
+//!
+//! Each program starts with a clean environment and in its own process group. If the caller gives up, for
+//! example at a deadline, the whole group is killed, so that no leftover process can switch a device later.
 
 use std::io;
 use std::path::Path;
@@ -9,17 +12,18 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use zeroize::Zeroizing;
 
-/// Of what a program says, so much is kept; the rest is read and dropped. Metadata of the longest fence agents have some 40 KB.
+/// The number of bytes that are kept from each output stream. Anything beyond that is read and discarded. The
+/// largest known output, the metadata of some fence agents, is about 40 KB.
 pub(crate) const OUTPUT_MAX: usize = 256 * 1024;
 
-/// How a run ended.
+/// The exit status and output of a finished program.
 pub(crate) struct ProcessOutput {
     pub(crate) status: ExitStatus,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-/// A program under way. Dropped, it is killed, with everything that it started.
+/// A running program. Dropping this value kills the program's whole process group.
 pub(crate) struct ChildProcess {
     child: Child,
     group: ProcessGroupGuard,
@@ -28,7 +32,9 @@ pub(crate) struct ChildProcess {
     pub(crate) stderr: Option<ChildStderr>,
 }
 
-/// Starts the program with an environment that holds nothing of ours. SAFE-6: everybody can read `arguments`.
+/// Starts `program` with a clean environment and piped standard streams.
+///
+/// SAFE-6: `arguments` must not contain secrets, because every local user can read them.
 pub(crate) fn start(program: &Path, arguments: &[&str]) -> io::Result<ChildProcess> {
     let mut command = Command::new(program);
     reset_environment(command.as_std_mut());
@@ -41,13 +47,15 @@ pub(crate) fn start(program: &Path, arguments: &[&str]) -> io::Result<ChildProce
         .kill_on_drop(true)
         .spawn()?;
     let group = ProcessGroupGuard::new(child.id());
-    make_ordinary(&child);
-    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    reset_oom_score(&child);
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     Ok(ChildProcess { child, group, stdin, stdout, stderr })
 }
 
 impl ChildProcess {
-    /// Once it has ended by itself, how.
+    /// Waits for the program to exit. Once it has exited, dropping `self` no longer kills its process group.
     pub(crate) async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await;
         self.group.disarm();
@@ -55,47 +63,53 @@ impl ChildProcess {
     }
 }
 
-/// Runs the program to its end. Dropping the future kills it, with everything that it started. SAFE-6: everybody can read
-/// `arguments`; a secret goes into `input`.
+/// Runs `program` to completion, with `input` on its standard input. Dropping the future kills the program's
+/// whole process group.
+///
+/// SAFE-6: pass secrets in `input`, because every local user can read `arguments`.
 pub(crate) async fn run(
     program: &Path,
     arguments: &[&str],
     input: &Zeroizing<Vec<u8>>,
 ) -> io::Result<ProcessOutput> {
-    let mut running = start(program, arguments)?;
-    let (stdin, stdout, stderr) = (running.stdin.take(), running.stdout.take(), running.stderr.take());
-    let feed = async {
+    let mut child = start(program, arguments)?;
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
+    let write_input = async {
         if let Some(mut stdin) = stdin {
-            // One that does not read to the end says so by its exit status.
+            // A write error means that the program has stopped reading. The exit status shows whether it has
+            // failed.
             drop(stdin.write_all(input).await);
         }
     };
-    let ((), output, errors, status) =
-        tokio::join!(feed, read_text(stdout), read_text(stderr), running.wait());
-    Ok(ProcessOutput { status: status?, stdout: output, stderr: errors })
+    let ((), stdout, stderr, status) =
+        tokio::join!(write_input, read_text(stdout), read_text(stderr), child.wait());
+    Ok(ProcessOutput { status: status?, stdout, stderr })
 }
 
-/// This process is spared by the out-of-memory killer; what it starts is not.
-fn make_ordinary(child: &Child) {
-    let Some(id) = child.id() else { return };
-    if let Err(error) = std::fs::write(format!("/proc/{id}/oom_score_adj"), "0") {
+/// Resets the child's OOM score adjustment, so that it does not inherit this process's protection from the
+/// out-of-memory killer.
+fn reset_oom_score(child: &Child) {
+    let Some(pid) = child.id() else { return };
+    if let Err(error) = std::fs::write(format!("/proc/{pid}/oom_score_adj"), "0") {
         tracing::debug!(%error, "cannot reset the out-of-memory priority of a program");
     }
 }
 
-/// All that it says.
+/// Reads `stream` until it ends or fails, and returns the first [`OUTPUT_MAX`] bytes as text.
 pub(crate) async fn read_text(stream: Option<impl AsyncRead + Unpin>) -> String {
     let Some(mut stream) = stream else { return String::new() };
-    let mut kept = Vec::new();
+    let mut output = Vec::new();
     let mut buffer = [0; 4096];
-    while let Ok(read @ 1..) = stream.read(&mut buffer).await {
-        let room = OUTPUT_MAX.saturating_sub(kept.len());
-        kept.extend(buffer.iter().take(read.min(room)));
+    while let Ok(len @ 1..) = stream.read(&mut buffer).await {
+        let room = OUTPUT_MAX.saturating_sub(output.len());
+        output.extend(buffer.iter().take(len.min(room)));
     }
-    String::from_utf8_lossy(&kept).into_owned()
+    String::from_utf8_lossy(&output).into_owned()
 }
 
-/// How a program ended, in words.
+/// Describes an exit status for an error message.
 pub(crate) fn describe_exit(status: ExitStatus) -> String {
     match status.code() {
         Some(code) => format!("exit status {code}"),

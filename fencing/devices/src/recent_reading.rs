@@ -1,14 +1,18 @@
-//! The reading that a driver has just taken. An order that follows it at once need not ask the same again.
+//! Briefly caches a driver's last reading, so that a power command that follows immediately does not have to
+//! query the device again.
 //!
-//! It serves one order, and is never handed out as a reading: each [`palisade_ladder::DeviceCommand::Read`] asks the device (SAFE-4).
+//! SAFE-4: a cached reading is used by at most one power command, and is never returned to the caller. Every
+//! [`palisade_ladder::DeviceCommand::Read`] queries the device.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Long enough for the journal to record the order that follows a reading.
-const AGE_MAX: Duration = Duration::from_secs(1);
+/// How long a reading stays usable. This covers the time that the caller needs to write the next command to
+/// its audit log.
+const MAX_AGE: Duration = Duration::from_secs(1);
 
+/// The last reading, if there is one, and the time at which it was taken.
 pub(crate) struct RecentReading<T>(Option<(Instant, T)>);
 
 impl<T> RecentReading<T> {
@@ -16,14 +20,15 @@ impl<T> RecentReading<T> {
         Self(None)
     }
 
-    /// `None`: the reading has failed.
+    /// Stores a new reading. After a failed reading, pass `None` to discard the previous one.
     pub(crate) fn set(&mut self, reading: Option<T>) {
         self.0 = reading.map(|reading| (Instant::now(), reading));
     }
 
+    /// Removes the reading, and returns it if it is still recent enough.
     pub(crate) fn take(&mut self) -> Option<T> {
-        let (at, reading) = self.0.take()?;
-        (at.elapsed() <= AGE_MAX).then_some(reading)
+        let (read_at, reading) = self.0.take()?;
+        if read_at.elapsed() <= MAX_AGE { Some(reading) } else { None }
     }
 }
 
@@ -32,7 +37,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn safe_4_a_reading_serves_one_order_and_only_at_once() {
+    async fn safe_4_a_reading_can_be_taken_once_and_expires() {
         let mut recent = RecentReading::empty();
         recent.set(Some(1));
         assert_eq!((recent.take(), recent.take()), (Some(1), None));
@@ -40,7 +45,7 @@ mod tests {
         recent.set(None);
         assert_eq!(recent.take(), None);
         recent.set(Some(3));
-        tokio::time::advance(AGE_MAX + Duration::from_millis(1)).await;
+        tokio::time::advance(MAX_AGE + Duration::from_millis(1)).await;
         assert_eq!(recent.take(), None);
     }
 }

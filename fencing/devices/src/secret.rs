@@ -1,40 +1,42 @@
-//! A secret of a device: a password or a key. It is wiped when dropped and never printed (SAFE-6).
+//! Holds the passwords and keys of fence devices. A secret is wiped from memory when it is dropped, and is
+//! never printed (SAFE-6).
 
 use core::fmt;
 
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-/// Bytes that only a device may see.
+/// A password or key for a fence device.
 #[derive(Clone)]
 pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
-    /// Takes the bytes over; the caller wipes its own copies.
+    /// Takes ownership of `bytes`. The caller is responsible for wiping any other copies.
     #[must_use]
     pub fn new(bytes: Vec<u8>) -> Self {
         Self(Zeroizing::new(bytes))
     }
 
-    /// The bytes themselves, for the driver that sends a proof of them.
+    /// Returns the raw bytes, for a driver that authenticates with them.
     pub(crate) fn expose(&self) -> &[u8] {
         &self.0
     }
 
-    /// How many bytes it has.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is nothing in it.
+    /// Returns whether the secret is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// In constant time for secrets of one length; for a reload that asks whether anything changed.
+/// Lets a configuration reload detect a changed secret. Secrets of equal length are compared in constant
+/// time.
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
         self.expose().ct_eq(other.expose()).into()
@@ -45,7 +47,8 @@ impl Eq for Secret {}
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)") // SAFE-6: not even its length
+        // SAFE-6: the output reveals nothing about the secret, not even its length.
+        f.write_str("Secret(..)")
     }
 }
 
@@ -55,7 +58,7 @@ mod tests {
 
     #[test]
     fn safe_6_a_secret_is_not_printed() {
-        let shown = format!("{:?}", Secret::new(b"hunter2".to_vec()));
-        assert_eq!(shown, "Secret(..)");
+        let printed = format!("{:?}", Secret::new(b"hunter2".to_vec()));
+        assert_eq!(printed, "Secret(..)");
     }
 }

@@ -1,9 +1,11 @@
-//! A BMC as the source of its own host's sensors. These connections are apart from those of a fence, and cannot switch power.
+//! Lets a host read its hardware sensors from its own management controller (BMC) over the network.
+//!
+//! The types here wrap the fence drivers, but use separate connections and offer no power commands.
 
 use std::time::Duration;
 
 use ipmi_rs_core::connection::Message;
-use palisade_config::{Device as Configured, DeviceKind};
+use palisade_config::{Device, DeviceKind};
 use palisade_ladder::DeviceError;
 use tokio::time::{Instant, timeout};
 
@@ -11,80 +13,84 @@ use crate::access::DeviceSettings as _;
 use crate::warrant::no_answer;
 use crate::{DriverContext, FenceDriver as _, ipmi, redfish};
 
-/// A BMC that has not been asked anything yet.
+/// A client for a BMC. The client connects when it is first used.
 pub enum RemoteBmc {
-    /// By IPMI over LAN.
+    /// A client that uses IPMI over LAN.
     Ipmi(Box<IpmiSensors>),
-    /// By Redfish.
+    /// A client that uses Redfish.
     Redfish(Box<RedfishSensors>),
 }
 
-/// A session of its own with a BMC that has shown the configured GUID.
+/// Reads sensors in a separate IPMI session, after verifying that the BMC has the configured GUID.
 pub struct IpmiSensors(ipmi::IpmiDriver);
 
-/// A Redfish service, with one session of its own for all requests. If that session is the service's last free one, a fence still logs in,
-/// with user and password in each request.
+/// Reads sensors in a separate Redfish session. Fencing still works if this was the last free session,
+/// because the fence driver then falls back to basic authentication.
 pub struct RedfishSensors(redfish::RedfishDriver);
 
-/// Reads the secrets of a device. `None`: it is not a BMC.
-pub fn open(device: &Configured, around: &DriverContext<'_>) -> Option<Result<RemoteBmc, String>> {
+/// Loads the secrets of `device` and creates a client for it. Returns `None` if the device is not a BMC.
+pub fn open(device: &Device, context: &DriverContext<'_>) -> Option<Result<RemoteBmc, String>> {
     if let DeviceKind::Ipmi(settings) = &device.kind {
-        return Some(
-            settings
-                .driver_config(around)
-                .map(|config| RemoteBmc::Ipmi(Box::new(IpmiSensors(ipmi::IpmiDriver::new(config))))),
-        );
+        return Some(settings.driver_config(context).map(open_ipmi));
     }
-    let DeviceKind::Redfish(settings) = &device.kind else { return None };
-    let open = |config: redfish::RedfishConfig| {
-        RemoteBmc::Redfish(Box::new(RedfishSensors(redfish::RedfishDriver::new(config.for_sensors()))))
-    };
-    Some(settings.driver_config(around).map(open))
+    if let DeviceKind::Redfish(settings) = &device.kind {
+        return Some(settings.driver_config(context).map(open_redfish));
+    }
+    None
+}
+
+fn open_ipmi(config: ipmi::IpmiConfig) -> RemoteBmc {
+    RemoteBmc::Ipmi(Box::new(IpmiSensors(ipmi::IpmiDriver::new(config))))
+}
+
+fn open_redfish(config: redfish::RedfishConfig) -> RemoteBmc {
+    RemoteBmc::Redfish(Box::new(RedfishSensors(redfish::RedfishDriver::new(config.for_sensors()))))
 }
 
 impl IpmiSensors {
-    /// The completion code and the data of the answer. `lun` is the logical unit of a sensor.
+    /// Sends `request` to the logical unit `lun` of the BMC. Returns the completion code and the data of the
+    /// response.
     ///
     /// # Errors
-    /// The login fails, or no answer comes in time.
+    /// Fails if the login fails, or if no response arrives in time.
     pub async fn query(
         &mut self,
-        question: &Message,
+        request: &Message,
         lun: u8,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<(u8, Vec<u8>), DeviceError> {
-        timeout(within, self.0.query_lun(question, lun)).await.map_err(|_| no_answer(within))?
+        timeout(time_limit, self.0.query_lun(request, lun)).await.map_err(|_| no_answer(time_limit))?
     }
 
-    /// Gives the session back.
-    pub async fn close(&mut self, within: Duration) {
-        self.0.close(Instant::now() + within).await;
+    /// Logs out, which frees the session on the BMC.
+    pub async fn close(&mut self, time_limit: Duration) {
+        self.0.close(Instant::now() + time_limit).await;
     }
 }
 
 impl RedfishSensors {
-    /// The path of the system that has the configured identity.
+    /// Returns the path of the `ComputerSystem` resource that has the configured identity.
     ///
     /// # Errors
-    /// The login fails, no system has that identity, or no answer comes in time.
-    pub async fn find_system_path(&mut self, within: Duration) -> Result<String, DeviceError> {
-        timeout(within, self.0.find_system_path()).await.map_err(|_| no_answer(within))?
+    /// Fails if the login fails, if no system has that identity, or if no response arrives in time.
+    pub async fn find_system_path(&mut self, time_limit: Duration) -> Result<String, DeviceError> {
+        timeout(time_limit, self.0.find_system_path()).await.map_err(|_| no_answer(time_limit))?
     }
 
-    /// A resource. `None`: the service does not have it.
+    /// Fetches the resource at `path`. Returns `None` if the resource does not exist.
     ///
     /// # Errors
-    /// Any other refusal, or no answer in time.
+    /// Fails if the BMC rejects the request for any other reason, or if no response arrives in time.
     pub async fn get(
         &mut self,
         path: &str,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<Option<serde_json::Value>, DeviceError> {
-        timeout(within, self.0.read_resource(path)).await.map_err(|_| no_answer(within))?
+        timeout(time_limit, self.0.read_resource(path)).await.map_err(|_| no_answer(time_limit))?
     }
 
-    /// Gives the session back.
-    pub async fn close(&mut self, within: Duration) {
-        self.0.close(Instant::now() + within).await;
+    /// Logs out, which frees the session on the BMC.
+    pub async fn close(&mut self, time_limit: Duration) {
+        self.0.close(Instant::now() + time_limit).await;
     }
 }

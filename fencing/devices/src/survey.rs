@@ -1,12 +1,14 @@
-//! Reads a device once for `palisade check hardware`, and keeps what a BMC says about itself. No order is sent.
+//! Queries a fence device once for `palisade check hardware`, without switching anything.
 //!
-//! A transcript has only answers that name no machine. [`SurveyTranscript::replay`] reads them with the driver's own functions, so a transcript in
-//! `tests/transcripts` keeps the driver right for a BMC that we do not have.
+//! If the device is a server's management controller (BMC), the survey also records a *transcript*: the BMC's
+//! responses about its model and capabilities, without anything that identifies the machine. Transcripts from
+//! real hardware go into `tests/transcripts`, where [`SurveyTranscript::replay`] tests the drivers against
+//! BMCs that the developers do not own.
 
 use std::pin::Pin;
 use std::time::Duration;
 
-use palisade_config::{Device as Configured, DeviceKind};
+use palisade_config::{Device, DeviceKind};
 use palisade_ladder::{DeviceError, DeviceReading, DeviceResponse};
 use serde::{Deserialize, Serialize};
 use tokio::time::{self, Instant};
@@ -14,44 +16,44 @@ use tokio::time::{self, Instant};
 use crate::access::DeviceSettings as _;
 use crate::{DeviceAccess, DriverContext, FenceDriver, ipmi, redfish};
 
-/// For all questions after the proof, and again for the end of the session.
-const QUESTIONS: Duration = Duration::from_secs(15);
+/// The time limit for collecting a transcript. The logout afterwards has the same limit.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The result of reading one device.
+/// The result of surveying one device.
 #[derive(Debug)]
 pub struct DeviceSurvey {
-    /// Its answer to a proof.
+    /// The result of checking the login and the device's identity.
     pub answer: Result<DeviceResponse, DeviceError>,
-    /// How long that took, with the login.
+    /// The duration of that check, including the login.
     pub duration: Duration,
-    /// Only a BMC has one, and only after a login.
+    /// The transcript, if the device is a BMC and the login has succeeded.
     pub transcript: Option<SurveyTranscript>,
 }
 
-/// The answers of a BMC, and what they mean.
+/// The recorded responses of a BMC, and the driver's interpretation of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SurveyTranscript {
-    /// What the driver has made of the answers.
+    /// The driver's interpretation at the time of the recording.
     #[serde(rename = "findings")]
     pub description: BmcDescription,
-    /// The answers.
+    /// The raw responses.
     pub answers: SurveyAnswers,
 }
 
-/// The answers by protocol.
+/// The raw responses of a BMC.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SurveyAnswers {
-    /// Of a device of kind `ipmi`.
+    /// The responses over IPMI.
     Ipmi(ipmi::IpmiAnswers),
-    /// Of a device of kind `redfish`.
+    /// The responses over Redfish.
     Redfish(Box<redfish::RedfishAnswers>),
 }
 
-/// What a BMC says about itself. A text that it does not tell is empty.
+/// What a BMC reports about itself. A string is empty if the BMC does not report that value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BmcDescription {
-    /// A name, or with IPMI a private enterprise number of IANA.
+    /// The manufacturer's name or, for IPMI, its IANA private enterprise number.
     pub maker: String,
     /// The model of the server or of the BMC.
     pub product: String,
@@ -59,20 +61,20 @@ pub struct BmcDescription {
     pub firmware: String,
     /// The protocol with its version.
     pub protocol: String,
-    /// The power of its host. `None`: the driver cannot read the answer.
+    /// The power state of the host, or `None` if the driver cannot parse the response.
     #[serde(rename = "reads")]
     pub power_reading: Option<DeviceReading>,
-    /// What an administrator should know.
+    /// Warnings and hints for the administrator.
     pub notes: Vec<String>,
 }
 
 impl SurveyTranscript {
-    fn of(answers: SurveyAnswers) -> Self {
-        let unread = Self { description: BmcDescription::default(), answers };
-        Self { description: unread.replay(), ..unread }
+    fn from_answers(answers: SurveyAnswers) -> Self {
+        let undescribed = Self { description: BmcDescription::default(), answers };
+        Self { description: undescribed.replay(), ..undescribed }
     }
 
-    /// What the present driver makes of the answers.
+    /// Interprets the recorded responses with the current version of the driver.
     #[must_use]
     pub fn replay(&self) -> BmcDescription {
         match &self.answers {
@@ -84,45 +86,50 @@ impl SurveyTranscript {
 
 /// A driver that can ask its BMC about itself.
 pub(crate) trait BmcSurveyor: FenceDriver {
-    /// Leaves out the questions that have no answer by `deadline`.
+    /// Queries the BMC, and omits the responses that have not arrived by `deadline`.
     async fn collect_answers(&mut self, deadline: Instant) -> SurveyAnswers;
 }
 
-/// Reads the secrets of a device. The result reads the device.
+/// Loads the secrets of `device`, and returns a future that surveys the device.
 ///
 /// # Errors
-/// Those of [`DeviceAccess::new`].
+/// Fails in the same cases as [`DeviceAccess::new`].
 pub fn survey_device(
-    device: &Configured,
-    around: &DriverContext<'_>,
+    device: &Device,
+    context: &DriverContext<'_>,
 ) -> Result<Pin<Box<dyn Future<Output = DeviceSurvey>>>, String> {
-    let within = Duration::from_millis(device.answer_timeout.0);
+    let timeout = Duration::from_millis(device.answer_timeout.0);
     if let DeviceKind::Ipmi(settings) = &device.kind {
-        return Ok(Box::pin(of_bmc(ipmi::IpmiDriver::new(settings.driver_config(around)?), within)));
+        return Ok(Box::pin(survey_bmc(ipmi::IpmiDriver::new(settings.driver_config(context)?), timeout)));
     }
     if let DeviceKind::Redfish(settings) = &device.kind {
-        return Ok(Box::pin(of_bmc(redfish::RedfishDriver::new(settings.driver_config(around)?), within)));
+        return Ok(Box::pin(survey_bmc(
+            redfish::RedfishDriver::new(settings.driver_config(context)?),
+            timeout,
+        )));
     }
-    let access = DeviceAccess::new(device, around)?;
+    let access = DeviceAccess::new(device, context)?;
     Ok(Box::pin(async move {
-        let begun = Instant::now();
-        DeviceSurvey { answer: access.check_path(within).await, duration: begun.elapsed(), transcript: None }
+        let started = Instant::now();
+        let answer = access.check_path(timeout).await;
+        DeviceSurvey { answer, duration: started.elapsed(), transcript: None }
     }))
 }
 
-async fn of_bmc(mut bmc: impl BmcSurveyor, within: Duration) -> DeviceSurvey {
-    let begun = Instant::now();
-    let answer = bmc.check_path(within).await;
-    let took = begun.elapsed();
-    // A BMC locks an account after some wrong logins. An answer that the driver cannot read is what a transcript is for.
-    let has_login = matches!(answer, Ok(_) | Err(DeviceError::MalformedResponse { .. }));
-    let transcript = if has_login {
-        Some(SurveyTranscript::of(bmc.collect_answers(Instant::now() + QUESTIONS).await))
+async fn survey_bmc(mut bmc: impl BmcSurveyor, timeout: Duration) -> DeviceSurvey {
+    let started = Instant::now();
+    let answer = bmc.check_path(timeout).await;
+    let duration = started.elapsed();
+    // Do not continue after a failed login, because a BMC locks an account after a few attempts. Do continue
+    // after a malformed response, because a transcript is most useful in that case.
+    let is_logged_in = matches!(answer, Ok(_) | Err(DeviceError::MalformedResponse { .. }));
+    let transcript = if is_logged_in {
+        Some(SurveyTranscript::from_answers(bmc.collect_answers(Instant::now() + SURVEY_TIMEOUT).await))
     } else {
         None
     };
-    drop(time::timeout(QUESTIONS, bmc.close(Instant::now() + QUESTIONS)).await);
-    DeviceSurvey { answer, duration: took, transcript }
+    drop(time::timeout(SURVEY_TIMEOUT, bmc.close(Instant::now() + SURVEY_TIMEOUT)).await);
+    DeviceSurvey { answer, duration, transcript }
 }
 
 #[cfg(test)]

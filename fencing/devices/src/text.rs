@@ -1,9 +1,10 @@
-//! Makes text from a device safe to show.
+//! Makes untrusted text from a device safe to include in messages and logs.
 
-/// The most characters of them that are passed on.
+/// The maximum length of sanitised text, in characters.
 pub(crate) const MAX_TEXT_CHARS: usize = 200;
 
-/// Short, and without what would act on a terminal.
+/// Truncates `text`, and replaces control characters with spaces so that the text cannot manipulate a
+/// terminal.
 pub(crate) fn sanitize(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_TEXT_CHARS).collect()
 }

@@ -1,4 +1,5 @@
-//! TLS with a server whose identity does not matter, or is not known yet. Never send a secret through it.
+//! Opens TLS connections without verifying the server's certificate, for cases where the server's identity
+//! does not matter or is not known yet. Never send a secret over such a connection.
 
 use std::io;
 use std::sync::Arc;
@@ -11,27 +12,28 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Begins TLS, and accepts any certificate. `name` is a host name, by which a server may choose its service, or an address.
+/// Performs the TLS handshake and accepts any certificate. `name` is an IP address, or a host name that is
+/// sent to the server as the server name indication (SNI).
 ///
 /// # Errors
-/// The name is not valid, or the handshake fails.
+/// Fails if the name is invalid or the handshake fails.
 pub async fn connect(stream: TcpStream, name: &str) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
+    let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Unknown(provider)))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
         .with_no_client_auth();
-    TlsConnector::from(Arc::new(client)).connect(name, stream).await
+    TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }
 
-/// Accepts every certificate whose key the service has.
+/// Accepts any certificate, but still checks that the server holds the matching private key.
 #[derive(Debug)]
-struct Unknown(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Unknown {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -47,18 +49,18 @@ impl ServerCertVerifier for Unknown {
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, signed, &self.0.signature_verification_algorithms)
+        verify_tls12_signature(message, cert, signature, &self.0.signature_verification_algorithms)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, signed, &self.0.signature_verification_algorithms)
+        verify_tls13_signature(message, cert, signature, &self.0.signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -1,4 +1,9 @@
-//! How long a command may be carried out: to its deadline, and a power order only while whoever gave it may give it.
+//! Limits the time during which a driver may execute a command.
+//!
+//! A host may fence another host only while it has a quorum, that is, while it belongs to the majority of the
+//! cluster. The quorum can be lost while a driver is still logging in or retransmitting. Each command
+//! therefore comes with a [`Warrant`], which the driver checks immediately before it transmits an off or on
+//! command.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,11 +14,14 @@ use palisade_os::time::duration_ms;
 use palisade_proto::Incarnation;
 use tokio::time::{self, Instant};
 
-/// Longer than any datagram lives on a management network. After this time, no copy of an earlier order can still take effect.
+/// An upper bound on the time that a datagram can spend in a management network. After this time, a delayed
+/// duplicate of an earlier command can no longer take effect.
 pub(crate) const DATAGRAM_LIFETIME: Duration = Duration::from_secs(2);
 
-/// Until when whoever gave an order may still give it, on their own clock. Clones share one instant: the giver moves it
-/// while the order is under way, and the driver looks at it right before each copy that it sends.
+/// The time until which a command may be sent, on the caller's clock.
+///
+/// Clones share their state. The caller keeps extending the deadline while it has a quorum, and the driver
+/// checks the deadline before each transmission.
 #[derive(Clone, Debug)]
 pub struct SendDeadline {
     until_us: Arc<AtomicU64>,
@@ -22,47 +30,51 @@ pub struct SendDeadline {
 }
 
 impl SendDeadline {
-    /// Holds until `until_us`, as `now_us` counts.
+    /// Creates a deadline at `until_us` microseconds on the clock that `now_us` reads.
     #[must_use]
     pub fn new(until_us: u64, now_us: fn() -> u64) -> Self {
         Self { until_us: Arc::new(AtomicU64::new(until_us)), now_us, was_used: Arc::default() }
     }
 
-    /// Holds until `until_us` from now on: renewed, or cut short.
+    /// Moves the deadline to `until_us`, which may be earlier or later than before.
     pub fn set(&self, until_us: u64) {
         self.until_us.store(until_us, Ordering::Release);
     }
 
-    /// Over, at once.
+    /// Makes the deadline expire immediately.
     pub fn expire(&self) {
         self.set(0);
     }
 
-    /// Whether it holds now.
+    /// Returns whether the deadline is still in the future.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         (self.now_us)() < self.until_us.load(Ordering::Acquire)
     }
 
-    /// Whether a driver was ever allowed to send the order. Drivers ask before each transmission, so otherwise nothing has been sent.
+    /// Returns whether a driver was ever permitted to send the command. Drivers ask before each transmission,
+    /// so `false` guarantees that the command was never sent.
     #[must_use]
     pub fn was_used(&self) -> bool {
         self.was_used.load(Ordering::Acquire)
     }
 }
 
-/// How long one command may be carried out.
+/// The conditions under which a driver may execute one command.
 #[derive(Clone, Debug)]
 pub struct Warrant {
-    /// When to give up.
+    /// The time at which the driver gives up.
     pub deadline: Instant,
-    /// A power order is put on the wire only while this holds. A reading needs none; nor does an order given by hand.
+    /// The time until which an off or on command may be sent. `None` for commands that need no quorum, such
+    /// as readings and an operator's manual commands.
     pub send_deadline: Option<SendDeadline>,
-    /// The life that an order is about, for devices that tell lives apart.
+    /// The incarnation (one run of a host, until it reboots or its agent stops) that the command is aimed at.
+    /// Only devices that distinguish incarnations use this field.
     pub target_incarnation: Option<Incarnation>,
-    /// Whether other hosts of the cluster are members already, and use what is shared.
+    /// Whether other hosts have already joined the cluster, and so may be using the shared disks.
     pub has_other_members: bool,
-    /// The lives that must keep their access to shared disks, this one among them. Empty until this host is a member.
+    /// The incarnations that must keep their access to the shared disks, including that of this host. Empty
+    /// until this host has joined the cluster.
     pub protected_writers: Vec<Incarnation>,
 }
 
@@ -79,8 +91,10 @@ impl From<Instant> for Warrant {
 }
 
 impl Warrant {
-    /// Whether a power order may be put on the wire now. A timer around the order does not say so: a thawed process sees
-    /// an old answer before it sees that its time is over.
+    /// Returns whether an off or on command may be transmitted now. If so, marks the send deadline as used.
+    ///
+    /// A timeout around the whole command cannot replace this check: a process that was suspended may handle
+    /// a buffered response, and send the next packet, before it notices that its timer has expired.
     #[must_use]
     pub fn permit_send(&self) -> bool {
         let is_valid = self.is_valid();
@@ -91,22 +105,23 @@ impl Warrant {
     }
 
     fn is_valid(&self) -> bool {
-        // SAFE-2: neither past the deadline nor without a quorum.
+        // SAFE-2: nothing may be sent after the deadline, or after the quorum was lost.
         Instant::now() < self.deadline && self.is_authorized()
     }
 
-    /// Checks the warrant before a driver connects or logs in for an order. This does not allow it to send the order.
+    /// Fails if the warrant has expired, so that the driver does not log in needlessly. The driver must still
+    /// call [`Self::check`] before it sends the command.
     pub(crate) fn check_before_login(&self) -> Result<(), DeviceError> {
         if self.is_valid() { Ok(()) } else { Err(DeviceError::Cancelled) }
     }
 
-    /// Checks the warrant right before a power order is sent.
+    /// Fails unless an off or on command may be transmitted now.
     pub(crate) fn check(&self) -> Result<(), DeviceError> {
-        // SAFE-2
+        // SAFE-2: drivers call this immediately before each transmission.
         if self.permit_send() { Ok(()) } else { Err(DeviceError::Cancelled) }
     }
 
-    /// Checks the warrant at the beginning of a command. A command that orders nothing needs none.
+    /// Fails if `command` would switch something and the warrant has expired. Read-only commands always pass.
     pub(crate) fn check_for(&self, command: DeviceCommand) -> Result<(), DeviceError> {
         match command {
             DeviceCommand::Off | DeviceCommand::On => self.check_before_login(),
@@ -114,7 +129,7 @@ impl Warrant {
         }
     }
 
-    /// What `work` comes to, or silence once the deadline has passed.
+    /// Runs `work`, and fails with [`DeviceError::NoAnswer`] if the deadline passes first.
     pub(crate) async fn run_until_deadline<T>(
         &self,
         work: impl Future<Output = Result<T, DeviceError>>,
@@ -123,18 +138,18 @@ impl Warrant {
         time::timeout_at(self.deadline, work).await.unwrap_or_else(|_| Err(no_answer_since(started)))
     }
 
-    /// Whether the order may still be given, whatever its deadline.
+    /// Returns whether the send deadline, if there is one, is still valid. Ignores [`Self::deadline`].
     pub(crate) fn is_authorized(&self) -> bool {
         self.send_deadline.as_ref().is_none_or(SendDeadline::is_valid)
     }
 }
 
-/// Nothing has answered since `started`.
+/// Returns the error for a device that has not answered since `started`.
 pub(crate) fn no_answer_since(started: Instant) -> DeviceError {
     no_answer(started.elapsed())
 }
 
-/// Nothing has answered for `waited`.
+/// Returns the error for a device that has not answered within `waited`.
 pub(crate) fn no_answer(waited: Duration) -> DeviceError {
     DeviceError::NoAnswer { waited_ms: duration_ms(waited) }
 }
@@ -144,7 +159,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn safe_2_a_warrant_ends_with_its_deadline_and_with_the_quorum_and_is_renewed_from_outside() {
+    async fn safe_2_sending_is_permitted_only_while_both_deadlines_are_in_the_future() {
         let send_deadline = SendDeadline::new(1001, || 1000);
         let deadline = Instant::now() + Duration::from_secs(1);
         let warrant = Warrant { send_deadline: Some(send_deadline.clone()), ..deadline.into() };
