@@ -1,5 +1,8 @@
-//! One visitor at a time at each address: many power strips let one user in, and the next one is told that they are busy. A proof
-//! makes room for an order.
+//! Ensures that only one fence agent at a time talks to the device at a given address.
+//!
+//! Several hosts can share one device, such as a power strip, and many of these devices reject a second login
+//! while one is active. The lock has two priorities. The commands of a fence (off, on and read) go first, and
+//! a periodic check of the device has to release the lock as soon as such a command is waiting.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -7,78 +10,81 @@ use std::sync::{Arc, Mutex, Weak};
 use palisade_os::sync::lock;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
-/// The lines of this process, by address.
-static LINES: Mutex<BTreeMap<String, Weak<AddressLock>>> = Mutex::new(BTreeMap::new());
+/// All locks of this process, by device address.
+static LOCKS: Mutex<BTreeMap<String, Weak<AddressLock>>> = Mutex::new(BTreeMap::new());
 
-/// Those who want to speak with one address.
+/// The lock that all drivers for one device address share.
 pub(super) struct AddressLock {
-    free: Semaphore,
-    orders: watch::Sender<usize>,
+    semaphore: Semaphore,
+    /// The number of commands that hold the lock or are waiting for it.
+    pending_commands: watch::Sender<usize>,
 }
 
-/// The right to speak, until it is dropped.
-pub(super) struct Turn<'l>(#[allow(dead_code, reason = "held")] SemaphorePermit<'l>);
+/// Exclusive access to the device, which is released on drop.
+pub(super) struct AddressGuard<'a>(#[allow(dead_code, reason = "held")] SemaphorePermit<'a>);
 
-/// An order is told of until it has ended.
-struct Waiting<'l>(&'l AddressLock);
+/// Decrements the number of pending commands on drop, so that the count stays right if a command is
+/// cancelled.
+struct PendingCommand<'a>(&'a AddressLock);
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingCommand<'_> {
     fn drop(&mut self) {
-        self.0.orders.send_modify(|orders| *orders -= 1);
+        self.0.pending_commands.send_modify(|count| *count -= 1);
     }
 }
 
 impl AddressLock {
     fn new() -> Arc<Self> {
-        Arc::new(Self { free: Semaphore::new(1), orders: watch::Sender::new(0) })
+        Arc::new(Self { semaphore: Semaphore::new(1), pending_commands: watch::Sender::new(0) })
     }
 
-    /// That of an address; a line of its own for an agent that has none.
+    /// Returns the shared lock for `address`. A fence agent without an address gets a private lock.
     pub(super) fn for_address(address: Option<String>) -> Arc<Self> {
         let Some(address) = address else { return Self::new() };
-        let mut lines = lock(&LINES);
-        lines.retain(|_, line| line.strong_count() > 0);
-        if let Some(line) = lines.get(&address).and_then(Weak::upgrade) {
-            return line;
+        let mut locks = lock(&LOCKS);
+        locks.retain(|_, entry| entry.strong_count() > 0);
+        if let Some(existing) = locks.get(&address).and_then(Weak::upgrade) {
+            return existing;
         }
-        let line = Self::new();
-        lines.insert(address, Arc::downgrade(&line));
-        line
+        let created = Self::new();
+        locks.insert(address, Arc::downgrade(&created));
+        created
     }
 
-    /// Does `work` as soon as the one before has ended; a proof ends at once.
-    pub(super) async fn run_order<T>(&self, work: impl Future<Output = T>) -> T {
-        self.orders.send_modify(|orders| *orders += 1);
-        let _waiting = Waiting(self);
-        let _turn = self.turn().await;
-        work.await
+    /// Runs `command` while holding the lock. Waits for earlier commands, and signals a running check to
+    /// stop.
+    pub(super) async fn run_command<T>(&self, command: impl Future<Output = T>) -> T {
+        self.pending_commands.send_modify(|count| *count += 1);
+        let _pending = PendingCommand(self);
+        let _guard = self.acquire().await;
+        command.await
     }
 
-    /// For a proof, once no order wants to go first.
-    pub(super) async fn lock_for_check(&self) -> Turn<'_> {
+    /// Acquires the lock for a periodic check, once no command is pending.
+    pub(super) async fn lock_for_check(&self) -> AddressGuard<'_> {
         loop {
-            self.orders_are(|orders| orders == 0).await;
-            let turn = self.turn().await;
-            if *self.orders.borrow() == 0 {
-                return turn;
+            self.wait_until_count(|count| count == 0).await;
+            let guard = self.acquire().await;
+            if *self.pending_commands.borrow() == 0 {
+                return guard;
             }
         }
     }
 
-    /// An order waits for the proof that is under way.
-    pub(super) async fn wait_for_order(&self) {
-        self.orders_are(|orders| orders > 0).await;
+    /// Completes when a command is pending. A check that holds the lock must then release it.
+    pub(super) async fn wait_for_command(&self) {
+        self.wait_until_count(|count| count > 0).await;
     }
 
-    async fn orders_are(&self, so: impl Fn(usize) -> bool) {
-        // The sender lives as long as this line.
-        let _ = self.orders.subscribe().wait_for(|orders| so(*orders)).await;
+    async fn wait_until_count(&self, condition: impl Fn(usize) -> bool) {
+        // `wait_for` fails only if the sender is dropped, and `self` owns the sender.
+        let _ = self.pending_commands.subscribe().wait_for(|count| condition(*count)).await;
     }
 
-    async fn turn(&self) -> Turn<'_> {
-        match self.free.acquire().await {
-            Ok(permit) => Turn(permit),
-            // Nobody closes it.
+    async fn acquire(&self) -> AddressGuard<'_> {
+        match self.semaphore.acquire().await {
+            Ok(permit) => AddressGuard(permit),
+            // This cannot happen, because the semaphore is never closed.
             Err(_) => std::future::pending().await,
         }
     }

@@ -1,4 +1,8 @@
-//! The device: one agent with its settings, run once for each command.
+//! Implements the fence commands by running a ClusterLabs fence agent, which is an external program.
+//!
+//! The driver writes the action, the options and the secrets to the fence agent's standard input, and
+//! interprets its exit status and output. Before the first off or on command, the driver validates the
+//! options against the fence agent's metadata.
 
 use std::sync::Arc;
 
@@ -15,114 +19,122 @@ use crate::process::{self, ProcessOutput, describe_exit};
 use crate::text::{MAX_TEXT_CHARS, sanitize};
 use crate::{FenceDriver, Warrant};
 
-/// FenceAgentAPI: how `status` ends when the host is off.
+/// The exit status with which the `status` action reports that the host is off.
 const EXIT_OFF: i32 = 2;
-/// What tells a host among others at one device; for people.
-const WHICH: [&str; 6] = ["ip", "ipaddr", "ipport", "plug", "port", "uuid"];
+/// The options that select the device and the host's outlet or VM. Their values are shown to the operator in
+/// place of a device identity.
+const IDENTIFYING_OPTIONS: [&str; 6] = ["ip", "ipaddr", "ipport", "plug", "port", "uuid"];
 
-/// A fence agent.
+/// The driver for one configured fence agent.
 pub struct FenceAgentDriver {
     config: FenceAgentConfig,
-    /// What it says of itself, once it has been asked.
+    /// The fence agent's metadata, which is cached after the first query.
     metadata: Option<FenceAgentMetadata>,
-    line: Arc<AddressLock>,
+    address_lock: Arc<AddressLock>,
 }
 
 impl FenceDriver for FenceAgentDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        let line = Arc::clone(&self.line);
+        let address_lock = Arc::clone(&self.address_lock);
         if command != DeviceCommand::VerifyPath {
-            return warrant.run_until_deadline(line.run_order(self.carry_out(command, &warrant))).await;
+            return warrant
+                .run_until_deadline(address_lock.run_command(self.execute(command, &warrant)))
+                .await;
         }
-        // Its time begins with its turn: others may be proven before.
-        let time = warrant.deadline.saturating_duration_since(Instant::now());
+        // The timeout of a check starts when it gets the lock, because the checks of other hosts on the same
+        // device may be ahead of it. If a command interrupts the check, the check starts over.
+        let timeout = warrant.deadline.saturating_duration_since(Instant::now());
         loop {
-            let _turn = line.lock_for_check().await;
-            let warrant = Warrant { deadline: Instant::now() + time, ..warrant.clone() };
+            let _guard = address_lock.lock_for_check().await;
+            let warrant = Warrant { deadline: Instant::now() + timeout, ..warrant.clone() };
             tokio::select! {
                 biased;
-                () = line.wait_for_order() => {}
-                outcome = warrant.run_until_deadline(self.carry_out(command, &warrant)) => return outcome,
+                () = address_lock.wait_for_command() => {}
+                result = warrant.run_until_deadline(self.execute(command, &warrant)) => return result,
             }
         }
     }
 }
 
 impl FenceAgentDriver {
-    /// An agent that has not been run yet.
+    /// Creates the driver without running the fence agent.
     #[must_use]
     pub fn new(config: FenceAgentConfig) -> Self {
-        let line = AddressLock::for_address(config.address());
-        Self { config, metadata: None, line }
+        let address_lock = AddressLock::for_address(config.address());
+        Self { config, metadata: None, address_lock }
     }
 
-    async fn carry_out(
+    async fn execute(
         &mut self,
         command: DeviceCommand,
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
         match command {
-            DeviceCommand::Read => Ok(DeviceResponse::Reading(self.status().await?)),
-            DeviceCommand::Off => self.order("off", warrant).await,
-            DeviceCommand::On => self.order("on", warrant).await,
+            DeviceCommand::Read => Ok(DeviceResponse::Reading(self.read_status().await?)),
+            DeviceCommand::Off => self.switch("off", warrant).await,
+            DeviceCommand::On => self.switch("on", warrant).await,
             DeviceCommand::VerifyPath => {
-                self.understand().await?;
-                let reads = self.status().await?;
+                self.validate_against_metadata().await?;
+                let reading = self.read_status().await?;
                 Ok(DeviceResponse::PathVerified(VerifiedFencePath {
                     identity: self.identity(),
                     may_fence: true,
-                    reading: reads,
+                    reading,
                 }))
             }
         }
     }
 
-    /// Whether the agent knows every setting that it is given, and can do what a fence needs.
-    async fn understand(&mut self) -> Result<(), DeviceError> {
+    /// Checks that the fence agent knows all configured options, and supports the actions that fencing needs.
+    async fn validate_against_metadata(&mut self) -> Result<(), DeviceError> {
         if self.metadata.is_none() {
-            let ended = self.execute("metadata").await?;
-            if !ended.status.success() {
-                return Err(self.failed("metadata", &ended));
-            }
-            let metadata = FenceAgentMetadata::parse(&ended.stdout);
-            let detail = |error: String| format!("{} metadata: {}", self.config.name(), sanitize(&error));
-            self.metadata =
-                Some(metadata.map_err(|error| DeviceError::MalformedResponse { detail: detail(error) })?);
+            self.metadata = Some(self.query_metadata().await?);
         }
-        let (Some(metadata), name) = (&self.metadata, self.config.name()) else { return Ok(()) };
-        if let Some(unknown) =
-            metadata.unknown_parameter(self.config.settings.options.keys().chain(self.config.secrets.keys()))
-        {
+        let Some(metadata) = &self.metadata else { return Ok(()) };
+        let name = self.config.name();
+        let option_names = self.config.settings.options.keys().chain(self.config.secrets.keys());
+        if let Some(unknown) = metadata.unknown_parameter(option_names) {
             let code = format!(
                 "{name} has no option `{unknown}`. Run `{name} -o metadata` to see the valid options"
             );
             return Err(DeviceError::Refused { code });
         }
-        match metadata.missing_action() {
-            None => Ok(()),
-            Some(action) => Err(DeviceError::Refused {
-                code: format!("{name} does not support the action `{action}`, which fencing needs"),
-            }),
+        if let Some(action) = metadata.missing_action() {
+            let code = format!("{name} does not support the action `{action}`, which fencing needs");
+            return Err(DeviceError::Refused { code });
         }
+        Ok(())
     }
 
-    async fn order(&mut self, action: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
-        // Settings that it does not know could leave it with another host's plug.
-        self.understand().await?;
-        warrant.check()?; // SAFE-2
-        let ended = self.execute(action).await?;
-        if !ended.status.success() {
-            return Err(self.failed(action, &ended));
+    async fn query_metadata(&self) -> Result<FenceAgentMetadata, DeviceError> {
+        let output = self.run_agent("metadata").await?;
+        if !output.status.success() {
+            return Err(self.failure_error("metadata", &output));
         }
-        // How the agents that are built on the common library say it.
-        let already = ended.stdout.lines().any(|line| line.starts_with("Success: Already "));
-        Ok(if already { DeviceResponse::AlreadyInState } else { DeviceResponse::Acknowledged })
+        FenceAgentMetadata::parse(&output.stdout).map_err(|error| DeviceError::MalformedResponse {
+            detail: format!("{} metadata: {}", self.config.name(), sanitize(&error)),
+        })
     }
 
-    async fn status(&mut self) -> Result<DeviceReading, DeviceError> {
-        let ended = self.execute("status").await?;
-        let exit = ended.status.code();
-        match (parse_status(exit, &ended.stdout), exit) {
+    async fn switch(&mut self, action: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
+        // A fence agent ignores unknown options, so a misspelled option could make it switch another host's
+        // outlet.
+        self.validate_against_metadata().await?;
+        // SAFE-2: this host may have lost the right to fence while it waited for the lock or the metadata.
+        warrant.check()?;
+        let output = self.run_agent(action).await?;
+        if !output.status.success() {
+            return Err(self.failure_error(action, &output));
+        }
+        // Fence agents that use ClusterLabs' common library print this line if there was nothing to do.
+        let was_already_in_state = output.stdout.lines().any(|line| line.starts_with("Success: Already "));
+        Ok(if was_already_in_state { DeviceResponse::AlreadyInState } else { DeviceResponse::Acknowledged })
+    }
+
+    async fn read_status(&mut self) -> Result<DeviceReading, DeviceError> {
+        let output = self.run_agent("status").await?;
+        let exit_code = output.status.code();
+        match (parse_status(exit_code, &output.stdout), exit_code) {
             (Some(reading), _) => Ok(reading),
             (None, Some(EXIT_OFF)) => {
                 let detail = format!(
@@ -131,11 +143,11 @@ impl FenceAgentDriver {
                 );
                 Err(DeviceError::MalformedResponse { detail })
             }
-            (None, _) => Err(self.failed("status", &ended)),
+            (None, _) => Err(self.failure_error("status", &output)),
         }
     }
 
-    async fn execute(&self, action: &str) -> Result<ProcessOutput, DeviceError> {
+    async fn run_agent(&self, action: &str) -> Result<ProcessOutput, DeviceError> {
         let mut input = Zeroizing::new(Vec::with_capacity(4096));
         let options =
             self.config.settings.options.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
@@ -152,46 +164,62 @@ impl FenceAgentDriver {
         })
     }
 
-    /// An agent that fails may have done its work all the same.
-    fn failed(&self, action: &str, ended: &ProcessOutput) -> DeviceError {
-        let lines = || ended.stderr.lines().map(str::trim).filter(|line| !line.is_empty());
-        let all = lines().collect::<Vec<_>>().join("; ");
-        // The end of a long story says most.
-        let words =
-            if all.len() <= MAX_TEXT_CHARS { all.as_str() } else { lines().next_back().unwrap_or_default() };
-        let words = if words.is_empty() { "the fence agent gave no reason for the failure" } else { words };
-        // SAFE-6: an agent may repeat what it was given.
-        let told = self.config.secrets.values().any(|secret| holds(ended.stderr.as_bytes(), secret.expose()));
-        let words = if told {
+    /// Builds the error for a failed action. The error is never `Refused`, which would mean that nothing has
+    /// happened, because a fence agent can fail after it has switched the device.
+    fn failure_error(&self, action: &str, output: &ProcessOutput) -> DeviceError {
+        // SAFE-6: a fence agent may echo its input, so its error output is hidden if it contains a secret.
+        let mut secrets = self.config.secrets.values();
+        let reason = if secrets.any(|secret| contains_secret(output.stderr.as_bytes(), secret.expose())) {
             "the reason is not shown, because it contains a secret".to_owned()
         } else {
-            sanitize(words)
+            summarize_stderr(&output.stderr)
         };
-        let how = describe_exit(ended.status);
-        DeviceError::MalformedResponse { detail: format!("{} {action}: {how}: {words}", self.config.name()) }
+        let exit = describe_exit(output.status);
+        DeviceError::MalformedResponse {
+            detail: format!("{} {action}: {exit}: {reason}", self.config.name()),
+        }
     }
 
+    /// Describes the device by the fence agent's name and the options that select the host.
     fn identity(&self) -> DeviceIdentity {
-        let which = WHICH.iter().filter_map(|name| Some((name, self.config.settings.options.get(*name)?)));
-        let which: Vec<String> = which.map(|(name, value)| format!(" {name}={value}")).collect();
-        DeviceIdentity(sanitize(&format!("{}{}", self.config.name(), which.concat())))
+        let options: String = IDENTIFYING_OPTIONS
+            .iter()
+            .filter_map(|name| {
+                let value = self.config.settings.options.get(*name)?;
+                Some(format!(" {name}={value}"))
+            })
+            .collect();
+        DeviceIdentity(sanitize(&format!("{}{options}", self.config.name())))
     }
 }
 
-/// What a `status` that ended so, with that output, reads; nothing if it read nothing.
-pub(super) fn parse_status(exit: Option<i32>, output: &str) -> Option<DeviceReading> {
-    match exit {
+/// Interprets the exit code and output of the `status` action. Returns `None` if they do not show the power
+/// state.
+pub(super) fn parse_status(exit_code: Option<i32>, output: &str) -> Option<DeviceReading> {
+    match exit_code {
         Some(0) => Some(DeviceReading::On),
-        // SAFE-4: shells and interpreters end so, too, when they cannot read the program; off is only what says so.
-        Some(EXIT_OFF) if says_off(output) => Some(DeviceReading::Off),
+        // SAFE-4: shells and interpreters also exit with status 2 if they cannot read a script, so the output
+        // has to confirm that the host is off.
+        Some(EXIT_OFF) if reports_off(output) => Some(DeviceReading::Off),
         Some(_) | None => None,
     }
 }
 
-fn says_off(output: &str) -> bool {
+fn reports_off(output: &str) -> bool {
     output.lines().any(|line| line.trim().eq_ignore_ascii_case("status: off"))
 }
 
-fn holds(text: &[u8], secret: &[u8]) -> bool {
+/// Joins the lines of `stderr`. If the result is too long, returns only the last line, which usually states
+/// the cause.
+fn summarize_stderr(stderr: &str) -> String {
+    let lines: Vec<&str> = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let Some(last_line) = lines.last() else {
+        return "the fence agent gave no reason for the failure".to_owned();
+    };
+    let joined = lines.join("; ");
+    if joined.len() <= MAX_TEXT_CHARS { sanitize(&joined) } else { sanitize(last_line) }
+}
+
+fn contains_secret(text: &[u8], secret: &[u8]) -> bool {
     !secret.is_empty() && text.windows(secret.len()).any(|part| part == secret)
 }

@@ -1,4 +1,4 @@
-//! What a fence agent may say: any bytes.
+//! Fuzzes the parsers for the output of a fence agent.
 
 use palisade_ladder::DeviceReading;
 
@@ -6,20 +6,22 @@ use super::driver::parse_status;
 use super::metadata::FenceAgentMetadata;
 use crate::text::{MAX_TEXT_CHARS, sanitize};
 
-/// Whatever an agent says of itself is read without a panic, and has only the acts that stand in it; whatever its status says, it reads
-/// off only with exit status 2, the first byte, and the words of it, and no words of it act on a terminal.
+/// Treats the first byte as a fence agent's exit code and the rest as its output, and checks that:
+/// - the host reads as off only with exit code 2 and `Status: OFF` in the output,
+/// - the parsed metadata has only actions that appear in the output, and
+/// - an error message is short and free of control characters.
 ///
 /// # Panics
-/// If one of these does not hold.
+/// Panics if one of these properties is violated.
 pub fn agent_reply(bytes: &[u8]) {
-    let Some((exit, output)) = bytes.split_first() else { return };
+    let Some((exit_code, output)) = bytes.split_first() else { return };
     let output = String::from_utf8_lossy(output);
-    match parse_status(Some(i32::from(*exit)), &output) {
+    match parse_status(Some(i32::from(*exit_code)), &output) {
         Some(DeviceReading::Off) => {
-            assert!(*exit == 2 && output.to_ascii_lowercase().contains("status: off"));
+            assert!(*exit_code == 2 && output.to_ascii_lowercase().contains("status: off"));
         }
-        Some(DeviceReading::On) => assert_eq!(*exit, 0),
-        Some(DeviceReading::Unknown) | None => assert_ne!(*exit, 0),
+        Some(DeviceReading::On) => assert_eq!(*exit_code, 0),
+        Some(DeviceReading::Unknown) | None => assert_ne!(*exit_code, 0),
     }
     assert_eq!(
         parse_status(None, &output),
@@ -31,10 +33,10 @@ pub fn agent_reply(bytes: &[u8]) {
             assert!(["off", "on", "status"].iter().all(|action| output.contains(action)));
         }
         Ok(_) => {}
-        Err(words) => {
-            let words = sanitize(&words);
-            assert!(!words.is_empty(), "the error message is empty");
-            assert!(!words.chars().any(char::is_control) && words.chars().count() <= MAX_TEXT_CHARS);
+        Err(message) => {
+            let message = sanitize(&message);
+            assert!(!message.is_empty(), "the error message is empty");
+            assert!(!message.chars().any(char::is_control) && message.chars().count() <= MAX_TEXT_CHARS);
         }
     }
 }

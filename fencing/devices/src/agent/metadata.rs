@@ -1,8 +1,9 @@
-//! What an agent says of itself: the parameters that it knows, and what it can do (FenceAgentAPI, "metadata").
+//! Parses the XML that a fence agent prints for the action `metadata`, which lists the parameters and actions
+//! that the fence agent supports.
 
 use std::collections::BTreeSet;
 
-/// The parts that matter here.
+/// The names of the parameters and actions that a fence agent supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FenceAgentMetadata {
     parameters: BTreeSet<String>,
@@ -10,7 +11,7 @@ pub(super) struct FenceAgentMetadata {
 }
 
 impl FenceAgentMetadata {
-    /// Reads the XML; the words tell what is wrong with it.
+    /// Parses the XML. The error describes why the XML is invalid.
     pub(super) fn parse(xml: &str) -> Result<Self, String> {
         let document = roxmltree::Document::parse(xml).map_err(|error| error.to_string())?;
         let root = document.root_element();
@@ -20,14 +21,14 @@ impl FenceAgentMetadata {
                 root.tag_name().name()
             ));
         }
-        let named = |tag: &str| {
-            let found = root.descendants().filter(|node| node.has_tag_name(tag));
-            found.filter_map(|node| node.attribute("name")).map(str::to_owned).collect()
+        let names_of = |tag: &str| {
+            let elements = root.descendants().filter(|node| node.has_tag_name(tag));
+            elements.filter_map(|node| node.attribute("name")).map(str::to_owned).collect()
         };
-        Ok(Self { parameters: named("parameter"), actions: named("action") })
+        Ok(Self { parameters: names_of("parameter"), actions: names_of("action") })
     }
 
-    /// Agents pass over a name that they do not know, and would act on what the settings do not say.
+    /// Returns the first of `names` that the fence agent does not know, and would silently ignore.
     pub(super) fn unknown_parameter<'n>(
         &self,
         mut names: impl Iterator<Item = &'n String>,
@@ -35,7 +36,7 @@ impl FenceAgentMetadata {
         names.find(|name| !self.parameters.contains(*name))
     }
 
-    /// Which of the acts that a fence needs it lacks.
+    /// Returns the first action that fencing needs and the fence agent lacks.
     pub(super) fn missing_action(&self) -> Option<&'static str> {
         ["off", "on", "status"].into_iter().find(|action| !self.actions.contains(*action))
     }
@@ -45,34 +46,36 @@ impl FenceAgentMetadata {
 mod tests {
     use super::*;
 
-    const DUMMY: &str = "<?xml version=\"1.0\" ?>\n<resource-agent name=\"fence_x\"><parameters>\
+    const EXAMPLE_METADATA: &str = "<?xml version=\"1.0\" ?>\n<resource-agent name=\"fence_x\"><parameters>\
         <parameter name=\"plug\"><content type=\"string\"/></parameter></parameters>\
         <actions><action name=\"on\"/><action name=\"off\"/><action name=\"status\"/></actions></resource-agent>";
 
     #[test]
-    fn it_says_what_it_knows_and_can_do() {
-        let metadata = FenceAgentMetadata::parse(DUMMY).unwrap();
-        let (known, unknown) = ("plug".to_owned(), "plgu".to_owned());
+    fn finds_unknown_parameters_and_missing_actions() {
+        let metadata = FenceAgentMetadata::parse(EXAMPLE_METADATA).unwrap();
+        let known = "plug".to_owned();
+        let unknown = "plgu".to_owned();
         assert_eq!(metadata.unknown_parameter([&known].into_iter()), None);
         assert_eq!(metadata.unknown_parameter([&known, &unknown].into_iter()), Some(&unknown));
         assert_eq!(metadata.missing_action(), None);
-        let kdump = DUMMY.replace("<action name=\"on\"/>", "");
-        assert_eq!(FenceAgentMetadata::parse(&kdump).unwrap().missing_action(), Some("on"));
+        let without_on = EXAMPLE_METADATA.replace("<action name=\"on\"/>", "");
+        assert_eq!(FenceAgentMetadata::parse(&without_on).unwrap().missing_action(), Some("on"));
     }
 
     #[test]
-    fn anything_else_is_an_error() {
+    fn rejects_output_that_is_not_metadata() {
         for text in ["", "usage: fence_x", "<html/>", "<resource-agent", "<a>&b;</a>"] {
             assert!(FenceAgentMetadata::parse(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn what_is_nested_or_refers_without_end_is_read_or_refused() {
-        // Nothing of the stack is spent on what an agent nests, as long as its output may be.
+    fn survives_deep_nesting_and_entity_expansion() {
+        // The deepest nesting that fits into the output limit must not overflow the stack.
         let deep = format!("<resource-agent>{}</resource-agent>", "<a>".repeat(80_000));
         assert!(FenceAgentMetadata::parse(&deep).is_err());
-        let (open, close) = ("<a>".repeat(35_000), "</a>".repeat(35_000));
+        let open = "<a>".repeat(35_000);
+        let close = "</a>".repeat(35_000);
         let deep = format!("<resource-agent>{open}<action name=\"off\"/>{close}</resource-agent>");
         assert_eq!(
             FenceAgentMetadata::parse(&deep).map(|metadata| metadata.missing_action()),

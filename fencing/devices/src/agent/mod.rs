@@ -1,10 +1,15 @@
-//! Fence agents of ClusterLabs (FenceAgentAPI): any program that takes `action=off` and the like on its standard input.
+//! The driver for ClusterLabs fence agents. A fence agent is a program that controls one kind of device, and
+//! reads options such as `action=off` from its standard input (see ClusterLabs' FenceAgentAPI).
 //!
-//! Decides nothing: it has the agent do `off`, `on` or `status`, and hands back what came. An agent's success is no proof; its
-//! status afterwards is the reading (SAFE-4). What cannot be had: a device's own name for itself. The settings alone say which
-//! plug, domain or blade is the host's, so [`FenceAgentDriver`] compares what it is given with what the agent says that it understands.
+//! The driver runs the actions `off`, `on` and `status`. A successful `off` does not prove that the host is
+//! off. Only a later `status` does (SAFE-4).
 //!
-//! From the bottom: `metadata` reads what an agent says of itself, `address_lock` lets one in at a time, `driver` is the device.
+//! A fence agent cannot report the identity of its device, so only the configured options select the host's
+//! outlet, VM or blade. To catch a misspelled option, [`FenceAgentDriver`] checks all option names against
+//! the fence agent's metadata.
+//!
+//! `metadata` parses that metadata, `address_lock` serialises access to a shared device, and `driver`
+//! implements the fence commands.
 
 mod address_lock;
 mod driver;
@@ -22,8 +27,8 @@ use crate::Secret;
 use crate::access::{DeviceSettings, DriverContext};
 use crate::scsi::FenceSender;
 
-/// The most options of one agent, secret ones included.
-const OPTIONS_MAX: usize = 64;
+/// The maximum number of options for one fence agent, including secret options.
+const MAX_OPTIONS: usize = 64;
 
 /// The settings of one fence agent, with its secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,41 +38,45 @@ pub struct FenceAgentConfig {
 }
 
 impl FenceAgentConfig {
-    /// `load` reads a secret.
+    /// Loads the secrets that `settings` refer to.
     ///
     /// # Errors
-    /// A secret cannot be read or used, or the agent has too many options. The text says why.
+    /// Fails if a secret cannot be read, if a secret is not a single line of UTF-8, or if there are too many
+    /// options.
     pub fn new(
         settings: FenceAgent,
-        load: &dyn Fn(&SecretRef) -> Result<Secret, String>,
+        load_secret: &dyn Fn(&SecretRef) -> Result<Secret, String>,
     ) -> Result<Self, String> {
         let mut secrets = BTreeMap::new();
         for (name, reference) in &settings.secrets {
-            secrets.insert(name.clone(), load(reference).map_err(|error| format!("{name}: {error}"))?);
+            secrets.insert(name.clone(), load_secret(reference).map_err(|error| format!("{name}: {error}"))?);
         }
-        if settings.options.len() + secrets.len() > OPTIONS_MAX {
-            return Err(format!("a fence agent can have at most {OPTIONS_MAX} options"));
+        if settings.options.len() + secrets.len() > MAX_OPTIONS {
+            return Err(format!("a fence agent can have at most {MAX_OPTIONS} options"));
         }
-        // An agent reads one option per line.
-        let is_line = |secret: &Secret| {
+        // A fence agent reads one option per line, so a line break in a secret would inject another option.
+        let is_single_line = |secret: &Secret| {
             let text = core::str::from_utf8(secret.expose());
             text.is_ok_and(|text| !text.contains(['\n', '\r', '\0']))
         };
-        if let Some((name, _)) = secrets.iter().find(|(_, secret)| !is_line(secret)) {
+        if let Some((name, _)) = secrets.iter().find(|(_, secret)| !is_single_line(secret)) {
             return Err(format!("the value of {name:?} contains a line break, or is not UTF-8"));
         }
         Ok(Self { settings, secrets })
     }
 
-    /// Where it logs in, by the names that agents have for it.
+    /// Returns the IP address and network port of the device, as a key for its lock. Fence agents accept two
+    /// names for each of these options.
     fn address(&self) -> Option<String> {
-        let option = |names: [&str; 2]| names.iter().find_map(|name| self.settings.options.get(*name));
-        let port = option(["ipport", "port"]).filter(|_| self.settings.options.contains_key("plug"));
-        let address = option(["ip", "ipaddr"])?;
+        let options = &self.settings.options;
+        let first_option = |names: [&str; 2]| names.iter().find_map(|name| options.get(*name));
+        // Without `plug`, the option `port` may select the outlet instead of a network port.
+        let port = if options.contains_key("plug") { first_option(["ipport", "port"]) } else { None };
+        let address = first_option(["ip", "ipaddr"])?;
         Some(format!("{address} {}", port.map_or("", String::as_str)))
     }
 
-    /// What people call it.
+    /// Returns the file name of the fence agent, for messages.
     fn name(&self) -> String {
         self.settings.program.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned())
     }
@@ -77,8 +86,8 @@ impl DeviceSettings for FenceAgent {
     type Config = FenceAgentConfig;
     type Driver = FenceAgentDriver;
 
-    fn driver_config(&self, around: &DriverContext<'_>) -> Result<FenceAgentConfig, String> {
-        FenceAgentConfig::new(self.clone(), around.load_secret)
+    fn driver_config(&self, context: &DriverContext<'_>) -> Result<FenceAgentConfig, String> {
+        FenceAgentConfig::new(self.clone(), context.load_secret)
     }
 
     fn open_driver(config: FenceAgentConfig, _: Option<FenceSender>) -> FenceAgentDriver {
@@ -100,11 +109,11 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_fits_on_one_line() {
+    fn a_secret_must_be_a_single_line_of_utf8() {
         assert!(config(b"a b=c").is_ok());
         for password in [&b"a\nb"[..], b"a\r", b"\0", b"\xff"] {
-            let refused = "the value of \"password\" contains a line break, or is not UTF-8";
-            assert_eq!(config(password), Err(refused.to_owned()));
+            let expected_error = "the value of \"password\" contains a line break, or is not UTF-8";
+            assert_eq!(config(password), Err(expected_error.to_owned()));
         }
     }
 

@@ -1,42 +1,50 @@
-//! What HAProxy says of a server, read. Pure.
+//! Parses what HAProxy reports about a backend server, and decides whether clients can still reach the
+//! server.
 //!
-//! `show servers state` (format 1) and `show stat`, as the management guide describes them: both name their columns.
+//! The input is the output of `show servers state` (format version 1) and `show stat`, as described in
+//! HAProxy's management guide. Both begin with a header, so columns are looked up by name. This module does
+//! no I/O.
 
 use palisade_ladder::DeviceReading;
 
-/// srv_admin_state: maintenance by order; and that the configuration said `disabled`, which an order to be ready leaves there and
-/// which has no effect then.
+/// The bit of `srv_admin_state` that `set server ... state maint` sets.
 const FORCED_MAINTENANCE: u32 = 0x01;
+/// The bit of `srv_admin_state` that is set if the configuration marks the server as `disabled`. The bit
+/// stays set after `set server ... state ready`, but then has no effect.
 const CONFIGURED_MAINTENANCE: u32 = 0x04;
 
-/// One server as it is now.
+/// One row of `show servers state`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BackendServer {
-    /// The numbers of its backend and of itself.
-    pub(super) ids: (u32, u32),
-    /// Where connections to it go.
+    pub(super) backend_id: u32,
+    pub(super) server_id: u32,
+    /// The address to which HAProxy forwards connections.
     pub(super) address: String,
-    /// srv_admin_state.
+    /// The bit mask in the column `srv_admin_state`.
     pub(super) admin_state: u32,
 }
 
-/// SAFE-4: off is only a server in maintenance by order to which no session is left or waits. A drained one still takes whom it
-/// knows.
-pub(super) fn server_reading(admin: u32, sessions: u64) -> DeviceReading {
-    match (admin & FORCED_MAINTENANCE != 0, sessions) {
-        (true, 0) => DeviceReading::Off,
-        // Its sessions are about to end.
-        (true, _) => DeviceReading::Unknown,
-        (false, _) if admin & !CONFIGURED_MAINTENANCE == 0 => DeviceReading::On,
-        (false, _) => DeviceReading::Unknown,
+/// SAFE-4: a server reads as off only if it is in forced maintenance and has no active or queued sessions.
+/// Draining is not enough, because a draining server still accepts clients with persistent sessions.
+pub(super) fn server_reading(admin_state: u32, sessions: u64) -> DeviceReading {
+    let is_in_forced_maintenance = admin_state & FORCED_MAINTENANCE != 0;
+    let is_ready = admin_state & !CONFIGURED_MAINTENANCE == 0;
+    if is_in_forced_maintenance && sessions == 0 {
+        DeviceReading::Off
+    } else if is_ready {
+        DeviceReading::On
+    } else {
+        DeviceReading::Unknown
     }
 }
 
-/// What `show servers state BACKEND` says of a server. Fails with what is missing.
+/// Finds the server `name` in the output of `show servers state BACKEND`.
 pub(super) fn parse_server(text: &str, backend: &str, name: &str) -> Result<BackendServer, String> {
     let mut lines = text.lines();
-    if lines.next() != Some("1") {
-        return Err(text.lines().next().unwrap_or("nothing").to_owned());
+    // The first line is either the format version or HAProxy's error message.
+    let first_line = lines.next().unwrap_or("nothing");
+    if first_line != "1" {
+        return Err(first_line.to_owned());
     }
     let header = lines
         .next()
@@ -47,8 +55,8 @@ pub(super) fn parse_server(text: &str, backend: &str, name: &str) -> Result<Back
     for line in lines {
         let fields: Vec<&str> = line.split(' ').collect();
         let field = |column: &str| {
-            let at = columns.iter().position(|named| *named == column)?;
-            fields.get(at).copied()
+            let index = columns.iter().position(|heading| *heading == column)?;
+            fields.get(index).copied()
         };
         if field("be_name") != Some(backend) || field("srv_name") != Some(name) {
             continue;
@@ -58,54 +66,60 @@ pub(super) fn parse_server(text: &str, backend: &str, name: &str) -> Result<Back
                 .and_then(|text| text.parse().ok())
                 .ok_or_else(|| format!("the load balancer's answer has no column {column}"))
         };
-        let ids = (number("be_id")?, number("srv_id")?);
-        let address =
-            field("srv_addr").ok_or("the load balancer's answer has no column srv_addr")?.to_owned();
-        if found.replace(BackendServer { ids, address, admin_state: number("srv_admin_state")? }).is_some() {
+        let server = BackendServer {
+            backend_id: number("be_id")?,
+            server_id: number("srv_id")?,
+            address: field("srv_addr").ok_or("the load balancer's answer has no column srv_addr")?.to_owned(),
+            admin_state: number("srv_admin_state")?,
+        };
+        if found.is_some() {
             return Err(format!(
                 "the load balancer has two servers with the name {backend}/{name}. Rename one of them"
             ));
         }
+        found = Some(server);
     }
     found.ok_or_else(|| {
         format!("the load balancer has no server {backend}/{name}. Correct `backend` or `server`")
     })
 }
 
-/// How many sessions a server has and how many wait in its queue, as `show stat` says. Fails with what is missing.
+/// Returns the number of active and queued sessions of the server `name`, from the output of `show stat`.
 ///
-/// Who waits for this very server (it has `maxconn`, and a cookie or a stick table names it) still gets it once it is in
-/// maintenance, and `shutdown sessions` does not find them; seen on HAProxy 2.6.
+/// A session waits in a server's own queue if the server has reached `maxconn` and a cookie or stick table
+/// pins the client to it. HAProxy 2.6 still forwards such a session after the server has entered maintenance,
+/// and `shutdown sessions` does not end it.
 pub(super) fn parse_session_count(text: &str, backend: &str, name: &str) -> Result<u64, String> {
     let mut lines = text.lines();
     let header = lines
         .next()
         .and_then(|line| line.strip_prefix("# "))
         .ok_or("the load balancer's answer has no column names")?;
-    // The columns that are read come before any that could hold a comma.
+    // Splitting at commas is safe, because the columns used here precede any that can contain a comma.
     let columns: Vec<&str> = header.split(',').collect();
-    let at = |column: &str| {
+    let index_of = |column: &str| {
         columns
             .iter()
-            .position(|named| *named == column)
+            .position(|heading| *heading == column)
             .ok_or(format!("the load balancer's answer has no column {column}"))
     };
-    let (proxy, server) = (at("pxname")?, at("svname")?);
-    let counts = [("scur", at("scur")?), ("qcur", at("qcur")?)];
+    let backend_index = index_of("pxname")?;
+    let server_index = index_of("svname")?;
+    let session_columns = [("scur", index_of("scur")?), ("qcur", index_of("qcur")?)];
     for line in lines {
         let fields: Vec<&str> = line.split(',').collect();
-        let field = |at: usize| fields.get(at).copied();
-        if field(proxy) == Some(backend) && field(server) == Some(name) {
-            let number = |(column, at): (&str, usize)| -> Result<u64, String> {
-                field(at).and_then(|text| text.parse().ok()).ok_or_else(|| {
-                    format!("the value in column {column} of the load balancer's answer is not a number")
-                })
-            };
-            return counts
-                .into_iter()
-                .map(number)
-                .try_fold(0, |sum: u64, count| Ok(sum.saturating_add(count?)));
+        let field = |index: usize| fields.get(index).copied();
+        if field(backend_index) != Some(backend) || field(server_index) != Some(name) {
+            continue;
         }
+        let mut total: u64 = 0;
+        for (column, index) in session_columns {
+            let count = field(index).and_then(|text| text.parse().ok()).ok_or_else(|| {
+                format!("the value in column {column} of the load balancer's answer is not a number")
+            })?;
+            total = total.saturating_add(count);
+        }
+        return Ok(total);
     }
     Err(format!("the load balancer has no server {backend}/{name}. Correct `backend` or `server`"))
 }
@@ -114,7 +128,7 @@ pub(super) fn parse_session_count(text: &str, backend: &str, name: &str) -> Resu
 mod tests {
     use super::*;
 
-    /// Laid out as HAProxy 2.6 says it.
+    /// Output in the format of HAProxy 2.6.
     const STATE: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
                          srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state \
                          bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord srv_use_ssl srv_check_port srv_check_addr \
@@ -123,10 +137,11 @@ mod tests {
     const STAT: &str = "# pxname,svname,qcur,qmax,scur,smax\nweb,b,0,0,2,2\nweb,c,0,0,0,1\n";
 
     #[test]
-    fn a_server_is_found_by_its_names() {
-        let b = BackendServer { ids: (3, 1), address: "127.0.0.2".to_owned(), admin_state: 0 };
-        assert_eq!(parse_server(STATE, "web", "b"), Ok(b));
-        assert_eq!(parse_server(STATE, "web", "c").map(|c| c.admin_state), Ok(1));
+    fn finds_a_server_by_backend_and_name_and_rejects_malformed_output() {
+        let server_b =
+            BackendServer { backend_id: 3, server_id: 1, address: "127.0.0.2".to_owned(), admin_state: 0 };
+        assert_eq!(parse_server(STATE, "web", "b"), Ok(server_b));
+        assert_eq!(parse_server(STATE, "web", "c").map(|server| server.admin_state), Ok(1));
         assert_eq!(parse_session_count(STAT, "web", "b"), Ok(2));
         assert_eq!(parse_session_count(STAT, "web", "c"), Ok(0));
         for (backend, name) in [("web", "d"), ("", "b"), ("we", "b"), ("3", "1")] {
@@ -150,9 +165,9 @@ mod tests {
         assert!(parse_session_count(&STAT.replace(",2,2", ",,2"), "web", "b").is_err());
     }
 
-    /// SAFE-4
+    /// SAFE-4: covers every combination of the bits in `srv_admin_state`.
     #[test]
-    fn a_server_is_off_only_in_maintenance_by_order_and_without_a_session() {
+    fn a_server_reads_as_off_only_in_forced_maintenance_without_sessions() {
         for admin in 0..0x80 {
             for sessions in [0, 1] {
                 let off = server_reading(admin, sessions) == DeviceReading::Off;

@@ -1,7 +1,10 @@
-//! The device: one server of a load balancer, known by its address. One connection for each request; HAProxy closes it behind the
-//! answer.
+//! Implements the fence commands for one backend server of an HAProxy load balancer.
+//!
+//! Each command first verifies the server's IP address and reads its state. Each request to the runtime API
+//! uses a new connection, because HAProxy closes the connection after its response.
 
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use palisade_config::HaProxySocket;
@@ -16,12 +19,13 @@ use super::codec::{self, BackendServer};
 use crate::text::sanitize;
 use crate::{FenceDriver, Warrant, tcp};
 
-/// Of one answer. A backend of some thousand servers is told in less.
-const ANSWER_MAX: u64 = 1024 * 1024;
+/// The maximum size of a response, which is enough for a backend with several thousand servers.
+const MAX_RESPONSE_BYTES: u64 = 1024 * 1024;
 
-/// Between two looks that both find no session: one that was given to the server a moment ago, out of its queue too, counts nowhere
-/// until its connection is begun. HAProxy 2.6 took 0.1 ms for that; the rest is for one that is starved.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// The delay between the two readings that must both find no sessions. A session that has just been assigned
+/// to the server, or has just left its queue, appears in no counter until HAProxy starts to connect. That gap
+/// was 0.1 ms on HAProxy 2.6, and the rest of the delay is a margin for an overloaded machine.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(100);
 
 /// The driver for the server of one host in a load balancer.
 pub struct HaProxyDriver {
@@ -30,106 +34,115 @@ pub struct HaProxyDriver {
 
 impl FenceDriver for HaProxyDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        warrant.run_until_deadline(self.carry_out(command, &warrant)).await
+        warrant.run_until_deadline(self.execute(command, &warrant)).await
     }
 }
 
 impl HaProxyDriver {
-    /// A driver that has not connected yet.
+    /// Creates the driver without connecting to HAProxy.
     #[must_use]
     pub fn new(settings: palisade_config::HaProxy) -> Self {
         Self { settings }
     }
 
-    async fn carry_out(
+    async fn execute(
         &self,
         command: DeviceCommand,
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
-        // SAFE-2: not even a look for an order that may not be given any more.
+        // SAFE-2: do not even connect for an off or on command that this host may no longer send.
         warrant.check_for(command)?;
-        let reads = self.look().await?;
+        let reading = self.read_confirmed_state().await?;
         let name = format!("{}/{}", self.settings.backend, self.settings.server);
         match command {
-            DeviceCommand::Read => Ok(DeviceResponse::Reading(reads)),
+            DeviceCommand::Read => Ok(DeviceResponse::Reading(reading)),
             DeviceCommand::VerifyPath => {
-                let may_fence = self.ask("show cli level").await?.trim() == "admin";
+                let may_fence = self.query("show cli level").await?.trim() == "admin";
                 Ok(DeviceResponse::PathVerified(VerifiedFencePath {
                     identity: self.identity(),
                     may_fence,
-                    reading: reads,
+                    reading,
                 }))
             }
-            DeviceCommand::Off if reads == DeviceReading::Off => Ok(DeviceResponse::AlreadyInState),
-            DeviceCommand::On if reads == DeviceReading::On => Ok(DeviceResponse::AlreadyInState),
-            // Both in one breath: what is begun must not be left half done because the quorum ended in between. New sessions first.
+            DeviceCommand::Off if reading == DeviceReading::Off => Ok(DeviceResponse::AlreadyInState),
+            DeviceCommand::On if reading == DeviceReading::On => Ok(DeviceResponse::AlreadyInState),
+            // Both commands go in one request, so that a loss of quorum between them cannot leave the work
+            // half done. Maintenance comes first, so that no new session replaces the closed ones.
             DeviceCommand::Off => {
-                let orders = format!("set server {name} state maint;shutdown sessions server {name}");
-                self.order(&orders, warrant).await
+                let commands = format!("set server {name} state maint;shutdown sessions server {name}");
+                self.change_state(&commands, warrant).await
             }
-            DeviceCommand::On => self.order(&format!("set server {name} state ready"), warrant).await,
+            DeviceCommand::On => self.change_state(&format!("set server {name} state ready"), warrant).await,
         }
     }
 
-    /// What the configured host's server is. SAFE-4: off only if two looks say so.
-    async fn look(&self) -> Result<DeviceReading, DeviceError> {
-        match self.glance().await? {
+    /// Reads the state of the server. SAFE-4: the result is off only if two consecutive readings are off.
+    async fn read_confirmed_state(&self) -> Result<DeviceReading, DeviceError> {
+        match self.read_state().await? {
             DeviceReading::Off => {
-                time::sleep(LOOK_AGAIN).await;
-                self.glance().await
+                time::sleep(CONFIRMATION_DELAY).await;
+                self.read_state().await
             }
-            reads @ (DeviceReading::On | DeviceReading::Unknown) => Ok(reads),
+            reading @ (DeviceReading::On | DeviceReading::Unknown) => Ok(reading),
         }
     }
 
-    /// The state before the sessions: in maintenance it gets no new ones.
-    async fn glance(&self) -> Result<DeviceReading, DeviceError> {
+    /// Reads the administrative state before the session count. A server in maintenance gets no new sessions,
+    /// so a count of zero that is read afterwards stays zero.
+    async fn read_state(&self) -> Result<DeviceReading, DeviceError> {
         let palisade_config::HaProxy { backend, server: name, .. } = &self.settings;
-        let state = self.ask(&format!("show servers state {backend}")).await?;
-        let said = |words: String| DeviceError::Refused { code: sanitize(&format!("HAProxy: {words}")) };
-        let server = codec::parse_server(&state, backend, name).map_err(said)?;
-        self.is_ours(&server)?;
-        let (proxy, id) = server.ids;
-        // Type 4: servers.
-        let stat = self.ask(&format!("show stat {proxy} 4 {id}")).await?;
-        Ok(codec::server_reading(
-            server.admin_state,
-            codec::parse_session_count(&stat, backend, name).map_err(said)?,
-        ))
+        let refused =
+            |message: String| DeviceError::Refused { code: sanitize(&format!("HAProxy: {message}")) };
+
+        let state = self.query(&format!("show servers state {backend}")).await?;
+        let server = codec::parse_server(&state, backend, name).map_err(refused)?;
+        self.verify_identity(&server)?;
+
+        // The type filter 4 selects servers, as opposed to frontends and backends.
+        let stat = self.query(&format!("show stat {} 4 {}", server.backend_id, server.server_id)).await?;
+        let sessions = codec::parse_session_count(&stat, backend, name).map_err(refused)?;
+        Ok(codec::server_reading(server.admin_state, sessions))
     }
 
     fn identity(&self) -> DeviceIdentity {
         DeviceIdentity(self.settings.server_address.to_string())
     }
 
-    /// SAFE-4: no order to another host's server.
-    fn is_ours(&self, server: &BackendServer) -> Result<(), DeviceError> {
-        let found = server.address.parse().map(|address: std::net::IpAddr| address.to_string());
-        self.identity().check_matches(DeviceIdentity(found.unwrap_or_else(|_| sanitize(&server.address))))
+    /// SAFE-4: fails if the server has another address than the configured one, because it then belongs to
+    /// another host.
+    fn verify_identity(&self, server: &BackendServer) -> Result<(), DeviceError> {
+        let reported_address = match server.address.parse::<IpAddr>() {
+            Ok(address) => address.to_string(),
+            Err(_) => sanitize(&server.address),
+        };
+        self.identity().check_matches(DeviceIdentity(reported_address))
     }
 
-    async fn order(&self, orders: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
-        let stream = self.connect().await.map_err(|error| unreachable(&error))?;
-        warrant.check()?; // SAFE-2
-        // From here on it may have been done, whatever goes wrong.
-        let in_doubt = |words: &str| DeviceError::MalformedResponse {
-            detail: sanitize(&format!("HAProxy: {words}. The command may still have taken effect")),
+    /// Sends `commands`, which are separated by semicolons, in one request.
+    async fn change_state(&self, commands: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
+        let stream = self.connect().await.map_err(|error| connection_error(&error))?;
+        // SAFE-2: this host may have lost the right to fence while it was connecting.
+        warrant.check()?;
+        // Once the request is sent, the commands may take effect whatever error follows.
+        let outcome_unknown = |message: &str| DeviceError::MalformedResponse {
+            detail: sanitize(&format!("HAProxy: {message}. The command may still have taken effect")),
         };
-        let answer = exchange(stream, orders).await.map_err(|failure| in_doubt(&failure.to_string()))?;
-        match answer.trim() {
-            // One empty line for each order.
-            "" if answer.len() == orders.split(';').count() => Ok(DeviceResponse::Acknowledged),
-            // The level is the socket's, so it goes for each of them.
-            words if words.contains("Permission denied") => Err(DeviceError::PrivilegeTooLow {
+        let response =
+            exchange(stream, commands).await.map_err(|error| outcome_unknown(&error.to_string()))?;
+        match response.trim() {
+            // HAProxy acknowledges each command with an empty line.
+            "" if response.len() == commands.split(';').count() => Ok(DeviceResponse::Acknowledged),
+            // The privilege level belongs to the socket, so if one command was denied, all of them were.
+            message if message.contains("Permission denied") => Err(DeviceError::PrivilegeTooLow {
                 detail: "the `stats socket` line in haproxy.cfg has no `level admin`. Add `level admin`, then reload HAProxy".to_owned(),
             }),
-            words => Err(in_doubt(words)),
+            message => Err(outcome_unknown(message)),
         }
     }
 
-    async fn ask(&self, question: &str) -> Result<String, DeviceError> {
-        let stream = self.connect().await.map_err(|error| unreachable(&error))?;
-        exchange(stream, question).await
+    async fn query(&self, request: &str) -> Result<String, DeviceError> {
+        let stream = self.connect().await.map_err(|error| connection_error(&error))?;
+        exchange(stream, request).await
     }
 
     async fn connect(&self) -> io::Result<Box<dyn Stream>> {
@@ -143,22 +156,24 @@ impl HaProxyDriver {
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// One line, and all that is said to it.
+/// Sends one line, and reads the response until HAProxy closes the connection.
 async fn exchange(mut stream: Box<dyn Stream>, line: &str) -> Result<String, DeviceError> {
-    stream.write_all(format!("{line}\n").as_bytes()).await.map_err(|error| unreachable(&error))?;
-    let mut answer = Vec::new();
-    let read = stream.take(ANSWER_MAX).read_to_end(&mut answer).await;
-    read.map_err(|error| unreachable(&error))?;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    // Each answer ends with an empty line.
-    match answer == "\n" || answer.ends_with("\n\n") {
-        true => Ok(answer),
-        false => {
-            Err(DeviceError::MalformedResponse { detail: "HAProxy: the answer is incomplete".to_owned() })
-        }
+    stream.write_all(format!("{line}\n").as_bytes()).await.map_err(|error| connection_error(&error))?;
+    let mut response = Vec::new();
+    stream
+        .take(MAX_RESPONSE_BYTES)
+        .read_to_end(&mut response)
+        .await
+        .map_err(|error| connection_error(&error))?;
+    let response = String::from_utf8_lossy(&response).into_owned();
+    // A complete response ends with an empty line.
+    if response == "\n" || response.ends_with("\n\n") {
+        Ok(response)
+    } else {
+        Err(DeviceError::MalformedResponse { detail: "HAProxy: the answer is incomplete".to_owned() })
     }
 }
 
-fn unreachable(error: &io::Error) -> DeviceError {
+fn connection_error(error: &io::Error) -> DeviceError {
     DeviceError::Unreachable { error: format!("HAProxy: {error}") }
 }

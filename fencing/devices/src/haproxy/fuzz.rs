@@ -1,18 +1,19 @@
-//! What HAProxy may say: any bytes.
+//! Fuzzes the parsers for the output of HAProxy's runtime API.
 
 use palisade_ladder::DeviceReading;
 
 use super::codec::{parse_server, parse_session_count, server_reading};
 
-/// Whatever a load balancer says is read without a panic, and reads off only with the words of it.
+/// Checks that no input makes the parsers panic, and that a server reads as off only if the input shows it in
+/// maintenance and without sessions.
 ///
 /// # Panics
-/// If one of these does not hold.
+/// Panics if one of these properties is violated.
 pub fn haproxy_reply(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let (state, stat) = text.split_once("\n\n").unwrap_or((&text, ""));
     if let Ok(sessions) = parse_session_count(stat, "web", "b") {
-        // A sum of two.
+        // The count is the sum of two columns, so only the value 0 has to appear literally in the input.
         assert!(
             sessions != 0 || stat.contains('0'),
             "the number of sessions is 0, but the answer of HAProxy contains no 0"

@@ -1,9 +1,11 @@
-//! HAProxy: a host's server in a load balancer is put into maintenance and its sessions are shut, by the runtime API (the `stats
-//! socket`), and both are read back.
+//! Cuts a host off from its clients at an HAProxy load balancer.
 //!
-//! Decides which of HAProxy's words mean cut off. Never: an order to a server with another address (SAFE-4).
+//! Through HAProxy's runtime API (the `stats socket`), the driver puts the host's backend server into
+//! maintenance and shuts down its sessions. The host reads as off once the server is in maintenance and has
+//! no sessions left. The driver never changes a server whose IP address differs from the configured one
+//! (SAFE-4).
 //!
-//! From the bottom: `codec` reads what HAProxy says (pure), `driver` is the device.
+//! `codec` parses HAProxy's output, and `driver` implements the fence commands.
 
 mod codec;
 mod driver;

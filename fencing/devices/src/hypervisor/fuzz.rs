@@ -1,14 +1,15 @@
-//! What a hypervisor may say: any bytes.
+//! Fuzzes the parsers for the output of QEMU's monitor and of `virsh`.
 
 use palisade_ladder::DeviceReading;
 use serde_json::Value;
 
 use super::codec::{QmpMessage, parse_domain, parse_qmp_message, parse_uuid, state_from_qmp};
 
-/// Whatever a monitor or `virsh` says is read without a panic, and reads off only with the words of it.
+/// Checks that no input makes the parsers panic, and that a VM reads as off only if the input names a state
+/// that means off.
 ///
 /// # Panics
-/// If one of these does not hold.
+/// Panics if one of these properties is violated.
 pub fn hypervisor_reply(bytes: &[u8]) {
     if let Ok(QmpMessage::Return { value, .. }) = parse_qmp_message(bytes) {
         drop(parse_uuid(&value));
@@ -16,7 +17,8 @@ pub fn hypervisor_reply(bytes: &[u8]) {
         if state_from_qmp(&value, &Value::Null).reading() == DeviceReading::Off {
             assert!(matches!(status, Some("prelaunch" | "shutdown")));
         }
-        // As a migration's status nothing but these leaves a machine off.
+        // Treat the same value as the reply to `query-migrate`. The VM may read as off only if no migration
+        // is running or has completed.
         if state_from_qmp(&serde_json::json!({ "status": "prelaunch" }), &value).reading()
             == DeviceReading::Off
         {

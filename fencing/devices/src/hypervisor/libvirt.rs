@@ -1,5 +1,7 @@
-//! libvirt, by `virsh`: `destroy`, `start`, and the domain's own words. A program of its own: the library would block, and a connection
-//! over ssh is a program in any case.
+//! Reads and switches a libvirt domain by running `virsh`.
+//!
+//! The driver does not link libvirt's client library, because the library's calls block, and because a
+//! connection over SSH needs a child process anyway.
 
 use std::path::Path;
 
@@ -13,18 +15,17 @@ use crate::text::sanitize;
 
 const VIRSH: &str = "/usr/bin/virsh";
 
-/// The domain with this UUID, wherever its libvirt is.
+/// A domain on a local or remote libvirt daemon.
 pub(super) struct LibvirtDomain<'a> {
     uri: &'a str,
-    /// As virsh knows it for one: with hyphens. Anything else could be a domain's name.
+    /// The UUID with hyphens. `virsh` could take any other form for the name of a domain.
     uuid: String,
 }
 
 impl<'a> LibvirtDomain<'a> {
     pub(super) fn new(uri: &'a str, uuid: &DeviceIdentity) -> Self {
-        let digits = |from: usize, to: usize| uuid.0.get(from..to).unwrap_or_default();
-        let parts = [(0, 8), (8, 12), (12, 16), (16, 20), (20, 32)].map(|(from, to)| digits(from, to));
-        Self { uri, uuid: parts.join("-") }
+        let groups = [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| uuid.0.get(range).unwrap_or_default());
+        Self { uri, uuid: groups.join("-") }
     }
 
     pub(super) async fn read_status(&self) -> Result<DomainStatus, DeviceError> {
@@ -36,44 +37,48 @@ impl<'a> LibvirtDomain<'a> {
     }
 
     pub(super) async fn power_off(&self, warrant: &Warrant) -> Result<(), DeviceError> {
-        self.order(&["destroy", "--domain", &self.uuid], warrant).await
+        self.run_power_command(&["destroy", "--domain", &self.uuid], warrant).await
     }
 
-    /// From its firmware, never from memory that somebody has saved.
+    /// Boots the domain from its firmware. `--force-boot` discards any saved memory image, so that the fenced
+    /// guest is not resumed.
     pub(super) async fn power_on(&self, warrant: &Warrant) -> Result<(), DeviceError> {
-        self.order(&["start", "--force-boot", "--domain", &self.uuid], warrant).await
+        self.run_power_command(&["start", "--force-boot", "--domain", &self.uuid], warrant).await
     }
 
-    async fn order(&self, arguments: &[&str], warrant: &Warrant) -> Result<(), DeviceError> {
-        warrant.check()?; // SAFE-2
+    async fn run_power_command(&self, arguments: &[&str], warrant: &Warrant) -> Result<(), DeviceError> {
+        // SAFE-2: this host may have lost the right to fence while it read the domain's state.
+        warrant.check()?;
         match self.virsh(arguments).await {
             Ok(_) => Ok(()),
-            // A virsh that fails may have done its work all the same.
+            // `Refused` would tell the caller that nothing has happened, but `virsh` can fail after it has
+            // switched the domain.
             Err(DeviceError::Refused { code }) => Err(DeviceError::MalformedResponse { detail: code }),
-            Err(failure) => Err(failure),
+            Err(error) => Err(error),
         }
     }
 
     async fn virsh(&self, arguments: &[&str]) -> Result<String, DeviceError> {
         let arguments = [&["--quiet", "--connect", self.uri], arguments].concat();
-        let run = process::run(Path::new(VIRSH), &arguments, &Zeroizing::new(Vec::new())).await;
-        let ended = run.map_err(|error| DeviceError::Unreachable {
+        let result = process::run(Path::new(VIRSH), &arguments, &Zeroizing::new(Vec::new())).await;
+        let output = result.map_err(|error| DeviceError::Unreachable {
             error: format!("cannot run {VIRSH}: {error}. Install the package libvirt-clients"),
         })?;
-        if ended.status.success() {
-            return Ok(ended.stdout);
+        if output.status.success() {
+            return Ok(output.stdout);
         }
-        let words = ended
+        let stderr = output
             .stderr
             .lines()
             .map(str::trim)
             .filter(|line| !line.is_empty())
             .collect::<Vec<_>>()
             .join("; ");
-        let words = sanitize(&format!("virsh: {}: {words}", describe_exit(ended.status)));
-        Err(match words.contains("failed to connect") {
-            true => DeviceError::Unreachable { error: words },
-            false => DeviceError::Refused { code: words },
-        })
+        let message = sanitize(&format!("virsh: {}: {stderr}", describe_exit(output.status)));
+        if message.contains("failed to connect") {
+            Err(DeviceError::Unreachable { error: message })
+        } else {
+            Err(DeviceError::Refused { code: message })
+        }
     }
 }

@@ -1,10 +1,12 @@
-//! Hosts that are virtual machines: cut off by the hypervisor below them, over QEMU's own monitor (QMP) or libvirt (`virsh`).
+//! Fences a host that is a virtual machine (VM) by powering it off through its hypervisor.
 //!
-//! Decides which of the hypervisor's words mean off. A machine that is only paused is on: its life goes on with the next `cont`. So is
-//! one whose memory was saved. A machine that is, or was, migrated reads unknown: its life may be elsewhere. Never: an order to a
-//! machine with another UUID (SAFE-4).
+//! A VM reads as off only if it can never continue where it stopped. A paused VM reads as on, because it can
+//! be resumed. A VM that has been saved or migrated, or is being migrated, reads as unknown, because it may
+//! continue elsewhere. The driver never sends a power command to a VM whose UUID differs from the configured
+//! one (SAFE-4).
 //!
-//! From the bottom: `codec` reads what the hypervisor says (pure), `qmp` and `libvirt` are the two ways to it, `driver` is the device.
+//! `codec` parses the hypervisor's output, `qmp` talks to QEMU's monitor, `libvirt` runs `virsh`, and
+//! `driver` implements the fence commands on top of them.
 
 mod codec;
 mod driver;

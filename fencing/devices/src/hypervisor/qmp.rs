@@ -1,7 +1,10 @@
-//! A machine's own monitor: one connection for each command, since a monitor serves one client at a time.
+//! Reads and switches a virtual machine (VM) through the QEMU Machine Protocol (QMP). A monitor serves one
+//! client at a time, so the driver opens a new connection for each fence command.
 //!
-//! Off is `stop`, which ends the processors and waits for what is under way to the disks, then `system_reset`: what lived in it can not go
-//! on, whoever continues it. On is `cont`. QEMU itself runs on, so its console and its disks' locks stay where they are.
+//! To power the VM off, the driver sends `stop`, which halts the vCPUs and waits for pending disk I/O, and
+//! then `system_reset`, after which the guest can no longer be resumed. To power the VM on, the driver sends
+//! `system_reset` and `cont`. The QEMU process keeps running throughout, so it keeps its console and its disk
+//! locks.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,37 +17,42 @@ use tokio::io::{
 };
 use tokio::net::UnixStream;
 
-use super::codec::{self, MachineState, QmpMessage};
+use super::codec::{self, QmpMessage, VmState};
 use crate::text::sanitize;
 use crate::{Warrant, tcp};
 
-/// Of one line. What is asked here is answered in some hundred bytes; an event can be longer.
-const LINE_MAX: u64 = 64 * 1024;
+/// The maximum length of a message. The replies that this driver needs take a few hundred bytes, but an event
+/// can be longer.
+const MAX_LINE_BYTES: u64 = 64 * 1024;
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A monitor that takes commands.
+/// A connection to QEMU's monitor that has completed the capability negotiation.
 pub(super) struct QmpMonitor {
     stream: BufReader<Box<dyn Stream>>,
-    /// Begins anywhere: QEMU gives a client what is left of the answers to the one before it.
-    next: u64,
+    /// The id of the last request. Ids start at a random value, because QEMU may deliver replies that were
+    /// meant for the previous client.
+    last_id: u64,
 }
 
 impl QmpMonitor {
     pub(super) async fn connect_unix(path: &Path) -> Result<Self, DeviceError> {
-        let failed = |error| DeviceError::Unreachable { error: format!("{}: {error}", path.display()) };
-        Self::greet(Box::new(UnixStream::connect(path).await.map_err(failed)?)).await
+        let to_device_error =
+            |error| DeviceError::Unreachable { error: format!("{}: {error}", path.display()) };
+        Self::handshake(Box::new(UnixStream::connect(path).await.map_err(to_device_error)?)).await
     }
 
     pub(super) async fn connect_tcp(address: SocketAddr) -> Result<Self, DeviceError> {
-        Self::greet(Box::new(tcp::connect(address).await.map_err(|error| unreachable(&error))?)).await
+        Self::handshake(Box::new(tcp::connect(address).await.map_err(|error| connection_error(&error))?))
+            .await
     }
 
-    /// A monitor that is busy with another client answers when that one has gone.
-    async fn greet(stream: Box<dyn Stream>) -> Result<Self, DeviceError> {
-        let mut monitor = Self { stream: BufReader::new(stream), next: first_id()? };
-        match monitor.line().await? {
+    /// Waits for the greeting and negotiates capabilities. If another client is connected, the greeting
+    /// arrives only after that client has disconnected.
+    async fn handshake(stream: Box<dyn Stream>) -> Result<Self, DeviceError> {
+        let mut monitor = Self { stream: BufReader::new(stream), last_id: random_initial_id()? };
+        match monitor.read_message().await? {
             QmpMessage::Greeting => {}
             QmpMessage::Event | QmpMessage::Return { .. } | QmpMessage::Error { .. } => {
                 return Err(DeviceError::MalformedResponse {
@@ -52,93 +60,101 @@ impl QmpMonitor {
                 });
             }
         }
-        monitor.ask("qmp_capabilities").await?;
+        monitor.execute("qmp_capabilities").await?;
         Ok(monitor)
     }
 
     pub(super) async fn query_uuid(&mut self) -> Result<DeviceIdentity, DeviceError> {
-        let answer = self.ask("query-uuid").await?;
-        codec::parse_uuid(&answer).ok_or_else(|| DeviceError::MalformedResponse {
+        let reply = self.execute("query-uuid").await?;
+        codec::parse_uuid(&reply).ok_or_else(|| DeviceError::MalformedResponse {
             detail: "QMP: the answer to query-uuid has no UUID".to_owned(),
         })
     }
 
-    pub(super) async fn query_state(&mut self) -> Result<MachineState, DeviceError> {
-        let migration = self.ask("query-migrate").await?;
-        let status = self.ask("query-status").await?;
+    pub(super) async fn query_state(&mut self) -> Result<VmState, DeviceError> {
+        let migration = self.execute("query-migrate").await?;
+        let status = self.execute("query-status").await?;
         Ok(codec::state_from_qmp(&status, &migration))
     }
 
     pub(super) async fn power_off(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
-        warrant.check()?; // SAFE-2
-        // A QEMU that was started with `-no-reboot` would end at the reset, and nobody could read the machine off. One older than 6.0
-        // does not know this command.
-        match self.ask_with("set-action", r#"{"reboot":"reset","shutdown":"pause"}"#).await {
+        // SAFE-2: `set-action` already changes the VM, so it needs a valid warrant too.
+        warrant.check()?;
+
+        // If QEMU was started with `-no-reboot`, it would exit at the reset, and the driver could not confirm
+        // that the VM is off. A refusal is ignored, because QEMU before 6.0 lacks this command.
+        match self.execute_with_arguments("set-action", r#"{"reboot":"reset","shutdown":"pause"}"#).await {
             Ok(_) | Err(DeviceError::Refused { .. }) => {}
-            Err(failure) => return Err(failure),
+            Err(error) => return Err(error),
         }
-        self.order(["stop", "system_reset"], warrant).await
+        self.run_power_commands(["stop", "system_reset"], warrant).await
     }
 
-    /// A machine that its firmware has switched off wants the reset before it goes on.
+    /// Resets the VM first, because QEMU refuses `cont` after the guest has powered itself off.
     pub(super) async fn power_on(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
-        self.order(["system_reset", "cont"], warrant).await
+        self.run_power_commands(["system_reset", "cont"], warrant).await
     }
 
-    /// Both commands in one breath: what may be begun must not be left half done because the quorum ended in between.
-    async fn order(&mut self, commands: [&str; 2], warrant: &Warrant) -> Result<(), DeviceError> {
-        let requests = commands.map(|command| self.request(command, "{}"));
-        warrant.check()?; // SAFE-2
-        let both: Vec<u8> = requests.iter().flat_map(|(_, bytes)| bytes).copied().collect();
-        // From here on it may have been done, whatever goes wrong.
-        let in_doubt = |words: &str| DeviceError::MalformedResponse {
+    /// Sends both commands in a single write, so that a loss of quorum between them cannot leave the VM half
+    /// switched.
+    async fn run_power_commands(
+        &mut self,
+        commands: [&str; 2],
+        warrant: &Warrant,
+    ) -> Result<(), DeviceError> {
+        let requests = commands.map(|command| self.encode_request(command, "{}"));
+        // SAFE-2: check the warrant immediately before the write.
+        warrant.check()?;
+        let batch: Vec<u8> = requests.iter().flat_map(|(_, bytes)| bytes).copied().collect();
+        // Once the write has begun, the commands may take effect whatever error follows.
+        let outcome_unknown = |reason: &str| DeviceError::MalformedResponse {
             detail: sanitize(&format!(
-                "QMP {}: {words}. The command may still have taken effect",
+                "QMP {}: {reason}. The command may still have taken effect",
                 commands.join(", ")
             )),
         };
-        self.stream.write_all(&both).await.map_err(|error| in_doubt(&error.to_string()))?;
+        self.stream.write_all(&batch).await.map_err(|error| outcome_unknown(&error.to_string()))?;
         for (id, _) in requests {
-            match self.answer(id).await {
+            match self.read_reply(id).await {
                 Ok(_) => {}
-                Err(DeviceError::Refused { code }) => return Err(in_doubt(&code)),
-                Err(failure) => return Err(in_doubt(&failure.to_string())),
+                Err(DeviceError::Refused { code }) => return Err(outcome_unknown(&code)),
+                Err(error) => return Err(outcome_unknown(&error.to_string())),
             }
         }
         Ok(())
     }
 
-    async fn ask(&mut self, command: &str) -> Result<Value, DeviceError> {
-        self.ask_with(command, "{}").await
+    async fn execute(&mut self, command: &str) -> Result<Value, DeviceError> {
+        self.execute_with_arguments(command, "{}").await
     }
 
-    async fn ask_with(&mut self, command: &str, arguments: &str) -> Result<Value, DeviceError> {
-        let (id, bytes) = self.request(command, arguments);
-        let sent = self.stream.write_all(&bytes).await;
-        sent.map_err(|error| unreachable(&error))?;
-        match self.answer(id).await {
+    async fn execute_with_arguments(&mut self, command: &str, arguments: &str) -> Result<Value, DeviceError> {
+        let (id, bytes) = self.encode_request(command, arguments);
+        self.stream.write_all(&bytes).await.map_err(|error| connection_error(&error))?;
+        match self.read_reply(id).await {
             Err(DeviceError::Refused { code }) => {
                 Err(DeviceError::Refused { code: format!("{command}: {code}") })
             }
-            answered => answered,
+            result => result,
         }
     }
 
-    fn request(&mut self, command: &str, arguments: &str) -> (u64, Vec<u8>) {
-        self.next += 1;
-        let id = self.next;
+    /// Returns a new request id, and the encoded request with that id.
+    fn encode_request(&mut self, command: &str, arguments: &str) -> (u64, Vec<u8>) {
+        self.last_id += 1;
+        let id = self.last_id;
         let line = format!("{{\"execute\":\"{command}\",\"arguments\":{arguments},\"id\":{id}}}\n");
         (id, line.into_bytes())
     }
 
-    async fn answer(&mut self, of: u64) -> Result<Value, DeviceError> {
+    async fn read_reply(&mut self, request_id: u64) -> Result<Value, DeviceError> {
         loop {
-            match self.line().await? {
-                QmpMessage::Return { id, value } if id == Some(of) => return Ok(value),
-                QmpMessage::Error { id, description: words } if id == Some(of) => {
-                    return Err(DeviceError::Refused { code: sanitize(&words) });
+            match self.read_message().await? {
+                QmpMessage::Return { id, value } if id == Some(request_id) => return Ok(value),
+                QmpMessage::Error { id, description } if id == Some(request_id) => {
+                    return Err(DeviceError::Refused { code: sanitize(&description) });
                 }
-                // SAFE-4: not what an earlier client had asked, which was so then.
+                // SAFE-4: skip replies to an earlier client's requests, because they describe a past state.
                 QmpMessage::Event
                 | QmpMessage::Return { id: Some(_), .. }
                 | QmpMessage::Error { id: Some(_), .. } => {}
@@ -153,35 +169,36 @@ impl QmpMonitor {
         }
     }
 
-    async fn line(&mut self) -> Result<QmpMessage, DeviceError> {
+    async fn read_message(&mut self) -> Result<QmpMessage, DeviceError> {
         let mut line = Vec::new();
-        let read = (&mut self.stream).take(LINE_MAX).read_until(b'\n', &mut line).await;
-        match read {
-            Err(error) => Err(unreachable(&error)),
-            Ok(_) if line.ends_with(b"\n") => codec::parse_qmp_message(&line).map_err(|detail| {
-                DeviceError::MalformedResponse { detail: format!("QMP: {}", sanitize(&detail)) }
-            }),
-            Ok(_) if u64::try_from(line.len()).is_ok_and(|len| len < LINE_MAX) => {
-                Err(DeviceError::Unreachable {
-                    error: "QMP: the connection to QEMU's monitor was closed".to_owned(),
-                })
-            }
-            Ok(_) => Err(DeviceError::MalformedResponse {
-                detail: format!("QMP: the answer has a line of more than {LINE_MAX} bytes"),
-            }),
+        let mut limited_stream = (&mut self.stream).take(MAX_LINE_BYTES);
+        limited_stream.read_until(b'\n', &mut line).await.map_err(|error| connection_error(&error))?;
+
+        if line.ends_with(b"\n") {
+            codec::parse_qmp_message(&line).map_err(|detail| DeviceError::MalformedResponse {
+                detail: format!("QMP: {}", sanitize(&detail)),
+            })
+        } else if u64::try_from(line.len()).is_ok_and(|len| len < MAX_LINE_BYTES) {
+            Err(DeviceError::Unreachable {
+                error: "QMP: the connection to QEMU's monitor was closed".to_owned(),
+            })
+        } else {
+            Err(DeviceError::MalformedResponse {
+                detail: format!("QMP: the answer has a line of more than {MAX_LINE_BYTES} bytes"),
+            })
         }
     }
 }
 
-/// No client of before had its requests numbered near it.
-fn first_id() -> Result<u64, DeviceError> {
+/// Picks a starting point for request ids that is very unlikely to overlap with the ids of an earlier client.
+fn random_initial_id() -> Result<u64, DeviceError> {
     let random = ring::rand::generate::<[u8; 8]>(&ring::rand::SystemRandom::new());
     let random = random
         .map_err(|_| DeviceError::Unreachable { error: "the kernel provides no random bytes".to_owned() })?;
-    // 48 bits: a number in JSON, with room to count on.
+    // Keep 48 bits, so that the id is still exact as a JSON number after many increments.
     Ok(u64::from_ne_bytes(random.expose()) >> 16)
 }
 
-fn unreachable(error: &io::Error) -> DeviceError {
+fn connection_error(error: &io::Error) -> DeviceError {
     DeviceError::Unreachable { error: format!("QMP: {error}") }
 }
