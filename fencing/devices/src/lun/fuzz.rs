@@ -1,4 +1,4 @@
-//! What a target may say of itself: any bytes.
+//! Fuzzes the parsers for the state of tgt and LIO targets.
 
 use std::sync::LazyLock;
 
@@ -9,26 +9,35 @@ use super::{example_settings, lio, tgt};
 
 static LUN: LazyLock<Lun> = LazyLock::new(example_settings);
 
-/// Whatever is said is read without a panic; off only with the trace of a cut and without the right, and no script but for numbers.
+/// Checks that no input makes the parsers panic, that an initiator reads as off only if the input shows that
+/// it was blocked, and that the input cannot inject lines into the scripts for tgt.
 ///
 /// # Panics
-/// If one of these does not hold.
+/// Panics if one of these properties is violated.
 pub fn lun_reply(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    if let Ok(rights) = tgt::parse_access(&text, &LUN) {
-        if rights.reading() == DeviceReading::Off {
-            // SAFE-4
-            let its = |line: &&str| line.trim().eq_ignore_ascii_case("palisade-cut:iqn.2026-01.example:b");
-            assert!(text.lines().any(|line| its(&line)) && rights.blocking_obstacle(&LUN).is_none());
+    if let Ok(access) = tgt::parse_access(&text, &LUN) {
+        if access.reading() == DeviceReading::Off {
+            // SAFE-4: without the marker, the target may never have known this initiator.
+            let is_block_marker =
+                |line: &&str| line.trim().eq_ignore_ascii_case("palisade-cut:iqn.2026-01.example:b");
+            assert!(
+                text.lines().any(|line| is_block_marker(&line)) && access.blocking_obstacle(&LUN).is_none()
+            );
         }
-        for line in rights.block_script(&LUN).lines().chain(rights.unblock_script(&LUN).lines()) {
+        for line in access.block_script(&LUN).lines().chain(access.unblock_script(&LUN).lines()) {
             assert!(line.starts_with("tgtadm --lld iscsi --op ") || line.starts_with("echo '"), "{line}");
         }
     }
-    if let Ok(rights) = lio::parse_access(&text, &LUN)
-        && rights.reading() == DeviceReading::Off
+    if let Ok(access) = lio::parse_access(&text, &LUN)
+        && access.reading() == DeviceReading::Off
     {
-        let has = |line: &str| text.lines().any(|other| other == line);
-        assert!(has("kept") && has("group 0 0") && !has("acl") && rights.blocking_obstacle(&LUN).is_none());
+        let has_line = |line: &str| text.lines().any(|other| other == line);
+        assert!(
+            has_line("kept")
+                && has_line("group 0 0")
+                && !has_line("acl")
+                && access.blocking_obstacle(&LUN).is_none()
+        );
     }
 }

@@ -1,65 +1,78 @@
-//! LIO: an initiator's ACL below a target's portal group in configfs (Documentation/target/ of Linux; the tree of rtslib). Pure.
+//! Generates the scripts that block and unblock an iSCSI initiator at a LIO target, and parses the target's
+//! state.
 //!
-//! Removing the ACL is what ends the sessions as well, and waits for what they have under way and for a login that has begun. Until
-//! that is over the kernel shows the ACL. Its settings and mappings are kept on that host, in its /run, which ends when configfs
-//! does; an on makes it anew of them.
+//! LIO is configured through configfs, where each permitted initiator has an access control list (ACL) below
+//! the target's portal group. Removing the ACL also ends the initiator's sessions. The kernel keeps showing
+//! the ACL until all pending commands and logins have finished.
+//!
+//! Before the ACL is removed, its settings and LUN mappings are backed up, so that it can be restored. The
+//! backup is in `/run`, so it disappears at a reboot, like the contents of configfs.
+//!
+//! In *demo mode*, LIO admits initiators without an ACL, so removing one would not block anything.
 
 use palisade_config::Lun;
 use palisade_ladder::DeviceReading;
 
-const TARGETS: &str = "/sys/kernel/config/target/iscsi";
-const KEPT: &str = "/run/palisade-lun";
-/// Sessions of demo mode are told in one page of memory; those that do not fit are not told.
-const PAGE: usize = 4096;
+const TARGETS_DIR: &str = "/sys/kernel/config/target/iscsi";
+const BACKUP_DIR: &str = "/run/palisade-lun";
+/// The kernel lists the sessions of demo mode in a buffer of this size, and omits those that do not fit.
+const PAGE_SIZE: usize = 4096;
 
-/// What one initiator may do at one target.
+/// The access of one initiator to one LIO target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LioInitiatorAccess {
-    /// How many portal groups the target has.
-    groups: u32,
-    /// Whether one of them lets in initiators that it does not know, or those whom it has let in so before.
-    demo: bool,
-    /// Whether there is an ACL of it, and to how many LUNs.
-    mapped: Option<u32>,
-    /// Whether an ACL is kept of it.
-    kept: bool,
-    /// A session that was begun in demo mode, or more of others than are told.
-    dynamic: bool,
+    /// The number of portal groups of the target.
+    portal_groups: u32,
+    /// Whether a portal group admits unknown initiators, or those that it has cached from an earlier demo
+    /// mode.
+    allows_demo_mode: bool,
+    /// The number of LUNs in the initiator's ACL, or `None` if the initiator has no ACL.
+    mapped_luns: Option<u32>,
+    /// Whether a backup of the initiator's ACL exists.
+    has_backup: bool,
+    /// Whether the initiator has a session from demo mode, or the list of such sessions may be truncated.
+    may_have_demo_session: bool,
 }
 
 impl LioInitiatorAccess {
-    /// SAFE-4: off only if it was known here, has no ACL and so no session, and nobody is let in without one. On only if nothing is
-    /// kept of it: an order that broke off has taken, or given back, a part.
+    /// SAFE-4: the initiator reads as off only if its ACL was backed up and removed, and it cannot log in
+    /// without one. If both the ACL and a backup exist, a block or unblock was interrupted, so the state is
+    /// unknown.
     pub(super) fn reading(&self) -> DeviceReading {
-        match (self.mapped, self.kept) {
-            (Some(1..), false) => DeviceReading::On,
-            (None, true) if self.groups == 1 && !self.demo && !self.dynamic => DeviceReading::Off,
-            (None | Some(_), true) | (None | Some(0), false) => DeviceReading::Unknown,
+        let acl_is_required =
+            self.portal_groups == 1 && !self.allows_demo_mode && !self.may_have_demo_session;
+        match self.mapped_luns {
+            Some(1..) if !self.has_backup => DeviceReading::On,
+            None if self.has_backup && acl_is_required => DeviceReading::Off,
+            Some(_) | None => DeviceReading::Unknown,
         }
     }
 
+    /// Returns the reason why removing the ACL would not reliably block the host, if there is one.
     pub(super) fn blocking_obstacle(&self, settings: &Lun) -> Option<String> {
         let Lun { iqn: target, initiator, .. } = settings;
-        if self.groups != 1 {
-            return Some(format!("{target} must have exactly one portal group, not {}", self.groups));
+        if self.portal_groups != 1 {
+            return Some(format!("{target} must have exactly one portal group, not {}", self.portal_groups));
         }
-        if self.demo || self.dynamic {
+        if self.allows_demo_mode || self.may_have_demo_session {
             return Some(format!(
                 "{target} accepts initiators without an ACL (demo mode). Set generate_node_acls=0 and cache_dynamic_acls=0, then end the sessions of these initiators"
             ));
         }
-        match (self.mapped, self.kept) {
-            (None, false) => {
-                Some(format!("{target} has no ACL for {initiator}. Add the ACL, or correct `initiator`"))
-            }
-            (Some(0), false) => Some(format!(
+        if self.has_backup {
+            return None;
+        }
+        match self.mapped_luns {
+            None => Some(format!("{target} has no ACL for {initiator}. Add the ACL, or correct `initiator`")),
+            Some(0) => Some(format!(
                 "the ACL of {target} for {initiator} has no LUN. Add the LUNs that the host uses"
             )),
-            (None | Some(_), true) | (Some(1..), false) => None,
+            Some(1..) => None,
         }
     }
 
-    /// What is kept is never less than what is taken: an order that broke off has kept already what it took.
+    /// Returns the script that backs up and removes the ACL. The backup is complete before anything is
+    /// removed, so an interrupted run loses nothing.
     pub(super) fn block_script(&self, settings: &Lun) -> String {
         format!(
             "{}[ -d \"$acl\" ] || return 0
@@ -86,10 +99,11 @@ for lun in \"$acl\"/lun_*; do
     rmdir \"$lun\" || return 1
 done
 rmdir \"$acl\"",
-            place(settings)
+            script_preamble(settings)
         )
     }
 
+    /// Returns the script that restores the ACL from its backup, and then deletes the backup.
     pub(super) fn unblock_script(&self, settings: &Lun) -> String {
         format!(
             "{}[ -d \"$kept\" ] || {{ echo 'this initiator is not blocked' >&2; return 1; }}
@@ -114,24 +128,31 @@ for lun in \"$kept\"/luns/lun_*; do
     [ -z \"$protected\" ] || echo \"$protected\" >\"$acl/${{lun##*/}}/write_protect\" || return 1
 done
 rm -r \"$kept\"",
-            place(settings)
+            script_preamble(settings)
         )
     }
 }
 
-/// Where the ACL is, and where it is kept.
-fn place(Lun { iqn: target, initiator, .. }: &Lun) -> String {
+/// Returns shell code that sets `$acl` to the directory of the ACL, and `$kept` to the directory of its
+/// backup.
+fn script_preamble(Lun { iqn: target, initiator, .. }: &Lun) -> String {
     format!(
-        "cd {TARGETS}/{target} || return 1\nset -- tpgt_*\n[ -d \"$1\" ] && [ $# = 1 ] || \
+        "cd {TARGETS_DIR}/{target} || return 1\nset -- tpgt_*\n[ -d \"$1\" ] && [ $# = 1 ] || \
          {{ echo 'the target does not have exactly one portal group' >&2; return 1; }}\n\
-         acl=$PWD/$1/acls/{initiator} kept={KEPT}/{target},{initiator}\n"
+         acl=$PWD/$1/acls/{initiator} kept={BACKUP_DIR}/{target},{initiator}\n"
     )
 }
 
-/// One line for each thing that counts, and a last one.
+/// Returns the script that prints the target's state, as these lines:
+///
+/// - `group <generate_node_acls> <cache_dynamic_acls>` for each portal group,
+/// - `dynamic <initiator>` for each session from demo mode,
+/// - `acl` if the initiator has an ACL, followed by `lun` for each LUN in it,
+/// - `kept` if a backup of the ACL exists,
+/// - `end`, which shows that the output is complete.
 pub(super) fn query_script(Lun { iqn: target, initiator, .. }: &Lun) -> String {
     format!(
-        "cd {TARGETS}/{target} || return 1
+        "cd {TARGETS_DIR}/{target} || return 1
 for group in tpgt_*; do
     [ -d \"$group\" ] || continue
     # In demo mode, the kernel remembers the initiators that it admits, and admits them again after demo mode is off.
@@ -145,52 +166,65 @@ for group in tpgt_*; do
     echo acl
     for link in \"$acl\"/lun_*/*; do [ ! -L \"$link\" ] || echo lun; done
 done
-[ ! -d {KEPT}/{target},{initiator} ] || echo kept
+[ ! -d {BACKUP_DIR}/{target},{initiator} ] || echo kept
 echo end"
     )
 }
 
-/// Reads these lines. Fails with what is none of them, or missing.
-pub(super) fn parse_access(answer: &str, settings: &Lun) -> Result<LioInitiatorAccess, String> {
-    let mut rights = LioInitiatorAccess { groups: 0, demo: false, mapped: None, kept: false, dynamic: false };
-    let (mut ended, mut told) = (false, 0_usize);
-    for line in answer.lines().filter(|line| !line.trim().is_empty()) {
+/// Parses the output of [`query_script`].
+pub(super) fn parse_access(output: &str, settings: &Lun) -> Result<LioInitiatorAccess, String> {
+    let mut access = LioInitiatorAccess {
+        portal_groups: 0,
+        allows_demo_mode: false,
+        mapped_luns: None,
+        has_backup: false,
+        may_have_demo_session: false,
+    };
+    let mut is_complete = false;
+    let mut session_list_bytes: usize = 0;
+    for line in output.lines().filter(|line| !line.trim().is_empty()) {
+        if is_complete {
+            return Err(format!(
+                "LIO: the answer of the storage host has an unexpected line after the line `end`: {line}"
+            ));
+        }
         match (line, line.split_once(' ')) {
-            _ if ended => {
-                return Err(format!(
-                    "LIO: the answer of the storage host has an unexpected line after the line `end`: {line}"
-                ));
-            }
-            ("acl", _) => rights.mapped = Some(rights.mapped.unwrap_or(0)),
+            ("acl", _) => access.mapped_luns = Some(access.mapped_luns.unwrap_or(0)),
             ("lun", _) => {
-                rights.mapped = Some(
-                    rights
-                        .mapped
-                        .ok_or("LIO: the answer of the storage host is not valid, because it names a LUN before the ACL that the LUN belongs to")?
-                        .saturating_add(1),
-                )
+                let count = access.mapped_luns.ok_or(
+                    "LIO: the answer of the storage host is not valid, because it names a LUN before the ACL \
+                     that the LUN belongs to",
+                )?;
+                access.mapped_luns = Some(count.saturating_add(1));
             }
-            ("kept", _) => rights.kept = true,
-            ("end", _) => ended = true,
-            (_, Some(("group", demo))) => {
-                rights.groups = rights.groups.saturating_add(1);
-                rights.demo |= demo != "0 0";
+            ("kept", _) => access.has_backup = true,
+            ("end", _) => is_complete = true,
+            (_, Some(("group", demo_mode_flags))) => {
+                access.portal_groups = access.portal_groups.saturating_add(1);
+                access.allows_demo_mode |= demo_mode_flags != "0 0";
             }
             (_, Some(("dynamic", name))) => {
-                // Each takes an end of a line and a zero as well.
-                told = told.saturating_add(name.len() + 2);
-                let fits = told.saturating_add(settings.initiator.len() + 2) <= PAGE;
-                rights.dynamic |= !fits || name.eq_ignore_ascii_case(&settings.initiator);
+                session_list_bytes = session_list_bytes.saturating_add(session_entry_bytes(name));
+                let may_be_omitted =
+                    session_list_bytes.saturating_add(session_entry_bytes(&settings.initiator)) > PAGE_SIZE;
+                access.may_have_demo_session |=
+                    may_be_omitted || name.eq_ignore_ascii_case(&settings.initiator);
             }
             (_, Some(_) | None) => {
                 return Err(format!("LIO: the answer of the storage host has an unexpected line: {line}"));
             }
         }
     }
-    match ended {
-        true => Ok(rights),
-        false => Err("LIO: the answer of the storage host is incomplete".to_owned()),
+    if !is_complete {
+        return Err("LIO: the answer of the storage host is incomplete".to_owned());
     }
+    Ok(access)
+}
+
+/// Returns the space that an initiator takes in the kernel's list of sessions: its name, a newline and a NUL
+/// byte.
+fn session_entry_bytes(initiator: &str) -> usize {
+    initiator.len() + 2
 }
 
 #[cfg(test)]
@@ -198,15 +232,16 @@ mod tests {
     use super::super::example_settings;
     use super::*;
 
-    /// As many sessions of others, let in by a demo mode that has ended. 132 of them and one of b do not fit in a page.
-    fn many(sessions: usize) -> String {
+    /// Returns the output for a target on which other initiators still have sessions from an earlier demo
+    /// mode. With 132 such sessions, the kernel's list has no room left for one of host `b`.
+    fn output_with_demo_sessions(sessions: usize) -> String {
         format!("group 0 0\n{}kept\nend\n", "dynamic iqn.2026-01.example:others-24\n".repeat(sessions))
     }
 
-    /// SAFE-4
+    /// SAFE-4: a missing ACL alone does not show that the initiator is blocked.
     #[test]
-    fn off_is_an_acl_that_was_removed_where_nobody_else_is_let_in() {
-        for (answer, reading, hindered) in [
+    fn an_initiator_reads_as_off_only_if_its_acl_was_removed_and_demo_mode_is_off() {
+        for (output, reading, has_obstacle) in [
             ("group 0 0\nkept\nend\n", DeviceReading::Off, false),
             ("group 0 0\ndynamic iqn.2026-01.example:c\nkept\nend\n", DeviceReading::Off, false),
             ("group 0 0\nacl\nlun\nlun\nend\n", DeviceReading::On, false),
@@ -219,20 +254,20 @@ mod tests {
             ("group 0 0\ndynamic iqn.2026-01.example:b\nkept\nend\n", DeviceReading::Unknown, true),
             ("group 0 0\ngroup 0 0\nkept\nend\n", DeviceReading::Unknown, true),
             ("kept\nend\n", DeviceReading::Unknown, true),
-            (&many(131), DeviceReading::Off, false),
-            (&many(132), DeviceReading::Unknown, true),
+            (&output_with_demo_sessions(131), DeviceReading::Off, false),
+            (&output_with_demo_sessions(132), DeviceReading::Unknown, true),
         ] {
-            let rights = parse_access(answer, &example_settings()).unwrap();
+            let access = parse_access(output, &example_settings()).unwrap();
             assert_eq!(
-                (rights.reading(), rights.blocking_obstacle(&example_settings()).is_some()),
-                (reading, hindered),
-                "{answer}"
+                (access.reading(), access.blocking_obstacle(&example_settings()).is_some()),
+                (reading, has_obstacle),
+                "{output}"
             );
         }
-        for answer in
+        for output in
             ["", "group 0 0\nkept\n", "group 0 0\nlun\nend\n", "group 0 0\nkept\nend\nacl\n", "what\nend\n"]
         {
-            assert!(parse_access(answer, &example_settings()).is_err(), "{answer}");
+            assert!(parse_access(output, &example_settings()).is_err(), "{output}");
         }
     }
 }

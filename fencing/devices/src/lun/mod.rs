@@ -1,14 +1,18 @@
-//! A host's way to a LUN taken away at the iSCSI target that serves it, over ssh.
+//! Revokes a host's access to its iSCSI disks (LUNs) by reconfiguring the iSCSI target over SSH. The
+//! supported targets are tgt and LIO, the target in the Linux kernel.
 //!
-//! The target is `tgt` (`tgtadm`) or Linux's own, LIO (configfs). An off takes the initiator's right to log in, and then its
-//! sessions; what it had is kept there, so that an on gives back just that, and so that an initiator that the target never knew (a
-//! mistyped one) is not taken for one that was cut off. Decides what counts as revoked: no right, no session, and no way for just
-//! anybody (SAFE-4).
+//! The off command removes the permission of the host's initiator to log in, and ends its sessions. The
+//! command also leaves a record on the target's machine. The record lets the on command restore the
+//! permission, and distinguishes a blocked initiator from a misspelled one that the target never knew. A host
+//! reads as off only if the record exists, the initiator has no permission and no session, and the target
+//! does not admit unlisted initiators (SAFE-4).
 //!
-//! What it cannot see: another target that serves the same LUN; at tgt a login that was begun before the cut and is finished after
-//! it; at LIO whom it remembers of a demo mode that was on, and is off again, after the cut.
+//! The driver cannot detect:
+//! - another target that serves the same LUN,
+//! - with tgt, a login that began before the block and completes after it,
+//! - with LIO, an initiator that the kernel has cached because demo mode was briefly enabled after the block.
 //!
-//! From the bottom: `tgt` and `lio` know one target each (pure), `scripts` says what is done over ssh.
+//! `tgt` and `lio` generate and parse the scripts for each target, and `scripts` selects between them.
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
@@ -20,15 +24,15 @@ use crate::access::{DeviceSettings, DriverContext};
 use crate::scsi::FenceSender;
 use crate::ssh::{BlockDriver, check_key};
 
-/// One host's way to the LUNs of one target.
+/// The driver that controls one host's access to the LUNs of one target.
 pub type LunDriver = BlockDriver<palisade_config::Lun>;
 
 impl DeviceSettings for palisade_config::Lun {
     type Config = Self;
     type Driver = LunDriver;
 
-    fn driver_config(&self, around: &DriverContext<'_>) -> Result<Self, String> {
-        check_key(&self.ssh, around)?;
+    fn driver_config(&self, context: &DriverContext<'_>) -> Result<Self, String> {
+        check_key(&self.ssh, context)?;
         Ok(self.clone())
     }
 
@@ -37,7 +41,7 @@ impl DeviceSettings for palisade_config::Lun {
     }
 }
 
-/// The settings of a device that blocks the initiator of host b.
+/// Returns example settings for tests, which block the initiator of host `b`.
 #[cfg(any(test, feature = "fuzz"))]
 fn example_settings() -> palisade_config::Lun {
     let settings = "ssh = \"root@10.0.0.1\"\nidentity = \"/id\"\nknown_hosts = \"/known\"\ntarget = \"tgt\"\n\

@@ -1,4 +1,5 @@
-//! The scripts for the machine with the target.
+//! Implements [`HostBlocker`] for iSCSI targets by delegating to the module for the configured target, tgt or
+//! LIO.
 
 use palisade_config::{Lun, LunTarget, SshSettings};
 use palisade_ladder::DeviceReading;
@@ -6,17 +7,17 @@ use palisade_ladder::DeviceReading;
 use super::{lio, tgt};
 use crate::ssh::HostBlocker;
 
-/// The rights of the initiator, as the target reports them.
+/// The access of the host's initiator, as the target reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum View {
-    /// Of tgt.
+pub enum InitiatorAccess {
+    /// The access to a tgt target.
     Tgt(tgt::TgtInitiatorAccess),
-    /// Of LIO.
+    /// The access to a LIO target.
     Lio(lio::LioInitiatorAccess),
 }
 
 impl HostBlocker for Lun {
-    type State = View;
+    type State = InitiatorAccess;
 
     fn ssh(&self) -> Option<&SshSettings> {
         Some(&self.ssh)
@@ -29,39 +30,39 @@ impl HostBlocker for Lun {
         }]
     }
 
-    fn parse_state(&self, answers: &[String]) -> Result<View, String> {
-        let [answer] = answers else { return Err("the answer of the storage host is incomplete".to_owned()) };
+    fn parse_state(&self, outputs: &[String]) -> Result<InitiatorAccess, String> {
+        let [output] = outputs else { return Err("the answer of the storage host is incomplete".to_owned()) };
         match self.target {
-            LunTarget::Tgt => tgt::parse_access(answer, self).map(View::Tgt),
-            LunTarget::Lio => lio::parse_access(answer, self).map(View::Lio),
+            LunTarget::Tgt => tgt::parse_access(output, self).map(InitiatorAccess::Tgt),
+            LunTarget::Lio => lio::parse_access(output, self).map(InitiatorAccess::Lio),
         }
     }
 
-    fn reading(&self, view: &View) -> DeviceReading {
-        match view {
-            View::Tgt(rights) => rights.reading(),
-            View::Lio(rights) => rights.reading(),
+    fn reading(&self, state: &InitiatorAccess) -> DeviceReading {
+        match state {
+            InitiatorAccess::Tgt(access) => access.reading(),
+            InitiatorAccess::Lio(access) => access.reading(),
         }
     }
 
-    fn obstacle(&self, view: &View) -> Option<String> {
-        match view {
-            View::Tgt(rights) => rights.blocking_obstacle(self),
-            View::Lio(rights) => rights.blocking_obstacle(self),
+    fn obstacle(&self, state: &InitiatorAccess) -> Option<String> {
+        match state {
+            InitiatorAccess::Tgt(access) => access.blocking_obstacle(self),
+            InitiatorAccess::Lio(access) => access.blocking_obstacle(self),
         }
     }
 
-    fn block_script(&self, view: &View) -> String {
-        match view {
-            View::Tgt(rights) => rights.block_script(self),
-            View::Lio(rights) => rights.block_script(self),
+    fn block_script(&self, state: &InitiatorAccess) -> String {
+        match state {
+            InitiatorAccess::Tgt(access) => access.block_script(self),
+            InitiatorAccess::Lio(access) => access.block_script(self),
         }
     }
 
-    fn unblock_script(&self, view: &View) -> String {
-        match view {
-            View::Tgt(rights) => rights.unblock_script(self),
-            View::Lio(rights) => rights.unblock_script(self),
+    fn unblock_script(&self, state: &InitiatorAccess) -> String {
+        match state {
+            InitiatorAccess::Tgt(access) => access.unblock_script(self),
+            InitiatorAccess::Lio(access) => access.unblock_script(self),
         }
     }
 

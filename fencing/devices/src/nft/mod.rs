@@ -1,14 +1,19 @@
-//! A host's network cut by nftables: on a storage host or a router, over ssh, or by each of its peers on itself.
+//! Cuts a host off from the network with nftables. The rules are installed either over SSH on a storage
+//! server or a router, or locally by each of the other hosts of the cluster.
 //!
-//! Everything to and from the host's addresses is dropped there, in a table of our own (`inet palisade`) that comes before every
-//! other and knows no established flow. Its sets hold the addresses of all hosts that are cut; an order touches those of its own
-//! host alone. Decides what counts as cut: every address in the set, and every drop as it was written, in every hook, in a table
-//! that is awake. A rule that somebody has removed leaves nothing off (SAFE-4).
+//! A dedicated table, `inet palisade`, drops all packets to and from the addresses in its two sets. Its
+//! chains run before connection tracking, so established connections are dropped too. The sets hold the
+//! addresses of all blocked hosts, and a command adds or removes only those of its own host.
 //!
-//! What it cannot see: frames that the host bridges or that are not of IP (AoE, FCoE), and what hardware (RDMA) or a program below
-//! netfilter (XDP, tc, DPDK) takes. A flowtable, which forwards established flows past every hook, is seen, and refused.
+//! A host reads as off only if all its addresses are in the sets, the table is active, and every chain has
+//! exactly the expected rules. If an administrator has changed a rule, the host no longer reads as off
+//! (SAFE-4).
 //!
-//! From the bottom: `table` reads and writes the table (pure), `scripts` says what is done over ssh.
+//! The rules do not cover bridged frames, protocols other than IP (AoE, FCoE), or packets that bypass
+//! netfilter (RDMA, XDP, tc, DPDK). A flowtable also lets established connections bypass the rules, so the
+//! driver refuses to block a host on a machine that has one.
+//!
+//! `table` generates and parses the table, and `scripts` provides the shell scripts.
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
@@ -23,21 +28,22 @@ use crate::access::{DeviceSettings, DriverContext};
 use crate::scsi::FenceSender;
 use crate::ssh::{BlockDriver, check_key};
 
-/// The network of one host, blocked by nftables on another machine, or on each of the host's peers.
+/// The driver that blocks one host with nftables.
 pub type NftDriver = BlockDriver<NftBlocker>;
 
 impl DeviceSettings for palisade_config::Nft {
     type Config = NftBlocker;
     type Driver = NftDriver;
 
-    fn driver_config(&self, around: &DriverContext<'_>) -> Result<NftBlocker, String> {
+    fn driver_config(&self, context: &DriverContext<'_>) -> Result<NftBlocker, String> {
         if let Some(ssh) = &self.ssh {
-            check_key(ssh, around)?;
+            check_key(ssh, context)?;
             return Ok(NftBlocker::new(self.clone(), &[]));
         }
-        let links = around.local_host.map(|host| host.link_addresses.as_slice()).unwrap_or_default();
-        let ports: Vec<u16> = links.iter().map(std::net::SocketAddr::port).collect();
-        Ok(NftBlocker::new(self.clone(), &ports))
+        let link_addresses =
+            context.local_host.map(|host| host.link_addresses.as_slice()).unwrap_or_default();
+        let heartbeat_ports: Vec<u16> = link_addresses.iter().map(std::net::SocketAddr::port).collect();
+        Ok(NftBlocker::new(self.clone(), &heartbeat_ports))
     }
 
     fn open_driver(config: NftBlocker, _: Option<FenceSender>) -> NftDriver {

@@ -1,4 +1,4 @@
-//! The scripts for the machine with the table.
+//! Provides the shell scripts that query, block and unblock a host with `nft`.
 
 use palisade_config::{Nft, SshSettings};
 use palisade_ladder::DeviceReading;
@@ -11,22 +11,23 @@ pub(crate) const LIST_FLOWTABLES: &str = "nft -j list flowtables";
 /// The reason why a machine with a flowtable cannot block a host.
 pub(crate) const FLOWTABLE_OBSTACLE: &str = "the machine that should block the host's packets has a flowtable, which lets packets bypass all rules and routes. Remove the flowtable";
 
-/// The settings of a device of kind `nft`, and the packets that its rules let through.
+/// Blocks a host with nftables, except for the packets on the exempt ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NftBlocker {
     settings: Nft,
-    spared: Vec<u16>,
+    exempt_ports: Vec<u16>,
 }
 
 impl NftBlocker {
-    /// `spared`: this host's own UDP ports for heartbeats, if this host is a peer of the fenced host and blocks it in its own firewall.
-    /// The two hosts still exchange heartbeats then. Each port belongs to one program alone.
+    /// Creates the blocker. If the local host blocks the fenced host in its own firewall, `exempt_ports`
+    /// lists the local UDP ports for heartbeats, so that the two hosts can still exchange them. No other
+    /// program uses these ports.
     #[must_use]
-    pub fn new(settings: Nft, spared: &[u16]) -> Self {
-        let mut spared = spared.to_vec();
-        spared.sort_unstable();
-        spared.dedup();
-        Self { settings, spared }
+    pub fn new(settings: Nft, exempt_ports: &[u16]) -> Self {
+        let mut exempt_ports = exempt_ports.to_vec();
+        exempt_ports.sort_unstable();
+        exempt_ports.dedup();
+        Self { settings, exempt_ports }
     }
 }
 
@@ -39,7 +40,7 @@ impl HostBlocker for NftBlocker {
 
     fn query_scripts(&self) -> Vec<String> {
         vec![
-            // A table that is not there is no error: nobody has been cut here yet.
+            // A missing table is not an error, and only means that no host has been blocked yet.
             "tables=$(nft list tables inet) || return $?\n\
              if echo \"$tables\" | grep -qx 'table inet palisade'; then nft -j list table inet palisade; fi"
                 .to_owned(),
@@ -47,27 +48,27 @@ impl HostBlocker for NftBlocker {
         ]
     }
 
-    fn parse_state(&self, answers: &[String]) -> Result<NftTable, String> {
-        let [table, flowtables] = answers else {
+    fn parse_state(&self, outputs: &[String]) -> Result<NftTable, String> {
+        let [table, flowtables] = outputs else {
             return Err("the answer of the shell about nftables is incomplete".to_owned());
         };
-        table::parse_table(table, flowtables, &self.spared)
+        table::parse_table(table, flowtables, &self.exempt_ports)
     }
 
-    fn reading(&self, view: &NftTable) -> DeviceReading {
-        view.reading(&self.settings.addresses)
+    fn reading(&self, state: &NftTable) -> DeviceReading {
+        state.reading(&self.settings.addresses)
     }
 
-    fn obstacle(&self, view: &NftTable) -> Option<String> {
-        view.has_flowtable().then(|| FLOWTABLE_OBSTACLE.to_owned())
+    fn obstacle(&self, state: &NftTable) -> Option<String> {
+        if state.has_flowtable() { Some(FLOWTABLE_OBSTACLE.to_owned()) } else { None }
     }
 
     fn block_script(&self, _view: &NftTable) -> String {
-        script(&table::block_transaction(&self.settings.addresses, &self.spared))
+        transaction_script(&table::block_transaction(&self.settings.addresses, &self.exempt_ports))
     }
 
     fn unblock_script(&self, _view: &NftTable) -> String {
-        script(&table::unblock_transaction(&self.settings.addresses, &self.spared))
+        transaction_script(&table::unblock_transaction(&self.settings.addresses, &self.exempt_ports))
     }
 
     fn describe_target(&self) -> String {
@@ -75,13 +76,13 @@ impl HostBlocker for NftBlocker {
     }
 }
 
-/// Whose addresses they are, for people.
+/// Lists the addresses of a blocked host, for messages.
 pub(crate) fn describe_addresses(addresses: &[impl ToString]) -> String {
     let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     format!("for {}", addresses.join(", "))
 }
 
-/// One transaction: all of it, or nothing.
-fn script(text: &str) -> String {
-    format!("nft -f - <<'END'\n{text}END")
+/// Returns a script that applies all commands of `transaction` atomically.
+fn transaction_script(transaction: &str) -> String {
+    format!("nft -f - <<'END'\n{transaction}END")
 }

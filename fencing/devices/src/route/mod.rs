@@ -1,17 +1,19 @@
-//! A host's network cut by the routes of a storage host or a router, over ssh.
+//! Cuts a host off from the network by changing the routes of a storage server or a router over SSH.
 //!
-//! The host's addresses become unreachable in a table of our own, which a rule asks before every other but the one of local
-//! addresses. That stops what goes to the host. By itself it does not stop what comes from it: a datagram needs no answer, and a
-//! connection that stands takes a window full of data without one. So the way in must be closed as well, and the kernel closes it:
-//! a packet whose source has no route back is dropped on an interface that checks sources (`rp_filter` of 1 or 2; RFC 3704).
-//! Decides what counts as cut: the routes, the rule before all others, and that check on every interface, also on those to come
-//! (SAFE-4). Where an interface does not check, nothing is ordered, since nothing would be proven; and IPv6, which has no such
-//! check, is not cut here at all.
+//! The driver adds `unreachable` routes for the host's addresses to a dedicated routing table. A policy rule
+//! makes the kernel consult that table before all others, except the table of local addresses.
 //!
-//! What it cannot see: frames that the host bridges or that are not of IP, what hardware or a program below the kernel's routing
-//! takes (XDP, tc), packets that come through IPsec, whose source is not checked, and the flowtables of a host without nft.
+//! The routes only stop packets *to* the host. The host could still send datagrams, or a full window of data
+//! on an established connection. Reverse path filtering (`rp_filter` set to 1 or 2, RFC 3704) stops those
+//! too, because it drops packets whose source has no route back. A host therefore reads as off only if the
+//! routes and the rule are in place, and all present and future interfaces filter (SAFE-4). If an interface
+//! does not filter, the driver refuses to block the host. IPv6 has no `rp_filter`, and is not supported.
 //!
-//! From the bottom: `table` reads rules, routes and checks (pure), `scripts` says what is done over ssh.
+//! The block does not cover bridged frames, protocols other than IP, packets that bypass the kernel's routing
+//! (hardware offload, XDP, tc), or IPsec packets, which are exempt from `rp_filter`. Flowtables bypass the
+//! routes too, and the driver can detect them only if `nft` is installed.
+//!
+//! `table` parses the routing state, and `scripts` provides the shell scripts.
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
@@ -22,15 +24,15 @@ use crate::access::{DeviceSettings, DriverContext};
 use crate::scsi::FenceSender;
 use crate::ssh::{BlockDriver, check_key};
 
-/// The network of one host, blocked by the routes of another machine.
+/// The driver that blocks one host with the routes of another machine.
 pub type RouteDriver = BlockDriver<palisade_config::Route>;
 
 impl DeviceSettings for palisade_config::Route {
     type Config = Self;
     type Driver = RouteDriver;
 
-    fn driver_config(&self, around: &DriverContext<'_>) -> Result<Self, String> {
-        check_key(&self.ssh, around)?;
+    fn driver_config(&self, context: &DriverContext<'_>) -> Result<Self, String> {
+        check_key(&self.ssh, context)?;
         Ok(self.clone())
     }
 

@@ -1,4 +1,9 @@
-//! Our table and its rule: what `ip -j` (iproute2) prints of them, and what the kernel checks. Pure.
+//! Parses the routing state of the machine that blocks a host, and decides whether the host is blocked.
+//!
+//! A complete block needs three things: an `unreachable` route for each of the host's addresses in Palisade's
+//! routing table, a policy rule that selects this table before any other, and reverse path filtering
+//! (`rp_filter`) on every interface, which drops the packets that come from the host. This module does no
+//! I/O.
 
 use std::net::Ipv4Addr;
 
@@ -7,158 +12,205 @@ use serde_json::{Map, Value};
 
 use crate::nft::{FLOWTABLE_OBSTACLE, lists_flowtable};
 
+/// The number of Palisade's routing table.
 pub(super) const TABLE_ID: u32 = 7700;
-/// Before the tables of everybody (32766); only that of the host's own addresses (0) comes first.
+/// The priority of Palisade's rule: after the rule for local addresses (0), and before that for the main
+/// table (32766).
 pub(super) const RULE_PRIORITY: u32 = 10;
-/// Of the table of local addresses.
-const LOCAL: [&str; 2] = ["255", "local"];
+/// The number and the name of the kernel's table of local addresses.
+const LOCAL_TABLE: [&str; 2] = ["255", "local"];
 
-/// What `ip` prints of one thing.
+/// A rule or a route in the output of `ip -j`.
 type Object = Map<String, Value>;
 
-/// What is known of routes, rules and checks.
+/// The routing state of the machine that blocks a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutingState {
-    /// Our rule is there, and nothing but the one of local addresses comes before it.
-    ruled: bool,
-    /// A rule that comes before ours, or would; in words.
-    before: Option<String>,
-    /// Of our table: each destination, and whether its route is exactly one that nothing passes.
-    routes: Vec<(String, bool)>,
-    /// What the kernel answers for the way to an address; whether that it is unreachable.
-    ways: Vec<(Ipv4Addr, bool)>,
-    /// Interfaces that take packets from anywhere.
-    unchecked: Vec<String>,
-    /// Established flows are forwarded without a look at routes.
-    flowtable: bool,
+    rule: RuleStatus,
+    /// The routes in Palisade's table.
+    routes: Vec<Route>,
+    /// The results of `ip route get` for the host's addresses.
+    lookups: Vec<RouteLookup>,
+    /// The interfaces without reverse path filtering.
+    unfiltered_interfaces: Vec<String>,
+    /// Whether the machine has a flowtable, which forwards established connections without consulting the
+    /// routes.
+    has_flowtable: bool,
+}
+
+/// The status of the policy rule that selects Palisade's table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum RuleStatus {
+    /// The rule exists, and only the rule for local addresses precedes it.
+    InForce,
+    /// The rule does not exist yet, and nothing would override it.
+    Missing,
+    /// Another rule, given here as JSON, precedes Palisade's rule or would do so.
+    OverriddenBy(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Route {
+    destination: String,
+    /// Whether the route is of type `unreachable` and applies to every type of service.
+    blocks_all_packets: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct RouteLookup {
+    address: Ipv4Addr,
+    is_unreachable: bool,
 }
 
 impl RoutingState {
-    /// SAFE-4: off only if nothing goes to any address, and nothing comes from it; on only if none is in our table.
+    /// SAFE-4: a host reads as off only if no packet can pass to or from any of its addresses. The host reads
+    /// as on only if Palisade's table has none of its addresses.
     pub(super) fn reading(&self, addresses: &[Ipv4Addr]) -> DeviceReading {
         if !addresses.iter().any(|address| self.has_route(*address)) {
             return DeviceReading::On;
         }
-        let closed = |address: &Ipv4Addr| {
-            let shut = (address.to_string(), true);
-            let routes = self.routes.iter().filter(|(to, _)| *to == shut.0);
-            routes.collect::<Vec<_>>() == [&shut] && self.ways.contains(&(*address, true))
-        };
-        match self.ruled && self.blocking_obstacle().is_none() && addresses.iter().all(closed) {
-            true => DeviceReading::Off,
-            false => DeviceReading::Unknown,
-        }
+        let is_blocked = self.rule == RuleStatus::InForce
+            && self.blocking_obstacle().is_none()
+            && addresses.iter().all(|address| self.is_unreachable(*address));
+        if is_blocked { DeviceReading::Off } else { DeviceReading::Unknown }
     }
 
-    /// Whether our table has anything for this address.
+    /// Returns whether Palisade's table has any route to `address`.
     pub(super) fn has_route(&self, address: Ipv4Addr) -> bool {
-        self.routes.iter().any(|(to, _)| *to == address.to_string())
+        self.routes_to(address).next().is_some()
     }
 
-    /// Whether our table has anything for this address that we did not write.
+    /// Returns whether Palisade's table has a route to `address` that the driver would not have added.
     pub(super) fn has_foreign_route(&self, address: Ipv4Addr) -> bool {
-        self.routes.iter().any(|(to, shut)| *to == address.to_string() && !shut)
+        self.routes_to(address).any(|route| !route.blocks_all_packets)
     }
 
+    /// Returns the reason why routes cannot block a host reliably on this machine, if there is one.
     pub(super) fn blocking_obstacle(&self) -> Option<String> {
-        if self.flowtable {
+        if self.has_flowtable {
             return Some(FLOWTABLE_OBSTACLE.to_owned());
         }
-        if let Some(first) = self.unchecked.first() {
+        if let Some(interface) = self.unfiltered_interfaces.first() {
             return Some(format!(
-                "interface {first} of the storage host or router would accept packets from isolated hosts (rp_filter is 0). Set rp_filter to 1 or 2 there, also for `all` and `default`"
+                "interface {interface} of the storage host or router would accept packets from isolated hosts (rp_filter is 0). Set rp_filter to 1 or 2 there, also for `all` and `default`"
             ));
         }
-        self.before.as_ref().map(|rule| {
-            format!(
+        match &self.rule {
+            RuleStatus::OverriddenBy(rule) => Some(format!(
                 "the routing rule {rule} of the storage host or router overrides Palisade's rule. Give the other rule a priority number above {RULE_PRIORITY}"
-            )
-        })
+            )),
+            RuleStatus::InForce | RuleStatus::Missing => None,
+        }
+    }
+
+    /// Returns whether the only route to `address` blocks it, and the kernel's own lookup confirms that.
+    fn is_unreachable(&self, address: Ipv4Addr) -> bool {
+        let routes: Vec<&Route> = self.routes_to(address).collect();
+        matches!(routes.as_slice(), [route] if route.blocks_all_packets)
+            && self.lookups.contains(&RouteLookup { address, is_unreachable: true })
+    }
+
+    fn routes_to(&self, address: Ipv4Addr) -> impl Iterator<Item = &Route> {
+        let destination = address.to_string();
+        self.routes.iter().filter(move |route| route.destination == destination)
     }
 }
 
-/// Reads the rules, our table, a line for each way, a line for each interface, and what nft prints of flowtables, if the host has
-/// it. Fails with what is wrong.
+/// Parses the output of the five query scripts. `flowtables` is empty if `nft` is not installed.
 pub(super) fn parse_routing(
     rules: &str,
     routes: &str,
-    ways: &str,
-    checks: &str,
+    lookups: &str,
+    rp_filters: &str,
     flowtables: &str,
 ) -> Result<RoutingState, String> {
-    let (ruled, before) = ruled(&objects(rules)?);
-    let routes = objects(routes)?.iter().map(route).collect::<Result<_, _>>()?;
-    let ways = ways.lines().filter(|line| !line.trim().is_empty()).map(way).collect::<Result<_, _>>()?;
-    let flowtable = !flowtables.trim().is_empty() && lists_flowtable(flowtables)?;
-    Ok(RoutingState { ruled, before, routes, ways, unchecked: unchecked(checks)?, flowtable })
+    let rule = rule_status(&parse_objects(rules)?);
+    let routes = parse_objects(routes)?.iter().map(parse_route).collect::<Result<_, _>>()?;
+    let lookups = non_empty_lines(lookups).map(parse_lookup).collect::<Result<_, _>>()?;
+    let has_flowtable = !flowtables.trim().is_empty() && lists_flowtable(flowtables)?;
+    let unfiltered_interfaces = parse_unfiltered_interfaces(rp_filters)?;
+    Ok(RoutingState { rule, routes, lookups, unfiltered_interfaces, has_flowtable })
 }
 
-/// Whether our rule is in force, and which one comes before it, or would.
-fn ruled(rules: &[Object]) -> (bool, Option<String>) {
-    let number = |rule: &Object| rule.get("priority").and_then(Value::as_u64);
+/// Searches `rules`, which `ip` lists in order of priority, for Palisade's rule and for any rule that
+/// overrides it.
+fn rule_status(rules: &[Object]) -> RuleStatus {
     for rule in rules {
-        // One that is for some packets only has a key more.
-        let plain = rule.keys().all(|key| ["priority", "src", "table", "protocol"].contains(&key.as_str()));
-        let table = text(rule, "table");
-        let all = plain && text(rule, "src") == "all";
-        if all && table == TABLE_ID.to_string() {
-            return (true, None);
+        // Any other key is a selector that restricts the rule to some packets.
+        let has_no_selector =
+            rule.keys().all(|key| ["priority", "src", "table", "protocol"].contains(&key.as_str()));
+        let matches_all_packets = has_no_selector && string_field(rule, "src") == "all";
+        let table = string_field(rule, "table");
+        if matches_all_packets && table == TABLE_ID.to_string() {
+            return RuleStatus::InForce;
         }
-        let local = all && LOCAL.contains(&table);
-        let early = number(rule).is_none_or(|number| number <= u64::from(RULE_PRIORITY));
-        if !local && early {
-            return (false, Some(Value::Object(rule.clone()).to_string()));
-        }
-        if !early {
+        let priority = rule.get("priority").and_then(Value::as_u64);
+        if priority.is_some_and(|priority| priority > u64::from(RULE_PRIORITY)) {
             break;
         }
+        let is_local_rule = matches_all_packets && LOCAL_TABLE.contains(&table);
+        if !is_local_rule {
+            return RuleStatus::OverriddenBy(Value::Object(rule.clone()).to_string());
+        }
     }
-    (false, None)
+    RuleStatus::Missing
 }
 
-/// One route: where to, and whether nothing passes it, whatever its type of service.
-fn route(route: &Object) -> Result<(String, bool), String> {
-    let to = text(route, "dst");
-    if to.is_empty() {
+fn parse_route(route: &Object) -> Result<Route, String> {
+    let destination = string_field(route, "dst");
+    if destination.is_empty() {
         return Err("ip -j route: the output has a route without a destination".to_owned());
     }
-    Ok((to.to_owned(), text(route, "type") == "unreachable" && !route.contains_key("tos")))
+    Ok(Route {
+        destination: destination.to_owned(),
+        blocks_all_packets: string_field(route, "type") == "unreachable" && !route.contains_key("tos"),
+    })
 }
 
-/// `10.0.0.2 RTNETLINK answers: No route to host`
-fn way(line: &str) -> Result<(Ipv4Addr, bool), String> {
-    let (address, answer) = line
+/// Parses an address followed by the output of `ip route get`, such as
+/// `10.0.0.2 RTNETLINK answers: No route to host`.
+fn parse_lookup(line: &str) -> Result<RouteLookup, String> {
+    let (address, output) = line
         .split_once(' ')
         .ok_or_else(|| format!("ip route get: the output has an unexpected line: {line}"))?;
     let address =
         address.parse().map_err(|_| format!("ip route get: the output has an unexpected line: {line}"))?;
-    Ok((address, answer.trim() == "RTNETLINK answers: No route to host"))
+    Ok(RouteLookup { address, is_unreachable: output.trim() == "RTNETLINK answers: No route to host" })
 }
 
-/// Lines such as `2 eth0`: the interfaces whose sources are not checked. The larger of an interface's own and that of all counts.
-fn unchecked(checks: &str) -> Result<Vec<String>, String> {
-    let line = |line: &str| {
-        let (checks, name) = line.split_once(' ')?;
-        Some((checks.parse::<u8>().ok()?, name.to_owned()))
+/// Parses lines such as `2 eth0`, and returns the interfaces on which `rp_filter` is off. The result includes
+/// `default` if new interfaces would not filter.
+fn parse_unfiltered_interfaces(rp_filters: &str) -> Result<Vec<String>, String> {
+    let parse_line = |line: &str| {
+        let (value, interface) = line.split_once(' ')?;
+        Some((value.parse::<u8>().ok()?, interface.to_owned()))
     };
-    let lines: Option<Vec<_>> = checks.lines().filter(|text| !text.trim().is_empty()).map(line).collect();
-    let lines = lines.ok_or("the storage host or router gave no valid values for rp_filter")?;
-    let of = |name: &str| lines.iter().find(|(_, other)| other == name).map(|(checks, _)| *checks);
-    let (Some(all), Some(_)) = (of("all"), of("default")) else {
+    let settings: Option<Vec<_>> = non_empty_lines(rp_filters).map(parse_line).collect();
+    let settings = settings.ok_or("the storage host or router gave no valid values for rp_filter")?;
+    let value_for =
+        |name: &str| settings.iter().find(|(_, interface)| interface == name).map(|(value, _)| *value);
+    let (Some(global_value), Some(_)) = (value_for("all"), value_for("default")) else {
         return Err(
             "rp_filter: the storage host or router did not report the value of `all` or `default`".to_owned()
         );
     };
-    let loose = lines.iter().filter(|(checks, name)| *checks.max(&all) == 0 && name != "all" && name != "lo");
-    Ok(loose.map(|(_, name)| name.clone()).collect())
+    // The kernel uses the larger of the interface's value and the value for `all`.
+    let unfiltered = settings.iter().filter(|(value, interface)| {
+        *value.max(&global_value) == 0 && interface != "all" && interface != "lo"
+    });
+    Ok(unfiltered.map(|(_, interface)| interface.clone()).collect())
 }
 
-/// A list of objects.
-fn objects(answer: &str) -> Result<Vec<Object>, String> {
-    serde_json::from_str(answer).map_err(|error| format!("ip -j: the output is not valid: {error}"))
+fn parse_objects(output: &str) -> Result<Vec<Object>, String> {
+    serde_json::from_str(output).map_err(|error| format!("ip -j: the output is not valid: {error}"))
 }
 
-fn text<'a>(object: &'a Object, key: &str) -> &'a str {
+fn non_empty_lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().filter(|line| !line.trim().is_empty())
+}
+
+/// Returns the string at `key`, or an empty string if there is none.
+fn string_field<'a>(object: &'a Object, key: &str) -> &'a str {
     object.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
@@ -166,26 +218,26 @@ fn text<'a>(object: &'a Object, key: &str) -> &'a str {
 mod tests {
     use super::*;
 
-    /// What iproute2 6.1 prints.
+    /// The output of iproute2 6.1 on a machine that blocks two addresses.
     const RULES: &str = r#"[{"priority":0,"src":"all","table":"255"},{"priority":10,"src":"all","table":"7700"},{"priority":32766,"src":"all","table":"254"}]"#;
     const ROUTES: &str = r#"[{"type":"unreachable","dst":"10.0.0.2","protocol":"77","flags":[]},{"type":"unreachable","dst":"10.0.0.3","protocol":"77","flags":[]}]"#;
-    const WAYS: &str =
+    const LOOKUPS: &str =
         "10.0.0.2 RTNETLINK answers: No route to host\n10.0.0.3 RTNETLINK answers: No route to host\n";
-    const CHECKS: &str = "0 all\n2 default\n2 eth0\n0 lo\n";
+    const RP_FILTERS: &str = "0 all\n2 default\n2 eth0\n0 lo\n";
 
-    fn reading(rules: &str, routes: &str, ways: &str, checks: &str, address: &str) -> DeviceReading {
-        parse_routing(rules, routes, ways, checks, "").unwrap().reading(&[address.parse().unwrap()])
+    fn reading(rules: &str, routes: &str, lookups: &str, rp_filters: &str, address: &str) -> DeviceReading {
+        parse_routing(rules, routes, lookups, rp_filters, "").unwrap().reading(&[address.parse().unwrap()])
     }
 
-    /// SAFE-4
+    /// SAFE-4: a flaw in the rule, the routes or the filtering must prevent a reading of off.
     #[test]
-    fn off_is_no_way_to_it_and_none_from_it() {
-        assert_eq!(reading(RULES, ROUTES, WAYS, CHECKS, "10.0.0.2"), DeviceReading::Off);
-        assert_eq!(reading(RULES, ROUTES, WAYS, CHECKS, "10.0.0.4"), DeviceReading::On);
-        assert_eq!(reading(RULES, "[]", "", CHECKS, "10.0.0.2"), DeviceReading::On);
+    fn a_host_reads_as_off_only_if_both_directions_are_blocked() {
+        assert_eq!(reading(RULES, ROUTES, LOOKUPS, RP_FILTERS, "10.0.0.2"), DeviceReading::Off);
+        assert_eq!(reading(RULES, ROUTES, LOOKUPS, RP_FILTERS, "10.0.0.4"), DeviceReading::On);
+        assert_eq!(reading(RULES, "[]", "", RP_FILTERS, "10.0.0.2"), DeviceReading::On);
         let both = ["10.0.0.2".parse().unwrap(), "10.0.0.4".parse().unwrap()];
         assert_eq!(
-            parse_routing(RULES, ROUTES, WAYS, CHECKS, "").unwrap().reading(&both),
+            parse_routing(RULES, ROUTES, LOOKUPS, RP_FILTERS, "").unwrap().reading(&both),
             DeviceReading::Unknown,
             "one of two"
         );
@@ -199,7 +251,11 @@ mod tests {
         ] {
             let rules = RULES.replacen(from, to, 1);
             assert_ne!(rules, RULES);
-            assert_eq!(reading(&rules, ROUTES, WAYS, CHECKS, "10.0.0.2"), DeviceReading::Unknown, "{rules}");
+            assert_eq!(
+                reading(&rules, ROUTES, LOOKUPS, RP_FILTERS, "10.0.0.2"),
+                DeviceReading::Unknown,
+                "{rules}"
+            );
         }
         for (from, to) in [
             ("unreachable", "unicast"),
@@ -207,47 +263,59 @@ mod tests {
             (r#"[{"#, r#"[{"type":"unicast","dst":"10.0.0.2","tos":"0x10","flags":[]},{"#),
         ] {
             let routes = ROUTES.replacen(from, to, 1);
-            assert_eq!(reading(RULES, &routes, WAYS, CHECKS, "10.0.0.2"), DeviceReading::Unknown, "{routes}");
+            assert_eq!(
+                reading(RULES, &routes, LOOKUPS, RP_FILTERS, "10.0.0.2"),
+                DeviceReading::Unknown,
+                "{routes}"
+            );
         }
-        for ways in
+        for lookups in
             ["", "10.0.0.2 10.0.0.2 via 10.0.0.1 dev eth0", "10.0.0.3 RTNETLINK answers: No route to host"]
         {
-            assert_eq!(reading(RULES, ROUTES, ways, CHECKS, "10.0.0.2"), DeviceReading::Unknown, "{ways}");
+            assert_eq!(
+                reading(RULES, ROUTES, lookups, RP_FILTERS, "10.0.0.2"),
+                DeviceReading::Unknown,
+                "{lookups}"
+            );
         }
-        for checks in ["0 all\n0 default\n2 eth0\n", "0 all\n1 default\n0 eth0\n"] {
-            let routes = parse_routing(RULES, ROUTES, WAYS, checks, "").unwrap();
-            assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Unknown, "{checks}");
+        for rp_filters in ["0 all\n0 default\n2 eth0\n", "0 all\n1 default\n0 eth0\n"] {
+            let routes = parse_routing(RULES, ROUTES, LOOKUPS, rp_filters, "").unwrap();
+            assert_eq!(
+                routes.reading(&["10.0.0.2".parse().unwrap()]),
+                DeviceReading::Unknown,
+                "{rp_filters}"
+            );
             assert!(routes.blocking_obstacle().unwrap().contains("rp_filter"));
         }
         assert_eq!(
-            reading(RULES, ROUTES, WAYS, "1 all\n0 default\n0 eth0\n", "10.0.0.2"),
+            reading(RULES, ROUTES, LOOKUPS, "1 all\n0 default\n0 eth0\n", "10.0.0.2"),
             DeviceReading::Off
         );
         let flowtable = r#"{"nftables": [{"metainfo": {}}, {"flowtable": {"family": "inet", "name": "ft", "dev": "eth0"}}]}"#;
-        let routes = parse_routing(RULES, ROUTES, WAYS, CHECKS, flowtable).unwrap();
+        let routes = parse_routing(RULES, ROUTES, LOOKUPS, RP_FILTERS, flowtable).unwrap();
         assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Unknown);
         assert!(routes.blocking_obstacle().unwrap().contains("flowtable"));
-        let none = r#"{"nftables": [{"metainfo": {}}]}"#;
-        let routes = parse_routing(RULES, ROUTES, WAYS, CHECKS, none).unwrap();
+        let no_flowtables = r#"{"nftables": [{"metainfo": {}}]}"#;
+        let routes = parse_routing(RULES, ROUTES, LOOKUPS, RP_FILTERS, no_flowtables).unwrap();
         assert_eq!(routes.reading(&["10.0.0.2".parse().unwrap()]), DeviceReading::Off);
     }
 
     #[test]
-    fn what_is_not_understood_is_no_reading() {
-        for (rules, routes, ways, checks) in [
-            ("", ROUTES, WAYS, CHECKS),
-            (&RULES[..RULES.len() / 2], ROUTES, WAYS, CHECKS),
-            (RULES, "[7]", WAYS, CHECKS),
-            (RULES, "[{}]", WAYS, CHECKS),
-            (RULES, ROUTES, "RTNETLINK", CHECKS),
-            (RULES, ROUTES, WAYS, ""),
-            (RULES, ROUTES, WAYS, "0 all\nx eth0"),
+    fn malformed_output_is_an_error() {
+        for (rules, routes, lookups, rp_filters) in [
+            ("", ROUTES, LOOKUPS, RP_FILTERS),
+            (&RULES[..RULES.len() / 2], ROUTES, LOOKUPS, RP_FILTERS),
+            (RULES, "[7]", LOOKUPS, RP_FILTERS),
+            (RULES, "[{}]", LOOKUPS, RP_FILTERS),
+            (RULES, ROUTES, "RTNETLINK", RP_FILTERS),
+            (RULES, ROUTES, LOOKUPS, ""),
+            (RULES, ROUTES, LOOKUPS, "0 all\nx eth0"),
         ] {
             assert!(
-                parse_routing(rules, routes, ways, checks, "").is_err(),
-                "{rules} {routes} {ways} {checks}"
+                parse_routing(rules, routes, lookups, rp_filters, "").is_err(),
+                "{rules} {routes} {lookups} {rp_filters}"
             );
         }
-        assert!(parse_routing(RULES, ROUTES, WAYS, CHECKS, "{").is_err());
+        assert!(parse_routing(RULES, ROUTES, LOOKUPS, RP_FILTERS, "{").is_err());
     }
 }

@@ -1,4 +1,7 @@
-//! The device: something that is switched for one host by another one, over ssh, or by this one.
+//! Implements the fence commands for devices that block a host by running shell scripts, locally or over SSH.
+//!
+//! Each command opens a shell and reads the current state. The off command then blocks the host, and the on
+//! command unblocks it. A [`HostBlocker`] supplies the scripts.
 
 use palisade_config::SshSettings;
 use palisade_ladder::{
@@ -10,100 +13,100 @@ use super::shell::RootShell;
 use crate::text::sanitize;
 use crate::{FenceDriver, Warrant};
 
-/// One way to block a host on a machine with a shell. Pure: it writes scripts for a POSIX shell, and reads what they print.
+/// A mechanism for blocking a host, such as firewall rules or routes. An implementation only generates POSIX
+/// shell scripts and parses their output, and does no I/O itself.
 pub trait HostBlocker: Send + Sync {
-    /// The state of the machine, as the answers to [`Self::query_scripts`] show it.
+    /// The state of the blocking machine, as parsed from the output of [`Self::query_scripts`].
     type State: Send;
 
-    /// The login on the machine that enforces the cut. `None`: this host enforces it.
+    /// Returns the SSH login for the machine that blocks the host, or `None` if the local host blocks it.
     fn ssh(&self) -> Option<&SshSettings>;
 
-    /// Scripts that only read. They run one after the other.
+    /// Returns the read-only scripts that query the state. The driver runs them in order.
     fn query_scripts(&self) -> Vec<String>;
 
-    /// Reads the output of these scripts, one answer for each script.
+    /// Parses the output of the query scripts. `outputs` has one entry for each script.
     ///
     /// # Errors
-    /// An answer cannot be understood. The text says which.
-    fn parse_state(&self, answers: &[String]) -> Result<Self::State, String>;
+    /// Fails with a description of the output that could not be parsed.
+    fn parse_state(&self, outputs: &[String]) -> Result<Self::State, String>;
 
-    /// Off is only what lets nothing of the host through (SAFE-4).
-    fn reading(&self, view: &Self::State) -> DeviceReading;
+    /// Decides whether the host is blocked. SAFE-4: the result may be off only if the host is blocked
+    /// completely.
+    fn reading(&self, state: &Self::State) -> DeviceReading;
 
-    /// The reason why blocking the host on this machine would prove nothing, if there is one. The driver then does not block the host.
-    fn obstacle(&self, view: &Self::State) -> Option<String>;
+    /// Returns the reason why a block on this machine would be unreliable, if there is one. The driver then
+    /// refuses to block the host.
+    fn obstacle(&self, state: &Self::State) -> Option<String>;
 
-    /// The script that blocks the host.
-    fn block_script(&self, view: &Self::State) -> String;
+    /// Returns the script that blocks the host.
+    fn block_script(&self, state: &Self::State) -> String;
 
-    /// The script that lets the host through again.
-    fn unblock_script(&self, view: &Self::State) -> String;
+    /// Returns the script that unblocks the host.
+    fn unblock_script(&self, state: &Self::State) -> String;
 
-    /// The blocked addresses or names, for users.
+    /// Describes the addresses or names that are blocked, for messages.
     fn describe_target(&self) -> String;
 }
 
 /// The driver for a machine that blocks a host.
 pub struct BlockDriver<P> {
-    point: P,
+    blocker: P,
 }
 
 impl<P: HostBlocker> FenceDriver for BlockDriver<P> {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        warrant.run_until_deadline(self.carry_out(command, &warrant)).await
+        warrant.run_until_deadline(self.execute(command, &warrant)).await
     }
 }
 
 impl<P: HostBlocker> BlockDriver<P> {
-    /// A driver that has not logged in yet.
+    /// Creates the driver without logging in.
     #[must_use]
-    pub fn new(point: P) -> Self {
-        Self { point }
+    pub fn new(blocker: P) -> Self {
+        Self { blocker }
     }
 
-    async fn carry_out(
+    async fn execute(
         &self,
         command: DeviceCommand,
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
-        // SAFE-2: not even a login for an order that may not be given any more.
+        // SAFE-2: do not even log in for an off or on command that this host may no longer send.
         warrant.check_for(command)?;
-        let mut shell = RootShell::open(self.point.ssh()).await?;
-        let mut answers = Vec::new();
-        for question in self.point.query_scripts() {
-            answers.push(shell.run_query(&question).await?);
+        let mut shell = RootShell::open(self.blocker.ssh()).await?;
+        let mut outputs = Vec::new();
+        for script in self.blocker.query_scripts() {
+            outputs.push(shell.run_query(&script).await?);
         }
-        let view = self
-            .point
-            .parse_state(&answers)
+        let state = self
+            .blocker
+            .parse_state(&outputs)
             .map_err(|detail| DeviceError::MalformedResponse { detail: sanitize(&detail) })?;
-        let (reads, hindrance) = (self.point.reading(&view), self.point.obstacle(&view));
-        match (command, reads, hindrance) {
-            (DeviceCommand::Read, reads, _) => Ok(DeviceResponse::Reading(reads)),
-            (DeviceCommand::VerifyPath | DeviceCommand::Off, _, Some(words)) => {
-                Err(DeviceError::Refused { code: sanitize(&words) })
+        let reading = self.blocker.reading(&state);
+        let obstacle = self.blocker.obstacle(&state);
+        match (command, reading, obstacle) {
+            (DeviceCommand::Read, reading, _) => Ok(DeviceResponse::Reading(reading)),
+            (DeviceCommand::VerifyPath | DeviceCommand::Off, _, Some(reason)) => {
+                Err(DeviceError::Refused { code: sanitize(&reason) })
             }
-            (DeviceCommand::VerifyPath, reads, None) => {
+            (DeviceCommand::VerifyPath, reading, None) => {
                 let identity = DeviceIdentity(sanitize(&format!(
                     "{} {}",
-                    describe_machine(self.point.ssh()),
-                    self.point.describe_target()
+                    describe_machine(self.blocker.ssh()),
+                    self.blocker.describe_target()
                 )));
-                Ok(DeviceResponse::PathVerified(VerifiedFencePath {
-                    identity,
-                    may_fence: true,
-                    reading: reads,
-                }))
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath { identity, may_fence: true, reading }))
             }
             (DeviceCommand::Off, DeviceReading::Off, None) | (DeviceCommand::On, DeviceReading::On, _) => {
                 Ok(DeviceResponse::AlreadyInState)
             }
             (DeviceCommand::Off, DeviceReading::On | DeviceReading::Unknown, None) => {
-                shell.run_order(&self.point.block_script(&view), warrant).await?;
+                shell.run_modifying_script(&self.blocker.block_script(&state), warrant).await?;
                 Ok(DeviceResponse::Acknowledged)
             }
             (DeviceCommand::On, DeviceReading::Off | DeviceReading::Unknown, _) => {
-                shell.run_order(&self.point.unblock_script(&view), warrant).await?;
+                shell.run_modifying_script(&self.blocker.unblock_script(&state), warrant).await?;
                 Ok(DeviceResponse::Acknowledged)
             }
         }

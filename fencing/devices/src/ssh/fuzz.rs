@@ -1,21 +1,22 @@
-//! What an ssh client and a shell behind it may say: any bytes.
+//! Fuzzes the parsers for the output of the SSH client and the remote shell.
 
 use palisade_ladder::DeviceError;
 
 use super::codec::{login_failure, parse_output};
 
-/// Whatever comes is read without a panic, an answer only up to its own end, and no word of it acts on a terminal.
+/// Checks that no input makes the parsers panic, that script output is accepted only with its end marker, and
+/// that error messages contain no control characters.
 ///
 /// # Panics
-/// If one of these does not hold.
+/// Panics if one of these properties is violated.
 pub fn ssh_reply(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    if let Some(answer) = parse_output(&text, "palisade-0-1") {
-        assert!(text.ends_with("\npalisade-0-1.\n") && text.starts_with(&answer.stdout));
+    if let Some(output) = parse_output(&text, "palisade-0-1") {
+        assert!(text.ends_with("\npalisade-0-1.\n") && text.starts_with(&output.stdout));
     }
     let failure = login_failure(&text, "[10.0.0.1]:2222", "/etc/palisade/known_hosts");
     assert!(!failure.to_string().contains(char::is_control), "{failure}");
-    // SAFE-4
-    let says = text.contains("Host key verification failed");
-    assert_eq!(says, matches!(failure, DeviceError::WrongIdentity { .. }), "{failure}");
+    // SAFE-4: a rejected host key, and nothing else, is reported as a wrong identity.
+    let host_key_was_rejected = text.contains("Host key verification failed");
+    assert_eq!(host_key_was_rejected, matches!(failure, DeviceError::WrongIdentity { .. }), "{failure}");
 }

@@ -1,11 +1,15 @@
-//! Hosts that enforce a cut: mostly some that are guarded by nobody here, such as a storage host or a router, spoken to over ssh, by
-//! the system's own OpenSSH client; or this one.
+//! Shared code for the drivers that isolate a host by running shell scripts on another machine, such as a
+//! storage server or a router, or on the local host.
 //!
-//! Decides what the client's words mean, and when an order may still be carried out. Never: what is cut, and what reads as cut;
-//! that is a [`HostBlocker`] of a kind of its own. A host is known by its host key, pinned in a file of ours; the client reads no other
-//! file and asks no agent, and no secret is in its arguments or environment (SAFE-6).
+//! A [`HostBlocker`] supplies the scripts for one blocking mechanism and interprets their output. This module
+//! runs the scripts through the system's OpenSSH client, and makes sure that no script blocks or unblocks a
+//! host after its deadline.
 //!
-//! From the bottom: `codec` reads what the client says (pure), `shell` is one login, `block_driver` is the device.
+//! The remote machine is authenticated by a host key in a dedicated `known_hosts` file. The client reads no
+//! SSH configuration and uses no SSH agent, and its arguments and environment contain no secrets (SAFE-6).
+//!
+//! `codec` frames scripts and parses output, `shell` manages one login, and `block_driver` implements the
+//! fence commands.
 
 mod block_driver;
 pub(crate) mod codec;
@@ -19,12 +23,13 @@ pub use block_driver::{BlockDriver, HostBlocker};
 
 use crate::access::DriverContext;
 
-/// The machine that enforces the cut, for people. Without a login, this host does.
+/// Names the machine that blocks the host, for messages. Without SSH settings, that machine is the local
+/// host.
 fn describe_machine(ssh: Option<&SshSettings>) -> String {
     ssh.map_or_else(|| "this host".to_owned(), SshSettings::to_string)
 }
 
 /// Fails if the private key cannot be read. The key stays in its file, because the ssh client itself reads it.
-pub(crate) fn check_key(ssh: &SshSettings, around: &DriverContext<'_>) -> Result<(), String> {
-    (around.load_secret)(&ssh.identity_file).map(drop).map_err(|error| format!("identity: {error}"))
+pub(crate) fn check_key(ssh: &SshSettings, context: &DriverContext<'_>) -> Result<(), String> {
+    (context.load_secret)(&ssh.identity_file).map(drop).map_err(|error| format!("identity: {error}"))
 }
