@@ -1,9 +1,12 @@
-//! The device: one port of a switch, known by its alias.
+//! Implements the fence commands for one port of a managed switch.
 //!
-//! The port's index is looked up by its name in each command, since indices change when a switch boots or a module is added; the
-//! last one is only where the look begins. An order whose fate is not certain (no answer, or more copies than one) is remembered:
-//! the opposite one waits until no copy of it can be on its way any more, or a late "down" would undo an "up", and a late "up" a
-//! proof.
+//! The index of a port can change when the switch reboots or gets a new module. If the port is configured by
+//! name, each command therefore verifies the last known index, and searches for the port again if necessary.
+//!
+//! SNMP runs over UDP, so a set request that was retransmitted or never answered may still be in the network.
+//! The driver remembers such a request, and delays the opposite request until the earlier one can no longer
+//! arrive. Otherwise, a late "enable" could reconnect a host that has been confirmed as isolated, and a late
+//! "disable" could disconnect one that has rejoined.
 
 use std::time::Duration;
 
@@ -14,211 +17,247 @@ use palisade_ladder::{
 use tokio::time::{self, Instant};
 
 use super::codec::{self, ADMIN_DOWN, ADMIN_UP, PortState};
-use super::session::{CachedKeys, SentOrder, SnmpSession, SnmpTimeoutDiagnosis};
+use super::message::{error_name, status};
+use super::session::{CachedKeys, InFlightSet, SnmpSession, SnmpTimeoutDiagnosis};
 use super::{Settings, SwitchConfig};
 use crate::text::sanitize;
 use crate::warrant::DATAGRAM_LIFETIME;
 use crate::{FenceDriver, Warrant};
 
-/// For the answer to an order; some switches write their configuration before they give it.
-const ORDER_WAIT: Duration = Duration::from_secs(1);
-/// Copies of an order: the switch was asked after each, and had not carried it out.
-const ORDER_COPIES_MAX: u32 = 4;
-/// More ports than any switch has; a stack has some hundred, with its virtual ones some thousand.
-const PORTS_MAX: usize = 8192;
+/// How long to wait for the response to a set request. Some switches save their configuration before they
+/// respond.
+const SET_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a set request is transmitted before the driver gives up.
+const MAX_SET_TRANSMISSIONS: u32 = 4;
+/// Bounds the search for a port. A stack of switches has a few hundred physical ports, and a few thousand
+/// including virtual ones.
+const MAX_PORTS: usize = 8192;
 
 /// The driver for the port of one host on a managed switch.
 pub struct SwitchDriver {
     config: SwitchConfig,
-    keys: CachedKeys,
-    /// Where the port was last.
-    index: Option<u32>,
-    /// An order of which a copy may still take effect.
-    unsettled: Option<SentOrder>,
+    keys: Option<CachedKeys>,
+    /// The index at which the port was last found.
+    last_index: Option<u32>,
+    /// An earlier set request that may still reach the switch.
+    in_flight: Option<InFlightSet>,
 }
 
 impl FenceDriver for SwitchDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let started = Instant::now();
-        let mut trouble = SnmpTimeoutDiagnosis::default();
-        match time::timeout_at(warrant.deadline, self.carry_out(command, &warrant, &mut trouble)).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(trouble.to_device_error(started.elapsed())),
+        let mut diagnosis = SnmpTimeoutDiagnosis::default();
+        match time::timeout_at(warrant.deadline, self.execute(command, &warrant, &mut diagnosis)).await {
+            Ok(result) => result,
+            Err(_) => Err(diagnosis.to_device_error(started.elapsed())),
         }
     }
 }
 
 impl SwitchDriver {
-    /// A driver that has not connected yet.
+    /// Creates the driver without contacting the switch.
     #[must_use]
     pub fn new(config: SwitchConfig) -> Self {
-        Self { config, keys: None, index: None, unsettled: None }
+        Self { config, keys: None, last_index: None, in_flight: None }
     }
 
-    async fn carry_out(
+    async fn execute(
         &mut self,
         command: DeviceCommand,
         warrant: &Warrant,
-        trouble: &mut SnmpTimeoutDiagnosis,
+        diagnosis: &mut SnmpTimeoutDiagnosis,
     ) -> Result<DeviceResponse, DeviceError> {
-        // SAFE-2: not even a look for an order that may not be given any more.
+        // SAFE-2: do not even query the switch for an off or on command that this host may no longer send.
         warrant.check_for(command)?;
         match command {
-            DeviceCommand::Off => self.settle(ADMIN_DOWN).await,
-            DeviceCommand::On => self.settle(ADMIN_UP).await,
+            DeviceCommand::Off => self.wait_for_opposite_request(ADMIN_DOWN).await,
+            DeviceCommand::On => self.wait_for_opposite_request(ADMIN_UP).await,
             DeviceCommand::Read | DeviceCommand::VerifyPath => {}
         }
-        let Self { config, keys, index: hint, unsettled } = self;
-        let mut session = SnmpSession::open(config, keys, trouble).await?;
+        let Self { config, keys, last_index, in_flight } = self;
+        let mut session = SnmpSession::open(config, keys, diagnosis).await?;
         let settings = &config.settings;
-        let (index, port) = find(&mut session, settings, *hint).await?;
-        *hint = Some(index);
-        let reads = port.reading();
+        let (index, port) = find_port(&mut session, settings, *last_index).await?;
+        *last_index = Some(index);
+        let reading = port.reading();
         match command {
-            DeviceCommand::Read => Ok(DeviceResponse::Reading(reads)),
+            DeviceCommand::Read => Ok(DeviceResponse::Reading(reading)),
             DeviceCommand::VerifyPath => {
-                let status = session.test_write(codec::write_test_bindings(index)).await?;
-                if let Some(failure) = codec::not_writable_failure(status) {
-                    return Err(failure);
-                }
-                let may_fence = codec::may_write(status).ok_or_else(|| {
-                    let name = super::message::error_name(status);
-                    let code = format!("cannot determine whether this SNMP login has permission to close the port. The switch reported: {name}");
-                    DeviceError::Refused { code }
-                })?;
+                let may_fence = has_write_access(&mut session, index).await?;
                 let identity = settings.alias.clone();
-                Ok(DeviceResponse::PathVerified(VerifiedFencePath { identity, may_fence, reading: reads }))
+                Ok(DeviceResponse::PathVerified(VerifiedFencePath { identity, may_fence, reading }))
             }
-            DeviceCommand::Off if reads == DeviceReading::Off => Ok(DeviceResponse::AlreadyInState),
-            DeviceCommand::On if reads == DeviceReading::On => Ok(DeviceResponse::AlreadyInState),
-            DeviceCommand::Off => obey(&mut session, settings, (index, ADMIN_DOWN), warrant, unsettled).await,
-            DeviceCommand::On => obey(&mut session, settings, (index, ADMIN_UP), warrant, unsettled).await,
+            DeviceCommand::Off if reading == DeviceReading::Off => Ok(DeviceResponse::AlreadyInState),
+            DeviceCommand::On if reading == DeviceReading::On => Ok(DeviceResponse::AlreadyInState),
+            DeviceCommand::Off => {
+                set_admin_status(&mut session, settings, index, ADMIN_DOWN, warrant, in_flight).await
+            }
+            DeviceCommand::On => {
+                set_admin_status(&mut session, settings, index, ADMIN_UP, warrant, in_flight).await
+            }
         }
     }
 
-    /// Waits until no copy of the opposite order can take effect any more.
-    async fn settle(&mut self, admin: i64) {
-        if let Some(sent) = self.unsettled.filter(|sent| sent.admin_status != admin) {
-            time::sleep_until(sent.last_sent_at + DATAGRAM_LIFETIME).await;
+    /// Waits until an earlier request for the opposite of `admin_status` can no longer reach the switch.
+    async fn wait_for_opposite_request(&mut self, admin_status: i64) {
+        let Some(earlier) = self.in_flight else { return };
+        let is_opposite = earlier.admin_status != admin_status;
+        if is_opposite {
+            time::sleep_until(earlier.last_sent_at + DATAGRAM_LIFETIME).await;
         }
-        // What is left is of this very order, and adds nothing to it; or it is settled.
-        self.unsettled
-            .take_if(|sent| sent.admin_status != admin || sent.last_sent_at.elapsed() >= DATAGRAM_LIFETIME);
+        // A recent request for the same status is kept, because it counts as a transmission of the new one.
+        if is_opposite || earlier.last_sent_at.elapsed() >= DATAGRAM_LIFETIME {
+            self.in_flight = None;
+        }
     }
 }
 
-/// The port with the configured name, and its index. It is the configured host's (SAFE-4).
-async fn find(
+/// Returns the index and the state of the configured port. Fails if the port belongs to another host
+/// (SAFE-4).
+async fn find_port(
     session: &mut SnmpSession<'_>,
     settings: &Settings,
-    hint: Option<u32>,
+    last_index: Option<u32>,
 ) -> Result<(u32, PortState), DeviceError> {
     let name = match &settings.port {
         SwitchPort::Index(index) => {
-            let port = look(session, *index).await?.ok_or_else(|| DeviceError::Refused {
+            let port = read_port(session, *index).await?.ok_or_else(|| DeviceError::Refused {
                 code: format!("the switch has no port with index {index}"),
             })?;
-            return Ok((*index, ours(settings, port)?));
+            verify_alias(settings, &port)?;
+            return Ok((*index, port));
         }
         SwitchPort::Name(name) => name.as_bytes(),
     };
-    if let Some(index) = hint
-        && let Some(port) = look(session, index).await?
+    if let Some(index) = last_index
+        && let Some(port) = read_port(session, index).await?
         && port.name.as_deref() == Some(name)
     {
-        return Ok((index, ours(settings, port)?));
+        verify_alias(settings, &port)?;
+        return Ok((index, port));
     }
-    let index = search(session, name).await?;
-    match look(session, index).await? {
-        Some(port) if port.name.as_deref() == Some(name) => Ok((index, ours(settings, port)?)),
+    let index = find_index_by_name(session, name).await?;
+    match read_port(session, index).await? {
+        Some(port) if port.name.as_deref() == Some(name) => {
+            verify_alias(settings, &port)?;
+            Ok((index, port))
+        }
         Some(_) | None => {
             Err(DeviceError::Refused { code: "the switch is renumbering its ports".to_owned() })
         }
     }
 }
 
-async fn look(session: &mut SnmpSession<'_>, index: u32) -> Result<Option<PortState>, DeviceError> {
+async fn read_port(session: &mut SnmpSession<'_>, index: u32) -> Result<Option<PortState>, DeviceError> {
     PortState::parse(index, &session.get(PortState::query_bindings(index)).await?)
 }
 
-/// The index of the one port with this name.
-async fn search(session: &mut SnmpSession<'_>, name: &[u8]) -> Result<u32, DeviceError> {
-    let shown = sanitize(&String::from_utf8_lossy(name));
-    let refused =
-        |words: &str| DeviceError::Refused { code: format!("the switch has {words} called {shown}") };
+/// Searches all ports for `name`. Fails unless exactly one port has that name.
+async fn find_index_by_name(session: &mut SnmpSession<'_>, name: &[u8]) -> Result<u32, DeviceError> {
+    let printable_name = sanitize(&String::from_utf8_lossy(name));
+    let refused = |count: &str| DeviceError::Refused {
+        code: format!("the switch has {count} called {printable_name}"),
+    };
     let mut found = None;
-    let mut seen = 0;
-    let mut from = Some(codec::port_names_oid());
-    while let Some(at) = from {
-        let (ports, next) = codec::parse_walk_step(&at, &session.get_next(at.clone()).await?)?;
-        seen += ports.len();
-        if seen > PORTS_MAX {
+    let mut ports_seen = 0;
+    let mut next_oid = Some(codec::port_names_oid());
+    while let Some(oid) = next_oid {
+        let step = codec::parse_walk_step(&oid, &session.get_bulk(oid.clone()).await?)?;
+        ports_seen += step.ports.len();
+        if ports_seen > MAX_PORTS {
             return Err(DeviceError::MalformedResponse {
                 detail: format!(
-                    "SNMP: the switch lists more than {PORTS_MAX} ports, so the port cannot be found by its name. Write the port's ifIndex in `port`"
+                    "SNMP: the switch lists more than {MAX_PORTS} ports, so the port cannot be found by its name. Write the port's ifIndex in `port`"
                 ),
             });
         }
-        for (index, _) in ports.into_iter().filter(|(_, told)| told == name) {
-            if found.replace(index).is_some() {
+        for (index, _) in step.ports.into_iter().filter(|(_, port_name)| port_name == name) {
+            if found.is_some() {
                 return Err(refused("two ports"));
             }
+            found = Some(index);
         }
-        from = next;
+        next_oid = step.continue_after;
     }
     found.ok_or_else(|| refused("no port"))
 }
 
-/// SAFE-4: no order to another host's port.
-fn ours(settings: &Settings, port: PortState) -> Result<PortState, DeviceError> {
+/// SAFE-4: fails if the port has another alias than the configured one, because it then belongs to another
+/// host.
+fn verify_alias(settings: &Settings, port: &PortState) -> Result<(), DeviceError> {
     if port.alias == settings.alias.0.as_bytes() {
-        return Ok(port);
+        return Ok(());
     }
     let found = DeviceIdentity(sanitize(&String::from_utf8_lossy(&port.alias)));
     Err(DeviceError::WrongIdentity { expected: settings.alias.clone(), found })
 }
 
-/// Opens or closes the port.
-async fn obey(
+/// Tests whether the login may disable the port, without changing the port.
+async fn has_write_access(session: &mut SnmpSession<'_>, index: u32) -> Result<bool, DeviceError> {
+    let error_status = session.test_write(codec::write_test_bindings(index)).await?;
+    if let Some(error) = codec::not_writable_failure(error_status) {
+        return Err(error);
+    }
+    codec::may_write(error_status).ok_or_else(|| {
+        let name = error_name(error_status);
+        let code = format!(
+            "cannot determine whether this SNMP login has permission to close the port. The switch reported: {name}"
+        );
+        DeviceError::Refused { code }
+    })
+}
+
+/// Enables or disables the port. The request is retransmitted only after a reading has shown that it did not
+/// take effect.
+async fn set_admin_status(
     session: &mut SnmpSession<'_>,
     settings: &Settings,
-    (index, admin): (u32, i64),
+    index: u32,
+    admin_status: i64,
     warrant: &Warrant,
-    unsettled: &mut Option<SentOrder>,
+    in_flight: &mut Option<InFlightSet>,
 ) -> Result<DeviceResponse, DeviceError> {
-    let order = session.seal_order(admin, codec::admin_status_bindings(index, admin))?;
-    let earlier = unsettled.map_or(0, |sent| sent.transmissions);
-    for copies in 1..=ORDER_COPIES_MAX {
-        match session.send_order(&order, warrant, unsettled, ORDER_WAIT).await? {
-            Some(status) => {
-                if copies == 1 && earlier == 0 {
-                    *unsettled = None;
-                }
-                return match status {
-                    0 => Ok(DeviceResponse::Acknowledged),
-                    status => Err(codec::order_failure(status, copies.saturating_add(earlier))),
-                };
+    let request = session.prepare_set(admin_status, codec::admin_status_bindings(index, admin_status))?;
+    let earlier_transmissions = in_flight.map_or(0, |earlier| earlier.transmissions);
+    for attempt in 1..=MAX_SET_TRANSMISSIONS {
+        if let Some(error_status) =
+            session.send_set(&request, warrant, in_flight, SET_RESPONSE_TIMEOUT).await?
+        {
+            if attempt == 1 && earlier_transmissions == 0 {
+                // The only transmission has been answered, so nothing is left in the network.
+                *in_flight = None;
             }
-            // Was it lost on its way there, or its answer on the way back?
-            None => {
-                let in_doubt = |words: &str| DeviceError::MalformedResponse {
-                    detail: format!("{words}. The command may have taken effect"),
-                };
-                // Whatever goes wrong now, a copy is out: no failure may say that nothing was done.
-                let port = look(session, index).await.map_err(|failure| in_doubt(&failure.to_string()))?;
-                let port = port.filter(|port| ours(settings, port.clone()).is_ok());
-                let port = port
-                    .ok_or_else(|| in_doubt("SNMP: the port was renamed or renumbered during the command"))?;
-                if port.admin_status == admin {
-                    return Ok(DeviceResponse::Acknowledged);
-                }
-            }
+            return match error_status {
+                status::NO_ERROR => Ok(DeviceResponse::Acknowledged),
+                _ => Err(codec::set_failure(error_status, attempt.saturating_add(earlier_transmissions))),
+            };
+        }
+        // Either the request or its response was lost, and the port's state shows which.
+        if reread_port(session, settings, index).await?.admin_status == admin_status {
+            return Ok(DeviceResponse::Acknowledged);
         }
     }
-    // It answers questions and no order.
     Err(DeviceError::MalformedResponse {
         detail: format!(
-            "SNMP: the switch did not answer the command, although the command was sent {ORDER_COPIES_MAX} times"
+            "SNMP: the switch did not answer the command, although the command was sent {MAX_SET_TRANSMISSIONS} times"
         ),
     })
+}
+
+/// Reads the port after an unanswered set request. Every error says that the request may have taken effect.
+async fn reread_port(
+    session: &mut SnmpSession<'_>,
+    settings: &Settings,
+    index: u32,
+) -> Result<PortState, DeviceError> {
+    let outcome_unknown = |reason: &str| DeviceError::MalformedResponse {
+        detail: format!("{reason}. The command may have taken effect"),
+    };
+    match read_port(session, index).await {
+        Ok(Some(port)) if verify_alias(settings, &port).is_ok() => Ok(port),
+        Ok(Some(_) | None) => {
+            Err(outcome_unknown("SNMP: the port was renamed or renumbered during the command"))
+        }
+        Err(error) => Err(outcome_unknown(&error.to_string())),
+    }
 }

@@ -1,40 +1,43 @@
-//! What a switch may answer: any bytes.
+//! Fuzzes the parsers for the SNMP responses of a switch.
 
 use palisade_config::SnmpAuth;
 use palisade_ladder::DeviceReading;
 
-use super::codec::{self, PortState};
+use super::codec::{self, PortState, WalkStep};
 use super::message::{Pdu, decode_v2c};
-use super::usm::{UsmKeys, UsmMessage, unseal};
+use super::usm::{UsmCredentials, UsmKeys, UsmMessage, unseal};
 
 const ENGINE_ID: [u8; 5] = [0x80, 0, 0, 0, 1];
 
-/// Whatever a switch answers is read without a panic; off and on only with the status of it; signed is nothing without the keys.
+/// Checks that no input makes the parsers panic, that a port reads as off or on only with the matching status
+/// values, and that no message counts as authenticated without the keys.
 ///
 /// # Panics
-/// If one of these does not hold.
+/// Panics if one of these properties is violated.
 pub fn switch_reply(bytes: &[u8]) {
     thread_local! {
         static KEYS: UsmKeys = UsmKeys::new(SnmpAuth::Sha256, b"authentic", b"encrypted", &ENGINE_ID);
     }
     if let Ok(pdu) = decode_v2c(b"public", bytes) {
-        means_what_it_says(&pdu);
+        check_interpretation(&pdu);
     }
-    let with_keys = KEYS.with(|keys| unseal(bytes, Some(("palisade", keys, &ENGINE_ID))));
+    let with_keys = KEYS
+        .with(|keys| unseal(bytes, Some(UsmCredentials { user: "palisade", keys, engine_id: &ENGINE_ID })));
     match with_keys {
-        // An answer of a switch that has the keys is in the corpus.
-        Ok(UsmMessage::Answer { pdu, .. }) => means_what_it_says(&pdu),
+        // The fuzzer cannot forge a signature, but the corpus contains a response that is signed with these
+        // keys.
+        Ok(UsmMessage::Response { pdu, .. }) => check_interpretation(&pdu),
         Ok(UsmMessage::Report { .. }) | Err(_) => {}
     }
-    if let Ok(opened) = unseal(bytes, None) {
+    if let Ok(message) = unseal(bytes, None) {
         assert!(
-            matches!(opened, UsmMessage::Report { is_signed: false, .. }),
+            matches!(message, UsmMessage::Report { is_signed: false, .. }),
             "an SNMPv3 answer was accepted as signed without a key"
         );
     }
 }
 
-fn means_what_it_says(pdu: &Pdu) {
+fn check_interpretation(pdu: &Pdu) {
     let index = pdu.bindings.first().and_then(|(object, _)| object.last().copied()).unwrap_or(1);
     if let Ok(Some(port)) = PortState::parse(index, &pdu.bindings) {
         match port.reading() {
@@ -44,7 +47,7 @@ fn means_what_it_says(pdu: &Pdu) {
         }
     }
     let mut from = codec::port_names_oid();
-    if let Ok((_, Some(next))) = codec::parse_walk_step(&from, &pdu.bindings) {
+    if let Ok(WalkStep { continue_after: Some(next), .. }) = codec::parse_walk_step(&from, &pdu.bindings) {
         assert!(next > from, "the list of ports does not continue after the previous port");
         from = next;
         assert!(

@@ -1,14 +1,19 @@
-//! Managed switches: a host's port is closed by SNMP (`ifAdminStatus` of IF-MIB, RFC 2863), and read back.
+//! Cuts a host off from the network by disabling its port on a managed switch, through SNMP (`ifAdminStatus`
+//! in IF-MIB, RFC 2863).
 //!
-//! Decides which of a switch's words mean closed. Never: an order to a port with another alias (SAFE-4); a user of version 3
-//! without authentication and privacy.
+//! The driver changes a port only if the port's description (`ifAlias`) matches the configured one (SAFE-4).
+//! The driver supports SNMPv2c, and SNMPv3 with both authentication and encryption.
 //!
-//! SNMP itself is ours. The one kept client for Rust, `snmp2` 0.5, takes a late answer for an error of the next question, takes
-//! over a boot count from reports that nobody has signed, writes through a shared reference, and keeps passwords in memory that it
-//! neither wipes nor hides from a debug print; orders that cut a host off want each of these otherwise.
+//! This module has its own SNMP client, because the only maintained Rust client, `snmp2` 0.5, is not safe for
+//! fencing. That crate treats a late response as an error of the next request, accepts a boot count from
+//! unauthenticated reports, writes through a shared reference, and neither wipes passwords nor hides them
+//! from debug output.
 //!
-//! From the bottom: `ber` reads and writes shapes, `message` PDUs, `usm` what version 3 puts around them, `codec` what they say of
-//! a port (all pure); `session` asks, `driver` is the device.
+//! The submodules, from the lowest layer up:
+//! - `ber`, `message` and `usm` encode and decode ASN.1 values, SNMP messages and SNMPv3 security.
+//! - `codec` interprets the state of a port.
+//! - `session` exchanges messages over UDP.
+//! - `driver` implements the fence commands.
 
 mod ber;
 mod codec;
@@ -35,21 +40,21 @@ pub struct SwitchConfig {
 }
 
 impl SwitchConfig {
-    /// `load` reads a secret.
+    /// Loads the secrets that `settings` refer to.
     ///
     /// # Errors
-    /// A secret cannot be read or used. The text says why.
+    /// Fails if a secret cannot be read, or is too short for its version of SNMP.
     pub fn new(
         settings: Settings,
-        load: &dyn Fn(&SecretRef) -> Result<Secret, String>,
+        load_secret: &dyn Fn(&SecretRef) -> Result<Secret, String>,
     ) -> Result<Self, String> {
         let login = match &settings.login {
-            SnmpLogin::Community(community) => SnmpLogin::Community(load(community)?),
+            SnmpLogin::Community(community) => SnmpLogin::Community(load_secret(community)?),
             SnmpLogin::User { user, auth, auth_password, priv_password } => SnmpLogin::User {
                 user: user.clone(),
                 auth: *auth,
-                auth_password: load(auth_password)?,
-                priv_password: load(priv_password)?,
+                auth_password: load_secret(auth_password)?,
+                priv_password: load_secret(priv_password)?,
             },
         };
         match &login {
@@ -59,9 +64,10 @@ impl SwitchConfig {
             SnmpLogin::Community(_) => {}
             SnmpLogin::User { auth_password, priv_password, .. } => {
                 let passwords = [("auth_password", auth_password), ("priv_password", priv_password)];
-                let min = usm::PASSWORD_LEN_MIN;
-                if let Some((name, _)) = passwords.into_iter().find(|(_, password)| password.len() < min) {
-                    return Err(format!("{name} must have at least {min} bytes for SNMPv3"));
+                let min_len = usm::MIN_PASSWORD_LEN;
+                if let Some((name, _)) = passwords.into_iter().find(|(_, password)| password.len() < min_len)
+                {
+                    return Err(format!("{name} must have at least {min_len} bytes for SNMPv3"));
                 }
             }
         }
@@ -73,8 +79,8 @@ impl DeviceSettings for Settings {
     type Config = SwitchConfig;
     type Driver = SwitchDriver;
 
-    fn driver_config(&self, around: &DriverContext<'_>) -> Result<SwitchConfig, String> {
-        SwitchConfig::new(self.clone(), around.load_secret)
+    fn driver_config(&self, context: &DriverContext<'_>) -> Result<SwitchConfig, String> {
+        SwitchConfig::new(self.clone(), context.load_secret)
     }
 
     fn open_driver(config: SwitchConfig, _: Option<FenceSender>) -> SwitchDriver {
@@ -90,16 +96,16 @@ mod tests {
     use crate::configured::configured;
 
     #[test]
-    fn a_secret_is_long_enough_for_its_protocol() {
-        // The name of each file is the secret in it.
-        let load = |reference: &SecretRef| {
+    fn rejects_an_empty_community_and_short_snmpv3_passwords() {
+        // This stand-in for reading a file uses the file's name as the secret.
+        let load_secret = |reference: &SecretRef| {
             let SecretRef::File(path) = reference else { unreachable!() };
             Ok(Secret::new(path.to_str().unwrap().as_bytes()[1..].to_vec()))
         };
         let config = |login: &str| {
             let settings = format!("address = \"10.77.1.50:161\"\nport = 1\n{login}");
             let DeviceKind::Switch(settings) = configured("switch", &settings) else { unreachable!() };
-            SwitchConfig::new(settings, &load).map(drop)
+            SwitchConfig::new(settings, &load_secret).map(drop)
         };
         let community = |community: &str| config(&format!("community = {{ file = \"/{community}\" }}"));
         assert_eq!(community("c"), Ok(()));
@@ -110,10 +116,10 @@ mod tests {
             ))
         };
         assert_eq!(user("12345678", "12345678"), Ok(()));
-        for (auth, privacy, which) in
+        for (auth, privacy, setting) in
             [("1234567", "12345678", "auth_password"), ("12345678", "", "priv_password")]
         {
-            assert_eq!(user(auth, privacy), Err(format!("{which} must have at least 8 bytes for SNMPv3")));
+            assert_eq!(user(auth, privacy), Err(format!("{setting} must have at least 8 bytes for SNMPv3")));
         }
     }
 }

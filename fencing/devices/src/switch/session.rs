@@ -1,8 +1,12 @@
-//! Questions and orders on one UDP socket, which lives as long as one command.
+//! Exchanges SNMP messages with a switch over a UDP socket, which lasts for one fence command.
 //!
-//! An answer counts only if it carries the number of the question, drawn at random for each: what is late, doubled or another's is
-//! passed over. A question is repeated freely. An order is sent again only after the switch was asked meanwhile and has not carried
-//! it out.
+//! Each request has a random id, and datagrams with any other id are ignored, so a late or duplicated
+//! response is never mistaken for the current one. Requests that change nothing are retransmitted
+//! automatically. A request that enables or disables a port is sent once per call, and the caller decides
+//! whether to repeat it.
+//!
+//! In SNMPv3, an *engine* is the SNMP implementation on the switch. Keys are derived from the engine's id,
+//! and each request has to carry the engine's current time.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,174 +21,215 @@ use tokio::time::{self, Instant};
 
 use super::SwitchConfig;
 use super::ber::{BerError, Oid};
-use super::message::{self, Pdu, PduKind, SnmpValue, VarBind};
-use super::usm::{self, ANSWER_LEN_MAX, SnmpEngine, UsmKeys, UsmMessage, UsmReportKind};
+use super::message::{self, Pdu, PduKind, SnmpValue, VarBind, status};
+use super::usm::{self, MAX_RESPONSE_LEN, SnmpEngine, UsmCredentials, UsmKeys, UsmMessage, UsmReportKind};
 use crate::text::sanitize;
 use crate::warrant::no_answer;
 use crate::{Secret, Warrant};
 
-/// Copies of one question, the first after no wait; each waits twice as long as the one before. More would only fill a busy
-/// switch's queue.
-const COPIES_MAX: u32 = 6;
-const FIRST_WAIT: Duration = Duration::from_millis(250);
-/// How many names one step of a walk asks for: their answer fits in one packet.
-const STEP_LEN: i64 = 24;
+/// How often a query is transmitted. More transmissions would only fill the queue of a busy switch.
+const MAX_QUERY_TRANSMISSIONS: u32 = 6;
+/// The time before the first retransmission. The time doubles after each transmission.
+const INITIAL_RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The number of port names in one GetBulk request, chosen so that the response fits into one packet.
+const BULK_REPETITIONS: i64 = 24;
 
-/// What went wrong by the way, for when the time is over: the difference between a silent switch and a babbling one.
+/// Remembers the last decoding error. After a timeout, this distinguishes a switch that sent invalid
+/// responses from one that sent nothing.
 #[derive(Default)]
 pub(super) struct SnmpTimeoutDiagnosis(Option<BerError>);
 
 impl SnmpTimeoutDiagnosis {
     pub(super) fn to_device_error(&self, waited: Duration) -> DeviceError {
         match self.0 {
-            Some(last) => DeviceError::MalformedResponse { detail: format!("SNMP: {last}") },
+            Some(last_error) => DeviceError::MalformedResponse { detail: format!("SNMP: {last_error}") },
             None => no_answer(waited),
         }
     }
 }
 
-/// A login at a switch, for one command.
+/// The socket and the security state for one fence command.
 pub(super) struct SnmpSession<'a> {
     socket: UdpSocket,
     address: SocketAddr,
     login: &'a SnmpLogin<Secret>,
-    user: Option<User<'a>>,
-    trouble: &'a mut SnmpTimeoutDiagnosis,
+    /// The SNMPv3 state. `None` for SNMPv2c, and until the engine has been discovered.
+    user: Option<UsmUser<'a>>,
+    diagnosis: &'a mut SnmpTimeoutDiagnosis,
     buffer: Vec<u8>,
 }
 
-/// What a user's messages are sealed with.
-struct User<'a> {
+/// The state that is needed to sign and encrypt the messages of an SNMPv3 user.
+struct UsmUser<'a> {
     name: &'a str,
     keys: &'a UsmKeys,
     engine: SnmpEngine,
-    /// When its time was told.
-    heard: Instant,
+    /// The local time at which the engine reported its uptime.
+    synchronized_at: Instant,
 }
 
-/// Keys of an engine that was spoken to before: making them takes a million bytes of hashing.
-pub(super) type CachedKeys = Option<(Vec<u8>, UsmKeys)>;
+/// The SNMPv3 keys from an earlier command. They are cached because deriving each key hashes a megabyte.
+pub(super) struct CachedKeys {
+    engine_id: Vec<u8>,
+    keys: UsmKeys,
+}
 
-/// An order on its way: how many copies of it, the last one when.
+/// An encoded request that enables or disables a port. Retransmissions use the same bytes.
+pub(super) struct SetRequest {
+    admin_status: i64,
+    request_id: i64,
+    message_id: i64,
+    bytes: Vec<u8>,
+}
+
+/// A [`SetRequest`] that has been transmitted, and may still reach the switch.
 #[derive(Clone, Copy)]
-pub(super) struct SentOrder {
+pub(super) struct InFlightSet {
     pub(super) admin_status: i64,
     pub(super) transmissions: u32,
     pub(super) last_sent_at: Instant,
 }
 
+/// The switch's reply to a request.
+enum Reply {
+    Response(Pdu),
+    /// An authenticated report that the request had the wrong time. The report contains the engine's actual
+    /// time.
+    WrongTime(SnmpEngine),
+    /// Any other SNMPv3 report.
+    Rejected(DeviceError),
+}
+
 impl<'a> SnmpSession<'a> {
-    /// Binds a socket and, for a user, asks for the engine and makes the keys that are right there. Sends no order.
+    /// Opens the socket. For SNMPv3, also discovers the engine, and derives its keys unless they are cached.
     pub(super) async fn open(
         config: &'a SwitchConfig,
-        known: &'a mut CachedKeys,
-        trouble: &'a mut SnmpTimeoutDiagnosis,
+        key_cache: &'a mut Option<CachedKeys>,
+        diagnosis: &'a mut SnmpTimeoutDiagnosis,
     ) -> Result<Self, DeviceError> {
-        let socket = open_socket(config.settings.address).await.map_err(|error| unreachable(&error))?;
-        let buffer = vec![0; ANSWER_LEN_MAX];
+        let socket = open_socket(config.settings.address).await.map_err(|error| socket_error(&error))?;
         let mut session = Self {
             socket,
             address: config.settings.address,
             login: &config.login,
             user: None,
-            trouble,
-            buffer,
+            diagnosis,
+            buffer: vec![0; MAX_RESPONSE_LEN],
         };
         if let SnmpLogin::User { user, auth, auth_password, priv_password } = &config.login {
-            let engine = session.discover().await?;
-            if known.as_ref().is_none_or(|(id, _)| *id != engine.id) {
-                let keys = UsmKeys::new(*auth, auth_password.expose(), priv_password.expose(), &engine.id);
-                *known = Some((engine.id.clone(), keys));
+            let engine = session.discover_engine().await?;
+            if key_cache.as_ref().is_some_and(|cached| cached.engine_id != engine.id) {
+                *key_cache = None;
             }
-            let keys = known.as_ref().map(|(_, keys)| keys);
-            session.user = keys.map(|keys| User { name: user, keys, engine, heard: Instant::now() });
+            let cached = key_cache.get_or_insert_with(|| CachedKeys {
+                engine_id: engine.id.clone(),
+                keys: UsmKeys::new(*auth, auth_password.expose(), priv_password.expose(), &engine.id),
+            });
+            session.user =
+                Some(UsmUser { name: user, keys: &cached.keys, engine, synchronized_at: Instant::now() });
         }
         Ok(session)
     }
 
-    /// The engine's name and time, as whoever answers says; the keys that come of it are right at the engine of that name only.
-    async fn discover(&mut self) -> Result<SnmpEngine, DeviceError> {
-        let id = number()?;
-        let asked = usm::discovery_request(id);
-        let heard = self.repeatedly(&asked, |_, bytes| match usm::unseal(bytes, None)? {
+    /// Asks for the engine's id and time. The reply is not authenticated, but keys that are derived from a
+    /// forged id do not work at the real switch.
+    async fn discover_engine(&mut self) -> Result<SnmpEngine, DeviceError> {
+        let expected_id = random_id()?;
+        let request = usm::discovery_request(expected_id);
+        let reply = self.send_until_answered(&request, |_, bytes| match usm::unseal(bytes, None)? {
             UsmMessage::Report { message_id, kind: UsmReportKind::UnknownEngine, engine, .. }
-                if message_id == id && !engine.id.is_empty() =>
+                if message_id == expected_id && !engine.id.is_empty() =>
             {
                 Ok(Some(engine))
             }
-            UsmMessage::Report { .. } | UsmMessage::Answer { .. } => Ok(None),
+            UsmMessage::Report { .. } | UsmMessage::Response { .. } => Ok(None),
         });
-        heard.await
+        reply.await
     }
 
-    /// The value of each object.
+    /// Fetches the values of the objects in `bindings`.
     pub(super) async fn get(&mut self, bindings: Vec<VarBind>) -> Result<Vec<VarBind>, DeviceError> {
-        let answer = self.ask(PduKind::Get, (0, 0), bindings).await?;
-        well(answer)
+        bindings_or_error(self.query(&new_request(PduKind::Get, bindings)?).await?)
     }
 
-    /// What follows `from`.
-    pub(super) async fn get_next(&mut self, from: Oid) -> Result<Vec<VarBind>, DeviceError> {
-        let answer = self.ask(PduKind::GetBulk, (0, STEP_LEN), vec![(from, SnmpValue::Null)]).await?;
-        well(answer)
+    /// Fetches the next [`BULK_REPETITIONS`] objects that follow `oid`.
+    pub(super) async fn get_bulk(&mut self, oid: Oid) -> Result<Vec<VarBind>, DeviceError> {
+        let mut request = new_request(PduKind::GetBulk, vec![(oid, SnmpValue::Null)])?;
+        // In a GetBulk request, this field holds the number of objects to return.
+        request.error_index = BULK_REPETITIONS;
+        bindings_or_error(self.query(&request).await?)
     }
 
-    /// What a write that cannot be carried out is refused with.
-    pub(super) async fn test_write(&mut self, impossible: Vec<VarBind>) -> Result<i64, DeviceError> {
-        Ok(self.ask(PduKind::Set, (0, 0), impossible).await?.error_status)
+    /// Sends a write that is deliberately invalid, and returns the error status with which the switch rejects
+    /// it.
+    pub(super) async fn test_write(&mut self, invalid_bindings: Vec<VarBind>) -> Result<i64, DeviceError> {
+        Ok(self.query(&new_request(PduKind::Set, invalid_bindings)?).await?.error_status)
     }
 
-    async fn ask(
-        &mut self,
-        kind: PduKind,
-        (status, index): (i64, i64),
-        bindings: Vec<VarBind>,
-    ) -> Result<Pdu, DeviceError> {
-        let pdu = Pdu { kind, request_id: number()?, error_status: status, error_index: index, bindings };
-        // Once more with the engine's own time, if it says that ours is wrong.
+    /// Sends a request that changes nothing, and returns the response. If the engine rejects the request's
+    /// time, tries once more with the time that the engine has reported.
+    async fn query(&mut self, request: &Pdu) -> Result<Pdu, DeviceError> {
         for _ in 0..2 {
-            let (id, sealed) = self.seal(&pdu)?;
-            let request = pdu.request_id;
-            match self.repeatedly(&sealed, |session, bytes| session.heard(bytes, id, request)).await? {
-                Heard::Answer(answer) => return Ok(answer),
-                Heard::Resync(engine) => self.resync(engine),
-                Heard::Refused(failure) => return Err(failure),
+            let message_id = random_id()?;
+            let bytes = self.encode_message(message_id, request)?;
+            let reply = self.send_until_answered(&bytes, |session, datagram| {
+                session.parse_reply(datagram, message_id, request.request_id)
+            });
+            match reply.await? {
+                Reply::Response(response) => return Ok(response),
+                Reply::WrongTime(engine) => self.synchronize_time(engine),
+                Reply::Rejected(error) => return Err(error),
             }
         }
-        Err(garbage(
+        Err(malformed_response(
             "the switch keeps rejecting the time in the SNMPv3 requests, although the switch itself has just reported that time",
         ))
     }
 
-    /// Sends one copy of an order if the warrant still holds (SAFE-2), and waits for its answer for `wait`; `None`: there was none.
-    pub(super) async fn send_order(
+    /// Encodes the request that sets a port to `admin_status`, without sending it.
+    pub(super) fn prepare_set(
+        &self,
+        admin_status: i64,
+        bindings: Vec<VarBind>,
+    ) -> Result<SetRequest, DeviceError> {
+        let pdu = new_request(PduKind::Set, bindings)?;
+        let message_id = random_id()?;
+        let bytes = self.encode_message(message_id, &pdu)?;
+        Ok(SetRequest { admin_status, request_id: pdu.request_id, message_id, bytes })
+    }
+
+    /// Transmits `request` once, provided that the warrant is still valid (SAFE-2). Returns the error status
+    /// of the response, or `None` if no response arrives within `timeout`.
+    pub(super) async fn send_set(
         &mut self,
-        order: &Order,
+        request: &SetRequest,
         warrant: &Warrant,
-        sent: &mut Option<SentOrder>,
-        wait: Duration,
+        in_flight: &mut Option<InFlightSet>,
+        timeout: Duration,
     ) -> Result<Option<i64>, DeviceError> {
-        warrant.check()?; // SAFE-2
-        let copies = sent.map_or(0, |sent| sent.transmissions).saturating_add(1);
-        // Before it leaves: whoever drops this future leaves the order in doubt.
-        *sent = Some(SentOrder {
-            admin_status: order.admin,
-            transmissions: copies,
+        // SAFE-2: the quorum can be lost between two transmissions.
+        warrant.check()?;
+        let transmissions = in_flight.map_or(0, |earlier| earlier.transmissions).saturating_add(1);
+        // Record the transmission before sending, because the future can be dropped at any await point.
+        *in_flight = Some(InFlightSet {
+            admin_status: request.admin_status,
+            transmissions,
             last_sent_at: Instant::now(),
         });
-        self.socket.send_to(&order.sealed, self.address).await.map_err(|error| unreachable(&error))?;
-        let answer = self.receive(Instant::now() + wait, |session, bytes| {
-            session.heard(bytes, order.message_id, order.request)
+        self.socket.send_to(&request.bytes, self.address).await.map_err(|error| socket_error(&error))?;
+        let reply = self.receive(Instant::now() + timeout, |session, datagram| {
+            session.parse_reply(datagram, request.message_id, request.request_id)
         });
-        match answer.await? {
+        match reply.await? {
             None => Ok(None),
-            Some(Heard::Answer(answer)) => Ok(Some(answer.error_status)),
-            // Its clock was reset under way: it took no order (RFC 3414 section 3.2.7). So says whoever has the keys.
-            Some(Heard::Resync(_)) if copies == 1 => Err(DeviceError::Refused {
+            Some(Reply::Response(response)) => Ok(Some(response.error_status)),
+            // The engine discards a request with the wrong time (RFC 3414 section 3.2.7), and this report is
+            // authenticated.
+            Some(Reply::WrongTime(_)) if transmissions == 1 => Err(DeviceError::Refused {
                 code: "the switch has just restarted, so nothing was done".to_owned(),
             }),
-            // What nobody has signed is no word that nothing was done.
-            Some(Heard::Resync(_) | Heard::Refused(_)) => Err(DeviceError::MalformedResponse {
+            // An earlier transmission may have succeeded, or the report may be forged.
+            Some(Reply::WrongTime(_) | Reply::Rejected(_)) => Err(DeviceError::MalformedResponse {
                 detail:
                     "SNMP: the switch sent an error report instead of an answer. The command may have taken effect"
                         .to_owned(),
@@ -192,109 +237,119 @@ impl<'a> SnmpSession<'a> {
         }
     }
 
-    /// An order, sealed once for all of its copies.
-    pub(super) fn seal_order(&self, admin: i64, bindings: Vec<VarBind>) -> Result<Order, DeviceError> {
-        let pdu =
-            Pdu { kind: PduKind::Set, request_id: number()?, error_status: 0, error_index: 0, bindings };
-        let (message_id, sealed) = self.seal(&pdu)?;
-        Ok(Order { admin, request: pdu.request_id, message_id, sealed })
-    }
-
-    fn seal(&self, pdu: &Pdu) -> Result<(i64, Vec<u8>), DeviceError> {
-        let id = number()?;
-        let sealed = match (&self.user, self.login) {
+    /// Wraps `pdu` in a message. Only SNMPv3 uses `message_id`.
+    fn encode_message(&self, message_id: i64, pdu: &Pdu) -> Result<Vec<u8>, DeviceError> {
+        match (&self.user, self.login) {
             (Some(user), _) => {
-                let passed = u32::try_from(user.heard.elapsed().as_secs()).unwrap_or(u32::MAX);
+                let elapsed_seconds =
+                    u32::try_from(user.synchronized_at.elapsed().as_secs()).unwrap_or(u32::MAX);
                 let engine = SnmpEngine {
-                    uptime_seconds: user.engine.uptime_seconds.saturating_add(passed),
+                    uptime_seconds: user.engine.uptime_seconds.saturating_add(elapsed_seconds),
                     ..user.engine.clone()
                 };
-                usm::seal(user.name, user.keys, &engine, random()?, id, pdu)
+                Ok(usm::seal(user.name, user.keys, &engine, random_bytes()?, message_id, pdu))
             }
-            (None, SnmpLogin::Community(community)) => message::encode_v2c(community.expose(), pdu),
-            // Discovery goes before; without it there is no session.
-            (None, SnmpLogin::User { .. }) => Vec::new(),
-        };
-        Ok((id, sealed))
-    }
-
-    fn resync(&mut self, engine: SnmpEngine) {
-        if let Some(user) = &mut self.user {
-            user.engine = engine;
-            user.heard = Instant::now();
+            (None, SnmpLogin::Community(community)) => Ok(message::encode_v2c(community.expose(), pdu)),
+            // This cannot happen, because `open` fails unless it has discovered the engine.
+            (None, SnmpLogin::User { .. }) => Ok(Vec::new()),
         }
     }
 
-    /// What a datagram says to the question with these numbers; `None`: it is not about it.
-    fn heard(&self, bytes: &[u8], id: i64, request: i64) -> Result<Option<Heard>, BerError> {
-        let answer = match (&self.user, self.login) {
-            (None, SnmpLogin::Community(community)) => message::decode_v2c(community.expose(), bytes)?,
-            (Some(User { name, keys, engine, .. }), _) => {
-                match usm::unseal(bytes, Some((name, keys, &engine.id)))? {
-                    UsmMessage::Answer { message_id, .. } | UsmMessage::Report { message_id, .. }
-                        if message_id != id =>
+    fn synchronize_time(&mut self, engine: SnmpEngine) {
+        if let Some(user) = &mut self.user {
+            user.engine = engine;
+            user.synchronized_at = Instant::now();
+        }
+    }
+
+    /// Decodes a datagram. Returns `None` if the datagram is not the reply to the request with these ids.
+    fn parse_reply(
+        &self,
+        datagram: &[u8],
+        expected_message_id: i64,
+        expected_request_id: i64,
+    ) -> Result<Option<Reply>, BerError> {
+        let response = match (&self.user, self.login) {
+            (None, SnmpLogin::Community(community)) => message::decode_v2c(community.expose(), datagram)?,
+            (Some(user), _) => {
+                let credentials =
+                    UsmCredentials { user: user.name, keys: user.keys, engine_id: &user.engine.id };
+                match usm::unseal(datagram, Some(credentials))? {
+                    UsmMessage::Response { message_id, .. } | UsmMessage::Report { message_id, .. }
+                        if message_id != expected_message_id =>
                     {
                         return Ok(None);
                     }
-                    UsmMessage::Answer { pdu, .. } => pdu,
-                    UsmMessage::Report { kind: what, engine, is_signed: signed, .. } => {
-                        return Ok(Some(reported(what, engine, signed)));
+                    UsmMessage::Response { pdu, .. } => pdu,
+                    UsmMessage::Report {
+                        kind: UsmReportKind::NotInTimeWindow,
+                        engine,
+                        is_signed: true,
+                        ..
+                    } => {
+                        return Ok(Some(Reply::WrongTime(engine)));
                     }
+                    UsmMessage::Report { kind, .. } => return Ok(Some(Reply::Rejected(report_error(kind)))),
                 }
             }
             (None, SnmpLogin::User { .. }) => return Ok(None),
         };
-        Ok((answer.request_id == request).then_some(Heard::Answer(answer)))
+        if response.request_id != expected_request_id {
+            return Ok(None);
+        }
+        Ok(Some(Reply::Response(response)))
     }
 
-    /// Asks until `hear` makes something of an answer. The caller's deadline ends it.
-    async fn repeatedly<T>(
+    /// Retransmits `request` until `parse` accepts a datagram. This function has no timeout of its own, and
+    /// relies on the deadline of the command.
+    async fn send_until_answered<T>(
         &mut self,
-        question: &[u8],
-        hear: impl Fn(&Self, &[u8]) -> Result<Option<T>, BerError>,
+        request: &[u8],
+        parse: impl Fn(&Self, &[u8]) -> Result<Option<T>, BerError>,
     ) -> Result<T, DeviceError> {
-        let mut wait = FIRST_WAIT;
-        for _ in 0..COPIES_MAX {
-            self.socket.send_to(question, self.address).await.map_err(|error| unreachable(&error))?;
-            if let Some(heard) = self.receive(Instant::now() + wait, &hear).await? {
-                return Ok(heard);
+        let mut timeout = INITIAL_RETRANSMIT_TIMEOUT;
+        for _ in 0..MAX_QUERY_TRANSMISSIONS {
+            self.socket.send_to(request, self.address).await.map_err(|error| socket_error(&error))?;
+            if let Some(reply) = self.receive(Instant::now() + timeout, &parse).await? {
+                return Ok(reply);
             }
-            wait *= 2;
+            timeout *= 2;
         }
-        // Past the last copy nothing is left but to wait for a late answer.
+        // After the last transmission, keep waiting for a late reply.
         loop {
-            if let Some(heard) = self.receive(Instant::now() + wait, &hear).await? {
-                return Ok(heard);
+            if let Some(reply) = self.receive(Instant::now() + timeout, &parse).await? {
+                return Ok(reply);
             }
         }
     }
 
-    /// The first datagram of which `hear` makes something; `None` once it is `until`.
+    /// Returns the first datagram that `parse` accepts, or `None` if none arrives before `deadline`.
     async fn receive<T>(
         &mut self,
-        until: Instant,
-        hear: impl Fn(&Self, &[u8]) -> Result<Option<T>, BerError>,
+        deadline: Instant,
+        parse: impl Fn(&Self, &[u8]) -> Result<Option<T>, BerError>,
     ) -> Result<Option<T>, DeviceError> {
         loop {
-            let received = time::timeout_at(until, self.socket.recv_from(&mut self.buffer)).await;
+            let received = time::timeout_at(deadline, self.socket.recv_from(&mut self.buffer)).await;
             let Ok(received) = received else { return Ok(None) };
-            let (len, _) = received.map_err(|error| unreachable(&error))?;
-            match hear(self, self.buffer.get(..len).unwrap_or_default()) {
-                Ok(Some(heard)) => return Ok(Some(heard)),
-                // Late and doubled datagrams are how UDP is.
+            let (len, _) = received.map_err(|error| socket_error(&error))?;
+            match parse(self, self.buffer.get(..len).unwrap_or_default()) {
+                Ok(Some(reply)) => return Ok(Some(reply)),
+                // Late and duplicated datagrams are normal with UDP.
                 Ok(None) => {}
-                Err(wrong) => self.trouble.0 = Some(wrong),
+                Err(error) => self.diagnosis.0 = Some(error),
             }
         }
     }
 }
 
-/// A socket that hears answers from everywhere, since switches with several addresses answer from another one than was asked; whose an
-/// answer is, its number and seal say. The system's word that nobody is there comes as well, as to a socket with one peer.
-async fn open_socket(to: SocketAddr) -> std::io::Result<UdpSocket> {
-    let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = UdpSocket::bind(any).await?;
-    if to.is_ipv4() {
+/// Opens an unconnected socket, because a switch with several addresses may reply from a different one.
+/// Replies are matched by their id and credentials instead. `IP_RECVERR` makes the socket report ICMP errors,
+/// as a connected socket would.
+async fn open_socket(switch_address: SocketAddr) -> std::io::Result<UdpSocket> {
+    let local_address = if switch_address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let socket = UdpSocket::bind(local_address).await?;
+    if switch_address.is_ipv4() {
         setsockopt(&socket, Ipv4RecvErr, &true)?;
     } else {
         setsockopt(&socket, Ipv6RecvErr, &true)?;
@@ -302,78 +357,71 @@ async fn open_socket(to: SocketAddr) -> std::io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// A write, with the numbers of its answer.
-pub(super) struct Order {
-    pub(super) admin: i64,
-    request: i64,
-    message_id: i64,
-    sealed: Vec<u8>,
+fn new_request(kind: PduKind, bindings: Vec<VarBind>) -> Result<Pdu, DeviceError> {
+    Ok(Pdu { kind, request_id: random_id()?, error_status: 0, error_index: 0, bindings })
 }
 
-enum Heard {
-    Answer(Pdu),
-    /// The engine says, signed, what its time is.
-    Resync(SnmpEngine),
-    Refused(DeviceError),
-}
-
-/// What a report means.
-fn reported(what: UsmReportKind, engine: SnmpEngine, signed: bool) -> Heard {
-    let refused = |at: &str| Heard::Refused(DeviceError::LoginRefused { step: at.to_owned() });
-    let odd = |words: &str| Heard::Refused(garbage(words));
-    match what {
-        UsmReportKind::NotInTimeWindow if signed => Heard::Resync(engine),
-        // No word of the password: a switch that boots may say either of these two, and the next command finds its clock anew.
-        UsmReportKind::NotInTimeWindow => {
-            odd("the switch rejected the time in the SNMPv3 request. The switch may have just restarted")
-        }
-        UsmReportKind::UnknownEngine => odd(
+/// Converts an SNMPv3 report to the error for the operator.
+fn report_error(kind: UsmReportKind) -> DeviceError {
+    let login_refused = |step: &str| DeviceError::LoginRefused { step: step.to_owned() };
+    match kind {
+        // The first two reports do not mean that the password is wrong. A rebooting switch can send either,
+        // and the next command discovers the engine again.
+        UsmReportKind::NotInTimeWindow => malformed_response(
+            "the switch rejected the time in the SNMPv3 request. The switch may have just restarted",
+        ),
+        UsmReportKind::UnknownEngine => malformed_response(
             "the switch rejected the SNMPv3 engine ID that the switch itself has just reported. The switch may have just restarted",
         ),
-        UsmReportKind::UnknownUser => refused("the check of the user name"),
-        UsmReportKind::WrongDigest => refused("the authentication with `auth_protocol` and `auth_password`"),
-        UsmReportKind::DecryptionError => refused("the decryption with `priv_protocol` and `priv_password`"),
-        UsmReportKind::UnsupportedSecurityLevel => refused(
+        UsmReportKind::UnknownUser => login_refused("the check of the user name"),
+        UsmReportKind::WrongDigest => {
+            login_refused("the authentication with `auth_protocol` and `auth_password`")
+        }
+        UsmReportKind::DecryptionError => {
+            login_refused("the decryption with `priv_protocol` and `priv_password`")
+        }
+        UsmReportKind::UnsupportedSecurityLevel => login_refused(
             "the check of the SNMPv3 security level (on the switch, set the user's level to authPriv)",
         ),
-        UsmReportKind::Other => odd("the switch rejected the SNMPv3 request for an unknown reason"),
-    }
-}
-
-/// An answer without an error.
-fn well(answer: Pdu) -> Result<Vec<VarBind>, DeviceError> {
-    match answer.error_status {
-        0 => Ok(answer.bindings),
-        status if message::is_access_denied(status) => {
-            let detail =
-                format!("this login lacks permission to read the port: {}", message::error_name(status));
-            Err(DeviceError::PrivilegeTooLow { detail })
+        UsmReportKind::Other => {
+            malformed_response("the switch rejected the SNMPv3 request for an unknown reason")
         }
-        status => Err(DeviceError::Refused {
-            code: format!(
-                "the switch could not report the state of its ports: {}",
-                message::error_name(status)
-            ),
-        }),
     }
 }
 
-/// A number that nobody guesses and no answer to an earlier question carries. RFC 3416 has 31 bits for it.
-fn number() -> Result<i64, DeviceError> {
-    Ok(i64::from(u32::from_be_bytes(random()?) >> 1))
+fn bindings_or_error(response: Pdu) -> Result<Vec<VarBind>, DeviceError> {
+    if response.error_status == status::NO_ERROR {
+        return Ok(response.bindings);
+    }
+    let name = message::error_name(response.error_status);
+    if message::is_access_denied(response.error_status) {
+        Err(DeviceError::PrivilegeTooLow {
+            detail: format!("this login lacks permission to read the port: {name}"),
+        })
+    } else {
+        Err(DeviceError::Refused {
+            code: format!("the switch could not report the state of its ports: {name}"),
+        })
+    }
 }
 
-fn random<const N: usize>() -> Result<[u8; N], DeviceError> {
+/// Generates an unpredictable id for a request or a message. Ids have 31 bits (RFC 3416).
+fn random_id() -> Result<i64, DeviceError> {
+    Ok(i64::from(u32::from_be_bytes(random_bytes()?) >> 1))
+}
+
+fn random_bytes<const N: usize>() -> Result<[u8; N], DeviceError> {
     let mut bytes = [0; N];
-    let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| DeviceError::Refused { code: "the kernel provides no random bytes".to_owned() })?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| DeviceError::Refused { code: "the kernel provides no random bytes".to_owned() })?;
     Ok(bytes)
 }
 
-fn garbage(words: &str) -> DeviceError {
-    DeviceError::MalformedResponse { detail: format!("SNMP: {words}") }
+fn malformed_response(detail: &str) -> DeviceError {
+    DeviceError::MalformedResponse { detail: format!("SNMP: {detail}") }
 }
 
-fn unreachable(error: &std::io::Error) -> DeviceError {
+fn socket_error(error: &std::io::Error) -> DeviceError {
     DeviceError::Unreachable { error: sanitize(&format!("SNMP: {error}")) }
 }
