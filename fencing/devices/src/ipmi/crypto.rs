@@ -1,7 +1,8 @@
-//! The two cipher suites: HMAC and AES-CBC-128 with the keys of a login (IPMI 2.0 sections 13.28 to 13.32).
+//! Implements the two supported IPMI cipher suites (IPMI 2.0 sections 13.28 to 13.32). Suite 3 uses HMAC-SHA1
+//! and suite 17 uses HMAC-SHA256. Both encrypt with AES-128 in CBC mode.
 //!
-//! Key material is wiped when dropped, save the inner states of ring's HMAC keys, which ring does not wipe; they live
-//! as long as the session they authenticate.
+//! Keys are wiped from memory when they are dropped. The exception is the internal state of `ring`'s HMAC
+//! keys, which `ring` does not wipe, and which is useless once the session has ended.
 
 use aes::cipher::{Array, BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
 use palisade_config::CipherSuite;
@@ -11,25 +12,27 @@ use zeroize::Zeroizing;
 
 use super::rmcp::DiscardReason;
 
-/// AES block and key length, in bytes.
+/// The length of an AES-128 block or key, in bytes.
 pub(super) const BLOCK_LEN: usize = 16;
-/// Longest HMAC of the two suites, in bytes.
-const DIGEST_LEN_MAX: usize = 32;
+/// The length of the longest HMAC in either suite, in bytes.
+const MAX_DIGEST_LEN: usize = 32;
 
 /// The algorithms that a cipher suite consists of.
 pub(super) trait CipherAlgorithms {
-    /// The numbers of the authentication, integrity and confidentiality algorithm in tables 13-17, 13-18 and 13-19.
+    /// Returns the numbers of the authentication, integrity and confidentiality algorithms (tables 13-17 to
+    /// 13-19).
     fn algorithm_ids(self) -> [u8; 3];
 
-    /// Length of a whole HMAC, as in RAKP messages 2 and 3, in bytes.
+    /// Returns the length in bytes of a full HMAC, as used in messages 2 and 3 of the key exchange (RAKP).
     fn digest_len(self) -> usize;
 
-    /// Length of the truncated HMAC in RAKP message 4 and behind each packet, in bytes.
+    /// Returns the length in bytes of a truncated HMAC, as used in RAKP message 4 and at the end of each
+    /// packet.
     fn tag_len(self) -> usize;
 
     fn hmac(self) -> hmac::Algorithm;
 
-    /// HMAC of `parts` one after the other.
+    /// Computes the HMAC of the concatenation of `parts`.
     fn mac(self, key: &[u8], parts: &[&[u8]]) -> HmacDigest;
 }
 
@@ -44,7 +47,7 @@ impl CipherAlgorithms for CipherSuite {
     fn digest_len(self) -> usize {
         match self {
             Self::Suite3 => 20,
-            Self::Suite17 => DIGEST_LEN_MAX,
+            Self::Suite17 => MAX_DIGEST_LEN,
         }
     }
 
@@ -67,7 +70,7 @@ impl CipherAlgorithms for CipherSuite {
     }
 }
 
-/// An HMAC; compared in constant time only.
+/// A computed HMAC. Use [`Self::matches`] to compare it in constant time.
 pub(super) struct HmacDigest(Zeroizing<Vec<u8>>);
 
 impl HmacDigest {
@@ -75,15 +78,15 @@ impl HmacDigest {
         &self.0
     }
 
-    /// The first `len` bytes; all of it if it is shorter.
+    /// Returns the first `len` bytes, or all bytes if there are fewer.
     pub(super) fn truncated(&self, len: usize) -> &[u8] {
         self.0.get(..len).unwrap_or(&self.0)
     }
 
-    /// Whether `received` is this HMAC cut to `len` bytes.
+    /// Returns whether `received` equals the first `len` bytes of this HMAC.
     pub(super) fn matches(&self, len: usize, received: &[u8]) -> bool {
-        let ours = self.truncated(len);
-        ours.len() == len && bool::from(ours.ct_eq(received))
+        let expected = self.truncated(len);
+        expected.len() == len && bool::from(expected.ct_eq(received))
     }
 }
 
@@ -95,7 +98,7 @@ fn mac_with(key: &hmac::Key, parts: &[&[u8]]) -> HmacDigest {
     HmacDigest(Zeroizing::new(context.sign().as_ref().to_vec()))
 }
 
-/// The keys that a finished login leaves (section 13.32): K1 authenticates, K2 encrypts.
+/// The keys of a session (section 13.32). K1 authenticates packets, and K2 encrypts them.
 pub(super) struct SessionKeys {
     suite: CipherSuite,
     k1: hmac::Key,
@@ -103,26 +106,29 @@ pub(super) struct SessionKeys {
 }
 
 impl SessionKeys {
-    /// Both constants are 20 bytes long, under SHA-256 too (section 13.32 names the length by SHA-1; every BMC took it so).
+    /// Derives the keys from the result of the login. The two constants have 20 bytes even with SHA-256:
+    /// section 13.32 specifies them for SHA-1, and BMCs use the same length for both suites.
     pub(super) fn derive(suite: CipherSuite, session_integrity_key: &[u8]) -> Self {
         let k1 = suite.mac(session_integrity_key, &[&[0x01; 20]]);
         let k2 = suite.mac(session_integrity_key, &[&[0x02; 20]]);
-        let mut aes = Zeroizing::new([0; BLOCK_LEN]);
-        for (to, from) in aes.iter_mut().zip(k2.bytes()) {
-            *to = *from;
+        let mut aes_key = Zeroizing::new([0; BLOCK_LEN]);
+        for (key_byte, derived_byte) in aes_key.iter_mut().zip(k2.bytes()) {
+            *key_byte = *derived_byte;
         }
-        Self { suite, k1: hmac::Key::new(suite.hmac(), k1.bytes()), k2: aes }
+        Self { suite, k1: hmac::Key::new(suite.hmac(), k1.bytes()), k2: aes_key }
     }
 
     pub(super) fn tag_len(&self) -> usize {
         self.suite.tag_len()
     }
 
+    /// Computes the authentication tag for the `covered` part of a packet.
     pub(super) fn tag(&self, covered: &[u8]) -> HmacDigest {
         mac_with(&self.k1, &[covered])
     }
 
-    /// Pads (01 02 03 .. and the pad's length, section 13.29) and encrypts; `iv` comes first in what is returned.
+    /// Pads and encrypts `plain`, and returns `iv` followed by the ciphertext. The padding consists of the
+    /// bytes 1, 2, 3 and so on, followed by their count (section 13.29).
     pub(super) fn encrypt(&self, iv: [u8; BLOCK_LEN], plain: &[u8]) -> Vec<u8> {
         let pad_len = (BLOCK_LEN - (plain.len() + 1) % BLOCK_LEN) % BLOCK_LEN;
         let mut sealed = Vec::with_capacity(BLOCK_LEN + plain.len() + pad_len + 1);
@@ -137,13 +143,14 @@ impl SessionKeys {
         sealed
     }
 
-    /// The reverse of [`Self::encrypt`]; only ever called on what carries a right tag.
+    /// Reverses [`Self::encrypt`]. Call this only after verifying the packet's tag, so that the padding
+    /// errors cannot serve as an oracle.
     pub(super) fn decrypt(&self, sealed: &[u8]) -> Result<Vec<u8>, DiscardReason> {
         let (iv, body) = sealed
             .split_first_chunk()
-            .ok_or(DiscardReason::Garbage("the BMC's packet is too short for an initialisation vector"))?;
+            .ok_or(DiscardReason::Invalid("the BMC's packet is too short for an initialisation vector"))?;
         if body.is_empty() || body.len() % BLOCK_LEN != 0 {
-            return Err(DiscardReason::Garbage(
+            return Err(DiscardReason::Invalid(
                 "the encrypted data in the BMC's packet does not consist of whole blocks",
             ));
         }
@@ -154,10 +161,10 @@ impl SessionKeys {
         let len = plain
             .len()
             .checked_sub(pad_len)
-            .ok_or(DiscardReason::Garbage("the padding in the BMC's packet is longer than the payload"))?;
-        // Section 13.29: the pad must be looked at; 16 or more can only come from another encoding.
+            .ok_or(DiscardReason::Invalid("the padding in the BMC's packet is longer than the payload"))?;
+        // Section 13.29 requires the receiver to check the padding, which is always shorter than a block.
         if pad_len >= BLOCK_LEN || !plain.iter().skip(len).copied().eq((1u8..).take(pad_len)) {
-            return Err(DiscardReason::Garbage(
+            return Err(DiscardReason::Invalid(
                 "the padding in the BMC's packet does not consist of the bytes 01 02 03 and so on",
             ));
         }
@@ -173,9 +180,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hmac_goldens() {
-        // RFC 2202 test 2 and RFC 4231 test 2.
-        let (key, text) = (b"Jefe", b"what do ya want for nothing?");
+    fn hmacs_match_the_rfc_test_vectors() {
+        // The vectors are test case 2 of RFC 2202 and of RFC 4231.
+        let key = b"Jefe";
+        let text = b"what do ya want for nothing?";
         let sha1 = CipherSuite::Suite3.mac(key, &[text]);
         assert_eq!(hex::encode(sha1.bytes()), "effcdf6ae5eb2fa2d27416d5f184df9c259a7c79");
         let sha256 = CipherSuite::Suite17.mac(key, &[&text[..5], &text[5..]]);
@@ -186,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn k1_and_k2_come_from_20_bytes_under_sha_256_too() {
+    fn key_derivation_uses_20_byte_constants_with_sha_256() {
         let keys = SessionKeys::derive(CipherSuite::Suite17, &[7; 32]);
         let expected = CipherSuite::Suite17.mac(&[7; 32], &[&[2; 20]]);
         assert_eq!(keys.k2[..], expected.bytes()[..16]);
@@ -195,8 +203,8 @@ mod tests {
     }
 
     #[test]
-    fn encryption_golden() {
-        // Made with OpenSSL: the AES key is the HMAC-SHA1 of twenty 02 under a SIK of twenty 00, the IV sixteen aa.
+    fn encryption_matches_openssl() {
+        // The expected ciphertext was computed with OpenSSL from the same session integrity key and IV.
         let keys = SessionKeys::derive(CipherSuite::Suite3, &[0; 20]);
         let sealed = keys.encrypt([0xaa; 16], &[0x20, 0x00, 0xe0]);
         assert_eq!(sealed.len(), 32);
@@ -206,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encrypted_decrypts(plain in proptest::collection::vec(any::<u8>(), 0..200), iv: [u8; 16]) {
+        fn encryption_round_trips(plain in proptest::collection::vec(any::<u8>(), 0..200), iv: [u8; 16]) {
             let keys = SessionKeys::derive(CipherSuite::Suite17, b"sik");
             let sealed = keys.encrypt(iv, &plain);
             prop_assert_eq!(sealed.len() % 16, 0);
@@ -214,7 +222,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_can_panic_the_decryption(sealed in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn decrypting_arbitrary_bytes_never_panics(sealed in proptest::collection::vec(any::<u8>(), 0..100)) {
             let _ = SessionKeys::derive(CipherSuite::Suite3, b"sik").decrypt(&sealed);
         }
     }

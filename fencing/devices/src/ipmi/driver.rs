@@ -1,13 +1,14 @@
-//! The device: commands over one warm session with the BMC that the configuration names.
+//! Implements the fence commands for a baseboard management controller (BMC) that speaks IPMI.
 //!
-//! The session is opened when first needed, stays open, and is opened anew within the same command when the BMC has lost it.
-//! A session is used only after its BMC has been asked for its GUID or MAC address **in this session** and has given the configured one (SAFE-4);
-//! otherwise nothing is read and nothing ordered.
+//! The driver logs in on first use and keeps the session open. If the BMC has lost the session, the driver
+//! logs in again within the same command. SAFE-4: a session is used for readings and power commands only
+//! after it has been *verified*, which means that the BMC has reported the configured GUID or MAC address in
+//! that very session, and has granted the configured privilege.
 //!
-//! An order whose fate is not certain (no acknowledgement, or more copies than one) stays on the books. The opposite
-//! order waits until it is settled: the session that carried it is closed, and the BMC has said so, behind every copy in its queue; or,
-//! if that session is lost, a new one answers after [`DATAGRAM_LIFETIME`]. Without this, a late "off" would undo an "on", and a late
-//! "on" would undo a proof.
+//! A power command that was retransmitted or never acknowledged may still be in the network or in the BMC's
+//! queue. A late "on" could restart a host that has been confirmed as off, and a late "off" could stop one
+//! that has rejoined. The driver therefore remembers such a *pending* command, and delays the opposite
+//! command until the pending one can no longer take effect.
 
 use std::time::Duration;
 
@@ -21,68 +22,80 @@ use tokio::time::{self, Instant};
 use super::identity::{CURRENT_CHANNEL, mac_address_request, parse_mac_address};
 use super::login::{self, LoginLatency, LoginPriority, privilege_too_low};
 use super::message::{
-    BmcAnswer, ChassisControl, CompletionCode, GetChassisStatus, GetSystemGuid, SetSessionPrivilege,
+    BmcResponse, ChassisControl, CompletionCode, GetChassisStatus, GetSystemGuid, SetSessionPrivilege,
 };
-use super::session::{IpmiSession, MAX_TRANSMISSIONS, OrderTransmissions, PowerOrderError, SessionLostError};
+use super::session::{IpmiSession, MAX_TRANSMISSIONS, PowerCommandError, SessionLostError, Transmissions};
 use super::timeout_diagnosis::IpmiTimeoutDiagnosis;
 use super::{IpmiConfig, Settings};
 use crate::recent_reading::RecentReading;
 use crate::warrant::DATAGRAM_LIFETIME;
 use crate::{FenceDriver, Warrant};
 
-/// How often a BMC that says it is busy is ordered again, and after which pause.
-const BUSY_MAX: u32 = 3;
-const BUSY_PAUSE: Duration = Duration::from_millis(100);
-/// Completion codes, IPMI 2.0 section 5.2, table 5-2 (and 22.18 for the two of Set Session Privilege Level).
+/// How often a power command is repeated if the BMC reports that it is busy.
+const MAX_BUSY_RETRIES: u32 = 3;
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+// Completion codes (IPMI 2.0 table 5-2).
 const OK: u8 = 0x00;
-const PRIVILEGE_NOT_FOR_USER: u8 = 0x80;
-const PRIVILEGE_OVER_LIMIT: u8 = 0x81;
+const FIRST_COMMAND_SPECIFIC: u8 = 0x80;
+const LAST_COMMAND_SPECIFIC: u8 = 0xbe;
 const NODE_BUSY: u8 = 0xc0;
 const INVALID_COMMAND: u8 = 0xc1;
 const TIMEOUT: u8 = 0xc3;
 const OUT_OF_SPACE: u8 = 0xc4;
+const RESPONSE_UNAVAILABLE: u8 = 0xce;
 const DUPLICATE_REQUEST: u8 = 0xcf;
+const SDR_UPDATE_IN_PROGRESS: u8 = 0xd0;
+const FIRMWARE_UPDATE_IN_PROGRESS: u8 = 0xd1;
 const INITIALIZING: u8 = 0xd2;
 const INSUFFICIENT_PRIVILEGE: u8 = 0xd4;
 const NOT_IN_PRESENT_STATE: u8 = 0xd5;
 const UNSPECIFIED: u8 = 0xff;
-/// With these codes, a BMC rejects a command only for the moment.
-const BUSY_CODES: [u8; 3] = [NODE_BUSY, OUT_OF_SPACE, INITIALIZING];
-const USE_MAC: &str = "If this lasts, replace the device's `guid` with `mac`, the MAC address that `ipmitool lan print` shows on the BMC's host";
-const RESTART_BMC: &str = "If this lasts, restart the BMC with `ipmitool mc reset cold` on its host";
 
-/// The driver for a BMC by IPMI.
+// The command-specific completion codes of Set Session Privilege Level (section 22.18).
+const PRIVILEGE_NOT_FOR_USER: u8 = 0x80;
+const PRIVILEGE_OVER_LIMIT: u8 = 0x81;
+
+/// The completion codes with which a BMC rejects a command only temporarily.
+const BUSY_CODES: [u8; 3] = [NODE_BUSY, OUT_OF_SPACE, INITIALIZING];
+
+const USE_MAC_HINT: &str = "If this lasts, replace the device's `guid` with `mac`, the MAC address that `ipmitool lan print` shows on the BMC's host";
+const RESTART_BMC_HINT: &str = "If this lasts, restart the BMC with `ipmitool mc reset cold` on its host";
+
+/// The driver for a BMC that is controlled over IPMI.
 pub struct IpmiDriver {
     config: IpmiConfig,
-    /// Present only once its BMC has shown the configured identity and granted the privilege.
+    /// The verified session, if there is one.
     session: Option<IpmiSession>,
-    /// One that is not that far yet. A slow BMC may need more than one command's time for all the steps.
-    logged_in: Option<IpmiSession>,
-    steps: u64,
-    unsettled: Option<Unsettled>,
-    recent: RecentReading<DeviceReading>,
-    pace: LoginLatency,
-    /// Depends on the present command.
-    spare: LoginPriority,
-    /// A session was given up for its silence during this command.
-    silent: bool,
-    trouble: IpmiTimeoutDiagnosis,
+    /// A session that is logged in but not verified yet. The session is kept across commands, because a slow
+    /// BMC may not complete both steps before one command's deadline.
+    unverified_session: Option<IpmiSession>,
+    completed_steps: u64,
+    pending: Option<PendingPowerCommand>,
+    recent_reading: RecentReading<DeviceReading>,
+    login_latency: LoginLatency,
+    /// The priority for logins during the current command.
+    login_priority: LoginPriority,
+    /// Whether a session was abandoned during the current command. The BMC may only have been slow, so the
+    /// next session waits longer.
+    has_abandoned_session: bool,
+    diagnosis: IpmiTimeoutDiagnosis,
 }
 
-/// A power order of which a copy may still take effect.
-struct Unsettled {
+/// A power command of which at least one transmission may still take effect.
+struct PendingPowerCommand {
     control: ChassisControl,
-    copies: OrderTransmissions,
-    /// A session that carried a copy was lost without the BMC's word that it is closed.
+    transmissions: Transmissions,
+    /// Whether a session that carried the command was lost without the BMC confirming that it is closed.
     session_lost: bool,
 }
 
 impl FenceDriver for IpmiDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         let started = Instant::now();
-        self.trouble = IpmiTimeoutDiagnosis::default();
-        self.silent = false;
-        self.spare = if command == DeviceCommand::VerifyPath {
+        self.diagnosis = IpmiTimeoutDiagnosis::default();
+        self.has_abandoned_session = false;
+        self.login_priority = if command == DeviceCommand::VerifyPath {
             LoginPriority::SaveSessionSlots
         } else {
             LoginPriority::Speed
@@ -90,288 +103,300 @@ impl FenceDriver for IpmiDriver {
         if let Some(session) = &mut self.session {
             session.uses_longer_timeout = false;
         }
-        match time::timeout_at(warrant.deadline, self.carry_out(command, &warrant)).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(self.trouble.to_device_error(started.elapsed())),
+        match time::timeout_at(warrant.deadline, self.execute(command, &warrant)).await {
+            Ok(result) => result,
+            Err(_) => Err(self.diagnosis.to_device_error(started.elapsed())),
         }
     }
 
     fn completed_steps(&self) -> u64 {
-        self.steps
+        self.completed_steps
     }
 
     async fn close(&mut self, deadline: Instant) {
-        if let Some(session) = self.session.take().or(self.logged_in.take()) {
-            // Best effort: a BMC forgets an idle session by itself.
-            let _ = time::timeout_at(deadline, session.close(&mut self.trouble)).await;
+        if let Some(session) = self.session.take().or(self.unverified_session.take()) {
+            // A failure is harmless, because the BMC eventually closes an idle session itself.
+            let _ = time::timeout_at(deadline, session.close(&mut self.diagnosis)).await;
         }
     }
 }
 
 impl IpmiDriver {
-    /// A driver that has not logged in yet.
+    /// Creates the driver without logging in.
     #[must_use]
     pub fn new(config: IpmiConfig) -> Self {
         Self {
             config,
             session: None,
-            logged_in: None,
-            steps: 0,
-            unsettled: None,
-            recent: RecentReading::empty(),
-            pace: LoginLatency::default(),
-            spare: LoginPriority::SaveSessionSlots,
-            silent: false,
-            trouble: IpmiTimeoutDiagnosis::default(),
+            unverified_session: None,
+            completed_steps: 0,
+            pending: None,
+            recent_reading: RecentReading::empty(),
+            login_latency: LoginLatency::default(),
+            login_priority: LoginPriority::SaveSessionSlots,
+            has_abandoned_session: false,
+            diagnosis: IpmiTimeoutDiagnosis::default(),
         }
     }
 
-    async fn carry_out(
+    async fn execute(
         &mut self,
         command: DeviceCommand,
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
-        let before = self.recent.take();
+        let recent_reading = self.recent_reading.take();
         match command {
-            DeviceCommand::Off => self.order(ChassisControl::PowerDown, before, warrant).await,
-            DeviceCommand::On => self.order(ChassisControl::PowerUp, before, warrant).await,
+            DeviceCommand::Off => self.set_power(ChassisControl::PowerDown, recent_reading, warrant).await,
+            DeviceCommand::On => self.set_power(ChassisControl::PowerUp, recent_reading, warrant).await,
             DeviceCommand::Read => {
-                let power = self.read_power().await?;
-                self.recent.set(Some(power));
-                Ok(DeviceResponse::Reading(power))
+                let reading = self.read_power().await?;
+                self.recent_reading.set(Some(reading));
+                Ok(DeviceResponse::Reading(reading))
             }
-            DeviceCommand::VerifyPath => Ok(DeviceResponse::PathVerified(self.prove().await?)),
+            DeviceCommand::VerifyPath => Ok(DeviceResponse::PathVerified(self.verify_path().await?)),
         }
     }
 
-    /// Logs in if need be; in a session that was there already, asks for identity and privilege again.
-    async fn prove(&mut self) -> Result<VerifiedFencePath, DeviceError> {
+    /// Checks the identity and the privilege, also in an existing session, and reads the power state.
+    async fn verify_path(&mut self) -> Result<VerifiedFencePath, DeviceError> {
         if let Some(session) = &mut self.session {
-            let outcome = check_admission(session, &self.config.settings, &mut self.trouble).await;
-            self.still_admitted(outcome)?;
+            match verify_session(session, &self.config.settings, &mut self.diagnosis).await {
+                Ok(()) => {}
+                // The reading below logs in again, and verifies the new session.
+                Err(VerifyError::Lost(lost)) => self.abandon_session(&lost),
+                Err(VerifyError::Failed(error)) => {
+                    self.abandon_session(&SessionLostError::Gone);
+                    return Err(error);
+                }
+            }
         }
-        let power = self.read_power().await?;
-        // The BMC granted the configured level, and no level that can be configured is below operator.
+        let reading = self.read_power().await?;
+        // The BMC has granted the configured privilege. That is at least operator, which may switch the
+        // power.
         Ok(VerifiedFencePath {
             identity: self.config.settings.identity.digits().clone(),
             may_fence: true,
-            reading: power,
+            reading,
         })
     }
 
     async fn read_power(&mut self) -> Result<DeviceReading, DeviceError> {
-        let answer = self.query(|_| GetChassisStatus.into()).await?;
-        parse_power_status(answer.completion, &answer.data)
-            .unwrap_or_else(|| Err(self.refused("Get Chassis Status", answer.completion)))
+        let response = self.query(|_| GetChassisStatus.into()).await?;
+        parse_power_status(response.completion, &response.data)
+            .unwrap_or_else(|| Err(self.refusal_error("Get Chassis Status", response.completion)))
     }
 
-    /// `before`: the reading that was taken just before.
-    async fn order(
+    /// Switches the power. `recent_reading` is the result of a reading that immediately preceded this
+    /// command.
+    async fn set_power(
         &mut self,
         control: ChassisControl,
-        before: Option<DeviceReading>,
+        recent_reading: Option<DeviceReading>,
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
-        // SAFE-2: not even a login for an order that may not be given any more.
+        // SAFE-2: do not even log in for a power command that this host may no longer send.
         warrant.check_before_login()?;
-        // An order that ended before its first copy left nothing behind.
-        self.unsettled.take_if(|unsettled| unsettled.copies.in_flight == 0);
-        if self.unsettled.as_ref().is_some_and(|unsettled| unsettled.control != control) {
-            self.settle().await?;
+        // An earlier command that has no transmission in flight cannot take effect.
+        self.pending.take_if(|pending| pending.transmissions.in_flight == 0);
+        if self.pending.as_ref().is_some_and(|pending| pending.control != control) {
+            self.wait_out_pending_command().await?;
         }
-        let mut busy = 0;
-        if let Some(unsettled) = &mut self.unsettled {
-            unsettled.copies.remaining = MAX_TRANSMISSIONS;
+        if let Some(pending) = &mut self.pending {
+            pending.transmissions.remaining = MAX_TRANSMISSIONS;
         }
-        let answer = loop {
-            self.admit().await?;
-            let Some(session) = &mut self.session else { continue };
-            let copies = OrderTransmissions {
-                in_flight: 0,
-                last_sent_at: Instant::now(),
-                remaining: MAX_TRANSMISSIONS,
-            };
-            let unsettled = self.unsettled.get_or_insert(Unsettled { control, copies, session_lost: false });
-            match session.send_order(control, warrant, &mut unsettled.copies, &mut self.trouble).await {
-                Ok(answer) if BUSY_CODES.contains(&answer.completion) && busy < BUSY_MAX => {
-                    busy += 1;
-                    // This copy was refused: it cannot have an effect any more.
-                    unsettled.copies.in_flight = unsettled.copies.in_flight.saturating_sub(1);
-                    unsettled.copies.remaining = unsettled.copies.remaining.max(1);
-                    time::sleep(BUSY_PAUSE).await;
-                }
-                Ok(answer) => break answer,
-                Err(PowerOrderError::Lost(lost)) => self.lose_session(&lost),
-                // What went out before stays on the books.
-                Err(PowerOrderError::WarrantExpired) => return Err(DeviceError::Cancelled),
-            }
-        };
-        if self.unsettled.as_ref().is_some_and(|unsettled| unsettled.copies.in_flight <= 1) {
-            self.unsettled = None;
+        let response = self.send_until_answered(control, warrant).await?;
+        // If the response accounts for the only transmission, nothing is left that could arrive late.
+        if self.pending.as_ref().is_some_and(|pending| pending.transmissions.in_flight <= 1) {
+            self.pending = None;
         }
-        self.order_answered(control, before, answer.completion).await
+        self.interpret_power_response(control, recent_reading, response.completion).await
     }
 
-    async fn order_answered(
+    /// Sends a power command, and repeats it if the BMC is busy or the session is lost. Records every
+    /// transmission in `self.pending`.
+    async fn send_until_answered(
         &mut self,
         control: ChassisControl,
-        before: Option<DeviceReading>,
+        warrant: &Warrant,
+    ) -> Result<BmcResponse, DeviceError> {
+        let mut busy_retries = 0;
+        loop {
+            self.ensure_verified_session().await?;
+            let Some(session) = &mut self.session else { continue };
+            let transmissions =
+                Transmissions { in_flight: 0, last_sent_at: Instant::now(), remaining: MAX_TRANSMISSIONS };
+            let pending = self.pending.get_or_insert(PendingPowerCommand {
+                control,
+                transmissions,
+                session_lost: false,
+            });
+            let transmissions = &mut pending.transmissions;
+            match session.send_power_command(control, warrant, transmissions, &mut self.diagnosis).await {
+                Ok(response)
+                    if BUSY_CODES.contains(&response.completion) && busy_retries < MAX_BUSY_RETRIES =>
+                {
+                    busy_retries += 1;
+                    // The BMC has rejected this transmission, so it can no longer take effect.
+                    transmissions.in_flight = transmissions.in_flight.saturating_sub(1);
+                    transmissions.remaining = transmissions.remaining.max(1);
+                    time::sleep(BUSY_RETRY_DELAY).await;
+                }
+                Ok(response) => return Ok(response),
+                Err(PowerCommandError::Lost(lost)) => self.abandon_session(&lost),
+                // Earlier transmissions stay recorded, because they may still take effect.
+                Err(PowerCommandError::WarrantExpired) => return Err(DeviceError::Cancelled),
+            }
+        }
+    }
+
+    async fn interpret_power_response(
+        &mut self,
+        control: ChassisControl,
+        recent_reading: Option<DeviceReading>,
         completion: u8,
     ) -> Result<DeviceResponse, DeviceError> {
         match completion {
             OK => Ok(DeviceResponse::Acknowledged),
-            // The BMC has taken a copy of this very order before; its acknowledgement was lost.
+            // The BMC has accepted an earlier transmission of this command, whose acknowledgement was lost.
             DUPLICATE_REQUEST => Ok(DeviceResponse::Acknowledged),
-            // BMCs refuse an "off" of a host that is off with D5h, and some with a code of their own. Whether that was the
-            // reason, only the BMC's reading can say.
-            NOT_IN_PRESENT_STATE | UNSPECIFIED | 0x80..=0xbe => {
+            // BMCs use these codes, among other things, if the power is already in the requested state. Only
+            // a reading can confirm that this was the reason.
+            NOT_IN_PRESENT_STATE | UNSPECIFIED | FIRST_COMMAND_SPECIFIC..=LAST_COMMAND_SPECIFIC => {
                 let wanted = match control {
                     ChassisControl::PowerDown => DeviceReading::Off,
                     ChassisControl::PowerUp => DeviceReading::On,
                 };
-                if before == Some(wanted) {
+                if recent_reading == Some(wanted) || self.read_power().await? == wanted {
                     return Ok(DeviceResponse::AlreadyInState);
                 }
-                match self.read_power().await? {
-                    power if power == wanted => Ok(DeviceResponse::AlreadyInState),
-                    DeviceReading::On | DeviceReading::Off | DeviceReading::Unknown => {
-                        Err(self.refused("Chassis Control", completion))
-                    }
-                }
+                Err(self.refusal_error("Chassis Control", completion))
             }
-            // The BMC has given up waiting for the chassis, which may still switch.
+            // The BMC has stopped waiting for the chassis, which may still switch. `Refused` would wrongly
+            // tell the caller that nothing has happened.
             TIMEOUT => Err(DeviceError::MalformedResponse {
-                detail: format!("Chassis Control: {}. {RESTART_BMC}", CompletionCode(completion)),
+                detail: format!("Chassis Control: {}. {RESTART_BMC_HINT}", CompletionCode(completion)),
             }),
-            other => Err(self.refused("Chassis Control", other)),
+            other => Err(self.refusal_error("Chassis Control", other)),
         }
     }
 
-    /// Waits until no copy of an earlier order can take effect any more (see the module's header).
-    async fn settle(&mut self) -> Result<(), DeviceError> {
-        let Some(unsettled) = &mut self.unsettled else { return Ok(()) };
-        let all_in_this_session = !unsettled.session_lost;
-        // Said first: if this future is dropped below, the session is gone without the BMC's word.
-        unsettled.session_lost = true;
+    /// Waits until the pending command can no longer take effect.
+    ///
+    /// A BMC processes a session's requests in order. If all transmissions used the current session, the
+    /// BMC's confirmation that this session is closed is therefore enough. Otherwise, the driver waits for
+    /// [`DATAGRAM_LIFETIME`], and then for a response in a new session.
+    async fn wait_out_pending_command(&mut self) -> Result<(), DeviceError> {
+        let Some(pending) = &mut self.pending else { return Ok(()) };
+        let all_in_this_session = !pending.session_lost;
+        let datagrams_expire_at = pending.transmissions.last_sent_at + DATAGRAM_LIFETIME;
+        // Set this first, because dropping the future during `close` loses the session without a
+        // confirmation.
+        pending.session_lost = true;
         if let Some(session) = self.session.take()
-            && session.close(&mut self.trouble).await.is_ok()
+            && session.close(&mut self.diagnosis).await.is_ok()
             && all_in_this_session
         {
-            self.unsettled = None;
+            self.pending = None;
             return Ok(());
         }
-        let quiet =
-            self.unsettled.as_ref().map(|unsettled| unsettled.copies.last_sent_at + DATAGRAM_LIFETIME);
-        if let Some(quiet) = quiet {
-            time::sleep_until(quiet).await;
-        }
+        time::sleep_until(datagrams_expire_at).await;
         self.session = None;
         self.read_power().await?;
-        self.unsettled = None;
+        self.pending = None;
         Ok(())
     }
 
-    /// The completion code and the data of the answer to a question that may be about a sensor of another logical unit.
+    /// Sends a read-only request, and returns the completion code and the data of the response. A request
+    /// about a sensor goes to the logical unit `lun`.
     pub(crate) async fn query_lun(
         &mut self,
-        question: &Message,
+        request: &Message,
         lun: u8,
     ) -> Result<(u8, Vec<u8>), DeviceError> {
-        self.admit().await?;
+        self.ensure_verified_session().await?;
         let Some(session) = &mut self.session else { return Err(DeviceError::Cancelled) };
         session.sensor_lun = lun;
-        // A session that is lost is not opened again: a fence may need its place.
-        let answer = session
-            .query(question.clone(), &mut self.trouble)
+        // A lost session is not reopened, because a fence may need the BMC's session slot.
+        let response = session
+            .query(request.clone(), &mut self.diagnosis)
             .await
             .map_err(|_| DeviceError::Unreachable { error: "the BMC has ended the session".to_owned() })?;
-        Ok((answer.completion, answer.data))
+        Ok((response.completion, response.data))
     }
 
-    /// Asks in an admitted session, in a new one if the old one is lost meanwhile.
+    /// Sends a read-only request in a verified session. If the session is lost, repeats the request in a new
+    /// one.
     pub(super) async fn query(
         &mut self,
-        question: impl Fn(&IpmiSession) -> Message,
-    ) -> Result<BmcAnswer, DeviceError> {
+        build_request: impl Fn(&IpmiSession) -> Message,
+    ) -> Result<BmcResponse, DeviceError> {
         loop {
-            self.admit().await?;
+            self.ensure_verified_session().await?;
             let Some(session) = &mut self.session else { continue };
-            let question = question(session);
-            match session.query(question, &mut self.trouble).await {
-                Ok(answer) => return Ok(answer),
-                Err(lost) => self.lose_session(&lost),
+            let request = build_request(session);
+            match session.query(request, &mut self.diagnosis).await {
+                Ok(response) => return Ok(response),
+                Err(lost) => self.abandon_session(&lost),
             }
         }
     }
 
-    /// Leaves an admitted session: logged in, identity shown, privilege granted.
-    async fn admit(&mut self) -> Result<(), DeviceError> {
+    /// Logs in and verifies the session, unless `self.session` is already set.
+    async fn ensure_verified_session(&mut self) -> Result<(), DeviceError> {
         while self.session.is_none() {
-            let session = match &mut self.logged_in {
+            let session = match &mut self.unverified_session {
                 Some(session) => session,
-                none => {
-                    let session = none.insert(
-                        login::login(&self.config, self.spare, &mut self.pace, &mut self.trouble).await?,
-                    );
-                    self.steps += 1;
-                    session
+                empty_slot => {
+                    let session = login::login(
+                        &self.config,
+                        self.login_priority,
+                        &mut self.login_latency,
+                        &mut self.diagnosis,
+                    )
+                    .await?;
+                    self.completed_steps += 1;
+                    empty_slot.insert(session)
                 }
             };
-            session.uses_longer_timeout = self.silent;
-            let outcome = check_admission(session, &self.config.settings, &mut self.trouble).await;
-            let session = self.logged_in.take();
-            match outcome {
-                Ok(()) => (self.session, self.steps) = (session, self.steps + 1),
-                Err(NotAdmitted::Lost(lost)) => self.lose_session(&lost),
-                Err(NotAdmitted::Failed(failure)) => return Err(failure),
+            session.uses_longer_timeout = self.has_abandoned_session;
+            let result = verify_session(session, &self.config.settings, &mut self.diagnosis).await;
+            let session = self.unverified_session.take();
+            match result {
+                Ok(()) => {
+                    self.session = session;
+                    self.completed_steps += 1;
+                }
+                Err(VerifyError::Lost(lost)) => self.abandon_session(&lost),
+                Err(VerifyError::Failed(error)) => return Err(error),
             }
         }
         Ok(())
     }
 
-    fn still_admitted(&mut self, outcome: Result<(), NotAdmitted>) -> Result<(), DeviceError> {
-        match outcome {
-            Ok(()) => Ok(()),
-            // The next question logs in, and asks both again.
-            Err(NotAdmitted::Lost(lost)) => {
-                self.lose_session(&lost);
-                Ok(())
-            }
-            Err(NotAdmitted::Failed(failure)) => {
-                self.lose_session(&SessionLostError::Gone);
-                Err(failure)
-            }
-        }
-    }
-
-    fn lose_session(&mut self, lost: &SessionLostError) {
-        self.note(lost);
-        self.silent |= matches!(lost, SessionLostError::Gone);
-        self.session = None;
-        if let Some(unsettled) = &mut self.unsettled {
-            unsettled.session_lost = true;
-        }
-    }
-
-    fn note(&mut self, lost: &SessionLostError) {
-        match lost {
+    fn abandon_session(&mut self, reason: &SessionLostError) {
+        match reason {
             SessionLostError::Gone => {
-                tracing::debug!(bmc = %self.config.settings.address, "the IPMI session was lost. Logging in again")
+                tracing::debug!(bmc = %self.config.settings.address, "the IPMI session was lost. Logging in again");
+                self.has_abandoned_session = true;
             }
-            SessionLostError::Unreachable(error) => self.trouble.note_unreachable(error),
+            SessionLostError::Unreachable(error) => self.diagnosis.note_unreachable(error),
+        }
+        self.session = None;
+        if let Some(pending) = &mut self.pending {
+            pending.session_lost = true;
         }
     }
 
-    fn refused(&self, command: &str, completion: u8) -> DeviceError {
+    fn refusal_error(&self, command: &str, completion: u8) -> DeviceError {
         let code = format!("{command}: {}", CompletionCode(completion));
         match completion {
             INSUFFICIENT_PRIVILEGE => privilege_too_low(&self.config.settings, &code),
-            _ => DeviceError::Refused { code: format!("{code}. {RESTART_BMC}") },
+            _ => DeviceError::Refused { code: format!("{code}. {RESTART_BMC_HINT}") },
         }
     }
 }
 
-/// The meaning of an answer to Get Chassis Status. `None`: the BMC has rejected the question.
+/// Interprets the response to Get Chassis Status. Returns `None` if the BMC has rejected the request.
 pub(super) fn parse_power_status(completion: u8, data: &[u8]) -> Option<Result<DeviceReading, DeviceError>> {
     match completion {
         OK => {
@@ -379,40 +404,49 @@ pub(super) fn parse_power_status(completion: u8, data: &[u8]) -> Option<Result<D
                 detail: "Get Chassis Status: the BMC's answer is too short".into(),
             }))
         }
-        // The BMC is there and cannot say: busy, or its reading is not to be had now.
-        NODE_BUSY | TIMEOUT | OUT_OF_SPACE | 0xce | 0xd0..=INITIALIZING | NOT_IN_PRESENT_STATE => {
-            Some(Ok(DeviceReading::Unknown))
-        }
+        // The BMC works, but cannot determine the power state at the moment.
+        NODE_BUSY
+        | TIMEOUT
+        | OUT_OF_SPACE
+        | RESPONSE_UNAVAILABLE
+        | SDR_UPDATE_IN_PROGRESS
+        | FIRMWARE_UPDATE_IN_PROGRESS
+        | INITIALIZING
+        | NOT_IN_PRESENT_STATE => Some(Ok(DeviceReading::Unknown)),
         _ => None,
     }
 }
 
-enum NotAdmitted {
+/// The reason why a session could not be verified.
+enum VerifyError {
+    /// The session was lost, so a new login may succeed.
     Lost(SessionLostError),
+    /// The BMC did not show the configured identity, or did not grant the privilege.
     Failed(DeviceError),
 }
 
-impl From<SessionLostError> for NotAdmitted {
+impl From<SessionLostError> for VerifyError {
     fn from(lost: SessionLostError) -> Self {
         Self::Lost(lost)
     }
 }
 
-/// SAFE-4: the BMC of this session is the one bound to the host, and grants the configured privilege.
-async fn check_admission(
+/// SAFE-4: checks that the session's BMC belongs to the host that is to be fenced, and requests the
+/// configured privilege.
+async fn verify_session(
     session: &mut IpmiSession,
     settings: &Settings,
-    trouble: &mut IpmiTimeoutDiagnosis,
-) -> Result<(), NotAdmitted> {
+    diagnosis: &mut IpmiTimeoutDiagnosis,
+) -> Result<(), VerifyError> {
     match &settings.identity {
         IpmiIdentity::Guid(guid) => {
-            check_guid(session, guid, trouble).await?;
-            privilege(session, settings, trouble).await
+            check_guid(session, guid, diagnosis).await?;
+            request_privilege(session, settings, diagnosis).await
         }
-        // Only an operator may read the MAC address.
+        // Reading the MAC address needs operator privilege, so the privilege is requested first.
         IpmiIdentity::Mac(mac) => {
-            privilege(session, settings, trouble).await?;
-            check_mac(session, mac, trouble).await
+            request_privilege(session, settings, diagnosis).await?;
+            check_mac(session, mac, diagnosis).await
         }
     }
 }
@@ -420,18 +454,18 @@ async fn check_admission(
 async fn check_mac(
     session: &mut IpmiSession,
     expected: &DeviceIdentity,
-    trouble: &mut IpmiTimeoutDiagnosis,
-) -> Result<(), NotAdmitted> {
-    let answer = session.query(mac_address_request(CURRENT_CHANNEL), trouble).await?;
-    match (answer.completion, parse_mac_address(&answer.data)) {
-        (OK, Some(found)) => expected.check_matches(found).map_err(NotAdmitted::Failed),
+    diagnosis: &mut IpmiTimeoutDiagnosis,
+) -> Result<(), VerifyError> {
+    let response = session.query(mac_address_request(CURRENT_CHANNEL), diagnosis).await?;
+    match (response.completion, parse_mac_address(&response.data)) {
+        (OK, Some(found)) => expected.check_matches(found).map_err(VerifyError::Failed),
         (completion, _) => {
             let code = format!(
                 "the BMC does not report its MAC address (completion code {}). Give the account administrator privilege and write \
                  `privilege = \"administrator\"`, or identify the BMC by `guid`",
                 CompletionCode(completion)
             );
-            Err(NotAdmitted::Failed(DeviceError::Refused { code }))
+            Err(VerifyError::Failed(DeviceError::Refused { code }))
         }
     }
 }
@@ -439,57 +473,59 @@ async fn check_mac(
 async fn check_guid(
     session: &mut IpmiSession,
     expected: &DeviceIdentity,
-    trouble: &mut IpmiTimeoutDiagnosis,
-) -> Result<(), NotAdmitted> {
-    let answer = session.query(GetSystemGuid.into(), trouble).await?;
-    let guid = match answer.completion {
-        OK => GetSystemGuid::parse_success_response(&answer.data).map_err(|_| {
-            NotAdmitted::Failed(DeviceError::MalformedResponse {
+    diagnosis: &mut IpmiTimeoutDiagnosis,
+) -> Result<(), VerifyError> {
+    let response = session.query(GetSystemGuid.into(), diagnosis).await?;
+    let guid = match response.completion {
+        OK => GetSystemGuid::parse_success_response(&response.data).map_err(|_| {
+            VerifyError::Failed(DeviceError::MalformedResponse {
                 detail: "Get System GUID: the BMC's answer is not 16 bytes long".into(),
             })
         })?,
-        // The login carried the same GUID (section 13.21), under the BMC's proof of the password. OpenBMC says "unspecified error" as
-        // long as it knows no UUID.
+        // Fall back to the GUID from the login, which the BMC has authenticated with the password (section
+        // 13.21). OpenBMC returns `UNSPECIFIED` until it knows the system's UUID.
         INVALID_COMMAND | INSUFFICIENT_PRIVILEGE | UNSPECIFIED => session.login_guid,
         other => {
-            let code = format!("Get System GUID: {}. {USE_MAC}", CompletionCode(other));
-            return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
+            let code = format!("Get System GUID: {}. {USE_MAC_HINT}", CompletionCode(other));
+            return Err(VerifyError::Failed(DeviceError::Refused { code }));
         }
     };
     let found = DeviceIdentity(hex::encode(guid));
     if found.is_blank() {
-        // It could be any host's BMC, so nothing is ordered. A BMC that has just started tells none for a while.
-        let code =
-            format!("the BMC has no GUID, or has just started and does not report its GUID yet. {USE_MAC}");
-        return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
+        // A blank GUID could belong to any host's BMC. Some BMCs report one for a while after they have
+        // started.
+        let code = format!(
+            "the BMC has no GUID, or has just started and does not report its GUID yet. {USE_MAC_HINT}"
+        );
+        return Err(VerifyError::Failed(DeviceError::Refused { code }));
     }
     if !found.is_same_uuid(expected) {
         let expected = expected.clone();
-        return Err(NotAdmitted::Failed(DeviceError::WrongIdentity { expected, found }));
+        return Err(VerifyError::Failed(DeviceError::WrongIdentity { expected, found }));
     }
     Ok(())
 }
 
-async fn privilege(
+async fn request_privilege(
     session: &mut IpmiSession,
     settings: &Settings,
-    trouble: &mut IpmiTimeoutDiagnosis,
-) -> Result<(), NotAdmitted> {
+    diagnosis: &mut IpmiTimeoutDiagnosis,
+) -> Result<(), VerifyError> {
     let level = settings.privilege.number();
-    let answer = session.query(SetSessionPrivilege(level).into(), trouble).await?;
-    let said = match answer.completion {
-        OK => match SetSessionPrivilege::parse_success_response(&answer.data) {
+    let response = session.query(SetSessionPrivilege(level).into(), diagnosis).await?;
+    let reason = match response.completion {
+        OK => match SetSessionPrivilege::parse_success_response(&response.data) {
             Ok(granted) if granted >= level => return Ok(()),
             Ok(granted) => format!("the BMC granted only privilege level {granted}"),
             Err(_) => "the BMC did not report which privilege level it granted".to_owned(),
         },
         PRIVILEGE_NOT_FOR_USER | PRIVILEGE_OVER_LIMIT | INSUFFICIENT_PRIVILEGE => {
-            format!("Set Session Privilege Level: {}", CompletionCode(answer.completion))
+            format!("Set Session Privilege Level: {}", CompletionCode(response.completion))
         }
         other => {
             let code = format!("Set Session Privilege Level: {}", CompletionCode(other));
-            return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
+            return Err(VerifyError::Failed(DeviceError::Refused { code }));
         }
     };
-    Err(NotAdmitted::Failed(privilege_too_low(settings, &said)))
+    Err(VerifyError::Failed(privilege_too_low(settings, &reason)))
 }

@@ -1,4 +1,5 @@
-//! What a BMC, or whoever sits on its network, may send: each kind of datagram by itself. [`dialogue`] has whole sessions.
+//! Fuzzes the IPMI parsers with single datagrams, as a BMC or anyone on its network could send them.
+//! [`dialogue`] fuzzes complete sessions.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -18,38 +19,40 @@ use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use super::crypto::{CipherAlgorithms as _, SessionKeys};
 use super::message::{self, CompletionCode, GetChassisStatus, GetSystemGuid, SetSessionPrivilege};
 use super::rakp::{LoginDenial, LoginStepError, RakpLogin, status_name};
-use super::rmcp::{self, DATAGRAM_LEN_MAX, PayloadType};
+use super::rmcp::{self, MAX_DATAGRAM_LEN, PayloadType};
 
 const CONSOLE_SESSION: u32 = 0x0102_0304;
 const BMC_SESSION: u32 = 0x0a0b_0c0d;
+/// The start of a sealed datagram for [`CONSOLE_SESSION`], up to the middle of its sequence number.
 const SESSION_HEADER: [u8; 12] = [6, 0, 0xff, 7, 6, 0xc0, 4, 3, 2, 1, 5, 0];
 
-/// Nothing but what was sealed with the session's keys is taken, whole and unchanged; no login ends without the password; a
-/// host reads as off only if the answer says so.
+/// Feeds `bytes` to the parser that the first byte selects. Checks that only unmodified packets with the
+/// session's keys are accepted, that no login succeeds without the password, and that a host reads as off
+/// only if the response says so.
 ///
 /// # Panics
-/// If not.
+/// Panics if one of these properties is violated.
 pub fn ipmi_reply(bytes: &[u8]) {
     let mut bytes = FuzzInput::new(bytes);
     let mode = bytes.read_u8();
     let suite = if mode & 0x80 == 0 { CipherSuite::Suite3 } else { CipherSuite::Suite17 };
     let keys = SessionKeys::derive(suite, &[0x5a; 20]);
     match mode % 5 {
-        0 => datagram(&keys, bytes.rest()),
-        1 => login(suite, bytes.rest()),
-        2 => answer(bytes.rest()),
-        3 => sealed(&keys, &mut bytes),
-        _ => tagged(&keys, bytes.rest()),
+        0 => fuzz_raw_datagram(&keys, bytes.rest()),
+        1 => fuzz_login_response(suite, bytes.rest()),
+        2 => fuzz_response(bytes.rest()),
+        3 => fuzz_modified_packet(&keys, &mut bytes),
+        _ => fuzz_authenticated_garbage(&keys, bytes.rest()),
     }
 }
 
-fn datagram(keys: &SessionKeys, bytes: &[u8]) {
+fn fuzz_raw_datagram(keys: &SessionKeys, bytes: &[u8]) {
     for payload in
         [PayloadType::OpenSessionResponse, PayloadType::Rakp2, PayloadType::Rakp4, PayloadType::Ipmi]
     {
         if let Ok(body) = rmcp::parse_login(payload, bytes) {
-            assert!(bytes.len() <= DATAGRAM_LEN_MAX && body.len() + 16 <= bytes.len());
-            // Anything may follow a body; a frame of the body alone says the same.
+            assert!(bytes.len() <= MAX_DATAGRAM_LEN && body.len() + 16 <= bytes.len());
+            // Trailing bytes are allowed, so compare the parsed body and not the whole datagram.
             let framed = rmcp::frame_login(payload, body);
             assert_eq!(rmcp::parse_login(payload, &framed), Ok(body));
         }
@@ -63,7 +66,7 @@ fn datagram(keys: &SessionKeys, bytes: &[u8]) {
     );
 }
 
-fn login(suite: CipherSuite, bytes: &[u8]) {
+fn fuzz_login_response(suite: CipherSuite, bytes: &[u8]) {
     let login = RakpLogin {
         suite,
         user: b"admin",
@@ -71,14 +74,14 @@ fn login(suite: CipherSuite, bytes: &[u8]) {
         kg: None,
         privilege: 3,
         tag: 0x7e,
-        console_session: CONSOLE_SESSION,
+        console_session_id: CONSOLE_SESSION,
         console_random: [0x11; 16],
     };
-    let known = proven(suite);
-    // As it came, and behind the head that makes it an answer to us.
-    let mut ours = vec![0x7e, 0, 0, 0, 4, 3, 2, 1];
-    ours.extend_from_slice(bytes);
-    for body in [bytes, &ours] {
+    let valid_body = valid_message_2_body(suite);
+    // Try the input both as it is, and after a header that matches this login.
+    let mut with_header = vec![0x7e, 0, 0, 0, 4, 3, 2, 1];
+    with_header.extend_from_slice(bytes);
+    for body in [bytes, &with_header] {
         match login.parse_open_session(body) {
             Ok(session) => {
                 assert!(
@@ -103,81 +106,89 @@ fn login(suite: CipherSuite, bytes: &[u8]) {
             ) => {}
         }
         if let Ok(challenge) = login.verify_message_2(BMC_SESSION, body) {
-            assert_eq!(body[8..], known[..], "the login accepted a BMC that does not know the password");
-            let finished = login.verify_message_4(BMC_SESSION, &challenge, body);
-            assert!(finished.is_err(), "the login accepted the same message in two steps");
+            assert_eq!(body[8..], valid_body[..], "the login accepted a BMC that does not know the password");
+            let result = login.verify_message_4(BMC_SESSION, &challenge, body);
+            assert!(result.is_err(), "the login accepted the same message in two steps");
         }
     }
 }
 
-/// What follows the head of the one message 2 that a BMC with the password sends here (see rakp's own tests).
-fn proven(suite: CipherSuite) -> Vec<u8> {
+/// Returns the only valid RAKP message 2 for this login, without its header. The values are those of the
+/// tests in `rakp`.
+fn valid_message_2_body(suite: CipherSuite) -> Vec<u8> {
     let golden = match suite {
         CipherSuite::Suite3 => include_str!("golden/rakp_suite_3.hex"),
         CipherSuite::Suite17 => include_str!("golden/rakp_suite_17.hex"),
     };
-    let proof = hex::decode(golden.lines().next().unwrap()).unwrap();
-    [0x22; 16].into_iter().chain([0x33; 16]).chain(proof).collect()
+    let auth_code = hex::decode(golden.lines().next().unwrap()).unwrap();
+    [0x22; 16].into_iter().chain([0x33; 16]).chain(auth_code).collect()
 }
 
-fn answer(bytes: &[u8]) {
-    let Ok(answer) = message::decode(bytes) else { return };
-    assert_eq!(answer.data.len() + 8, bytes.len());
-    assert_printable(&CompletionCode(answer.completion));
-    // Two sums cover every byte: a change of one is always seen.
-    for at in 0..bytes.len().min(64) {
+fn fuzz_response(bytes: &[u8]) {
+    let Ok(response) = message::decode(bytes) else { return };
+    assert_eq!(response.data.len() + 8, bytes.len());
+    assert_printable(&CompletionCode(response.completion));
+    // The two checksums cover every byte, so changing any single byte must be detected.
+    for index in 0..bytes.len().min(64) {
         let mut damaged = bytes.to_vec();
-        damaged[at] ^= 0x41;
-        assert!(message::decode(&damaged).is_err(), "a change of byte {at} was not detected by a checksum");
+        damaged[index] ^= 0x41;
+        assert!(
+            message::decode(&damaged).is_err(),
+            "a change of byte {index} was not detected by a checksum"
+        );
     }
-    match GetChassisStatus::parse_success_response(&answer.data) {
-        Ok(DeviceReading::Off) => assert!(answer.data.len() >= 3 && answer.data[0] & 1 == 0, "SAFE-4"),
-        Ok(DeviceReading::On) => assert!(answer.data[0] & 1 == 1),
+    match GetChassisStatus::parse_success_response(&response.data) {
+        Ok(DeviceReading::Off) => assert!(response.data.len() >= 3 && response.data[0] & 1 == 0, "SAFE-4"),
+        Ok(DeviceReading::On) => assert!(response.data[0] & 1 == 1),
         Ok(DeviceReading::Unknown) => panic!("the chassis status was read as neither on nor off"),
-        Err(_) => assert!(answer.data.len() < 3),
+        Err(_) => assert!(response.data.len() < 3),
     }
-    assert_eq!(GetSystemGuid::parse_success_response(&answer.data).is_ok(), answer.data.len() == 16);
-    let level = SetSessionPrivilege::parse_success_response(&answer.data);
-    assert!(level.is_ok_and(|level| level < 16) || answer.data.is_empty());
+    assert_eq!(GetSystemGuid::parse_success_response(&response.data).is_ok(), response.data.len() == 16);
+    let level = SetSessionPrivilege::parse_success_response(&response.data);
+    assert!(level.is_ok_and(|level| level < 16) || response.data.is_empty());
 }
 
-fn sealed(keys: &SessionKeys, bytes: &mut FuzzInput<'_>) {
-    let (sequence, at, flip) = (bytes.read_u64(), usize::from(bytes.read_u16()), bytes.read_u8());
+/// Seals the input as a valid packet, and checks that every modification of the packet is rejected.
+fn fuzz_modified_packet(keys: &SessionKeys, bytes: &mut FuzzInput<'_>) {
+    let sequence = bytes.read_u64();
+    let index = usize::from(bytes.read_u16());
+    let flipped_bits = bytes.read_u8();
     let sequence = u32::from_le_bytes([sequence as u8, (sequence >> 8) as u8, (sequence >> 16) as u8, 0]);
-    let text = bytes.rest();
-    let mut datagram = rmcp::seal(keys, CONSOLE_SESSION, sequence, [flip; 16], text);
-    if datagram.len() > DATAGRAM_LEN_MAX {
-        return assert!(
+    let plaintext = bytes.rest();
+    let mut datagram = rmcp::seal(keys, CONSOLE_SESSION, sequence, [flipped_bits; 16], plaintext);
+    if datagram.len() > MAX_DATAGRAM_LEN {
+        assert!(
             rmcp::unseal(keys, CONSOLE_SESSION, &datagram).is_err(),
             "a packet was accepted that is longer than the longest possible answer"
         );
+        return;
     }
-    let opened = rmcp::unseal(keys, CONSOLE_SESSION, &datagram);
-    assert_eq!(opened, Ok((sequence, text.to_vec())));
+    let unsealed = rmcp::unseal(keys, CONSOLE_SESSION, &datagram);
+    assert_eq!(unsealed, Ok((sequence, plaintext.to_vec())));
     assert!(
         rmcp::unseal(keys, CONSOLE_SESSION + 1, &datagram).is_err(),
         "a packet of another session was accepted"
     );
     assert!(
-        rmcp::unseal(keys, CONSOLE_SESSION, &datagram[..at % datagram.len()]).is_err(),
+        rmcp::unseal(keys, CONSOLE_SESSION, &datagram[..index % datagram.len()]).is_err(),
         "an incomplete packet was accepted"
     );
-    let at = at % datagram.len();
-    datagram[at] ^= flip.max(1);
+    let index = index % datagram.len();
+    datagram[index] ^= flipped_bits.max(1);
     assert!(
         rmcp::unseal(keys, CONSOLE_SESSION, &datagram).is_err(),
-        "SAFE-4: a packet was accepted although its byte {at} was changed"
+        "SAFE-4: a packet was accepted although its byte {index} was changed"
     );
 }
 
-/// A BMC with the keys that seals nonsense: the tag holds, and what it covers is anything.
-fn tagged(keys: &SessionKeys, bytes: &[u8]) {
+/// Simulates a faulty BMC that has the keys, and sends arbitrary bytes with a valid authentication tag.
+fn fuzz_authenticated_garbage(keys: &SessionKeys, bytes: &[u8]) {
     let mut datagram = SESSION_HEADER.to_vec();
     datagram.extend_from_slice(bytes);
     let tag = keys.tag(&datagram[4..]);
     datagram.extend_from_slice(tag.truncated(keys.tag_len()));
-    if let Ok((_, text)) = rmcp::unseal(keys, CONSOLE_SESSION, &datagram) {
-        assert!(text.len() < bytes.len());
-        answer(&text);
+    if let Ok((_, plaintext)) = rmcp::unseal(keys, CONSOLE_SESSION, &datagram) {
+        assert!(plaintext.len() < bytes.len());
+        fuzz_response(&plaintext);
     }
 }

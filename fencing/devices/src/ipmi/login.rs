@@ -1,11 +1,13 @@
-//! Logs in to a BMC over UDP: Open Session and RAKP (IPMI 2.0 section 13.15).
+//! Logs in to a baseboard management controller (BMC) over UDP (IPMI 2.0 section 13.15).
 //!
-//! A BMC may have taken a step and lost its answer, and then take no second one. So if a step goes unanswered, a new exchange begins
-//! beside it, with new randomness, new session ids and a new socket; a slow BMC may yet answer the first. Ends only with a session or with
-//! a refusal; the deadline is the caller's.
+//! A login *handshake* has three round trips: Open Session, and two for the key exchange, which is called
+//! RAKP. Retransmission alone is not reliable, because a BMC whose response was lost may ignore the repeated
+//! request. If a step stays unanswered, a new handshake therefore starts in parallel, with its own socket,
+//! session id and random numbers. The first handshake that completes wins. [`login`] keeps trying until it
+//! has a session or a definite error, so the caller must enforce a deadline.
 //!
-//! A lost answer to Open Session leaves a slot in the BMC that no client can name, until the BMC's time-out. So a check, which has time,
-//! first repeats the later steps, and sends as few Open Session as it can.
+//! A BMC has only a few session slots, and a lost response to Open Session occupies one until it times out. A
+//! login that is not urgent therefore retransmits the RAKP steps before it starts another handshake.
 
 use std::future::poll_fn;
 use std::io;
@@ -19,51 +21,50 @@ use tokio::sync::mpsc;
 use tokio::time::{self, Instant};
 
 use super::ping::connect_udp;
-use super::rakp::{self, LoginDenial, LoginStepError, RakpLogin, status_name};
-use super::rmcp::{self, DATAGRAM_LEN_MAX, DiscardReason, PayloadType};
+use super::rakp::{self, LoginDenial, LoginStepError, RakpLogin, status, status_name};
+use super::rmcp::{self, DiscardReason, MAX_DATAGRAM_LEN, PayloadType};
 use super::session::IpmiSession;
 use super::timeout_diagnosis::IpmiTimeoutDiagnosis;
 use super::{IpmiConfig, Settings};
 
-/// How long one step may stay unanswered.
-const STEP_LIMIT: Duration = Duration::from_secs(6);
-/// From one exchange to the next beside it, at a BMC that is known to be quick: a lossy network wants another try soon. Doubles at every
-/// third.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_millis(1600);
-/// From one exchange to the next at a BMC of which nothing is known: each further exchange delays a slow one. Doubles each time.
-const PAUSE_UNKNOWN: Duration = Duration::from_secs(1);
-/// How long a better answer may follow a denial.
-const DENIAL_WAIT: Duration = Duration::from_millis(200);
-/// Exchanges that fail by a wrong proof before it counts as a refusal. More than one, since a damaged or forged datagram
-/// fails so; not many, since BMCs lock accounts.
-const WRONG_PROOFS_MAX: u32 = 2;
-/// Exchanges that end with "unreachable" or "no room for a session" before they count. A BMC that restarts says both for a while.
-const SETBACKS_MAX: u32 = 3;
-/// Between such exchanges; doubles.
-const SETBACK_PAUSE_FIRST: Duration = Duration::from_millis(100);
+/// How long a handshake waits for the response to one step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(6);
+/// The initial delay before another handshake starts, if the BMC is known to be fast. Silence then probably
+/// means packet loss, so the delay is short. The delay doubles after every third handshake.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(1600);
+/// The initial delay before another handshake starts, if the BMC's speed is unknown. Each handshake would
+/// slow a slow BMC further, so the delay is long and doubles every time.
+const UNKNOWN_LATENCY_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long to wait for a valid response after a denial, which is not authenticated and could be forged.
+const DENIAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
+/// The login fails after this many authentication failures. A single failure can come from a damaged
+/// datagram, but many attempts would get the account locked.
+const MAX_AUTH_FAILURES: u32 = 2;
+/// The login fails after this many transient errors, such as a restarting BMC causes.
+const MAX_TRANSIENT_ERRORS: u32 = 3;
+/// The delay after the first transient error. The delay doubles after each one.
+const INITIAL_TRANSIENT_ERROR_DELAY: Duration = Duration::from_millis(100);
+/// A BMC truncates a password to this length if it was set in the format of IPMI 1.5 (section 22.30).
+const IPMI_1_5_PASSWORD_LEN: usize = 16;
+/// How often a RAKP step is retransmitted under [`LoginPriority::SaveSessionSlots`].
+const MAX_STEP_RETRANSMISSIONS: u32 = 3;
 
-/// A BMC keeps no more of a password that was set in the format of IPMI 1.5 (section 22.30).
-const SHORT_PASSWORD_MAX: usize = 16;
-
-/// How often a check repeats a step of RAKP.
-const REPEATS_MAX: u32 = 3;
-
-/// What matters most in a login.
+/// Chooses between a fast login and one that uses few of the BMC's session slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoginPriority {
-    /// A fence waits for it.
+    /// A fence is waiting for the login.
     Speed,
-    /// It is a check, and must leave the BMC's few slots to a fence.
+    /// The login is for a periodic check, which must not use up the slots that a fence may need.
     SaveSessionSlots,
 }
 
-/// Where an exchange stands; in the words of section 13.15.
+/// A step of the handshake, named after the response that it waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoginStep {
     OpenSession,
     RakpMessage2,
-    Message4,
+    RakpMessage4,
 }
 
 impl LoginStep {
@@ -71,145 +72,157 @@ impl LoginStep {
         match self {
             Self::OpenSession => "Open Session",
             Self::RakpMessage2 => "RAKP message 2",
-            Self::Message4 => "RAKP message 4",
+            Self::RakpMessage4 => "RAKP message 4",
+        }
+    }
+
+    const fn response_type(self) -> PayloadType {
+        match self {
+            Self::OpenSession => PayloadType::OpenSessionResponse,
+            Self::RakpMessage2 => PayloadType::Rakp2,
+            Self::RakpMessage4 => PayloadType::Rakp4,
         }
     }
 }
 
-/// How one exchange ended without a session.
-enum Setback {
-    Silent,
+/// The reason why a handshake has ended without a session.
+enum HandshakeError {
+    Timeout,
     Unreachable(io::Error),
     Denied(LoginStep, LoginDenial),
-    /// The BMC took a doubled or repeated datagram for a new beginning, and no proof fits any more.
-    StartedOver,
+    /// The BMC seems to have restarted the handshake because of a duplicated request. Its denial therefore
+    /// does not mean that the credentials are wrong.
+    Restarted,
     NoRandomness,
 }
 
-impl From<io::Error> for Setback {
+impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {
         Self::Unreachable(error)
     }
 }
 
-/// How long this BMC takes for a step of its login, once it has answered one.
+/// The longest time that the BMC has taken for a login step, or `None` if it has not answered one yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LoginLatency(Option<Duration>);
 
 impl LoginLatency {
-    /// How long an exchange may be silent before another one begins, after so many.
-    fn pause(self, begun: u32) -> Duration {
-        let pause = match self.0 {
-            None => PAUSE_UNKNOWN.saturating_mul(1 << begun.min(8)),
-            Some(step) => PAUSE_MIN.saturating_mul(1 << (begun / 3).min(8)).min(PAUSE_MAX).max(step * 3),
+    fn record(&mut self, latency: Duration) {
+        self.0 = Some(self.0.unwrap_or_default().max(latency));
+    }
+
+    /// Returns how long to wait for a response before trying again, after `earlier_attempts` attempts.
+    fn retry_delay(self, earlier_attempts: u32) -> Duration {
+        let delay = match self.0 {
+            None => UNKNOWN_LATENCY_RETRY_DELAY.saturating_mul(1 << earlier_attempts.min(8)),
+            Some(latency) => {
+                let backoff = MIN_RETRY_DELAY.saturating_mul(1 << (earlier_attempts / 3).min(8));
+                backoff.min(MAX_RETRY_DELAY).max(latency * 3)
+            }
         };
-        pause.min(STEP_LIMIT)
+        delay.min(STEP_TIMEOUT)
     }
 }
 
-/// What an exchange tells while it goes on.
-enum News {
-    Asked(LoginStep),
-    /// By which exchange, and how long it took.
-    Answered(LoginStep, u32, Duration),
-    PassedOver(DiscardReason),
+/// The progress that a running handshake reports to [`login`].
+enum HandshakeEvent {
+    StepSent(LoginStep),
+    StepAnswered { step: LoginStep, handshake_id: u32, latency: Duration },
+    Discarded(DiscardReason),
 }
 
-/// Exchanges until one leaves a session, or until the BMC has refused.
+/// Runs handshakes until one yields a session, or the login has definitely failed. Updates `known_latency`
+/// with the observed response times.
 pub(super) async fn login(
     config: &IpmiConfig,
-    spare: LoginPriority,
-    pace: &mut LoginLatency,
-    trouble: &mut IpmiTimeoutDiagnosis,
+    priority: LoginPriority,
+    known_latency: &mut LoginLatency,
+    diagnosis: &mut IpmiTimeoutDiagnosis,
 ) -> Result<IpmiSession, DeviceError> {
-    let (tell, mut news) = mpsc::unbounded_channel();
-    let mut exchanges = Vec::new();
-    let mut next = Instant::now();
-    let mut pause = SETBACK_PAUSE_FIRST;
-    let (mut begun, mut wrong_proofs, mut setbacks) = (0u32, 0, 0);
-    let mut slowest = Duration::ZERO;
-    let mut repeats = match spare {
+    let (event_tx, mut event_rx) = mpsc::unbounded_channel();
+    let mut handshakes = Vec::new();
+    let mut handshakes_started = 0u32;
+    let mut next_handshake_at = Instant::now();
+    let mut failures = FailureCounts::new();
+    let mut slowest_step = Duration::ZERO;
+    let mut max_retransmissions = match priority {
         LoginPriority::Speed => 0,
-        LoginPriority::SaveSessionSlots => REPEATS_MAX,
+        LoginPriority::SaveSessionSlots => MAX_STEP_RETRANSMISSIONS,
     };
     loop {
-        let outcome = tokio::select! {
+        let result = tokio::select! {
             biased;
-            Some(news) = news.recv() => {
-                match news {
-                    News::Asked(at) => trouble.note_step_sent(at),
-                    News::Answered(at, by, took) => {
-                        trouble.note_step_answered(at);
-                        if took >= PAUSE_MIN {
-                            // It has enough to do with one.
-                            exchanges.retain(|(number, _)| *number == by);
+            Some(event) = event_rx.recv() => {
+                match event {
+                    HandshakeEvent::StepSent(step) => diagnosis.note_step_sent(step),
+                    HandshakeEvent::StepAnswered { step, handshake_id, latency } => {
+                        diagnosis.note_step_answered(step);
+                        if latency >= MIN_RETRY_DELAY {
+                            // The BMC is slow, so cancel the other handshakes to reduce its load.
+                            handshakes.retain(|(id, _)| *id == handshake_id);
                         }
-                        slowest = slowest.max(took);
-                        *pace = LoginLatency(Some(pace.0.unwrap_or_default().max(slowest)));
-                        let pauses = if repeats == 0 { 1 } else { repeats + 2 };
-                        next = next.max(Instant::now() + pace.pause(begun) * pauses);
+                        slowest_step = slowest_step.max(latency);
+                        known_latency.record(slowest_step);
+                        // Give this handshake time for its next step, including any retransmissions.
+                        let delay_factor = if max_retransmissions == 0 { 1 } else { max_retransmissions + 2 };
+                        let delay = known_latency.retry_delay(handshakes_started) * delay_factor;
+                        next_handshake_at = next_handshake_at.max(Instant::now() + delay);
                     }
-                    News::PassedOver(ignored) => trouble.note_discarded(ignored),
+                    HandshakeEvent::Discarded(reason) => diagnosis.note_discarded(reason),
                 }
                 continue;
             }
-            outcome = first_to_end(&mut exchanges) => outcome,
-            () = time::sleep_until(next) => {
-                let line = Line { number: begun, tell: tell.clone(), previous: None, pace: *pace, repeats, has_repeated: false };
-                exchanges.push((begun, Box::pin(exchange(config, line))));
-                next = Instant::now() + pace.pause(begun);
-                begun = begun.saturating_add(1);
+            result = first_completed(&mut handshakes) => result,
+            () = time::sleep_until(next_handshake_at) => {
+                let handshake = Handshake {
+                    id: handshakes_started,
+                    events: event_tx.clone(),
+                    previous_response: None,
+                    latency: *known_latency,
+                    max_retransmissions,
+                    has_retransmitted: false,
+                };
+                handshakes.push((handshakes_started, Box::pin(handshake.run(config))));
+                next_handshake_at = Instant::now() + known_latency.retry_delay(handshakes_started);
+                handshakes_started = handshakes_started.saturating_add(1);
                 continue;
             }
         };
-        let verdict = match outcome {
+        let failure = match result {
             Ok(session) => {
-                *pace = LoginLatency(Some(slowest));
+                *known_latency = LoginLatency(Some(slowest_step));
                 return Ok(session);
             }
-            Err(Setback::Silent) => continue,
-            Err(Setback::StartedOver) => {
-                (next, repeats) = (Instant::now(), 0);
+            Err(HandshakeError::Timeout) => continue,
+            Err(HandshakeError::Restarted) => {
+                // This BMC does not tolerate duplicated requests, so start over without retransmissions.
+                next_handshake_at = Instant::now();
+                max_retransmissions = 0;
                 continue;
             }
-            Err(Setback::Unreachable(error)) => {
-                trouble.note_unreachable(&error);
-                Verdict::Perhaps(DeviceError::Unreachable { error: error.to_string() })
+            Err(HandshakeError::Unreachable(error)) => {
+                diagnosis.note_unreachable(&error);
+                LoginFailure::Transient(DeviceError::Unreachable { error: error.to_string() })
             }
-            Err(Setback::Denied(at, denied)) => judge(config, at, denied),
-            Err(Setback::NoRandomness) => Verdict::Final(DeviceError::Unreachable {
+            Err(HandshakeError::Denied(step, denial)) => classify_denial(config, step, denial),
+            Err(HandshakeError::NoRandomness) => LoginFailure::Permanent(DeviceError::Unreachable {
                 error: "the kernel provides no random bytes".into(),
             }),
         };
-        match verdict {
-            Verdict::Final(failure) => return Err(failure),
-            Verdict::WrongProof(failure) => {
-                wrong_proofs += 1;
-                if wrong_proofs >= WRONG_PROOFS_MAX {
-                    return Err(failure);
-                }
-                next = Instant::now();
-            }
-            Verdict::Perhaps(failure) => {
-                setbacks += 1;
-                if setbacks >= SETBACKS_MAX {
-                    return Err(failure);
-                }
-                next = Instant::now() + pause;
-                pause *= 2;
-            }
-        }
+        let delay = failures.record(failure)?;
+        next_handshake_at = Instant::now() + delay;
     }
 }
 
-/// Waits for the first that ends, and takes it out; waits for ever if the list is empty.
-async fn first_to_end<F: Future + Unpin>(running: &mut Vec<(u32, F)>) -> F::Output {
+/// Waits for the first future that completes, and removes it from `running`. Never completes if `running` is
+/// empty.
+async fn first_completed<F: Future + Unpin>(running: &mut Vec<(u32, F)>) -> F::Output {
     poll_fn(|context| {
-        for at in 0..running.len() {
-            if let Some((_, one)) = running.get_mut(at)
-                && let Poll::Ready(output) = Pin::new(one).poll(context)
+        for index in 0..running.len() {
+            if let Some((_, future)) = running.get_mut(index)
+                && let Poll::Ready(output) = Pin::new(future).poll(context)
             {
-                drop(running.swap_remove(at));
+                drop(running.swap_remove(index));
                 return Poll::Ready(output);
             }
         }
@@ -218,223 +231,282 @@ async fn first_to_end<F: Future + Unpin>(running: &mut Vec<(u32, F)>) -> F::Outp
     .await
 }
 
-/// Whether a refusal stands.
-enum Verdict {
-    Final(DeviceError),
-    WrongProof(DeviceError),
-    Perhaps(DeviceError),
+/// A failed handshake, classified by whether another attempt could succeed.
+enum LoginFailure {
+    Permanent(DeviceError),
+    /// The credentials are wrong, or a datagram was damaged.
+    Authentication(DeviceError),
+    Transient(DeviceError),
 }
 
-fn judge(config: &IpmiConfig, at: LoginStep, denied: LoginDenial) -> Verdict {
-    let settings = &config.settings;
-    let step = at.name();
-    match denied {
-        LoginDenial::AlgorithmMismatch(chosen) => Verdict::Final(DeviceError::NoCommonCipher {
-            detail: format!(
-                "cipher suite {} was requested, but the BMC chose the algorithms {chosen:02x?}",
-                settings.cipher_suite.number()
-            ),
-        }),
-        LoginDenial::AuthCodeMismatch => Verdict::WrongProof(DeviceError::LoginRefused {
-            step: match at {
-                LoginStep::RakpMessage2 if config.password.len() > SHORT_PASSWORD_MAX => format!(
-                    "{step}: the password is wrong, or the BMC has stored only its first {SHORT_PASSWORD_MAX} bytes"
-                ),
-                LoginStep::OpenSession | LoginStep::RakpMessage2 => format!("{step}: the password is wrong"),
-                LoginStep::Message4 => format!("{step}: the Kg key is wrong"),
-            },
-        }),
-        LoginDenial::ErrorStatus(status) => {
-            let said = format!("{step}: {status:#04x} {}", status_name(status));
-            match (status, at) {
-                (0x04..=0x07 | 0x10 | 0x11, _) => Verdict::Final(DeviceError::NoCommonCipher {
-                    detail: format!(
-                        "the BMC rejected cipher suite {}: {said}",
-                        settings.cipher_suite.number()
-                    ),
-                }),
-                // No user has been named yet. A BMC says this of a cipher suite that is disabled for the privilege.
-                (0x09 | 0x0a, LoginStep::OpenSession) => Verdict::Final(DeviceError::NoCommonCipher {
-                    detail: format!(
-                        "the BMC does not allow {} privilege with cipher suite {}: {said}. `ipmitool lan print` shows the limit of each suite",
-                        settings.privilege.name(),
-                        settings.cipher_suite.number()
-                    ),
-                }),
-                (0x09 | 0x0a, _) => Verdict::Final(privilege_too_low(settings, &said)),
-                (0x01, _) => Verdict::Perhaps(DeviceError::Refused {
-                    code: format!(
-                        "{said}. Its table of sessions is full: find the program that logs in and never out, with `ipmitool session info all` on the BMC's host"
-                    ),
-                }),
-                // The BMC forgot the half-open session: it restarts, or another console pushed us out.
-                (0x02 | 0x08 | 0x0b, _) => Verdict::Perhaps(DeviceError::Refused { code: said }),
-                (_, LoginStep::OpenSession) => Verdict::Final(DeviceError::Refused {
-                    code: format!(
-                        "{said}. Check that cipher suite {} is enabled in the BMC, or change `cipher_suite`",
-                        settings.cipher_suite.number()
-                    ),
-                }),
-                // A damaged message 3 gets 0x0f as well, so it is counted like a wrong proof.
-                (0x0f, LoginStep::RakpMessage2 | LoginStep::Message4) => {
-                    Verdict::WrongProof(DeviceError::LoginRefused { step: said })
+/// Limits the retries after failed handshakes.
+struct FailureCounts {
+    auth_failures: u32,
+    transient_errors: u32,
+    transient_error_delay: Duration,
+}
+
+impl FailureCounts {
+    fn new() -> Self {
+        Self { auth_failures: 0, transient_errors: 0, transient_error_delay: INITIAL_TRANSIENT_ERROR_DELAY }
+    }
+
+    /// Counts `failure`. Returns the delay before the next attempt, or the error if the login should give up.
+    fn record(&mut self, failure: LoginFailure) -> Result<Duration, DeviceError> {
+        match failure {
+            LoginFailure::Permanent(error) => Err(error),
+            LoginFailure::Authentication(error) => {
+                self.auth_failures += 1;
+                if self.auth_failures >= MAX_AUTH_FAILURES {
+                    return Err(error);
                 }
-                (_, LoginStep::RakpMessage2 | LoginStep::Message4) => {
-                    Verdict::Final(DeviceError::LoginRefused { step: said })
+                Ok(Duration::ZERO)
+            }
+            LoginFailure::Transient(error) => {
+                self.transient_errors += 1;
+                if self.transient_errors >= MAX_TRANSIENT_ERRORS {
+                    return Err(error);
                 }
+                let delay = self.transient_error_delay;
+                self.transient_error_delay *= 2;
+                Ok(delay)
             }
         }
     }
 }
 
-pub(super) fn privilege_too_low(settings: &Settings, said: &str) -> DeviceError {
-    let needed = settings.privilege.name();
-    DeviceError::PrivilegeTooLow { detail: format!("the BMC account needs {needed} privilege: {said}") }
-}
-
-/// One whole exchange, from nothing to keys.
-async fn exchange(config: &IpmiConfig, mut line: Line) -> Result<IpmiSession, Setback> {
-    let secrets = rakp::random_bytes::<21>().map_err(|_| Setback::NoRandomness)?;
-    let [tag, i0, i1, i2, i3, console_random @ ..] = *secrets;
-    let settings = &config.settings;
-    let login = RakpLogin {
-        suite: settings.cipher_suite,
-        user: settings.user.as_bytes(),
-        password: config.password.expose(),
-        kg: config.kg.as_ref().map(|kg| kg.expose()),
-        privilege: settings.privilege.number(),
-        tag,
-        console_session: u32::from_le_bytes([i0, i1, i2, i3]).max(1),
-        console_random,
-    };
-    let socket = connect_udp(settings.address).await?;
-
-    let request = rmcp::frame_login(PayloadType::OpenSessionRequest, &login.open_session_request());
-    let parse = |body: &[u8]| login.parse_open_session(body);
-    let bmc_session =
-        line.ask(&socket, LoginStep::OpenSession, &request, PayloadType::OpenSessionResponse, parse).await?;
-    let give_up = rmcp::frame_login(PayloadType::Rakp3, &login.abort_message(bmc_session));
-
-    let request = rmcp::frame_login(PayloadType::Rakp1, &login.message_1(bmc_session));
-    let parse = |body: &[u8]| login.verify_message_2(bmc_session, body);
-    let half_open = HalfOpen { socket: &socket, give_up: &give_up };
-    let challenge = line.ask(&socket, LoginStep::RakpMessage2, &request, PayloadType::Rakp2, parse).await?;
-    half_open.goes_on();
-
-    // If only the last answer is lost, the BMC has a whole session. This one closes it when it is dropped.
-    let session = IpmiSession::new(
-        socket,
-        settings.address,
-        login.session_keys(&challenge),
-        login.console_session,
-        bmc_session,
-        challenge.guid,
-    );
-    let request = rmcp::frame_login(PayloadType::Rakp3, &login.message_3(bmc_session, &challenge));
-    let parse = |body: &[u8]| login.verify_message_4(bmc_session, &challenge, body);
-    let half_open = HalfOpen { socket: session.socket(), give_up: &give_up };
-    match line.ask(session.socket(), LoginStep::Message4, &request, PayloadType::Rakp4, parse).await {
-        // A BMC that has taken message 3 does not send message 4 again. Its first answer in the session proves the same keys.
-        Err(Setback::Silent) if line.repeats > 0 => {}
-        finished => drop(finished?),
+fn classify_denial(config: &IpmiConfig, step: LoginStep, denial: LoginDenial) -> LoginFailure {
+    match denial {
+        LoginDenial::AlgorithmMismatch(chosen) => LoginFailure::Permanent(DeviceError::NoCommonCipher {
+            detail: format!(
+                "cipher suite {} was requested, but the BMC chose the algorithms {chosen:02x?}",
+                config.settings.cipher_suite.number()
+            ),
+        }),
+        LoginDenial::AuthCodeMismatch => {
+            let name = step.name();
+            let description = match step {
+                LoginStep::RakpMessage2 if config.password.len() > IPMI_1_5_PASSWORD_LEN => format!(
+                    "{name}: the password is wrong, or the BMC has stored only its first {IPMI_1_5_PASSWORD_LEN} bytes"
+                ),
+                LoginStep::OpenSession | LoginStep::RakpMessage2 => format!("{name}: the password is wrong"),
+                LoginStep::RakpMessage4 => format!("{name}: the Kg key is wrong"),
+            };
+            LoginFailure::Authentication(DeviceError::LoginRefused { step: description })
+        }
+        LoginDenial::ErrorStatus(code) => classify_error_status(&config.settings, step, code),
     }
-    half_open.goes_on();
-    Ok(session)
 }
 
-/// Frees the BMC's slot if the exchange fails or is dropped. BMCs have few slots, and keep a forgotten one for a minute.
-struct HalfOpen<'a> {
+fn classify_error_status(settings: &Settings, step: LoginStep, code: u8) -> LoginFailure {
+    let description = format!("{}: {code:#04x} {}", step.name(), status_name(code));
+    let suite = settings.cipher_suite.number();
+    if status::CIPHER_SUITE_ERRORS.contains(&code) {
+        return LoginFailure::Permanent(DeviceError::NoCommonCipher {
+            detail: format!("the BMC rejected cipher suite {suite}: {description}"),
+        });
+    }
+    match (code, step) {
+        // Open Session names no user, so a role error here means that the cipher suite is disabled for this
+        // privilege level.
+        (status::INVALID_ROLE | status::UNAUTHORIZED_ROLE, LoginStep::OpenSession) => {
+            LoginFailure::Permanent(DeviceError::NoCommonCipher {
+                detail: format!(
+                    "the BMC does not allow {} privilege with cipher suite {suite}: {description}. `ipmitool lan print` shows the limit of each suite",
+                    settings.privilege.name()
+                ),
+            })
+        }
+        (status::INVALID_ROLE | status::UNAUTHORIZED_ROLE, _) => {
+            LoginFailure::Permanent(privilege_too_low(settings, &description))
+        }
+        (status::NO_RESOURCES, _) => LoginFailure::Transient(DeviceError::Refused {
+            code: format!(
+                "{description}. Its table of sessions is full: find the program that logs in and never out, with `ipmitool session info all` on the BMC's host"
+            ),
+        }),
+        // The BMC has dropped the half-open session, because it is restarting or another client took the
+        // slot.
+        (status::INVALID_SESSION_ID | status::INACTIVE_SESSION_ID | status::NO_RESOURCES_FOR_ROLE, _) => {
+            LoginFailure::Transient(DeviceError::Refused { code: description })
+        }
+        (_, LoginStep::OpenSession) => LoginFailure::Permanent(DeviceError::Refused {
+            code: format!(
+                "{description}. Check that cipher suite {suite} is enabled in the BMC, or change `cipher_suite`"
+            ),
+        }),
+        // A request that was damaged in transit also causes this status.
+        (status::INVALID_INTEGRITY_CHECK, LoginStep::RakpMessage2 | LoginStep::RakpMessage4) => {
+            LoginFailure::Authentication(DeviceError::LoginRefused { step: description })
+        }
+        (_, LoginStep::RakpMessage2 | LoginStep::RakpMessage4) => {
+            LoginFailure::Permanent(DeviceError::LoginRefused { step: description })
+        }
+    }
+}
+
+pub(super) fn privilege_too_low(settings: &Settings, reason: &str) -> DeviceError {
+    let needed = settings.privilege.name();
+    DeviceError::PrivilegeTooLow { detail: format!("the BMC account needs {needed} privilege: {reason}") }
+}
+
+/// Tells the BMC to free the half-open session if the handshake fails or is cancelled. The BMC would
+/// otherwise keep the slot occupied for a minute.
+struct AbortGuard<'a> {
     socket: &'a UdpSocket,
-    give_up: &'a [u8],
+    abort_message: &'a [u8],
 }
 
-impl HalfOpen<'_> {
-    fn goes_on(self) {
+impl AbortGuard<'_> {
+    fn disarm(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for HalfOpen<'_> {
+impl Drop for AbortGuard<'_> {
     fn drop(&mut self) {
-        let _ = self.socket.try_send(self.give_up);
+        let _ = self.socket.try_send(self.abort_message);
     }
 }
 
-/// The steps of one exchange.
-struct Line {
-    number: u32,
-    tell: mpsc::UnboundedSender<News>,
-    /// The answer to the step before.
-    previous: Option<(PayloadType, Vec<u8>)>,
-    pace: LoginLatency,
-    /// How often each step of RAKP may be repeated.
-    repeats: u32,
-    has_repeated: bool,
+/// The state of one handshake.
+struct Handshake {
+    id: u32,
+    events: mpsc::UnboundedSender<HandshakeEvent>,
+    /// The type and the body of the response to the previous step.
+    previous_response: Option<(PayloadType, Vec<u8>)>,
+    latency: LoginLatency,
+    /// How often each RAKP step may be retransmitted.
+    max_retransmissions: u32,
+    has_retransmitted: bool,
 }
 
-impl Line {
-    /// Sends one request, and ignores each datagram that does not answer it. A denial is not authenticated, so it stands only
-    /// if nothing better follows.
-    async fn ask<T>(
+impl Handshake {
+    async fn run(mut self, config: &IpmiConfig) -> Result<IpmiSession, HandshakeError> {
+        let random = rakp::random_bytes::<21>().map_err(|_| HandshakeError::NoRandomness)?;
+        let [tag, id0, id1, id2, id3, console_random @ ..] = *random;
+        let settings = &config.settings;
+        let login = RakpLogin {
+            suite: settings.cipher_suite,
+            user: settings.user.as_bytes(),
+            password: config.password.expose(),
+            kg: config.kg.as_ref().map(|kg| kg.expose()),
+            privilege: settings.privilege.number(),
+            tag,
+            // The session id 0 is reserved for packets outside a session.
+            console_session_id: u32::from_le_bytes([id0, id1, id2, id3]).max(1),
+            console_random,
+        };
+        let socket = connect_udp(settings.address).await?;
+
+        let request = rmcp::frame_login(PayloadType::OpenSessionRequest, &login.open_session_request());
+        let parse = |body: &[u8]| login.parse_open_session(body);
+        let bmc_session_id = self.run_step(&socket, LoginStep::OpenSession, &request, parse).await?;
+        let abort_message = rmcp::frame_login(PayloadType::Rakp3, &login.abort_message(bmc_session_id));
+
+        let request = rmcp::frame_login(PayloadType::Rakp1, &login.message_1(bmc_session_id));
+        let parse = |body: &[u8]| login.verify_message_2(bmc_session_id, body);
+        let guard = AbortGuard { socket: &socket, abort_message: &abort_message };
+        let challenge = self.run_step(&socket, LoginStep::RakpMessage2, &request, parse).await?;
+        guard.disarm();
+
+        // Create the session before the last step. If only the last response is lost, the BMC has a complete
+        // session, and dropping this value closes it.
+        let session = IpmiSession::new(
+            socket,
+            settings.address,
+            login.session_keys(&challenge),
+            login.console_session_id,
+            bmc_session_id,
+            challenge.guid,
+        );
+        let request = rmcp::frame_login(PayloadType::Rakp3, &login.message_3(bmc_session_id, &challenge));
+        let parse = |body: &[u8]| login.verify_message_4(bmc_session_id, &challenge, body);
+        let guard = AbortGuard { socket: session.socket(), abort_message: &abort_message };
+        match self.run_step(session.socket(), LoginStep::RakpMessage4, &request, parse).await {
+            Ok(_) => {}
+            // A BMC that has accepted message 3 does not repeat message 4. The session can be used anyway,
+            // because the first response in it also proves that the keys match.
+            Err(HandshakeError::Timeout) if self.max_retransmissions > 0 => {}
+            Err(error) => return Err(error),
+        }
+        guard.disarm();
+        Ok(session)
+    }
+
+    /// Sends `request`, and waits for a response that `parse` accepts. A denial counts only if no valid
+    /// response follows within [`DENIAL_GRACE_PERIOD`].
+    async fn run_step<T>(
         &mut self,
         socket: &UdpSocket,
-        at: LoginStep,
+        step: LoginStep,
         request: &[u8],
-        answer: PayloadType,
         parse: impl Fn(&[u8]) -> Result<T, LoginStepError>,
-    ) -> Result<T, Setback> {
-        let mut sent = Instant::now();
-        let mut repeats = if at == LoginStep::OpenSession { 0 } else { self.repeats };
+    ) -> Result<T, HandshakeError> {
+        let mut sent_at = Instant::now();
+        // Open Session is never retransmitted, because each transmission can occupy another slot.
+        let mut retransmissions_left =
+            if step == LoginStep::OpenSession { 0 } else { self.max_retransmissions };
         socket.send(request).await?;
-        self.tell(News::Asked(at));
-        let mut until = sent + STEP_LIMIT;
-        let mut buffer = [0; DATAGRAM_LEN_MAX + 1];
-        let mut setback = Setback::Silent;
-        let mut started_over = false;
+        self.report(HandshakeEvent::StepSent(step));
+        let mut deadline = sent_at + STEP_TIMEOUT;
+        let mut buffer = [0; MAX_DATAGRAM_LEN + 1];
+        let mut error_at_deadline = HandshakeError::Timeout;
+        let mut bmc_has_restarted_handshake = false;
         loop {
-            let again = Some(sent + self.pace.pause(0)).filter(|again| repeats > 0 && *again < until);
-            let Ok(received) = time::timeout_at(again.unwrap_or(until), socket.recv(&mut buffer)).await
-            else {
-                if again.is_none() {
-                    return Err(setback);
+            let retransmit_at = sent_at + self.latency.retry_delay(0);
+            let will_retransmit = retransmissions_left > 0 && retransmit_at < deadline;
+            let wake_at = if will_retransmit { retransmit_at } else { deadline };
+            let Ok(received) = time::timeout_at(wake_at, socket.recv(&mut buffer)).await else {
+                if !will_retransmit {
+                    return Err(error_at_deadline);
                 }
-                (sent, repeats, self.has_repeated) = (Instant::now(), repeats - 1, true);
+                sent_at = Instant::now();
+                retransmissions_left -= 1;
+                self.has_retransmitted = true;
                 socket.send(request).await?;
-                if repeats == 0 && at == LoginStep::Message4 {
-                    until = sent + self.pace.pause(0);
+                // The handshake can succeed without message 4, so do not wait long for it.
+                if retransmissions_left == 0 && step == LoginStep::RakpMessage4 {
+                    deadline = sent_at + self.latency.retry_delay(0);
                 }
                 continue;
             };
             let datagram = buffer.get(..received?).unwrap_or_default();
-            started_over |= self.answers_the_previous_step_anew(datagram);
-            let body = rmcp::parse_login(answer, datagram);
+            bmc_has_restarted_handshake |= self.contradicts_previous_response(datagram);
+            let body = rmcp::parse_login(step.response_type(), datagram);
             match body.map_err(LoginStepError::from).and_then(&parse) {
                 Ok(value) => {
-                    self.pace = LoginLatency(Some(self.pace.0.unwrap_or_default().max(sent.elapsed())));
-                    self.tell(News::Answered(at, self.number, sent.elapsed()));
-                    self.previous = body.ok().map(|body| (answer, body.to_vec()));
+                    self.latency.record(sent_at.elapsed());
+                    self.report(HandshakeEvent::StepAnswered {
+                        step,
+                        handshake_id: self.id,
+                        latency: sent_at.elapsed(),
+                    });
+                    self.previous_response = body.ok().map(|body| (step.response_type(), body.to_vec()));
                     return Ok(value);
                 }
-                Err(LoginStepError::Ignore(ignored)) => self.tell(News::PassedOver(ignored)),
-                Err(LoginStepError::Denied(_)) if started_over || self.has_repeated => {
-                    return Err(Setback::StartedOver);
+                Err(LoginStepError::Ignore(reason)) => self.report(HandshakeEvent::Discarded(reason)),
+                Err(LoginStepError::Denied(_)) if bmc_has_restarted_handshake || self.has_retransmitted => {
+                    return Err(HandshakeError::Restarted);
                 }
-                Err(LoginStepError::Denied(denied)) => {
-                    (setback, repeats) = (Setback::Denied(at, denied), 0);
-                    until = until.min(Instant::now() + DENIAL_WAIT);
+                Err(LoginStepError::Denied(denial)) => {
+                    error_at_deadline = HandshakeError::Denied(step, denial);
+                    retransmissions_left = 0;
+                    deadline = deadline.min(Instant::now() + DENIAL_GRACE_PERIOD);
                 }
             }
         }
     }
 
-    fn tell(&self, news: News) {
-        // The login that listens holds this exchange.
-        let _ = self.tell.send(news);
+    fn report(&self, event: HandshakeEvent) {
+        // This cannot fail, because `login` owns both the receiver and this handshake.
+        let _ = self.events.send(event);
     }
 
-    fn answers_the_previous_step_anew(&self, datagram: &[u8]) -> bool {
-        self.previous.as_ref().is_some_and(|(payload, body)| {
-            rmcp::parse_login(*payload, datagram).is_ok_and(|anew| anew != body.as_slice())
+    /// Returns whether `datagram` is a second, different response to the previous step.
+    fn contradicts_previous_response(&self, datagram: &[u8]) -> bool {
+        self.previous_response.as_ref().is_some_and(|(payload_type, previous_body)| {
+            rmcp::parse_login(*payload_type, datagram).is_ok_and(|body| body != previous_body.as_slice())
         })
     }
 }

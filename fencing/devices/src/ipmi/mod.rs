@@ -1,11 +1,14 @@
-//! IPMI over LAN (RMCP+, IPMI 2.0 section 13): powers a host off through its BMC over a warm, authenticated session.
+//! Powers a host off and on through its baseboard management controller (BMC), using IPMI 2.0 over LAN
+//! (RMCP+). Section numbers in this module refer to the IPMI 2.0 specification.
 //!
-//! Decides nothing: it carries one command to the BMC that has the configured identity, and hands back the BMC's own words.
-//! It never sends a cycle or a reset, never says that a host is off unless the BMC read so after being asked, and
-//! never sends any power order to a BMC with another identity.
+//! The driver sends a power command only after the BMC has shown the configured identity, and reports a host
+//! as off only if the BMC has just said so. The driver never requests a power cycle or a reset, because the
+//! result of those cannot be verified.
 //!
-//! From the bottom: `rmcp` frames and seals datagrams, `rakp` builds and checks the login's messages, `message` the
-//! commands inside a session; these three are pure. `login` and `session` run them over UDP, `driver` is the device.
+//! The submodules, from the lowest layer up:
+//! - `crypto`, `rmcp`, `rakp` and `message` encode and decode packets, without any I/O.
+//! - `login` and `session` exchange these packets over UDP.
+//! - `driver` implements the fence commands.
 
 mod crypto;
 mod driver;
@@ -36,14 +39,15 @@ use crate::secret::Secret;
 pub struct IpmiConfig {
     settings: Settings,
     password: Secret,
+    /// The optional BMC key, which IPMI calls Kg.
     kg: Option<Secret>,
 }
 
 impl IpmiConfig {
-    /// Checks the lengths of the secrets.
+    /// Combines the settings with their secrets.
     ///
     /// # Errors
-    /// A BMC cannot have such a secret. The text says which secret, and why.
+    /// Fails if the password or the Kg key is empty, or longer than IPMI allows.
     pub fn new(settings: Settings, password: Secret, kg: Option<Secret>) -> Result<Self, String> {
         let max = Settings::SECRET_MAX;
         if password.is_empty() {
@@ -63,7 +67,8 @@ impl IpmiConfig {
     }
 }
 
-/// BMCs show their Kg key in hexadecimal. A text that is short enough to be a key itself stays as it is.
+/// Decodes a Kg key of the form `0x...`, in which BMCs display it. A value that is short enough to be a raw
+/// key is left unchanged.
 fn decode_hexadecimal_key(key: Secret) -> Secret {
     if key.len() <= Settings::SECRET_MAX {
         return key;
@@ -78,9 +83,9 @@ impl DeviceSettings for Settings {
     type Config = IpmiConfig;
     type Driver = IpmiDriver;
 
-    fn driver_config(&self, around: &DriverContext<'_>) -> Result<IpmiConfig, String> {
-        let password = (around.load_secret)(&self.password)?;
-        let kg = self.kg.as_ref().map(around.load_secret).transpose()?;
+    fn driver_config(&self, context: &DriverContext<'_>) -> Result<IpmiConfig, String> {
+        let password = (context.load_secret)(&self.password)?;
+        let kg = self.kg.as_ref().map(context.load_secret).transpose()?;
         IpmiConfig::new(self.clone(), password, kg)
     }
 
@@ -104,21 +109,25 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_as_long_as_a_bmc_can_have_it() {
-        let fails = |password: &str, kg: Option<&str>| config(password, kg).unwrap_err();
+    fn secrets_must_have_a_length_that_ipmi_allows() {
+        let error_for = |password: &str, kg: Option<&str>| config(password, kg).unwrap_err();
         assert!(config(&"p".repeat(20), Some(&"k".repeat(20))).is_ok());
-        assert_eq!(fails("", None), "the password is empty");
-        assert_eq!(fails(&"p".repeat(21), None), "the password has 21 bytes, but IPMI 2.0 allows at most 20");
-        assert!(fails("p", Some("")).starts_with("the Kg key has 0 bytes, but must have 1 to 20"));
+        assert_eq!(error_for("", None), "the password is empty");
+        assert_eq!(
+            error_for(&"p".repeat(21), None),
+            "the password has 21 bytes, but IPMI 2.0 allows at most 20"
+        );
+        assert!(error_for("p", Some("")).starts_with("the Kg key has 0 bytes, but must have 1 to 20"));
         assert!(
-            fails("p", Some(&"k".repeat(21))).starts_with("the Kg key has 21 bytes, but must have 1 to 20")
+            error_for("p", Some(&"k".repeat(21)))
+                .starts_with("the Kg key has 21 bytes, but must have 1 to 20")
         );
         assert_eq!(config("p", Some("0x6b")).unwrap().kg.unwrap().expose(), b"0x6b");
     }
 
     #[test]
     fn safe_6_a_config_prints_without_its_secrets() {
-        let shown = format!("{:?}", config("hunter2", Some("kgkgkg")).unwrap());
-        assert!(!shown.contains("hunter2") && !shown.contains("kgkgkg"), "{shown}");
+        let printed = format!("{:?}", config("hunter2", Some("kgkgkg")).unwrap());
+        assert!(!printed.contains("hunter2") && !printed.contains("kgkgkg"), "{printed}");
     }
 }

@@ -1,5 +1,5 @@
-//! Asks a BMC, outside any session, whether it is there at all. If it answers this but not its session, the session is gone
-//! (the BMC has restarted, or closed it), and waiting longer would be in vain.
+//! Checks, outside any session, whether a BMC responds at all. If the BMC answers a ping but ignores a
+//! session, it has restarted or closed that session, so waiting longer is pointless.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -7,9 +7,10 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::net::UdpSocket;
 
 use super::message::{self, GetChannelAuthCapabilities};
-use super::rmcp::{self, DATAGRAM_LEN_MAX};
+use super::rmcp::{self, MAX_DATAGRAM_LEN};
 
-/// A socket of its own: some BMCs know a session by the console's port and end it when something else comes from there.
+/// Pings a BMC from a separate socket. Some BMCs identify a session by the client's port, and end the session
+/// if a packet outside the session arrives from that port.
 pub(super) struct BmcPing {
     socket: UdpSocket,
 }
@@ -24,24 +25,25 @@ impl BmcPing {
         self.socket.send(&rmcp::frame_sessionless(&message)).await.map(drop)
     }
 
-    /// Ends once the BMC has answered; never, if the socket says that it cannot.
-    pub(super) async fn wait_for_answer(&self) {
-        let mut buffer = [0; DATAGRAM_LEN_MAX];
+    /// Completes when the BMC answers a ping. Never completes after a socket error.
+    pub(super) async fn wait_for_response(&self) {
+        let mut buffer = [0; MAX_DATAGRAM_LEN];
         loop {
             let Ok(len) = self.socket.recv(&mut buffer).await else {
-                // Refused: there is nobody. The session's own socket hears it too and decides.
+                // The BMC is unreachable. The session's socket gets the same error, and reports it.
                 return std::future::pending().await;
             };
             let datagram = buffer.get(..len).unwrap_or_default();
-            let answer = rmcp::parse_sessionless(datagram).and_then(message::decode);
-            if answer.is_ok_and(|answer| answer.is_answer_to(&GetChannelAuthCapabilities.into(), 0)) {
+            let response = rmcp::parse_sessionless(datagram).and_then(message::decode);
+            if response.is_ok_and(|response| response.is_response_to(&GetChannelAuthCapabilities.into(), 0)) {
                 return;
             }
         }
     }
 }
 
-/// A UDP socket that hears from `address` alone, and hears of ICMP errors.
+/// Opens a UDP socket that is connected to `address`, so that it receives only that peer's datagrams and
+/// reports ICMP errors.
 pub(super) async fn connect_udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let local: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

@@ -1,7 +1,11 @@
-//! The login's six messages: Open Session and RAKP 1 to 4 (IPMI 2.0 sections 13.17 to 13.24, 13.31, 13.32). Pure.
+//! Builds and verifies the six messages of an IPMI login: the request and response of Open Session, and
+//! messages 1 to 4 of the key exchange, which is called RAKP (IPMI 2.0 sections 13.17 to 13.24, 13.31 and
+//! 13.32).
 //!
-//! Both sides prove that they know the password without sending it: the BMC in message 2, we in message 3. Message 4
-//! proves that both hold the same Kg.
+//! Both sides prove that they know the password without sending it. The management controller (BMC) does so
+//! in message 2, and the client, which IPMI calls the *console*, does so in message 3. Message 4 proves that
+//! both sides have derived the same keys, which also depend on the optional BMC key *Kg*. This module does no
+//! I/O.
 
 use palisade_config::CipherSuite;
 use zeroize::Zeroizing;
@@ -9,113 +13,132 @@ use zeroize::Zeroizing;
 use super::crypto::{CipherAlgorithms as _, HmacDigest, SessionKeys};
 use super::rmcp::DiscardReason;
 
-/// The requester role byte's "name-only lookup" (section 13.20): the BMC finds the user by name, whatever the level.
+/// The flag in the role byte that makes the BMC look up the user by name only, and not by name and privilege
+/// level (section 13.20).
 const NAME_ONLY_LOOKUP: u8 = 0x10;
+/// The bits that hold the algorithm's number in a payload of Open Session.
+const ALGORITHM_MASK: u8 = 0x3f;
 
-/// What one login knows from its start. `console_session` and `console_random` are fresh for each.
-pub(super) struct RakpLogin<'a> {
+/// The RMCP+ status codes that the driver distinguishes (section 13.24, table 13-15).
+pub(super) mod status {
+    pub(crate) const NO_RESOURCES: u8 = 0x01;
+    pub(crate) const INVALID_SESSION_ID: u8 = 0x02;
+    pub(crate) const INACTIVE_SESSION_ID: u8 = 0x08;
+    pub(crate) const INVALID_ROLE: u8 = 0x09;
+    pub(crate) const UNAUTHORIZED_ROLE: u8 = 0x0a;
+    pub(crate) const NO_RESOURCES_FOR_ROLE: u8 = 0x0b;
+    pub(crate) const INVALID_INTEGRITY_CHECK: u8 = 0x0f;
+    /// The codes with which a BMC rejects a cipher suite or one of its algorithms.
+    pub(crate) const CIPHER_SUITE_ERRORS: [u8; 6] = [0x04, 0x05, 0x06, 0x07, 0x10, 0x11];
+}
+
+/// The parameters of one login. `console_session_id` and `console_random` must be new for each login.
+pub(super) struct RakpLogin<'auth> {
     pub(super) suite: CipherSuite,
-    pub(super) user: &'a [u8],
-    pub(super) password: &'a [u8],
-    /// The BMC's own key; where none is set, the password stands for it (section 13.31).
-    pub(super) kg: Option<&'a [u8]>,
+    pub(super) user: &'auth [u8],
+    pub(super) password: &'auth [u8],
+    /// The BMC key. If none is set, the password is used in its place (section 13.31).
+    pub(super) kg: Option<&'auth [u8]>,
     pub(super) privilege: u8,
+    /// The message tag, which the BMC repeats in each response.
     pub(super) tag: u8,
-    pub(super) console_session: u32,
+    pub(super) console_session_id: u32,
     pub(super) console_random: [u8; 16],
 }
 
-/// What the BMC said in message 2, once its proof held.
+/// The contents of RAKP message 2, after its authentication code has been verified.
 pub(super) struct Challenge {
     bmc_random: [u8; 16],
-    /// The BMC's GUID, which that proof covers.
+    /// The BMC's GUID, which the authentication code covers.
     pub(super) guid: [u8; 16],
 }
 
-/// Why a login step went no further. None of these is a datagram to pass over: each answers the step just sent.
+/// A response that belongs to this login, but rejects it or cannot be accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoginDenial {
     /// The BMC's RMCP+ status code (section 13.24, table 13-15).
     ErrorStatus(u8),
-    /// It answered with other algorithms than the ones asked.
+    /// The BMC has chosen these algorithms instead of the requested ones.
     AlgorithmMismatch([u8; 3]),
-    /// Its proof does not hold: another password (message 2) or another Kg (message 4), or a forger.
+    /// The BMC's authentication code is wrong. The password (message 2) or Kg (message 4) differs, or the
+    /// response is forged.
     AuthCodeMismatch,
 }
 
-/// A step's outcome that is no answer: wait on, or stop.
+/// The reason why a datagram does not complete a login step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoginStepError {
+    /// The datagram is not a valid response to this step, so the caller keeps waiting.
     Ignore(DiscardReason),
     Denied(LoginDenial),
 }
 
 impl From<DiscardReason> for LoginStepError {
-    fn from(ignored: DiscardReason) -> Self {
-        Self::Ignore(ignored)
+    fn from(reason: DiscardReason) -> Self {
+        Self::Ignore(reason)
     }
 }
 
 impl RakpLogin<'_> {
-    /// Open Session Request (section 13.17).
+    /// Builds the Open Session request (section 13.17).
     pub(super) fn open_session_request(&self) -> Vec<u8> {
         let [authentication, integrity, confidentiality] = self.suite.algorithm_ids();
         let mut body = vec![self.tag, self.privilege, 0, 0];
-        body.extend_from_slice(&self.console_session.to_le_bytes());
+        body.extend_from_slice(&self.console_session_id.to_le_bytes());
         for (kind, algorithm) in [(0, authentication), (1, integrity), (2, confidentiality)] {
             body.extend_from_slice(&[kind, 0, 0, 8, algorithm, 0, 0, 0]);
         }
         body
     }
 
-    /// Open Session Response (section 13.18): the BMC's session id.
+    /// Parses the Open Session response (section 13.18), and returns the BMC's id for the session.
     pub(super) fn parse_open_session(&self, body: &[u8]) -> Result<u32, LoginStepError> {
-        let rest = self.answer_to_us(body)?;
-        let garbage = DiscardReason::Garbage("the BMC's Open Session response is incomplete");
-        let (bmc_session, payloads) = rest.split_first_chunk().ok_or(garbage)?;
-        let bmc_session = u32::from_le_bytes(*bmc_session);
-        if bmc_session == 0 {
-            return Err(DiscardReason::Garbage("the BMC chose the session ID 0, which is not valid").into());
+        let rest = self.check_response_header(body)?;
+        let incomplete = DiscardReason::Invalid("the BMC's Open Session response is incomplete");
+        let (bmc_session_id, payloads) = rest.split_first_chunk().ok_or(incomplete)?;
+        let bmc_session_id = u32::from_le_bytes(*bmc_session_id);
+        if bmc_session_id == 0 {
+            return Err(DiscardReason::Invalid("the BMC chose the session ID 0, which is not valid").into());
         }
-        match payloads {
-            [0, _, _, 8, a, _, _, _, 1, _, _, 8, i, _, _, _, 2, _, _, 8, c, _, _, _, ..] => {
-                // A BMC that answers with another suite than asked is refused, never followed down.
-                let chosen = [a & 0x3f, i & 0x3f, c & 0x3f];
-                if chosen == self.suite.algorithm_ids() {
-                    Ok(bmc_session)
-                } else {
-                    Err(LoginStepError::Denied(LoginDenial::AlgorithmMismatch(chosen)))
-                }
-            }
-            _ => Err(garbage.into()),
+        // There are three payloads of eight bytes, each with its type, its length and an algorithm.
+        let [0, _, _, 8, auth, _, _, _, 1, _, _, 8, integrity, _, _, _, 2, _, _, 8, cipher, _, _, _, ..] =
+            payloads
+        else {
+            return Err(incomplete.into());
+        };
+        let chosen = [auth, integrity, cipher].map(|algorithm| algorithm & ALGORITHM_MASK);
+        // Accepting other algorithms than the requested ones would allow a downgrade attack.
+        if chosen != self.suite.algorithm_ids() {
+            return Err(LoginStepError::Denied(LoginDenial::AlgorithmMismatch(chosen)));
         }
+        Ok(bmc_session_id)
     }
 
-    /// RAKP message 1 (section 13.20).
-    pub(super) fn message_1(&self, bmc_session: u32) -> Vec<u8> {
+    /// Builds RAKP message 1 (section 13.20), which names the user.
+    pub(super) fn message_1(&self, bmc_session_id: u32) -> Vec<u8> {
         let mut body = vec![self.tag, 0, 0, 0];
-        body.extend_from_slice(&bmc_session.to_le_bytes());
+        body.extend_from_slice(&bmc_session_id.to_le_bytes());
         body.extend_from_slice(&self.console_random);
         body.extend_from_slice(&[self.role(), 0, 0, self.user_len()]);
         body.extend_from_slice(self.user);
         body
     }
 
-    /// RAKP message 2 (section 13.21): checks that the BMC knows the password.
+    /// Parses RAKP message 2 (section 13.21), and verifies that the BMC knows the password.
     pub(super) fn verify_message_2(
         &self,
-        bmc_session: u32,
+        bmc_session_id: u32,
         body: &[u8],
     ) -> Result<Challenge, LoginStepError> {
-        let rest = self.answer_to_us(body)?;
-        let garbage = DiscardReason::Garbage("RAKP message 2 is incomplete");
-        let (bmc_random, rest) = rest.split_first_chunk::<16>().ok_or(garbage)?;
-        let (guid, proof) = rest.split_first_chunk::<16>().ok_or(garbage)?;
+        let rest = self.check_response_header(body)?;
+        let incomplete = DiscardReason::Invalid("RAKP message 2 is incomplete");
+        let (bmc_random, rest) = rest.split_first_chunk::<16>().ok_or(incomplete)?;
+        let (guid, auth_code) = rest.split_first_chunk::<16>().ok_or(incomplete)?;
         let expected = self.suite.mac(
             self.password,
             &[
-                &self.console_session.to_le_bytes(),
-                &bmc_session.to_le_bytes(),
+                &self.console_session_id.to_le_bytes(),
+                &bmc_session_id.to_le_bytes(),
                 &self.console_random,
                 bmc_random,
                 guid,
@@ -123,57 +146,58 @@ impl RakpLogin<'_> {
                 self.user,
             ],
         );
-        if !expected.matches(self.suite.digest_len(), proof) {
+        if !expected.matches(self.suite.digest_len(), auth_code) {
             return Err(LoginStepError::Denied(LoginDenial::AuthCodeMismatch));
         }
         Ok(Challenge { bmc_random: *bmc_random, guid: *guid })
     }
 
-    /// RAKP message 3 (section 13.22): our own proof.
-    pub(super) fn message_3(&self, bmc_session: u32, challenge: &Challenge) -> Vec<u8> {
+    /// Builds RAKP message 3 (section 13.22), which proves that the client knows the password.
+    pub(super) fn message_3(&self, bmc_session_id: u32, challenge: &Challenge) -> Vec<u8> {
         let mut body = vec![self.tag, 0, 0, 0];
-        body.extend_from_slice(&bmc_session.to_le_bytes());
-        let proof = self.suite.mac(
+        body.extend_from_slice(&bmc_session_id.to_le_bytes());
+        let auth_code = self.suite.mac(
             self.password,
             &[
                 &challenge.bmc_random,
-                &self.console_session.to_le_bytes(),
+                &self.console_session_id.to_le_bytes(),
                 &[self.role(), self.user_len()],
                 self.user,
             ],
         );
-        body.extend_from_slice(proof.bytes());
+        body.extend_from_slice(auth_code.bytes());
         body
     }
 
-    /// RAKP message 3 with a status and no proof: the BMC may forget the half-open session at once.
-    pub(super) fn abort_message(&self, bmc_session: u32) -> Vec<u8> {
-        const INVALID_INTEGRITY_CHECK: u8 = 0x0f;
-        let mut body = vec![self.tag, INVALID_INTEGRITY_CHECK, 0, 0];
-        body.extend_from_slice(&bmc_session.to_le_bytes());
+    /// Builds a RAKP message 3 with an error status, which lets the BMC free the half-open session
+    /// immediately.
+    pub(super) fn abort_message(&self, bmc_session_id: u32) -> Vec<u8> {
+        let mut body = vec![self.tag, status::INVALID_INTEGRITY_CHECK, 0, 0];
+        body.extend_from_slice(&bmc_session_id.to_le_bytes());
         body
     }
 
-    /// RAKP message 4 (section 13.23): checks that the BMC holds the same keys, and leaves them.
+    /// Verifies from RAKP message 4 (section 13.23) that the BMC has derived the same keys, and returns these
+    /// keys.
     pub(super) fn verify_message_4(
         &self,
-        bmc_session: u32,
+        bmc_session_id: u32,
         challenge: &Challenge,
         body: &[u8],
     ) -> Result<SessionKeys, LoginStepError> {
-        let proof = self.answer_to_us(body)?;
+        let auth_code = self.check_response_header(body)?;
         let session_integrity_key = self.session_integrity_key(challenge);
         let expected = self.suite.mac(
             session_integrity_key.bytes(),
-            &[&self.console_random, &bmc_session.to_le_bytes(), &challenge.guid],
+            &[&self.console_random, &bmc_session_id.to_le_bytes(), &challenge.guid],
         );
-        if !expected.matches(self.suite.tag_len(), proof) {
+        if !expected.matches(self.suite.tag_len(), auth_code) {
             return Err(LoginStepError::Denied(LoginDenial::AuthCodeMismatch));
         }
         Ok(self.session_keys(challenge))
     }
 
-    /// The keys that the BMC holds once it has taken message 3.
+    /// Derives the session's keys. The BMC derives the same keys when it accepts message 3.
     pub(super) fn session_keys(&self, challenge: &Challenge) -> SessionKeys {
         SessionKeys::derive(self.suite, self.session_integrity_key(challenge).bytes())
     }
@@ -185,25 +209,27 @@ impl RakpLogin<'_> {
         )
     }
 
-    /// Checks tag, status and our session id, which stand at the head of all three answers.
-    fn answer_to_us<'b>(&self, body: &'b [u8]) -> Result<&'b [u8], LoginStepError> {
+    /// Checks the message tag, the status and the console's session id, with which all three responses begin.
+    /// Returns the rest of the body.
+    fn check_response_header<'b>(&self, body: &'b [u8]) -> Result<&'b [u8], LoginStepError> {
         match body {
-            [tag, ..] if *tag != self.tag => Err(DiscardReason::NotOurs.into()),
+            [tag, ..] if *tag != self.tag => Err(DiscardReason::Unrelated.into()),
             [_, 0, _, _, s0, s1, s2, s3, rest @ ..] => {
-                if u32::from_le_bytes([*s0, *s1, *s2, *s3]) == self.console_session {
+                if u32::from_le_bytes([*s0, *s1, *s2, *s3]) == self.console_session_id {
                     Ok(rest)
                 } else {
-                    Err(DiscardReason::NotOurs.into())
+                    Err(DiscardReason::Unrelated.into())
                 }
             }
-            // An error may come without the rest of the message, and some BMCs leave our session id zero in it.
+            // An error response may be truncated, and some BMCs leave the session id zero in it. Ignore the
+            // error only if it names another session.
             [_, _, _, _, s0, s1, s2, s3, ..]
-                if ![0, self.console_session].contains(&u32::from_le_bytes([*s0, *s1, *s2, *s3])) =>
+                if ![0, self.console_session_id].contains(&u32::from_le_bytes([*s0, *s1, *s2, *s3])) =>
             {
-                Err(DiscardReason::NotOurs.into())
+                Err(DiscardReason::Unrelated.into())
             }
             [_, status, ..] if *status != 0 => Err(LoginStepError::Denied(LoginDenial::ErrorStatus(*status))),
-            _ => Err(DiscardReason::Garbage("the BMC's answer to the login is incomplete").into()),
+            _ => Err(DiscardReason::Invalid("the BMC's answer to the login is incomplete").into()),
         }
     }
 
@@ -216,7 +242,7 @@ impl RakpLogin<'_> {
     }
 }
 
-/// The words of table 13-15.
+/// Describes an RMCP+ status code (table 13-15).
 pub(super) fn status_name(status: u8) -> &'static str {
     match status {
         0x01 => "the BMC has no resources for another session",
@@ -245,7 +271,7 @@ pub(super) fn status_name(status: u8) -> &'static str {
     }
 }
 
-/// A random number for a login. Fails only if the system has no randomness.
+/// Returns cryptographically secure random bytes. Fails only if the system cannot provide them.
 pub(super) fn random_bytes<const LEN: usize>() -> Result<Zeroizing<[u8; LEN]>, ring::error::Unspecified> {
     let mut bytes = Zeroizing::new([0; LEN]);
     ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut *bytes)?;
@@ -268,7 +294,7 @@ mod tests {
             kg: None,
             privilege: 3,
             tag: 0x7e,
-            console_session: 0x0102_0304,
+            console_session_id: 0x0102_0304,
             console_random: [0x11; 16],
         }
     }
@@ -277,7 +303,8 @@ mod tests {
         hex::decode(digits).unwrap()
     }
 
-    /// RAKP 2, RAKP 3, SIK and RAKP 4 as tests/peers/golden_rmcp.py computes them.
+    /// Returns the authentication codes of messages 2 and 3, the session integrity key, and the
+    /// authentication code of message 4, as computed by `tests/peers/golden_rmcp.py`.
     fn golden(suite: CipherSuite) -> Vec<Vec<u8>> {
         match suite {
             CipherSuite::Suite3 => include_str!("golden/rakp_suite_3.hex"),
@@ -297,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_golden() {
+    fn requests_encode_to_the_expected_bytes() {
         assert_eq!(
             login(CipherSuite::Suite3).open_session_request(),
             bytes("7e03000004030201000000080100000001000008010000000200000801000000")
@@ -313,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_login_with_golden_proofs() {
+    fn a_complete_login_matches_an_independent_implementation() {
         for suite in [CipherSuite::Suite3, CipherSuite::Suite17] {
             let login = login(suite);
             let golden = golden(suite);
@@ -325,9 +352,9 @@ mod tests {
             message_4.extend(&golden[3]);
             assert!(login.verify_message_4(BMC_SESSION, &challenge, &message_4).is_ok());
             let other_kg = RakpLogin { kg: Some(b"other"), ..login };
-            let denied = other_kg.verify_message_4(BMC_SESSION, &challenge, &message_4).err();
+            let error = other_kg.verify_message_4(BMC_SESSION, &challenge, &message_4).err();
             assert_eq!(
-                denied,
+                error,
                 Some(LoginStepError::Denied(LoginDenial::AuthCodeMismatch)),
                 "wrong Kg shows in message 4"
             );
@@ -335,40 +362,42 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_password_shows_in_message_2() {
+    fn a_wrong_password_is_detected_in_message_2() {
         let wrong = RakpLogin { password: b"Secret", ..login(CipherSuite::Suite3) };
-        let denied = wrong.verify_message_2(BMC_SESSION, &message_2(CipherSuite::Suite3)).err();
-        assert_eq!(denied, Some(LoginStepError::Denied(LoginDenial::AuthCodeMismatch)));
+        let error = wrong.verify_message_2(BMC_SESSION, &message_2(CipherSuite::Suite3)).err();
+        assert_eq!(error, Some(LoginStepError::Denied(LoginDenial::AuthCodeMismatch)));
     }
 
     #[test]
-    fn another_suite_than_asked_is_refused() {
-        let opened = |algorithms: [u8; 3]| {
-            let [a, i, c] = algorithms;
+    fn a_different_cipher_suite_is_rejected() {
+        let parse_response = |algorithms: [u8; 3]| {
+            let [auth, integrity, cipher] = algorithms;
             let mut body = bytes("7e000300040302010d0c0b0a");
-            body.extend([0, 0, 0, 8, a, 0, 0, 0, 1, 0, 0, 8, i, 0, 0, 0, 2, 0, 0, 8, c, 0, 0, 0]);
+            body.extend([
+                0, 0, 0, 8, auth, 0, 0, 0, 1, 0, 0, 8, integrity, 0, 0, 0, 2, 0, 0, 8, cipher, 0, 0, 0,
+            ]);
             login(CipherSuite::Suite17).parse_open_session(&body)
         };
-        assert_eq!(opened([3, 4, 1]), Ok(BMC_SESSION));
+        assert_eq!(parse_response([3, 4, 1]), Ok(BMC_SESSION));
         for downgrade in [[1, 1, 1], [3, 0, 0], [3, 4, 0], [0, 0, 0], [3, 4, 2]] {
             assert_eq!(
-                opened(downgrade),
+                parse_response(downgrade),
                 Err(LoginStepError::Denied(LoginDenial::AlgorithmMismatch(downgrade)))
             );
         }
     }
 
     #[test]
-    fn answers_to_others_are_passed_over_and_errors_are_not() {
+    fn responses_to_other_logins_are_ignored_but_errors_for_this_one_are_reported() {
         let login = login(CipherSuite::Suite3);
         assert_eq!(
             login.parse_open_session(&bytes("7f00030004030201")),
-            Err(LoginStepError::Ignore(DiscardReason::NotOurs)),
+            Err(LoginStepError::Ignore(DiscardReason::Unrelated)),
             "other tag"
         );
         assert_eq!(
             login.parse_open_session(&bytes("7e00030004030202")),
-            Err(LoginStepError::Ignore(DiscardReason::NotOurs)),
+            Err(LoginStepError::Ignore(DiscardReason::Unrelated)),
             "other session"
         );
         assert_eq!(
@@ -381,23 +410,23 @@ mod tests {
         );
         assert_eq!(
             login.parse_open_session(&bytes("7e0d000009090909")),
-            Err(LoginStepError::Ignore(DiscardReason::NotOurs)),
+            Err(LoginStepError::Ignore(DiscardReason::Unrelated)),
             "an error for another session"
         );
         assert!(matches!(
             login.parse_open_session(&[]),
-            Err(LoginStepError::Ignore(DiscardReason::Garbage(_)))
+            Err(LoginStepError::Ignore(DiscardReason::Invalid(_)))
         ));
         assert!(matches!(
             login.parse_open_session(&bytes("7e0003000403020100000000")),
-            Err(LoginStepError::Ignore(DiscardReason::Garbage(_)))
+            Err(LoginStepError::Ignore(DiscardReason::Invalid(_)))
         ));
     }
 
     proptest! {
         #[test]
-        fn no_bytes_can_panic_or_log_in(tail in proptest::collection::vec(any::<u8>(), 0..120), real: bool) {
-            let mut body = if real { bytes("7e00000004030201") } else { Vec::new() };
+        fn arbitrary_bytes_neither_panic_nor_authenticate(tail in proptest::collection::vec(any::<u8>(), 0..120), has_valid_header: bool) {
+            let mut body = if has_valid_header { bytes("7e00000004030201") } else { Vec::new() };
             body.extend(tail);
             let login = login(CipherSuite::Suite17);
             let _ = login.parse_open_session(&body);
@@ -407,10 +436,10 @@ mod tests {
         }
 
         #[test]
-        fn a_cut_answer_never_passes(len in 0usize..72) {
-            let whole = message_2(CipherSuite::Suite17);
-            prop_assert_eq!(whole.len(), 72);
-            prop_assert!(login(CipherSuite::Suite17).verify_message_2(BMC_SESSION, &whole[..len]).is_err());
+        fn a_truncated_message_2_is_rejected(len in 0usize..72) {
+            let complete = message_2(CipherSuite::Suite17);
+            prop_assert_eq!(complete.len(), 72);
+            prop_assert!(login(CipherSuite::Suite17).verify_message_2(BMC_SESSION, &complete[..len]).is_err());
         }
     }
 }

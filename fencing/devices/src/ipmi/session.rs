@@ -1,18 +1,20 @@
-//! One authenticated session with a BMC: asks, orders, matches answers.
+//! Sends requests in an authenticated IPMI session, and matches the responses of the baseboard management
+//! controller (BMC) to them.
 //!
-//! An answer counts only if it is authentic, newer than the last one taken, and carries the network function, command and
-//! request number of what was asked; everything else is passed over. A request is repeated under a **new** session
-//! sequence number (the BMC drops an old one as a replay) and the **same** request number (by which a BMC may know it again).
+//! Each packet has two numbers. The *sequence number* protects against replays, so it increases with every
+//! transmission. The *request number* links a response to its request, so a retransmission keeps it. A
+//! response is accepted only if it is authentic, newer than the previous one, and has the network function,
+//! command and request number of the request.
 //!
-//! A question may be repeated freely. A power order may not: a BMC that is busy executes every copy in its queue, one after the
-//! other, and a late copy of an "off" can undo a later "on". So an order that goes unacknowledged is not repeated; a
-//! question follows it instead. Only when that later question is answered is the order taken for lost, and sent again.
+//! Read-only requests are retransmitted on a timer, but power commands are not. A busy BMC executes every
+//! transmission in its queue, and a late duplicate of "off" could undo a later "on". If a power command is
+//! not acknowledged, the session sends a status request after it. A response to that request shows that the
+//! power command or its acknowledgement was lost, and only then is the command sent again.
 //!
-//! A BMC that has restarted knows its sessions no more and says nothing to them. A slow one says nothing either, for a while: OpenBMC
-//! answers what its network daemon knows at once, and passes every other command on over D-Bus. So a session that is silent is tried
-//! by Set Session Privilege Level, which changes nothing there, and the BMC by a knock from outside: see [`Doubt`].
+//! A BMC that has restarted silently ignores its old sessions, which at first looks the same as a slow BMC.
+//! [`LivenessCheck`] distinguishes the two cases.
 //!
-//! Every future here may be dropped at any await: numbers are taken before they are used and never used twice.
+//! All futures here can be dropped at any await point, because each number is reserved before it is sent.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,37 +26,39 @@ use tokio::time::{self, Instant};
 
 use super::crypto::SessionKeys;
 use super::message::{
-    self, BmcAnswer, ChassisControl, CloseSession, GetChassisStatus, REQUEST_SEQUENCE_COUNT,
+    self, BmcResponse, ChassisControl, CloseSession, GetChassisStatus, REQUEST_SEQUENCE_COUNT,
     SetSessionPrivilege,
 };
 use super::ping::BmcPing;
 use super::rakp;
-use super::rmcp::{self, DATAGRAM_LEN_MAX, DiscardReason};
+use super::rmcp::{self, DiscardReason, MAX_DATAGRAM_LEN};
 use super::timeout_diagnosis::IpmiTimeoutDiagnosis;
 use crate::Warrant;
 
-/// How long a request may stay unanswered before it is repeated (or, an order, asked after); doubles.
-const WAIT_FIRST: Duration = Duration::from_millis(200);
-const WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long one command may take at a BMC that speaks with this session meanwhile, or that was as silent to the session before.
-const PATIENCE: Duration = Duration::from_secs(6);
-/// For the session's answers that are on the way when the BMC answers a knock.
-const GRACE: Duration = Duration::from_millis(200);
-/// Copies of one question. A BMC that has not answered so many is stuck, and each copy lengthens its queue.
-const QUESTION_COPIES_MAX: u32 = 6;
-/// Copies of one order, over all sessions of one command. Each but the first follows an answer that shows the one before
-/// as lost, so only a BMC that answers everything but orders gets so many.
+/// The time before an unanswered request is followed up. The time doubles after each attempt.
+const INITIAL_RETRY_TIMEOUT: Duration = Duration::from_millis(200);
+const MAX_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a session may stay silent if there is reason to believe that the BMC is only slow.
+const SLOW_BMC_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long to keep waiting after the BMC has answered a ping, for responses of the session that are still in
+/// transit.
+const PING_GRACE_PERIOD: Duration = Duration::from_millis(200);
+/// How often a read-only request is transmitted. Further transmissions would only lengthen the queue of a BMC
+/// that is stuck.
+const MAX_QUERY_TRANSMISSIONS: u32 = 6;
+/// How often a power command is transmitted, across all sessions of one fence command. Only a BMC that
+/// answers everything except power commands reaches this limit.
 pub(super) const MAX_TRANSMISSIONS: u32 = 8;
-/// A BMC ends a session that has been idle for 60 s (IPMI 2.0 section 6.12.15); past this it may be gone.
-const IDLE_MAX: Duration = Duration::from_secs(50);
-/// Request numbers that late answers may hold before the session is given up. Such a number is not used again in this
-/// session, so a late answer can never be taken for another request's.
-const UNANSWERED_REQUESTS_MAX: u32 = 16;
+/// After this idle time, the session may have expired. A BMC closes a session after 60 s of inactivity (IPMI
+/// 2.0 section 6.12.15).
+const MAX_IDLE_TIME: Duration = Duration::from_secs(50);
+/// The session is abandoned once this many request numbers are reserved for responses that may still arrive.
+const MAX_RESERVED_NUMBERS: u32 = 16;
 
-/// The session is of no use any more; log in again.
+/// The session cannot be used any more, so the caller has to log in again.
 #[derive(Debug)]
 pub(super) enum SessionLostError {
-    /// The BMC is there and does not know the session, or its numbers are used up.
+    /// The BMC is reachable but ignores the session, or the session has run out of numbers.
     Gone,
     Unreachable(io::Error),
 }
@@ -65,89 +69,111 @@ impl From<io::Error> for SessionLostError {
     }
 }
 
-/// An order has no answer.
+/// The reason why a power command has no response.
 #[derive(Debug)]
-pub(super) enum PowerOrderError {
+pub(super) enum PowerCommandError {
     Lost(SessionLostError),
-    /// The order may not be given any more, and the copy that was due has not been sent.
+    /// The warrant expired before a transmission, so that transmission was not sent.
     WarrantExpired,
 }
 
-impl From<SessionLostError> for PowerOrderError {
+impl From<SessionLostError> for PowerCommandError {
     fn from(lost: SessionLostError) -> Self {
         Self::Lost(lost)
     }
 }
 
-impl From<io::Error> for PowerOrderError {
+impl From<io::Error> for PowerCommandError {
     fn from(error: io::Error) -> Self {
         Self::Lost(error.into())
     }
 }
 
-/// What is done beside a request that has no answer yet, to tell a session that is gone from a BMC that is slow.
+/// Determines whether a silent session is lost, or the BMC is only slow.
+///
+/// While a request is unanswered, the check sends a *ping* outside the session, and a *probe* inside it. The
+/// probe is Set Session Privilege Level without a change, which OpenBMC answers immediately even if it is
+/// slow with other commands. If the BMC answers the ping but not the probe, it has lost the session.
 #[derive(Default)]
-struct Doubt {
-    knock: Option<BmcPing>,
-    /// The number of the question by which the session itself is tried, and how many copies of it have no answer.
-    trial: Option<u8>,
-    trials_open: u32,
-    /// The session has answered that question: it stands.
-    answered: bool,
-    /// Since when the BMC is known to answer others, and has not answered this session.
-    passed_over: Option<Instant>,
+struct LivenessCheck {
+    ping: Option<BmcPing>,
+    /// The request number of the probe, once one has been sent.
+    probe_number: Option<u8>,
+    unanswered_probes: u32,
+    /// Whether the BMC has answered a probe, which shows that it knew the session at that time.
+    probe_was_answered: bool,
+    /// The time at which the BMC answered a ping. Any response in the session resets this to `None`.
+    ping_answered_at: Option<Instant>,
 }
 
-impl Doubt {
-    /// When the session is to be given up.
-    fn ends(&self, last_heard: Instant, patient: bool) -> Option<Instant> {
-        let after_the_knock = self.passed_over? + GRACE;
-        Some(if patient || self.answered {
-            after_the_knock.max(last_heard + PATIENCE)
+impl LivenessCheck {
+    /// Returns the time at which the session counts as lost, or `None` while the BMC does not answer pings
+    /// either.
+    fn give_up_at(&self, last_response_at: Instant, uses_longer_timeout: bool) -> Option<Instant> {
+        let end_of_grace_period = self.ping_answered_at? + PING_GRACE_PERIOD;
+        if uses_longer_timeout || self.probe_was_answered {
+            Some(end_of_grace_period.max(last_response_at + SLOW_BMC_TIMEOUT))
         } else {
-            after_the_knock
-        })
+            Some(end_of_grace_period)
+        }
     }
 
-    async fn knocked(&self) {
-        match &self.knock {
-            Some(knock) if self.passed_over.is_none() => knock.wait_for_answer().await,
+    /// Completes when the BMC answers a ping. Never completes if no ping was sent, or one was already
+    /// answered.
+    async fn wait_for_ping_response(&self) {
+        match &self.ping {
+            Some(ping) if self.ping_answered_at.is_none() => ping.wait_for_response().await,
             Some(_) | None => std::future::pending().await,
+        }
+    }
+
+    /// Records a response that has arrived in the session.
+    fn note_response(&mut self, response: &BmcResponse) {
+        self.ping_answered_at = None;
+        if let Some(number) = self.probe_number
+            && response.is_response_to(&SetSessionPrivilege::KEEP_CURRENT.into(), number)
+        {
+            self.unanswered_probes = self.unanswered_probes.saturating_sub(1);
+            self.probe_was_answered = true;
         }
     }
 }
 
-/// A power order on its way: how many copies, and when the last.
+/// Counts the transmissions of one power command.
 #[derive(Debug)]
-pub(super) struct OrderTransmissions {
-    /// Sent and not known to be dead.
+pub(super) struct Transmissions {
+    /// The number of transmissions that may still take effect.
     pub(super) in_flight: u32,
     pub(super) last_sent_at: Instant,
-    /// How many this command may still send.
+    /// The number of further transmissions that are allowed.
     pub(super) remaining: u32,
 }
 
+/// An authenticated and encrypted session with a BMC. IPMI calls the client the "console".
 pub(super) struct IpmiSession {
     socket: UdpSocket,
     address: SocketAddr,
     keys: SessionKeys,
-    console_session: u32,
-    bmc_session: u32,
+    console_session_id: u32,
+    bmc_session_id: u32,
     next_sequence: u32,
-    last_taken: Option<u32>,
-    next_request: u8,
-    /// One bit for each request number that an answer may still come for: never answered, or sent more than once.
-    open_numbers: u64,
-    /// The last request went unanswered for a while: knock with the next one at once.
-    suspect: bool,
-    last_heard: Instant,
-    /// The one before it was given up during the same command, and may have been slow.
+    last_received_sequence: Option<u32>,
+    next_request_number: u8,
+    /// One bit for each request number for which a response may still arrive. These numbers are not reused,
+    /// so a late response cannot be mistaken for that of another request.
+    reserved_numbers: u64,
+    /// Whether the session has been silent or idle for so long that a liveness check accompanies the next
+    /// request.
+    may_be_lost: bool,
+    last_response_at: Instant,
+    /// Whether to wait for [`SLOW_BMC_TIMEOUT`] before giving up. The driver sets this if it has just
+    /// abandoned another session, because the BMC may only be slow.
     pub(super) uses_longer_timeout: bool,
-    /// The logical unit to which questions about sensors go.
+    /// The logical unit to which sensor requests are addressed.
     pub(super) sensor_lun: u8,
-    /// Whether nobody needs to tell the BMC that we are leaving.
-    closed: bool,
-    /// The GUID in RAKP message 2.
+    /// Whether the BMC has confirmed that the session is closed.
+    is_closed: bool,
+    /// The GUID that the BMC sent during the login.
     pub(super) login_guid: [u8; 16],
 }
 
@@ -156,115 +182,123 @@ impl IpmiSession {
         socket: UdpSocket,
         address: SocketAddr,
         keys: SessionKeys,
-        console_session: u32,
-        bmc_session: u32,
+        console_session_id: u32,
+        bmc_session_id: u32,
         login_guid: [u8; 16],
     ) -> Self {
         Self {
             socket,
             address,
             keys,
-            console_session,
-            bmc_session,
+            console_session_id,
+            bmc_session_id,
             next_sequence: 1,
-            last_taken: None,
-            next_request: 0,
-            open_numbers: 0,
-            suspect: false,
-            last_heard: Instant::now(),
+            last_received_sequence: None,
+            next_request_number: 0,
+            reserved_numbers: 0,
+            may_be_lost: false,
+            last_response_at: Instant::now(),
             uses_longer_timeout: false,
             sensor_lun: 0,
-            closed: false,
+            is_closed: false,
             login_guid,
         }
     }
 
-    /// Asks something harmless, as often as it takes.
+    /// Sends a read-only request, and retransmits it until the response arrives. The caller enforces the
+    /// deadline.
     pub(super) async fn query(
         &mut self,
-        question: Message,
-        trouble: &mut IpmiTimeoutDiagnosis,
-    ) -> Result<BmcAnswer, SessionLostError> {
-        let request = self.allocate_request_number()?;
-        let mut doubt = Doubt::default();
-        let mut wait = WAIT_FIRST;
-        let mut copies = 0;
+        request: Message,
+        diagnosis: &mut IpmiTimeoutDiagnosis,
+    ) -> Result<BmcResponse, SessionLostError> {
+        let number = self.allocate_request_number()?;
+        let mut liveness = LivenessCheck::default();
+        let mut timeout = INITIAL_RETRY_TIMEOUT;
+        let mut transmissions = 0;
         loop {
-            if copies < QUESTION_COPIES_MAX {
-                self.send(&question, request).await?;
-                copies += 1;
+            if transmissions < MAX_QUERY_TRANSMISSIONS {
+                self.send(&request, number).await?;
+                transmissions += 1;
             }
-            if copies > 1 || self.suspect {
-                self.suspect = true;
-                self.doubt(&mut doubt).await?;
+            if transmissions > 1 || self.may_be_lost {
+                self.may_be_lost = true;
+                self.send_probe_and_ping(&mut liveness).await?;
             }
-            let until = Instant::now() + wait;
-            while let Some(answer) = self.hear(&mut doubt, until, trouble).await? {
-                if answer.is_answer_to(&question, request) {
-                    self.note_answered(request, copies);
-                    self.tried(&doubt);
-                    return Ok(answer);
+            let retry_at = Instant::now() + timeout;
+            while let Some(response) = self.receive(&mut liveness, retry_at, diagnosis).await? {
+                if response.is_response_to(&request, number) {
+                    self.finish_request(number, transmissions);
+                    self.finish_liveness_check(&liveness);
+                    return Ok(response);
                 }
             }
-            wait = (wait * 2).min(WAIT_MAX);
+            timeout = (timeout * 2).min(MAX_RETRY_TIMEOUT);
         }
     }
 
-    /// Sends a power order. See the module's header for when it sends a second copy.
-    pub(super) async fn send_order(
+    /// Sends a power command and waits for its response. The command is retransmitted only after the BMC has
+    /// answered a status request that was sent later.
+    pub(super) async fn send_power_command(
         &mut self,
         control: ChassisControl,
         warrant: &Warrant,
-        copies: &mut OrderTransmissions,
-        trouble: &mut IpmiTimeoutDiagnosis,
-    ) -> Result<BmcAnswer, PowerOrderError> {
-        let order = Message::from(control);
-        let request = self.allocate_request_number()?;
-        let out_before = copies.in_flight;
-        self.transmit_order(&order, request, warrant, copies).await?;
-        let question = Message::from(GetChassisStatus);
-        let mut lost_copies = 0u32;
-        let mut asked = None;
-        let mut doubt = Doubt::default();
-        let mut wait = WAIT_FIRST;
+        transmissions: &mut Transmissions,
+        diagnosis: &mut IpmiTimeoutDiagnosis,
+    ) -> Result<BmcResponse, PowerCommandError> {
+        let command = Message::from(control);
+        let command_number = self.allocate_request_number()?;
+        let in_flight_before = transmissions.in_flight;
+        self.transmit_power_command(&command, command_number, warrant, transmissions).await?;
+
+        let status_request = Message::from(GetChassisStatus);
+        let mut status_number = None;
+        let mut retransmissions = 0u32;
+        let mut liveness = LivenessCheck::default();
+        let mut timeout = INITIAL_RETRY_TIMEOUT;
         loop {
-            if self.suspect {
-                self.doubt(&mut doubt).await?;
+            if self.may_be_lost {
+                self.send_probe_and_ping(&mut liveness).await?;
             }
-            let until = Instant::now() + wait;
-            let mut lost = false;
-            while let Some(answer) = self.hear(&mut doubt, until, trouble).await? {
-                if answer.is_answer_to(&order, request) {
-                    self.note_answered(request, copies.in_flight.saturating_sub(out_before));
-                    self.tried(&doubt);
-                    return Ok(answer);
+            let retry_at = Instant::now() + timeout;
+            let mut status_was_answered = false;
+            while let Some(response) = self.receive(&mut liveness, retry_at, diagnosis).await? {
+                if response.is_response_to(&command, command_number) {
+                    self.finish_request(
+                        command_number,
+                        transmissions.in_flight.saturating_sub(in_flight_before),
+                    );
+                    self.finish_liveness_check(&liveness);
+                    return Ok(response);
                 }
-                if asked.is_some_and(|asked| answer.is_answer_to(&question, asked)) {
-                    lost = true;
+                if status_number.is_some_and(|number| response.is_response_to(&status_request, number)) {
+                    status_was_answered = true;
                     break;
                 }
             }
-            if lost {
-                // The later question was answered, so the BMC has nothing of the order in its queue before it: the order,
-                // or its answer, was lost on the way.
-                asked = None;
-                self.tried(&doubt);
-                doubt = Doubt::default();
-                self.suspect = false;
-                self.transmit_order(&order, request, warrant, copies).await?;
-                // A BMC that answers out of turn has it, and is slow: a network loses one, and rarely the next.
-                lost_copies += 1;
-                wait = WAIT_FIRST.saturating_mul(1 << (lost_copies - 1).min(8)).min(WAIT_MAX);
+            if status_was_answered {
+                // The status request was queued after the power command, so the command is not waiting in the
+                // BMC. Either the command or its response was lost.
+                status_number = None;
+                self.finish_liveness_check(&liveness);
+                liveness = LivenessCheck::default();
+                self.may_be_lost = false;
+                self.transmit_power_command(&command, command_number, warrant, transmissions).await?;
+                // Back off, because repeated losses are more likely to be a slow BMC that answers out of
+                // order.
+                timeout =
+                    INITIAL_RETRY_TIMEOUT.saturating_mul(1 << retransmissions.min(8)).min(MAX_RETRY_TIMEOUT);
+                retransmissions += 1;
                 continue;
             }
-            self.suspect = true;
-            let number = match asked {
+            self.may_be_lost = true;
+            let number = match status_number {
                 Some(number) => number,
                 None => self.allocate_request_number()?,
             };
-            asked = Some(number);
-            self.send(&question, number).await?;
-            wait = (wait * 2).min(WAIT_MAX);
+            status_number = Some(number);
+            self.send(&status_request, number).await?;
+            timeout = (timeout * 2).min(MAX_RETRY_TIMEOUT);
         }
     }
 
@@ -272,171 +306,178 @@ impl IpmiSession {
         &self.socket
     }
 
-    /// Closes the session and waits until the BMC has said so: nothing sent before can have an effect after that.
+    /// Closes the session and waits for the BMC's confirmation. After that, no earlier request of this
+    /// session can take effect.
     pub(super) async fn close(
         mut self,
-        trouble: &mut IpmiTimeoutDiagnosis,
-    ) -> Result<BmcAnswer, SessionLostError> {
-        let answer = self.query(CloseSession(self.bmc_session).into(), trouble).await?;
-        self.closed = true;
-        Ok(answer)
+        diagnosis: &mut IpmiTimeoutDiagnosis,
+    ) -> Result<BmcResponse, SessionLostError> {
+        let response = self.query(CloseSession(self.bmc_session_id).into(), diagnosis).await?;
+        self.is_closed = true;
+        Ok(response)
     }
 
-    async fn transmit_order(
+    /// Transmits a power command once, unless it has already reached its limit of transmissions.
+    async fn transmit_power_command(
         &mut self,
-        order: &Message,
-        request: u8,
+        command: &Message,
+        number: u8,
         warrant: &Warrant,
-        copies: &mut OrderTransmissions,
-    ) -> Result<(), PowerOrderError> {
-        if copies.remaining == 0 {
+        transmissions: &mut Transmissions,
+    ) -> Result<(), PowerCommandError> {
+        if transmissions.remaining == 0 {
             return Ok(());
         }
-        let datagram = self.seal_request(order, request).ok_or(SessionLostError::Gone)?;
+        let datagram = self.seal_request(command, number).ok_or(SessionLostError::Gone)?;
         loop {
-            // SAFE-2: looked at for each copy, with nothing that waits between this and the send.
+            // SAFE-2: the warrant is checked for each transmission, and there is no await point between the
+            // check and the send.
             if !warrant.permit_send() {
-                return Err(PowerOrderError::WarrantExpired);
+                return Err(PowerCommandError::WarrantExpired);
             }
             let sent = self.socket.try_send(&datagram);
             if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
                 self.socket.writable().await?;
                 continue;
             }
-            // Counted even if the system reports an error: one copy too many is counted, never one too few.
-            copies.remaining -= 1;
-            copies.in_flight = copies.in_flight.saturating_add(1);
-            copies.last_sent_at = Instant::now();
+            // Count the transmission even if the send has failed, because overestimating is the safe error.
+            transmissions.remaining -= 1;
+            transmissions.in_flight = transmissions.in_flight.saturating_add(1);
+            transmissions.last_sent_at = Instant::now();
             sent?;
             return Ok(());
         }
     }
 
-    async fn send(&mut self, message: &Message, request: u8) -> Result<(), SessionLostError> {
-        let datagram = self.seal_request(message, request).ok_or(SessionLostError::Gone)?;
+    async fn send(&mut self, message: &Message, number: u8) -> Result<(), SessionLostError> {
+        let datagram = self.seal_request(message, number).ok_or(SessionLostError::Gone)?;
         self.socket.send(&datagram).await?;
         Ok(())
     }
 
-    /// The datagram of the next session sequence number; none once they are used up.
-    fn seal_request(&mut self, message: &Message, request: u8) -> Option<Vec<u8>> {
+    /// Builds the datagram for `message` with the next sequence number. Returns `None` if the sequence
+    /// numbers are exhausted, or no random bytes are available.
+    fn seal_request(&mut self, message: &Message, number: u8) -> Option<Vec<u8>> {
         let sequence = self.next_sequence;
         self.next_sequence = sequence.checked_add(1)?;
         let iv = rakp::random_bytes().ok()?;
         let lun = if message.netfn() == NetFn::SensorEvent { self.sensor_lun } else { 0 };
-        let bytes = message::encode_for_lun(lun, message, request);
-        Some(rmcp::seal(&self.keys, self.bmc_session, sequence, *iv, &bytes))
+        let bytes = message::encode_for_lun(lun, message, number);
+        Some(rmcp::seal(&self.keys, self.bmc_session_id, sequence, *iv, &bytes))
     }
 
-    /// Tries the session and the BMC once more.
-    async fn doubt(&mut self, doubt: &mut Doubt) -> Result<(), SessionLostError> {
-        let number = match doubt.trial {
+    async fn send_probe_and_ping(&mut self, liveness: &mut LivenessCheck) -> Result<(), SessionLostError> {
+        let number = match liveness.probe_number {
             Some(number) => number,
             None => self.allocate_request_number()?,
         };
-        doubt.trial = Some(number);
-        doubt.trials_open += 1;
+        liveness.probe_number = Some(number);
+        liveness.unanswered_probes += 1;
         self.send(&SetSessionPrivilege::KEEP_CURRENT.into(), number).await?;
-        let knock = match &doubt.knock {
-            Some(knock) => knock,
-            None => doubt.knock.insert(BmcPing::new(self.address).await?),
+        let ping = match &liveness.ping {
+            Some(ping) => ping,
+            None => liveness.ping.insert(BmcPing::new(self.address).await?),
         };
-        Ok(knock.send().await?)
+        Ok(ping.send().await?)
     }
 
-    /// The next answer of this session; `None` at `until`.
-    async fn hear(
+    /// Returns the next valid response in this session, or `None` if none arrives before `deadline`. Fails if
+    /// the liveness check concludes that the session is lost.
+    async fn receive(
         &mut self,
-        doubt: &mut Doubt,
-        until: Instant,
-        trouble: &mut IpmiTimeoutDiagnosis,
-    ) -> Result<Option<BmcAnswer>, SessionLostError> {
-        let mut buffer = [0; DATAGRAM_LEN_MAX + 1];
+        liveness: &mut LivenessCheck,
+        deadline: Instant,
+        diagnosis: &mut IpmiTimeoutDiagnosis,
+    ) -> Result<Option<BmcResponse>, SessionLostError> {
+        let mut buffer = [0; MAX_DATAGRAM_LEN + 1];
         loop {
-            let gone = doubt.ends(self.last_heard, self.uses_longer_timeout);
-            let received = tokio::select! {
-                // In this order: a BMC that takes datagrams one by one has answered the session's first.
+            let give_up_at = liveness.give_up_at(self.last_response_at, self.uses_longer_timeout);
+            let wake_at = give_up_at.map_or(deadline, |give_up_at| give_up_at.min(deadline));
+            let len = tokio::select! {
+                // Poll the session first. The ping was sent last, so a response in the session precedes the
+                // ping's.
                 biased;
                 received = self.socket.recv(&mut buffer) => received?,
-                () = doubt.knocked() => {
-                    doubt.passed_over = Some(Instant::now());
+                () = liveness.wait_for_ping_response() => {
+                    liveness.ping_answered_at = Some(Instant::now());
                     continue;
                 }
-                () = time::sleep_until(gone.map_or(until, |gone| gone.min(until))) => {
-                    return if gone.is_some_and(|gone| gone <= Instant::now()) { Err(SessionLostError::Gone) } else { Ok(None) };
+                () = time::sleep_until(wake_at) => {
+                    if give_up_at.is_some_and(|give_up_at| give_up_at <= Instant::now()) {
+                        return Err(SessionLostError::Gone);
+                    }
+                    return Ok(None);
                 }
             };
-            match self.unseal_answer(buffer.get(..received).unwrap_or_default()) {
-                Ok(answer) => {
-                    doubt.passed_over = None;
-                    if doubt.trial.is_some_and(|trial| {
-                        answer.is_answer_to(&SetSessionPrivilege::KEEP_CURRENT.into(), trial)
-                    }) {
-                        doubt.trials_open = doubt.trials_open.saturating_sub(1);
-                        doubt.answered = true;
-                    }
-                    return Ok(Some(answer));
+            match self.unseal_response(buffer.get(..len).unwrap_or_default()) {
+                Ok(response) => {
+                    liveness.note_response(&response);
+                    return Ok(Some(response));
                 }
-                Err(ignored) => trouble.note_discarded(ignored),
+                Err(reason) => diagnosis.note_discarded(reason),
             }
         }
     }
 
-    /// SAFE-4: a reading counts only if this BMC made it for this session and after everything taken before.
-    fn unseal_answer(&mut self, datagram: &[u8]) -> Result<BmcAnswer, DiscardReason> {
-        let (sequence, bytes) = rmcp::unseal(&self.keys, self.console_session, datagram)?;
-        if self.last_taken.is_some_and(|last| sequence <= last) {
+    /// Authenticates and decodes a datagram. SAFE-4: a response counts only if it belongs to this session and
+    /// is newer than every earlier one, so an old "off" reading cannot be replayed.
+    fn unseal_response(&mut self, datagram: &[u8]) -> Result<BmcResponse, DiscardReason> {
+        let (sequence, bytes) = rmcp::unseal(&self.keys, self.console_session_id, datagram)?;
+        if self.last_received_sequence.is_some_and(|last| sequence <= last) {
             return Err(DiscardReason::Replayed);
         }
-        self.last_taken = Some(sequence);
-        self.last_heard = Instant::now();
-        let answer = message::decode(&bytes)?;
-        Ok(answer)
+        self.last_received_sequence = Some(sequence);
+        self.last_response_at = Instant::now();
+        message::decode(&bytes)
     }
 
-    /// A request number that no late answer can carry.
+    /// Reserves a request number that no outstanding response can have.
     fn allocate_request_number(&mut self) -> Result<u8, SessionLostError> {
-        if self.open_numbers.count_ones() >= UNANSWERED_REQUESTS_MAX {
+        if self.reserved_numbers.count_ones() >= MAX_RESERVED_NUMBERS {
             return Err(SessionLostError::Gone);
         }
-        self.suspect |= self.last_heard.elapsed() >= IDLE_MAX;
+        self.may_be_lost |= self.last_response_at.elapsed() >= MAX_IDLE_TIME;
         for _ in 0..REQUEST_SEQUENCE_COUNT {
-            let request = self.next_request;
-            self.next_request = (request + 1) % REQUEST_SEQUENCE_COUNT;
-            if self.open_numbers & bit(request) == 0 {
-                self.open_numbers |= bit(request);
-                return Ok(request);
+            let number = self.next_request_number;
+            self.next_request_number = (number + 1) % REQUEST_SEQUENCE_COUNT;
+            if self.reserved_numbers & number_bit(number) == 0 {
+                self.reserved_numbers |= number_bit(number);
+                return Ok(number);
             }
         }
         Err(SessionLostError::Gone)
     }
 
-    /// The doubt is over; its number may be used again if no answer of it is on the way.
-    fn tried(&mut self, doubt: &Doubt) {
-        if let (Some(trial), 0) = (doubt.trial, doubt.trials_open) {
-            self.open_numbers &= !bit(trial);
+    /// Releases the probe's request number, unless a response to a probe may still arrive.
+    fn finish_liveness_check(&mut self, liveness: &LivenessCheck) {
+        if let Some(number) = liveness.probe_number
+            && liveness.unanswered_probes == 0
+        {
+            self.reserved_numbers &= !number_bit(number);
         }
     }
 
-    /// `request` has its answer; of more copies than one, another answer may follow.
-    fn note_answered(&mut self, request: u8, copies: u32) {
-        self.suspect = false;
-        if copies <= 1 {
-            self.open_numbers &= !bit(request);
+    /// Records that a request was answered. If the request was transmitted more than once, another response
+    /// may follow, so its number stays reserved.
+    fn finish_request(&mut self, number: u8, transmissions: u32) {
+        self.may_be_lost = false;
+        if transmissions <= 1 {
+            self.reserved_numbers &= !number_bit(number);
         }
     }
 }
 
-const fn bit(request: u8) -> u64 {
-    1 << (request % REQUEST_SEQUENCE_COUNT)
+const fn number_bit(number: u8) -> u64 {
+    1 << (number % REQUEST_SEQUENCE_COUNT)
 }
 
 impl Drop for IpmiSession {
-    /// Best effort, one datagram: BMCs have few session slots, and keep a forgotten one for a minute.
+    /// Sends Close Session once, without waiting for a response. A BMC has only a few session slots, and
+    /// keeps an abandoned session for a minute.
     fn drop(&mut self) {
-        if !self.closed
+        if !self.is_closed
             && let Some(datagram) =
-                self.seal_request(&CloseSession(self.bmc_session).into(), self.next_request)
+                self.seal_request(&CloseSession(self.bmc_session_id).into(), self.next_request_number)
         {
             let _ = self.socket.try_send(&datagram);
         }

@@ -1,4 +1,5 @@
-//! What went wrong during one command that then ran out of time: the difference between a silent BMC and a babbling one.
+//! Collects evidence during an IPMI command, so that a timeout can be reported with its likely cause: invalid
+//! packets, a wrong user name, an unreachable BMC, or no response at all.
 
 use std::time::Duration;
 
@@ -8,68 +9,69 @@ use palisade_os::time::duration_ms;
 use super::login::LoginStep;
 use super::rmcp::DiscardReason;
 
-/// After so many logins that stop right after the user's name, the network's losses do not explain it.
-const NAMES_IGNORED_MIN: u32 = 3;
+/// If this many logins get no response to the user name, packet loss is an unlikely explanation.
+const MIN_UNANSWERED_USER_NAMES: u32 = 3;
 
+/// The problems that were observed during one command.
 #[derive(Debug, Default)]
 pub(super) struct IpmiTimeoutDiagnosis {
-    garbage: u32,
-    last_garbage: &'static str,
-    /// Logins that got as far as the user's name, if none got further.
-    names_ignored: u32,
-    name_answered: bool,
-    unreachable: Option<String>,
+    invalid_packets: u32,
+    last_problem: &'static str,
+    /// The number of logins that have reached the step that sends the user name.
+    user_names_sent: u32,
+    user_name_was_answered: bool,
+    unreachable_error: Option<String>,
 }
 
 impl IpmiTimeoutDiagnosis {
-    /// A datagram was passed over.
-    pub(super) fn note_discarded(&mut self, ignored: DiscardReason) {
-        match ignored {
-            DiscardReason::Garbage(why) => {
-                self.garbage = self.garbage.saturating_add(1);
-                self.last_garbage = why;
+    /// Records that a received datagram was discarded.
+    pub(super) fn note_discarded(&mut self, reason: DiscardReason) {
+        match reason {
+            DiscardReason::Invalid(problem) => {
+                self.invalid_packets = self.invalid_packets.saturating_add(1);
+                self.last_problem = problem;
             }
-            // Late and doubled datagrams are how UDP is, and say nothing about the BMC.
-            DiscardReason::NotOurs | DiscardReason::Replayed => {}
+            // Late and duplicated datagrams are normal with UDP, and do not indicate a problem.
+            DiscardReason::Unrelated | DiscardReason::Replayed => {}
         }
     }
 
-    /// A step of a login went out.
-    pub(super) fn note_step_sent(&mut self, at: LoginStep) {
-        if at == LoginStep::RakpMessage2 {
-            self.names_ignored = self.names_ignored.saturating_add(1);
+    /// Records that the request for a login step was sent.
+    pub(super) fn note_step_sent(&mut self, step: LoginStep) {
+        if step == LoginStep::RakpMessage2 {
+            self.user_names_sent = self.user_names_sent.saturating_add(1);
         }
     }
 
-    /// A step of a login was answered.
-    pub(super) fn note_step_answered(&mut self, at: LoginStep) {
-        self.name_answered |= at == LoginStep::RakpMessage2;
+    /// Records that the BMC has answered a login step.
+    pub(super) fn note_step_answered(&mut self, step: LoginStep) {
+        self.user_name_was_answered |= step == LoginStep::RakpMessage2;
     }
 
     pub(super) fn note_unreachable(&mut self, error: &std::io::Error) {
-        self.unreachable = Some(error.to_string());
+        self.unreachable_error = Some(error.to_string());
     }
 
-    /// The name of a command's end at its deadline.
+    /// Returns the error for a command that has timed out after `waited`.
     pub(super) fn to_device_error(&self, waited: Duration) -> DeviceError {
         let waited_ms = duration_ms(waited);
-        if self.garbage > 0 {
-            let (count, last) = (self.garbage, self.last_garbage);
+        if self.invalid_packets > 0 {
+            let Self { invalid_packets, last_problem, .. } = self;
             let detail = format!(
-                "the BMC sent {count} invalid packets within {waited_ms} ms. The last problem: {last}"
+                "the BMC sent {invalid_packets} invalid packets within {waited_ms} ms. The last problem: {last_problem}"
             );
             return DeviceError::MalformedResponse { detail };
         }
-        if self.names_ignored >= NAMES_IGNORED_MIN && !self.name_answered {
-            // Not a refused login, which would have the next order wait: silence may be slowness as well.
+        if self.user_names_sent >= MIN_UNANSWERED_USER_NAMES && !self.user_name_was_answered {
+            // `LoginRefused` would delay later commands, which is wrong if the BMC is only slow.
             let detail = format!(
                 "the BMC did not answer after it had received the user name ({} attempts in {waited_ms} ms). \
                  The user name is wrong, or the BMC is slow",
-                self.names_ignored
+                self.user_names_sent
             );
             return DeviceError::MalformedResponse { detail };
         }
-        match &self.unreachable {
+        match &self.unreachable_error {
             Some(error) => DeviceError::Unreachable { error: error.clone() },
             None => DeviceError::NoAnswer { waited_ms },
         }
@@ -81,21 +83,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_named_after_what_was_heard() {
+    fn a_timeout_is_reported_with_its_likely_cause() {
         let waited = Duration::from_millis(250);
-        let mut trouble = IpmiTimeoutDiagnosis::default();
-        assert_eq!(trouble.to_device_error(waited), DeviceError::NoAnswer { waited_ms: 250 });
-        trouble.note_discarded(DiscardReason::Replayed);
-        trouble.note_discarded(DiscardReason::NotOurs);
-        assert_eq!(trouble.to_device_error(waited), DeviceError::NoAnswer { waited_ms: 250 });
-        (0..NAMES_IGNORED_MIN).for_each(|_| trouble.note_step_sent(LoginStep::RakpMessage2));
+        let mut diagnosis = IpmiTimeoutDiagnosis::default();
+        assert_eq!(diagnosis.to_device_error(waited), DeviceError::NoAnswer { waited_ms: 250 });
+        diagnosis.note_discarded(DiscardReason::Replayed);
+        diagnosis.note_discarded(DiscardReason::Unrelated);
+        assert_eq!(diagnosis.to_device_error(waited), DeviceError::NoAnswer { waited_ms: 250 });
+        for _ in 0..MIN_UNANSWERED_USER_NAMES {
+            diagnosis.note_step_sent(LoginStep::RakpMessage2);
+        }
         assert!(
-            trouble
+            diagnosis
                 .to_device_error(waited)
                 .to_string()
                 .contains("The user name is wrong, or the BMC is slow")
         );
-        trouble.note_discarded(DiscardReason::Garbage("checksum"));
-        assert!(matches!(trouble.to_device_error(waited), DeviceError::MalformedResponse { .. }));
+        diagnosis.note_discarded(DiscardReason::Invalid("checksum"));
+        assert!(matches!(diagnosis.to_device_error(waited), DeviceError::MalformedResponse { .. }));
     }
 }

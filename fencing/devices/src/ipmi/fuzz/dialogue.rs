@@ -1,4 +1,6 @@
-//! Whole dialogues: the driver against a BMC that follows the bytes, over loopback and in simulated time.
+//! Fuzzes complete IPMI sessions. The real driver runs a series of commands against a simulated BMC, over the
+//! loopback interface and in simulated time. The fuzzer's input chooses both the commands and the BMC's
+//! behaviour.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -15,22 +17,25 @@ use super::bmc::{BmcTranscript, GUID, PASSWORD, ScriptedBmc, USER};
 use crate::configured::configured;
 use crate::{FenceDriver, Secret, Warrant};
 
-/// Commands of one dialogue.
-const COMMANDS_MAX: usize = 6;
-/// Of one command, in simulated time: room for several logins and every repetition.
-const DEADLINE: Duration = Duration::from_secs(5);
-/// A BMC that is busy is ordered again this often at most.
-const BUSY_MAX: usize = 3;
+/// The number of commands in one run.
+const COMMAND_COUNT: usize = 6;
+/// The time limit for one command, which allows for several logins and all retransmissions.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the driver may repeat a power command because the BMC is busy.
+const MAX_BUSY_RETRIES: usize = 3;
 
-/// Whatever a BMC says: a command ends by its deadline, no reading is believed that the BMC did not give in this command under
-/// the session's seal, no power order goes to a BMC with another GUID, and orders are copied a bounded number of times.
+/// Checks that, whatever the BMC does:
+/// - every command ends by its deadline,
+/// - the driver reports only power states that the BMC has sent in an authenticated response,
+/// - no power command goes to a BMC with another GUID, and
+/// - the number of retransmissions is bounded.
 ///
 /// # Panics
-/// If not.
+/// Panics if one of these properties is violated.
 pub fn ipmi_dialogue(bytes: &[u8]) {
     let mut bytes = FuzzInput::new(bytes);
     let setup = bytes.read_u8();
-    let commands: [u8; COMMANDS_MAX] = bytes.read_array();
+    let commands: [u8; COMMAND_COUNT] = bytes.read_array();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
     runtime.expect("no runtime").block_on(async {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("no socket");
@@ -45,12 +50,12 @@ pub fn ipmi_dialogue(bytes: &[u8]) {
         );
         let DeviceKind::Ipmi(settings) = configured("ipmi", &settings) else { unreachable!() };
         let config = IpmiConfig::new(settings, Secret::new(PASSWORD.to_vec()), None);
-        let mut device = IpmiDriver::new(config.expect("a sound configuration"));
+        let mut driver = IpmiDriver::new(config.expect("a sound configuration"));
         tokio::select! {
-            // In this order, always: a run repeats exactly.
+            // A fixed polling order makes each run reproducible.
             biased;
             () = serve(&socket, &bmc) => {}
-            () = converse(&mut device, &commands, &bmc) => {}
+            () = run_commands(&mut driver, &commands, &bmc) => {}
         }
     });
 }
@@ -58,16 +63,16 @@ pub fn ipmi_dialogue(bytes: &[u8]) {
 async fn serve(socket: &UdpSocket, bmc: &RefCell<ScriptedBmc<'_>>) {
     let mut buffer = [0; 1024];
     while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-        let answers = bmc.borrow_mut().handle_datagram(&buffer[..len]);
-        for answer in answers {
-            // A console that is gone is none of the BMC's business.
-            let _ = socket.send_to(&answer, from).await;
+        let responses = bmc.borrow_mut().handle_datagram(&buffer[..len]);
+        for response in responses {
+            // The driver may already have closed this socket, which does not matter to the BMC.
+            let _ = socket.send_to(&response, from).await;
         }
     }
 }
 
-async fn converse(device: &mut IpmiDriver, commands: &[u8], bmc: &RefCell<ScriptedBmc<'_>>) {
-    let mut just_read = None;
+async fn run_commands(driver: &mut IpmiDriver, commands: &[u8], bmc: &RefCell<ScriptedBmc<'_>>) {
+    let mut previous_reading = None;
     for command in commands {
         let command = match command % 4 {
             0 => DeviceCommand::Off,
@@ -76,63 +81,65 @@ async fn converse(device: &mut IpmiDriver, commands: &[u8], bmc: &RefCell<Script
             _ => DeviceCommand::On,
         };
         bmc.borrow_mut().transcript = BmcTranscript::default();
-        let began = Instant::now();
-        let result = device.run(command, Warrant::from(began + DEADLINE)).await;
-        let took = began.elapsed();
-        // The BMC has its turn at what was sent last.
+        let started = Instant::now();
+        let result = driver.run(command, Warrant::from(started + COMMAND_TIMEOUT)).await;
+        let elapsed = started.elapsed();
+        // Let the BMC process the last datagram that the driver has sent.
         tokio::task::yield_now().await;
-        assert!(took <= DEADLINE + Duration::from_millis(1), "{command:?} took {took:?}");
-        judge(command, &result, just_read, &bmc.borrow());
-        just_read = if let Ok(DeviceResponse::Reading(power)) = result { Some(power) } else { None };
+        assert!(elapsed <= COMMAND_TIMEOUT + Duration::from_millis(1), "{command:?} took {elapsed:?}");
+        check_result(command, &result, previous_reading, &bmc.borrow());
+        previous_reading = if let Ok(DeviceResponse::Reading(power)) = result { Some(power) } else { None };
     }
-    device.close(Instant::now() + DEADLINE).await;
+    driver.close(Instant::now() + COMMAND_TIMEOUT).await;
 }
 
-/// `just_read` is the result of the previous command. It may explain a refusal, after which the ladder reads the power anew.
-fn judge(
+/// Compares the driver's result with the BMC's transcript. `previous_reading` is the result of the previous
+/// command, from which the driver may conclude that the power is already in the wanted state.
+fn check_result(
     command: DeviceCommand,
     result: &Result<DeviceResponse, DeviceError>,
-    just_read: Option<DeviceReading>,
+    previous_reading: Option<DeviceReading>,
     bmc: &ScriptedBmc<'_>,
 ) {
-    let (told, on) = (&bmc.transcript, command == DeviceCommand::On);
-    let wanted = if on { DeviceReading::On } else { DeviceReading::Off };
+    let transcript = &bmc.transcript;
+    let is_on = command == DeviceCommand::On;
+    let wanted = if is_on { DeviceReading::On } else { DeviceReading::Off };
     assert!(
-        bmc.has_sent_guid || told.received_orders.is_empty(),
+        bmc.has_sent_guid || transcript.received_commands.is_empty(),
         "SAFE-4: a power command was sent to a BMC that had not proven its GUID"
     );
     assert!(
-        told.received_orders.len() <= MAX_TRANSMISSIONS as usize + BUSY_MAX,
+        transcript.received_commands.len() <= MAX_TRANSMISSIONS as usize + MAX_BUSY_RETRIES,
         "the power command was sent {} times",
-        told.received_orders.len()
+        transcript.received_commands.len()
     );
     match command {
         DeviceCommand::Off | DeviceCommand::On => {
-            assert!(told.received_orders.iter().all(|ordered| *ordered == on))
+            assert!(transcript.received_commands.iter().all(|received_on| *received_on == is_on))
         }
         DeviceCommand::Read | DeviceCommand::VerifyPath => assert!(
-            told.received_orders.is_empty(),
+            transcript.received_commands.is_empty(),
             "a power command was sent, although only the power state was requested"
         ),
     }
     match result {
         Ok(DeviceResponse::Acknowledged) => assert!(
-            told.acknowledged_orders.contains(&on),
+            transcript.acknowledged_commands.contains(&is_on),
             "the driver reported an acknowledgement that the BMC has not sent"
         ),
         Ok(DeviceResponse::AlreadyInState) => assert!(
-            told.readings.contains(&wanted) || just_read == Some(wanted),
+            transcript.readings.contains(&wanted) || previous_reading == Some(wanted),
             "SAFE-4: the driver reported a power state that the BMC has not sent"
         ),
         Ok(DeviceResponse::Reading(DeviceReading::Unknown)) => {}
         Ok(DeviceResponse::Reading(power)) => assert!(
-            told.readings.contains(power),
+            transcript.readings.contains(power),
             "SAFE-4: the driver reported the power state {power:?}, which the BMC has not sent"
         ),
-        Ok(DeviceResponse::PathVerified(proven)) => {
-            assert!(bmc.has_sent_guid && proven.may_fence);
-            assert_eq!(proven.identity.0, "a1".repeat(16));
+        Ok(DeviceResponse::PathVerified(path)) => {
+            assert!(bmc.has_sent_guid && path.may_fence);
+            assert_eq!(path.identity.0, "a1".repeat(16));
         }
-        Err(failure) => assert_printable(failure),
+        Err(error) => assert_printable(error),
     }
 }
