@@ -1,7 +1,11 @@
-//! The device: commands to one system of one Redfish service.
+//! Implements the fence commands for one `ComputerSystem` of a Redfish service.
 //!
-//! Each order directly follows a reading of the system, so that it goes to the system that the configuration names (SAFE-4). That is the
-//! reading of the previous command, or else one of its own. An order is sent once; whether one that was not answered took effect, only a later reading tells.
+//! SAFE-4: every power command is immediately preceded by a reading of the system, which verifies that the
+//! system belongs to the right host. To save a round trip, the driver uses the reading of the previous
+//! command if there is one.
+//!
+//! A power command is repeated only after the service has rejected it. If a command gets no response, only a
+//! later reading can show whether it took effect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,21 +27,24 @@ use crate::warrant::no_answer;
 use crate::{FenceDriver, Warrant};
 
 pub(super) const SERVICE_ROOT: &str = "/redfish/v1/";
-/// From an order that came too soon after the one before to the next.
-const AGAIN_PAUSE: Duration = Duration::from_secs(1);
-/// How long an order is repeated while the service says that it is not ready. The next fence level may be waiting.
-const NOT_READY_WAIT: Duration = Duration::from_secs(6);
-/// How often, and after which pause, a reading is repeated that the service has answered with an error of its own.
+/// The delay before a power command is repeated that the service was not ready for.
+const NOT_READY_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long to keep repeating such a command. The limit is short, because the caller may have another fence
+/// device to try.
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(6);
+/// How often a GET request is repeated after a server error (5xx).
 const SERVER_ERROR_RETRIES: u32 = 2;
-const SERVER_ERROR_PAUSE: Duration = Duration::from_millis(500);
-/// A check of the path may take the time of this many slow readings: the login, the search for the system, and the system itself.
+const SERVER_ERROR_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A check of the device may take as long as this many slow requests: the login, the search for the system,
+/// and the reading itself.
 const SLOW_READINGS_PER_CHECK: u32 = 3;
-/// A chassis of blades has a few dozen systems at the most.
-const SYSTEMS_MAX: usize = 64;
-const RESTART_BMC: &str = "If this lasts, restart the BMC";
-const UPDATE_BMC: &str = "Update the BMC's firmware, or fence the host with `kind = \"ipmi\"`";
+/// Bounds the search for the system. A blade chassis has a few dozen systems at most.
+const MAX_SYSTEMS: usize = 64;
+const RESTART_BMC_HINT: &str = "If this lasts, restart the BMC";
+const UPDATE_BMC_HINT: &str = "Update the BMC's firmware, or fence the host with `kind = \"ipmi\"`";
 
-/// Whether the answer to an order may come from a service that has forgotten the session. Some send their login page with the status 200.
+/// Returns whether the response to a power command suggests that the service has forgotten the session. Some
+/// services then send their HTML login page with the status 200.
 fn suggests_stale_session(reply: &HttpReply) -> bool {
     if !reply.status.is_success() {
         return [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&reply.status)
@@ -51,44 +58,84 @@ fn suggests_stale_session(reply: &HttpReply) -> bool {
 pub struct RedfishDriver {
     config: Arc<RedfishConfig>,
     connection: HttpConnection,
-    login: RedfishAuthenticator,
-    /// Where the system with the configured UUID was found.
+    authenticator: RedfishAuthenticator,
+    /// The path at which the system with the configured identity was last found.
     pub(super) known_system_path: Option<String>,
-    recent: RecentReading<ComputerSystem>,
+    recent_reading: RecentReading<ComputerSystem>,
+}
+
+/// How many systems of a service could be the host's.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Candidates {
+    /// The service has only one system, or the system's path is already known.
+    One,
+    Several,
+}
+
+/// The result of comparing a system with the configured identity.
+enum IdentityCheck {
+    Passed,
+    Failed(DeviceError),
+}
+
+impl IdentityCheck {
+    fn mismatch(expected: &DeviceIdentity, found: &DeviceIdentity) -> Self {
+        Self::Failed(DeviceError::WrongIdentity { expected: expected.clone(), found: found.clone() })
+    }
+
+    /// The system does not report `property`. This can be temporary if the BMC has just started.
+    fn missing(property: &str, hint: &str) -> Self {
+        let code = format!(
+            "the Redfish service reports no {property} for the system. If the BMC has not just started, {hint}"
+        );
+        Self::Failed(DeviceError::Refused { code })
+    }
+}
+
+fn is_usable_uuid(uuid: &DeviceIdentity) -> bool {
+    !uuid.0.is_empty() && !uuid.is_blank()
 }
 
 impl FenceDriver for RedfishDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        self.login.begin_command();
-        warrant.run_until_deadline(self.carry_out(command, &warrant)).await
+        self.authenticator.begin_command();
+        warrant.run_until_deadline(self.execute(command, &warrant)).await
     }
 
-    /// A service that has once answered `within` this time may be as slow as a fence allows.
-    async fn check_path(&mut self, within: Duration) -> Result<DeviceResponse, DeviceError> {
+    /// Until the system has been found, the service must first answer one request within `timeout`, so that a
+    /// dead BMC is detected quickly. The check itself then allows for the slowest responses that a fence
+    /// would accept.
+    async fn check_path(&mut self, timeout: Duration) -> Result<DeviceResponse, DeviceError> {
         if self.known_system_path.is_none() {
-            let root = time::timeout(within, self.connection.get(SERVICE_ROOT, None)).await;
-            root.map_err(|_| no_answer(within))??;
+            let root = time::timeout(timeout, self.connection.get(SERVICE_ROOT, None)).await;
+            root.map_err(|_| no_answer(timeout))??;
         }
-        let deadline = Instant::now() + within + self.config.http.reading_timeout * SLOW_READINGS_PER_CHECK;
+        let deadline = Instant::now() + timeout + self.config.http.reading_timeout * SLOW_READINGS_PER_CHECK;
         self.run(DeviceCommand::VerifyPath, deadline.into()).await
     }
 
     async fn close(&mut self, deadline: Instant) {
-        drop(time::timeout_at(deadline, self.login.log_out(&mut self.connection)).await);
+        drop(time::timeout_at(deadline, self.authenticator.log_out(&mut self.connection)).await);
     }
 }
 
 impl RedfishDriver {
-    /// A driver that has not connected yet.
+    /// Creates the driver without connecting to the service.
     #[must_use]
     pub fn new(config: RedfishConfig) -> Self {
         let config = Arc::new(config);
         let connection = HttpConnection::new(config.settings.address, config.tls.clone(), config.http);
-        let login = RedfishAuthenticator::new(Arc::clone(&config));
-        Self { config, connection, login, known_system_path: None, recent: RecentReading::empty() }
+        let authenticator = RedfishAuthenticator::new(Arc::clone(&config));
+        Self {
+            config,
+            connection,
+            authenticator,
+            known_system_path: None,
+            recent_reading: RecentReading::empty(),
+        }
     }
 
-    async fn carry_out(
+    async fn execute(
         &mut self,
         command: DeviceCommand,
         warrant: &Warrant,
@@ -96,56 +143,54 @@ impl RedfishDriver {
         match command {
             DeviceCommand::Read => {
                 let system = self.read_system().await;
-                self.recent.set(system.clone().ok());
+                self.recent_reading.set(system.clone().ok());
                 Ok(DeviceResponse::Reading(system?.power))
             }
-            DeviceCommand::Off => self.order("ForceOff", DeviceReading::Off, warrant).await,
-            DeviceCommand::On => self.order("On", DeviceReading::On, warrant).await,
-            DeviceCommand::VerifyPath => {
-                self.recent.set(None);
-                self.login.set_identity_verified(false);
-                let ComputerSystem { power, reset_action: reset, .. } = self.read_system().await?;
-                // Some services allow only what would change something. Whether the login's role may reset, none has to tell.
-                let may_fence =
-                    reset.is_some_and(|reset| power == DeviceReading::Off || reset.allows("ForceOff"));
-                Ok(DeviceResponse::PathVerified(VerifiedFencePath {
-                    identity: self
-                        .config
-                        .settings
-                        .serial
-                        .as_ref()
-                        .unwrap_or(&self.config.settings.uuid)
-                        .clone(),
-                    may_fence,
-                    reading: power,
-                }))
-            }
+            DeviceCommand::Off => self.set_power("ForceOff", DeviceReading::Off, warrant).await,
+            DeviceCommand::On => self.set_power("On", DeviceReading::On, warrant).await,
+            DeviceCommand::VerifyPath => Ok(DeviceResponse::PathVerified(self.verify_path().await?)),
         }
     }
 
-    async fn order(
+    /// Verifies the system's identity again, and checks that the system can be powered off. Redfish offers no
+    /// way to test whether the account's role permits that.
+    async fn verify_path(&mut self) -> Result<VerifiedFencePath, DeviceError> {
+        self.recent_reading.set(None);
+        self.authenticator.set_identity_verified(false);
+        let ComputerSystem { power, reset_action, .. } = self.read_system().await?;
+        // Some services do not list `ForceOff` while the system is off.
+        let may_fence =
+            reset_action.is_some_and(|reset| power == DeviceReading::Off || reset.allows("ForceOff"));
+        let settings = &self.config.settings;
+        let identity = settings.serial.as_ref().unwrap_or(&settings.uuid).clone();
+        Ok(VerifiedFencePath { identity, may_fence, reading: power })
+    }
+
+    /// Sends the reset action `reset_type`, which should bring the system into the state `wanted`.
+    async fn set_power(
         &mut self,
         reset_type: &str,
         wanted: DeviceReading,
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
-        // SAFE-2: not even a login for an order that may not be given any more.
+        // SAFE-2: do not even log in for a power command that this host may no longer send.
         warrant.check_before_login()?;
-        let allows = |system: &ComputerSystem| {
+        let allows_reset_type = |system: &ComputerSystem| {
             system.reset_action.as_ref().is_some_and(|reset| reset.allows(reset_type))
         };
-        let mut system = match self.just_read().await?.filter(allows) {
+        let mut system = match self.take_previous_reading().await?.filter(allows_reset_type) {
             Some(system) => system,
             None => self.read_system().await?,
         };
-        let repeats_until = warrant.deadline.min(Instant::now() + NOT_READY_WAIT);
+        let retry_until = warrant.deadline.min(Instant::now() + NOT_READY_TIMEOUT);
         loop {
-            if system.power == wanted && system.reset_action.is_some() && !allows(&system) {
+            // Some services offer only the reset types that would change the state.
+            if system.power == wanted && system.reset_action.is_some() && !allows_reset_type(&system) {
                 return Ok(DeviceResponse::AlreadyInState);
             }
             let reply = self.send_reset(&system, reset_type, warrant).await?;
-            if suggests_stale_session(&reply) && self.login.retire_session() {
-                // SAFE-4: the system shows its identity again in the new session.
+            if suggests_stale_session(&reply) && self.authenticator.retire_session() {
+                // SAFE-4: verify the system's identity again in the new session.
                 system = self.read_system().await?;
                 continue;
             }
@@ -155,18 +200,19 @@ impl RedfishDriver {
             if self.is_already_in_state(reply.status, system.power, wanted).await {
                 return Ok(DeviceResponse::AlreadyInState);
             }
-            // The service has rejected this copy. Some accept no order for a while after the previous one.
-            let later = Instant::now() + AGAIN_PAUSE;
-            if later < repeats_until && resource::is_transient_error(&reply.body) {
-                time::sleep_until(later).await;
+            // Some BMCs reject power commands for a while after the previous one.
+            let retry_at = Instant::now() + NOT_READY_RETRY_DELAY;
+            if retry_at < retry_until && resource::is_transient_error(&reply.body) {
+                time::sleep_until(retry_at).await;
                 continue;
             }
             if reply.status.is_server_error() || reply.status == StatusCode::REQUEST_TIMEOUT {
-                // The service, or something before it, gave up: the order may still take effect.
-                let detail = format!("{}. {RESTART_BMC}", self.words(reset_type, &reply));
+                // The service or a proxy has given up, but the command may still take effect. `Refused` would
+                // wrongly tell the caller that nothing has happened.
+                let detail = format!("{}. {RESTART_BMC_HINT}", describe_reply(reset_type, &reply));
                 return Err(DeviceError::MalformedResponse { detail });
             }
-            return Err(self.refused(reset_type, &reply));
+            return Err(self.refusal_error(reset_type, &reply));
         }
     }
 
@@ -179,7 +225,7 @@ impl RedfishDriver {
         let Some(reset) = &system.reset_action else {
             return Err(DeviceError::Refused {
                 code: format!(
-                    "the Redfish service cannot switch the system on or off, because the system has no action ComputerSystem.Reset. {UPDATE_BMC}"
+                    "the Redfish service cannot switch the system on or off, because the system has no action ComputerSystem.Reset. {UPDATE_BMC_HINT}"
                 ),
             });
         };
@@ -187,26 +233,29 @@ impl RedfishDriver {
             let allowed = sanitize(&reset.allowed_types.as_deref().unwrap_or_default().join(", "));
             return Err(DeviceError::Refused {
                 code: format!(
-                    "this system does not support ResetType {reset_type}, only {allowed}. {UPDATE_BMC}"
+                    "this system does not support ResetType {reset_type}, only {allowed}. {UPDATE_BMC_HINT}"
                 ),
             });
         }
-        let shown = self.login.authenticate(&mut self.connection).await?;
+        let authentication = self.authenticator.authenticate(&mut self.connection).await?;
         let body = Bytes::from(format!("{{\"ResetType\":\"{reset_type}\"}}"));
-        // SAFE-2: asked once the connection stands, however long that took.
-        let may = || warrant.permit_send();
-        self.connection.send_if(may, Method::POST, &reset.target, Some(shown.header()), Some(body)).await
+        // SAFE-2: the warrant is checked after connecting, because connecting can take a long time.
+        let is_permitted = || warrant.permit_send();
+        self.connection
+            .send_if(is_permitted, Method::POST, &reset.target, Some(authentication.header()), Some(body))
+            .await
     }
 
-    /// Services reject an order that would change nothing with codes of their own. Only a reading shows whether that was the reason.
+    /// Returns whether a power command was rejected because the system is already in the `wanted` state.
+    /// Services use various status codes for this, so only a reading can confirm it.
     async fn is_already_in_state(
         &mut self,
         status: StatusCode,
-        before: DeviceReading,
+        previous_reading: DeviceReading,
         wanted: DeviceReading,
     ) -> bool {
         match status {
-            StatusCode::BAD_REQUEST | StatusCode::CONFLICT if before == wanted => true,
+            StatusCode::BAD_REQUEST | StatusCode::CONFLICT if previous_reading == wanted => true,
             StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => {
                 self.read_system().await.is_ok_and(|system| system.power == wanted)
             }
@@ -214,38 +263,42 @@ impl RedfishDriver {
         }
     }
 
-    /// The system, by the reading of the previous command. The ladder does not wait for a slow one, so it may still be under way.
-    async fn just_read(&mut self) -> Result<Option<ComputerSystem>, DeviceError> {
-        let late = self.connection.finish_pending_get().await;
-        let recent = self.recent.take();
-        let (Some((asked, reply)), Some(path)) = (late, self.known_system_path.clone()) else {
-            return Ok(recent);
+    /// Returns the system as the immediately preceding command has read it. The caller does not wait for a
+    /// slow reading before it sends a power command, so that reading may still be in progress.
+    async fn take_previous_reading(&mut self) -> Result<Option<ComputerSystem>, DeviceError> {
+        let pending_get = self.connection.finish_pending_get().await;
+        let recent_reading = self.recent_reading.take();
+        let (Some((requested_path, reply)), Some(path)) = (pending_get, self.known_system_path.clone())
+        else {
+            return Ok(recent_reading);
         };
         let is_system =
-            reply.status.is_success() && asked.trim_end_matches('/') == path.trim_end_matches('/');
+            reply.status.is_success() && requested_path.trim_end_matches('/') == path.trim_end_matches('/');
         match ComputerSystem::parse(&reply.body) {
-            // Without an action, this may be an error page. A reading of its own finds that out.
+            // A body without a reset action may be an error page, so the caller has to read the system again.
             Ok(system) if is_system && system.reset_action.is_some() => {
-                self.login.note_answer();
-                self.identified(system, path).await.map(Some)
+                self.authenticator.note_answer();
+                self.accept_system(system, path).await.map(Some)
             }
             Ok(_) | Err(_) => Ok(None),
         }
     }
 
-    /// The system with the configured identity, as it is now. After a doubtful answer, it is read again in a new session.
+    /// Reads the system with the configured identity. If a failure could be caused by a stale session, tries
+    /// once more in a new session.
     async fn read_system(&mut self) -> Result<ComputerSystem, DeviceError> {
         match self.read_system_once().await {
-            Err(failure) if self.is_doubtful(&failure) && self.login.retire_session() => {
+            Err(error)
+                if self.may_be_caused_by_stale_session(&error) && self.authenticator.retire_session() =>
+            {
                 self.read_system_once().await
             }
             result => result,
         }
     }
 
-    /// Whether a session that the service has forgotten could explain this failure.
-    fn is_doubtful(&self, failure: &DeviceError) -> bool {
-        match failure {
+    fn may_be_caused_by_stale_session(&self, error: &DeviceError) -> bool {
+        match error {
             DeviceError::Refused { .. }
             | DeviceError::MalformedResponse { .. }
             | DeviceError::PrivilegeTooLow { .. } => true,
@@ -261,134 +314,143 @@ impl RedfishDriver {
     }
 
     async fn read_system_once(&mut self) -> Result<ComputerSystem, DeviceError> {
-        let (path, system) =
-            match self.known_system_path.clone().or_else(|| self.config.settings.system.clone()) {
-                Some(path) => {
-                    let system = self.system_at(&path).await?;
-                    (path, system)
-                }
-                None => self.find_system().await?,
-            };
-        self.identified(system, path).await
+        let known_path = self.known_system_path.clone().or_else(|| self.config.settings.system.clone());
+        let (path, system) = match known_path {
+            Some(path) => {
+                let system = self.fetch_system(&path).await?;
+                (path, system)
+            }
+            None => self.find_system().await?,
+        };
+        self.accept_system(system, path).await
     }
 
-    /// SAFE-4: the system that was read at `path`, if it has the configured identity.
-    async fn identified(
+    /// SAFE-4: fails unless `system` has the configured identity. On success, remembers `path` for later
+    /// commands.
+    async fn accept_system(
         &mut self,
         mut system: ComputerSystem,
         path: String,
     ) -> Result<ComputerSystem, DeviceError> {
-        if let Some(stranger) = self.not_this_one(&system, true).await? {
+        if let IdentityCheck::Failed(error) = self.check_identity(&system, Candidates::One).await? {
             self.known_system_path = None;
-            return Err(stranger);
+            return Err(error);
         }
-        // SAFE-4: an action below another resource could be another system's.
-        let own = format!("{}/", path.trim_end_matches('/'));
-        system.reset_action = system.reset_action.filter(|reset| reset.target.starts_with(&own));
+        // SAFE-4: ignore a reset action outside the system's own path, because it could switch another
+        // system.
+        let path_prefix = format!("{}/", path.trim_end_matches('/'));
+        system.reset_action = system.reset_action.filter(|reset| reset.target.starts_with(&path_prefix));
         self.known_system_path = Some(path);
         Ok(system)
     }
 
-    /// Searches the service for the system with the configured identity. Returns its path and its reading.
+    /// Searches the service for the system with the configured identity. Returns the system and its path.
     async fn find_system(&mut self) -> Result<(String, ComputerSystem), DeviceError> {
-        // Free to read for everybody (DSP0266 section 13.3.1); some services ask for a login all the same.
+        // The service root should be public (DSP0266 section 13.3.1), but some services require a login for
+        // it.
         let reply = self.get_authenticated(SERVICE_ROOT).await?;
-        let ServiceRoot { systems, .. } = self.body("the service root", &reply)?;
+        let ServiceRoot { systems, .. } = self.parse_body("the service root", &reply)?;
         let reply = self.get_authenticated(&link_path("Systems", systems)?).await?;
-        let collection: ResourceCollection = self.body("Systems", &reply)?;
-        let is_only_one = collection.members.len() == 1;
-        let (mut ours, mut trouble) = (Vec::new(), None);
-        for member in collection.members.into_iter().take(SYSTEMS_MAX) {
+        let collection: ResourceCollection = self.parse_body("Systems", &reply)?;
+        let candidates = if collection.members.len() == 1 { Candidates::One } else { Candidates::Several };
+
+        let mut matching_systems = Vec::new();
+        let mut last_error = None;
+        for member in collection.members.into_iter().take(MAX_SYSTEMS) {
             let path = link_path("Systems", Some(member))?;
-            match self.system_at(&path).await {
-                Ok(system) => match self.not_this_one(&system, is_only_one).await? {
-                    None => ours.push((path, system)),
-                    stranger => trouble = stranger,
+            match self.fetch_system(&path).await {
+                Ok(system) => match self.check_identity(&system, candidates).await? {
+                    IdentityCheck::Passed => matching_systems.push((path, system)),
+                    IdentityCheck::Failed(error) => last_error = Some(error),
                 },
-                // An empty slot of a chassis, or a broken blade: it hides no other one.
-                Err(failure @ (DeviceError::Refused { .. } | DeviceError::MalformedResponse { .. })) => {
-                    trouble = Some(failure)
+                // An empty slot or a broken blade must not prevent the search from finding another system.
+                Err(error @ (DeviceError::Refused { .. } | DeviceError::MalformedResponse { .. })) => {
+                    last_error = Some(error);
                 }
-                Err(failure) => return Err(failure),
+                Err(error) => return Err(error),
             }
         }
-        match (ours.pop(), ours.pop()) {
-            (Some(found), None) => Ok(found),
-            // SAFE-4: whose power would be cut?
-            (Some((one, _)), Some((other, _))) => Err(DeviceError::Refused {
-                code: format!(
-                    "the systems {other} and {one} both have the configured identity. Write the path of the right system in `system`"
-                ),
-            }),
-            // None of them; the last one stands for all.
-            (None, _) => Err(trouble.unwrap_or_else(|| DeviceError::Refused {
+
+        let Some((path, system)) = matching_systems.pop() else {
+            return Err(last_error.unwrap_or_else(|| DeviceError::Refused {
                 code: "the Redfish service does not list any system. If the BMC has not just started, restart it".to_owned(),
-            })),
+            }));
+        };
+        // SAFE-4: with two matches, the driver could power off the wrong machine.
+        if let Some((other_path, _)) = matching_systems.pop() {
+            return Err(DeviceError::Refused {
+                code: format!(
+                    "the systems {other_path} and {path} both have the configured identity. Write the path of the right system in `system`"
+                ),
+            });
         }
+        Ok((path, system))
     }
 
-    /// SAFE-4: why this is another system, or one that does not say who it is. A BMC that has just started may not know that yet.
-    /// `is_meant`: the service has no other system, or the configuration names this one.
-    async fn not_this_one(
+    /// SAFE-4: checks that `system` has the configured serial number or, if none is configured, the
+    /// configured UUID.
+    async fn check_identity(
         &mut self,
         system: &ComputerSystem,
-        is_meant: bool,
-    ) -> Result<Option<DeviceError>, DeviceError> {
-        let config = Arc::clone(&self.config);
-        let wrong = |expected: &DeviceIdentity, found: &DeviceIdentity| DeviceError::WrongIdentity {
-            expected: expected.clone(),
-            found: found.clone(),
-        };
-        let untold = |what: &str, help: String| {
-            let code = format!(
-                "the Redfish service reports no {what} for the system. If the BMC has not just started, {help}"
-            );
-            Ok(Some(DeviceError::Refused { code }))
-        };
-        let (uuid, is_told) =
-            (&config.settings.uuid, |uuid: &DeviceIdentity| !uuid.0.is_empty() && !uuid.is_blank());
-        match &config.settings.serial {
-            Some(_) if system.serial.0.is_empty() => {
-                return untold("serial number", "remove `serial` from the device".to_owned());
+        candidates: Candidates,
+    ) -> Result<IdentityCheck, DeviceError> {
+        let settings = &self.config.settings;
+        if let Some(serial) = &settings.serial {
+            if system.serial.0.is_empty() {
+                return Ok(IdentityCheck::missing("serial number", "remove `serial` from the device"));
             }
-            Some(serial) => return Ok((*serial != system.serial).then(|| wrong(serial, &system.serial))),
-            None if is_told(&system.uuid) => {
-                return Ok((!system.uuid.is_same_uuid(uuid)).then(|| wrong(uuid, &system.uuid)));
+            if *serial != system.serial {
+                return Ok(IdentityCheck::mismatch(serial, &system.serial));
             }
-            None => {}
+            return Ok(IdentityCheck::Passed);
         }
-        // OpenBMC tells only the UUID of its service, which it keeps until a factory reset.
-        if is_meant && self.login.is_identity_verified() {
-            return Ok(None);
+        if !is_usable_uuid(&system.uuid) {
+            return self.check_service_uuid(system, candidates).await;
         }
-        let reply = self.get_authenticated(SERVICE_ROOT).await?;
-        let of_service = resource::normalize_uuid(self.body::<ServiceRoot>("the service root", &reply)?.uuid);
-        match () {
-            () if is_told(&of_service) && of_service.is_same_uuid(uuid) && is_meant => {
-                self.login.set_identity_verified(true);
-                Ok(None)
-            }
-            () if is_told(&of_service) && of_service.is_same_uuid(uuid) => {
-                untold("UUID", "write its path in `system`, because the service has several".to_owned())
-            }
-            () if is_told(&of_service) => untold(
-                "UUID",
-                format!("write the UUID of the service into the device: uuid = \"{}\"", of_service.0),
-            ),
-            () if !system.serial.0.is_empty() => untold(
-                "UUID",
-                format!("write its serial number into the device: serial = \"{}\"", system.serial.0),
-            ),
-            () => untold("UUID", "use `kind = \"ipmi\"` or a fence agent".to_owned()),
+        if !system.uuid.is_same_uuid(&settings.uuid) {
+            return Ok(IdentityCheck::mismatch(&settings.uuid, &system.uuid));
         }
+        Ok(IdentityCheck::Passed)
     }
 
-    async fn system_at(&mut self, path: &str) -> Result<ComputerSystem, DeviceError> {
+    /// Identifies a system without a UUID by the UUID of the service, which works only if there is a single
+    /// candidate. OpenBMC reports only that UUID, and keeps it until a factory reset.
+    async fn check_service_uuid(
+        &mut self,
+        system: &ComputerSystem,
+        candidates: Candidates,
+    ) -> Result<IdentityCheck, DeviceError> {
+        if candidates == Candidates::One && self.authenticator.is_identity_verified() {
+            return Ok(IdentityCheck::Passed);
+        }
+        let reply = self.get_authenticated(SERVICE_ROOT).await?;
+        let root: ServiceRoot = self.parse_body("the service root", &reply)?;
+        let service_uuid = resource::normalize_uuid(root.uuid);
+        let is_configured_service =
+            is_usable_uuid(&service_uuid) && service_uuid.is_same_uuid(&self.config.settings.uuid);
+        if is_configured_service && candidates == Candidates::One {
+            self.authenticator.set_identity_verified(true);
+            return Ok(IdentityCheck::Passed);
+        }
+
+        let hint = if is_configured_service {
+            "write its path in `system`, because the service has several".to_owned()
+        } else if is_usable_uuid(&service_uuid) {
+            format!("write the UUID of the service into the device: uuid = \"{}\"", service_uuid.0)
+        } else if !system.serial.0.is_empty() {
+            format!("write its serial number into the device: serial = \"{}\"", system.serial.0)
+        } else {
+            "use `kind = \"ipmi\"` or a fence agent".to_owned()
+        };
+        Ok(IdentityCheck::missing("UUID", &hint))
+    }
+
+    async fn fetch_system(&mut self, path: &str) -> Result<ComputerSystem, DeviceError> {
         let reply = self.get_authenticated(path).await?;
         if !reply.status.is_success() {
-            // Looked for anew next time: firmware and blades move systems.
+            // Search again next time, because a firmware update or a moved blade can change the path.
             self.known_system_path = None;
-            return Err(self.refused(path, &reply));
+            return Err(self.refusal_error(path, &reply));
         }
         ComputerSystem::parse(&reply.body)
             .map_err(|detail| DeviceError::MalformedResponse { detail: sanitize(&detail) })
@@ -401,12 +463,13 @@ impl RedfishDriver {
         Ok(self.known_system_path.clone().unwrap_or_default())
     }
 
-    /// `None`: the service does not have it.
+    /// Fetches any resource of the service. Returns `None` if the resource does not exist, or if `path` is
+    /// not a safe local path.
     pub(crate) async fn read_resource(
         &mut self,
         path: &str,
     ) -> Result<Option<serde_json::Value>, DeviceError> {
-        // The link to the next page of a collection has a query.
+        // Allow one `?`, because the link to the next page of a collection has a query string.
         if !resource::is_safe_local_path(&path.replacen('?', "&", 1)) {
             return Ok(None);
         }
@@ -414,24 +477,25 @@ impl RedfishDriver {
         if reply.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        self.body(path, &reply).map(Some)
+        self.parse_body(path, &reply).map(Some)
     }
 
-    /// One resource; logs in first, and anew if the session is no more.
+    /// Sends a GET request, and logs in first if necessary. If an existing session has expired, logs in again
+    /// and repeats the request.
     pub(super) async fn get_authenticated(&mut self, path: &str) -> Result<HttpReply, DeviceError> {
-        let mut shown = self.login.authenticate(&mut self.connection).await?;
-        let mut reply = self.get_with_retries(path, &shown).await?;
-        if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Authentication::Session(_)) {
-            self.login.forget_session();
-            shown = self.login.authenticate(&mut self.connection).await?;
-            reply = self.get_with_retries(path, &shown).await?;
+        let mut authentication = self.authenticator.authenticate(&mut self.connection).await?;
+        let mut reply = self.get_with_retries(path, &authentication).await?;
+        if reply.status == StatusCode::UNAUTHORIZED && matches!(authentication, Authentication::Session(_)) {
+            self.authenticator.forget_session();
+            authentication = self.authenticator.authenticate(&mut self.connection).await?;
+            reply = self.get_with_retries(path, &authentication).await?;
         }
-        if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Authentication::Basic(_)) {
-            self.login.note_basic_refused();
+        if reply.status == StatusCode::UNAUTHORIZED && matches!(authentication, Authentication::Basic(_)) {
+            self.authenticator.note_basic_refused();
         }
-        if reply.status == StatusCode::UNAUTHORIZED && !matches!(shown, Authentication::Basic(_)) {
-            // The password was right.
-            return Err(DeviceError::PrivilegeTooLow { detail: self.words(path, &reply) });
+        if reply.status == StatusCode::UNAUTHORIZED && !matches!(authentication, Authentication::Basic(_)) {
+            // The login has just succeeded, so the account lacks a permission.
+            return Err(DeviceError::PrivilegeTooLow { detail: describe_reply(path, &reply) });
         }
         Ok(reply)
     }
@@ -439,51 +503,59 @@ impl RedfishDriver {
     async fn get_with_retries(
         &mut self,
         path: &str,
-        shown: &Authentication,
+        authentication: &Authentication,
     ) -> Result<HttpReply, DeviceError> {
         let mut retries = 0;
         loop {
-            self.login.note_request();
-            let reply = self.connection.get(path, Some(shown.header())).await?;
-            self.login.note_answer();
+            self.authenticator.note_request();
+            let reply = self.connection.get(path, Some(authentication.header())).await?;
+            self.authenticator.note_answer();
             if !reply.status.is_server_error() || retries == SERVER_ERROR_RETRIES {
                 return Ok(reply);
             }
             retries += 1;
-            time::sleep(SERVER_ERROR_PAUSE).await;
+            time::sleep(SERVER_ERROR_RETRY_DELAY).await;
         }
     }
 
-    fn body<T: serde::de::DeserializeOwned>(&self, what: &str, reply: &HttpReply) -> Result<T, DeviceError> {
+    /// Parses the JSON body of a successful response. `subject` names the resource in error messages.
+    fn parse_body<T: serde::de::DeserializeOwned>(
+        &self,
+        subject: &str,
+        reply: &HttpReply,
+    ) -> Result<T, DeviceError> {
         if !reply.status.is_success() {
-            return Err(self.refused(what, reply));
+            return Err(self.refusal_error(subject, reply));
         }
-        resource::parse_json(what, &reply.body)
+        resource::parse_json(subject, &reply.body)
             .map_err(|detail| DeviceError::MalformedResponse { detail: sanitize(&detail) })
     }
 
-    /// What a status that is no success means.
-    fn refused(&self, what: &str, reply: &HttpReply) -> DeviceError {
-        let words = self.words(what, reply);
+    /// Converts an unsuccessful response to an error with a hint for the operator.
+    fn refusal_error(&self, subject: &str, reply: &HttpReply) -> DeviceError {
+        let description = describe_reply(subject, reply);
         if let Some(obstacle) = resource::known_obstacle(&reply.body) {
-            return DeviceError::Refused { code: format!("{what}: {obstacle}") };
+            return DeviceError::Refused { code: format!("{subject}: {obstacle}") };
         }
-        let remedy = match reply.status {
-            StatusCode::UNAUTHORIZED => return DeviceError::LoginRefused { step: words },
-            StatusCode::FORBIDDEN => return DeviceError::PrivilegeTooLow { detail: words },
+        let hint = match reply.status {
+            StatusCode::UNAUTHORIZED => return DeviceError::LoginRefused { step: description },
+            StatusCode::FORBIDDEN => return DeviceError::PrivilegeTooLow { detail: description },
             StatusCode::NOT_FOUND => {
                 "Check that Redfish is enabled in the BMC, and that `address` and `system` are correct"
             }
-            status if status.is_server_error() || resource::is_transient_error(&reply.body) => RESTART_BMC,
+            status if status.is_server_error() || resource::is_transient_error(&reply.body) => {
+                RESTART_BMC_HINT
+            }
             _ => "Check that no setting of the BMC, such as a lockdown mode, forbids this request",
         };
-        DeviceError::Refused { code: format!("{words}. {remedy}") }
+        DeviceError::Refused { code: format!("{description}. {hint}") }
     }
+}
 
-    fn words(&self, what: &str, reply: &HttpReply) -> String {
-        match resource::error_message(&reply.body) {
-            Some(words) => format!("{what}: {} ({words})", reply.status),
-            None => format!("{what}: {}", reply.status),
-        }
+/// Describes a response by its status and, if there is one, the service's error message.
+fn describe_reply(subject: &str, reply: &HttpReply) -> String {
+    match resource::error_message(&reply.body) {
+        Some(message) => format!("{subject}: {} ({message})", reply.status),
+        None => format!("{subject}: {}", reply.status),
     }
 }

@@ -1,4 +1,9 @@
-//! One HTTP/1.1 connection to a Redfish service: one request at a time, no order sent twice.
+//! A small HTTP/1.1 client for Redfish services and smart plugs, which keeps one connection open and sends
+//! one request at a time.
+//!
+//! A *reading* is a GET request without side effects. A reading runs in its own task, so that the connection
+//! survives if the fence command is cancelled. If a reading is overdue, it is repeated on a second
+//! connection. A request with side effects is never repeated, except to follow a redirect.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -25,16 +30,18 @@ use crate::tcp;
 use crate::text::sanitize;
 use crate::warrant::no_answer;
 
-/// The most bytes of one answer. A ComputerSystem has a few thousand.
-const BODY_MAX: usize = 256 * 1024;
-/// How long a reading may take before it is also asked on a second connection. A firewall may have dropped the first one without a word.
+/// The maximum size of a response body. A typical Redfish resource has a few kilobytes.
+const MAX_BODY_BYTES: usize = 256 * 1024;
+/// How long a reading may take before it is repeated on a second connection. A firewall may have silently
+/// dropped the first connection.
 const SECOND_CONNECTION_DELAY: Duration = Duration::from_secs(2);
-/// The status of an error is its essential part, so its body is not waited for any longer.
+/// How long to wait for the body of an error response. The wait is short, because the status alone is usually
+/// enough.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The limit of a connection attempt and of a reading, unless the driver sets its own.
+/// The default timeout for connecting, and for a reading.
 const DEFAULT_TIMEOUT: Duration = Duration::from_millis(palisade_config::Redfish::SLOWEST_READING.0);
 
-/// What came back.
+/// A complete HTTP response.
 pub(crate) struct HttpReply {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
@@ -43,32 +50,34 @@ pub(crate) struct HttpReply {
     duration: Duration,
 }
 
-/// A header that shows who asks.
+/// A header that authenticates a request.
 pub(crate) type AuthHeader = (HeaderName, HeaderValue);
 type Sender = SendRequest<Full<Bytes>>;
 
 /// The result of one request.
-struct Exchange {
+struct RequestOutcome {
     reply: Result<HttpReply, DeviceError>,
-    /// The connection, if it can take another request.
+    /// The connection, if it can be reused for another request.
     sender: Option<Sender>,
     /// Whether the device accepted the connection, and then closed it without an answer.
     was_closed: bool,
 }
 
-impl Exchange {
-    fn failed(failure: DeviceError) -> Self {
-        Self { reply: Err(failure), sender: None, was_closed: false }
+impl RequestOutcome {
+    fn failed(error: DeviceError) -> Self {
+        Self { reply: Err(error), sender: None, was_closed: false }
     }
 }
 
-/// How a connection treats its device.
+/// Timeouts and workarounds for one device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HttpOptions {
-    /// The limit for TCP and TLS. A device that misses it is dead, and not only slow.
+    /// The timeout for the TCP and TLS handshakes. A device that exceeds it counts as dead, and not just
+    /// slow.
     pub(crate) connect_timeout: Duration,
+    /// The timeout for a whole reading.
     pub(crate) reading_timeout: Duration,
-    /// Whether a reading that is overdue is also asked on a second connection.
+    /// Whether an overdue reading is repeated on a second connection.
     pub(crate) repeats_overdue_readings: bool,
     /// Whether each request names the device itself as its `Referer`.
     pub(crate) sends_referer: bool,
@@ -85,26 +94,29 @@ impl Default for HttpOptions {
     }
 }
 
+/// A client for one device, which connects on first use and reconnects when necessary.
 pub(crate) struct HttpConnection {
-    service: Service,
-    /// Taken for the time of a request, so that an order whose future is dropped takes its connection with it.
-    idle: Option<Sender>,
-    reading: Option<PendingReading>,
+    endpoint: Endpoint,
+    /// The open connection, if no request is using it. A request takes ownership of the connection, so
+    /// cancelling a power command closes the connection too.
+    idle_sender: Option<Sender>,
+    pending_reading: Option<PendingReading>,
     /// The last path that was slow to read, and how long that took.
     slow_path: Option<(String, Duration)>,
     was_closed: bool,
 }
 
-/// A reading under way. It outlives a command that is cut off, so that the next command finds its connection.
+/// A reading in progress, which keeps running if its command is cancelled. The next command can then reuse
+/// the connection.
 struct PendingReading {
-    task: JoinSet<Exchange>,
+    task: JoinSet<RequestOutcome>,
     started_at: Instant,
     path: String,
 }
 
-/// Where a service is, and how it shows that it is the right one.
+/// The address of a device, and the settings for connecting to it.
 #[derive(Clone)]
-struct Service {
+struct Endpoint {
     address: SocketAddr,
     tls: Option<TlsConfig>,
     options: HttpOptions,
@@ -112,13 +124,13 @@ struct Service {
 
 impl HttpConnection {
     pub(crate) fn new(address: SocketAddr, tls: Option<TlsConfig>, options: HttpOptions) -> Self {
-        let service = Service { address, tls, options };
-        Self { service, idle: None, reading: None, slow_path: None, was_closed: false }
+        let endpoint = Endpoint { address, tls, options };
+        Self { endpoint, idle_sender: None, pending_reading: None, slow_path: None, was_closed: false }
     }
 
-    /// To the same service, with nothing said on it yet.
+    /// Returns a new client for the same device, which is not connected yet.
     pub(crate) fn new_to_same_service(&self) -> Self {
-        Self::new(self.service.address, self.service.tls.clone(), self.service.options)
+        Self::new(self.endpoint.address, self.endpoint.tls.clone(), self.endpoint.options)
     }
 
     /// Whether the last reading failed because the device closed the connection without an answer.
@@ -126,16 +138,17 @@ impl HttpConnection {
         self.was_closed
     }
 
-    /// A reading. SAFE-4: it is always asked anew, and never answered by the reading of an earlier command.
+    /// Sends a GET request. SAFE-4: the response always comes from a new request, and never from one that an
+    /// earlier command has started.
     pub(crate) async fn get(
         &mut self,
         path: &str,
-        authority: Option<&AuthHeader>,
+        auth_header: Option<&AuthHeader>,
     ) -> Result<HttpReply, DeviceError> {
         self.discard_pending_get().await;
-        let reply = self.read_once(path, authority).await?;
-        match self.moved(path, &reply)? {
-            Some(path) => self.read_once(&path, authority).await,
+        let reply = self.read_once(path, auth_header).await?;
+        match self.redirect_target(path, &reply)? {
+            Some(path) => self.read_once(&path, auth_header).await,
             None => Ok(reply),
         }
     }
@@ -143,61 +156,66 @@ impl HttpConnection {
     async fn read_once(
         &mut self,
         path: &str,
-        authority: Option<&AuthHeader>,
+        auth_header: Option<&AuthHeader>,
     ) -> Result<HttpReply, DeviceError> {
-        let request = self.service.request(Method::GET, path, authority, None)?;
-        let service = self.service.clone();
-        let idle = self.idle.take();
+        let request = self.endpoint.build_request(Method::GET, path, auth_header, None)?;
+        let endpoint = self.endpoint.clone();
+        let idle_sender = self.idle_sender.take();
         let overdue_after = self.overdue_after(path);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let limit = service.options.reading_timeout;
-            let exchange = time::timeout(limit, service.read(idle, request, overdue_after)).await;
-            exchange.unwrap_or_else(|_| Exchange::failed(no_answer(limit)))
+            let timeout = endpoint.options.reading_timeout;
+            let outcome = time::timeout(timeout, endpoint.read(idle_sender, request, overdue_after)).await;
+            outcome.unwrap_or_else(|_| RequestOutcome::failed(no_answer(timeout)))
         });
-        self.reading = Some(PendingReading { task, started_at: Instant::now(), path: path.to_owned() });
+        self.pending_reading =
+            Some(PendingReading { task, started_at: Instant::now(), path: path.to_owned() });
         self.join_reading().await
     }
 
-    /// A second copy of a reading makes a slow device slower, so a path that is known to be slow gets more time.
+    /// Returns the time after which a reading of `path` is repeated on a second connection. A path that is
+    /// known to be slow gets more time, because a second request would slow the device further.
     fn overdue_after(&self, path: &str) -> Duration {
-        if !self.service.options.repeats_overdue_readings {
-            return self.service.options.reading_timeout;
+        if !self.endpoint.options.repeats_overdue_readings {
+            return self.endpoint.options.reading_timeout;
         }
         match &self.slow_path {
-            Some((slow, duration)) if slow == path => *duration * 2,
+            Some((slow_path, duration)) if slow_path == path => *duration * 2,
             Some(_) | None => SECOND_CONNECTION_DELAY,
         }
     }
 
+    /// Waits for the pending reading, takes back its connection, and remembers whether its path is slow.
     async fn join_reading(&mut self) -> Result<HttpReply, DeviceError> {
-        let Some(reading) = &mut self.reading else { return Err(DeviceError::Cancelled) };
-        let ended = reading.task.join_next().await.and_then(Result::ok);
+        let Some(reading) = &mut self.pending_reading else { return Err(DeviceError::Cancelled) };
+        let outcome = reading.task.join_next().await.and_then(Result::ok);
         let path = std::mem::take(&mut reading.path);
-        self.reading = None;
-        let exchange = ended.unwrap_or_else(|| Exchange::failed(DeviceError::Cancelled));
-        self.idle = exchange.sender;
-        self.was_closed = exchange.was_closed;
-        let reply = exchange.reply?;
+        self.pending_reading = None;
+        let outcome = outcome.unwrap_or_else(|| RequestOutcome::failed(DeviceError::Cancelled));
+        self.idle_sender = outcome.sender;
+        self.was_closed = outcome.was_closed;
+        let reply = outcome.reply?;
         if reply.duration * 2 > SECOND_CONNECTION_DELAY {
             self.slow_path = Some((path, reply.duration));
         } else {
-            self.slow_path.take_if(|(slow, _)| *slow == path);
+            self.slow_path.take_if(|(slow_path, _)| *slow_path == path);
         }
         Ok(reply)
     }
 
-    /// Waits briefly for the reading of an earlier command, because its connection saves a handshake.
+    /// Discards the reading of an earlier command. Waits briefly for it to finish first, because reusing its
+    /// connection saves a handshake.
     async fn discard_pending_get(&mut self) {
-        let Some(reading) = &self.reading else { return };
-        let until = reading.started_at + SECOND_CONNECTION_DELAY;
-        drop(time::timeout_at(until, self.join_reading()).await);
-        self.reading = None;
+        let Some(reading) = &self.pending_reading else { return };
+        let deadline = reading.started_at + SECOND_CONNECTION_DELAY;
+        drop(time::timeout_at(deadline, self.join_reading()).await);
+        self.pending_reading = None;
     }
 
-    /// Waits for the reading that the previous command has just begun, however slow it is. Returns its path and its reply.
+    /// Waits for the pending reading, however long it takes, and returns its path and response. Returns
+    /// `None` if there is no such reading, if it was not started recently, or if it fails.
     pub(crate) async fn finish_pending_get(&mut self) -> Option<(String, HttpReply)> {
-        let reading = self.reading.as_ref()?;
+        let reading = self.pending_reading.as_ref()?;
         if reading.started_at.elapsed() > SECOND_CONNECTION_DELAY {
             return None;
         }
@@ -205,83 +223,87 @@ impl HttpConnection {
         Some((path, self.join_reading().await.ok()?))
     }
 
-    /// One request that changes something, sent once at the most, unless `may` says otherwise once the connection stands, right
-    /// before the request is handed to it.
+    /// Sends a request with side effects, provided that `is_permitted` returns `true`. The function is called
+    /// after connecting, immediately before the request is sent.
     pub(crate) async fn send_if(
         &mut self,
-        may: impl Fn() -> bool,
+        is_permitted: impl Fn() -> bool,
         method: Method,
         path: &str,
-        authority: Option<&AuthHeader>,
+        auth_header: Option<&AuthHeader>,
         body: Option<Bytes>,
     ) -> Result<HttpReply, DeviceError> {
         self.discard_pending_get().await;
-        let reply = self.send_once(&may, method.clone(), path, authority, body.clone()).await?;
-        match self.moved(path, &reply)? {
-            // Whoever sends elsewhere has not carried it out.
-            Some(path) => self.send_once(&may, method, &path, authority, body).await,
+        let reply = self.send_once(&is_permitted, method.clone(), path, auth_header, body.clone()).await?;
+        match self.redirect_target(path, &reply)? {
+            // A device that redirects a request has not executed it, so sending it again is safe.
+            Some(path) => self.send_once(&is_permitted, method, &path, auth_header, body).await,
             None => Ok(reply),
         }
     }
 
     async fn send_once(
         &mut self,
-        may: impl Fn() -> bool,
+        is_permitted: impl Fn() -> bool,
         method: Method,
         path: &str,
-        authority: Option<&AuthHeader>,
+        auth_header: Option<&AuthHeader>,
         body: Option<Bytes>,
     ) -> Result<HttpReply, DeviceError> {
-        let request = self.service.request(method, path, authority, body)?;
-        let sender = self.service.connect(self.idle.take()).await?;
-        if !may() {
-            self.idle = Some(sender);
+        let request = self.endpoint.build_request(method, path, auth_header, body)?;
+        let sender = self.endpoint.connect(self.idle_sender.take()).await?;
+        if !is_permitted() {
+            self.idle_sender = Some(sender);
             return Err(DeviceError::Cancelled);
         }
-        let Exchange { reply, sender, .. } = exchange(sender, request).await;
-        self.idle = sender;
+        let RequestOutcome { reply, sender, .. } = send_request(sender, request).await;
+        self.idle_sender = sender;
         reply
     }
 
-    /// Where else the service wants this to be asked: at the same resource with, or without, a slash at its end, as several
-    /// services do. Nothing else is followed.
-    fn moved(&self, path: &str, reply: &HttpReply) -> Result<Option<String>, DeviceError> {
-        if ![
-            StatusCode::MOVED_PERMANENTLY,
-            StatusCode::FOUND,
-            StatusCode::TEMPORARY_REDIRECT,
-            StatusCode::PERMANENT_REDIRECT,
-        ]
-        .contains(&reply.status)
-        {
+    /// Returns the path to which `reply` redirects, if it differs from `path` only in a trailing slash.
+    /// Several services send such redirects. Any other redirect is not followed.
+    fn redirect_target(&self, path: &str, reply: &HttpReply) -> Result<Option<String>, DeviceError> {
+        let is_redirect = matches!(
+            reply.status,
+            StatusCode::MOVED_PERMANENTLY
+                | StatusCode::FOUND
+                | StatusCode::TEMPORARY_REDIRECT
+                | StatusCode::PERMANENT_REDIRECT
+        );
+        if !is_redirect {
             return Ok(None);
         }
         let location = reply.headers.get(LOCATION).and_then(|location| location.to_str().ok()).unwrap_or("");
-        if self.service.tls.is_none() && location.starts_with("https:") {
+        if self.endpoint.tls.is_none() && location.starts_with("https:") {
             let code = "the device requires TLS. For a device of kind `redfish`, set `ca` and remove `insecure_http`".to_owned();
             return Err(DeviceError::Refused { code });
         }
-        let to = location_path(location);
-        let same =
-            to != path && to.trim_end_matches('/') == path.trim_end_matches('/') && is_safe_local_path(to);
-        Ok(same.then(|| to.to_owned()))
+        let target = location_path(location);
+        let differs_only_in_slash =
+            target != path && target.trim_end_matches('/') == path.trim_end_matches('/');
+        if differs_only_in_slash && is_safe_local_path(target) {
+            Ok(Some(target.to_owned()))
+        } else {
+            Ok(None)
+        }
     }
 }
 
-/// The path of a location, which some services give as a whole address.
+/// Extracts the path from a `Location` header, which may be either a path or an absolute URL.
 pub(crate) fn location_path(location: &str) -> &str {
     match location.split_once("://") {
-        Some((_, rest)) => rest.find('/').map_or("", |at| &rest[at..]),
+        Some((_, rest)) => rest.find('/').map_or("", |index| &rest[index..]),
         None => location,
     }
 }
 
-impl Service {
-    fn request(
+impl Endpoint {
+    fn build_request(
         &self,
         method: Method,
         path: &str,
-        authority: Option<&AuthHeader>,
+        auth_header: Option<&AuthHeader>,
         body: Option<Bytes>,
     ) -> Result<Request<Full<Bytes>>, DeviceError> {
         let mut request = Request::builder()
@@ -290,11 +312,11 @@ impl Service {
             .header(HOST, self.host())
             .header(USER_AGENT, concat!("palisade/", env!("CARGO_PKG_VERSION")))
             .header(ACCEPT, "application/json")
-            // Without it some services compress what they say (RFC 9110 section 12.5.3 lets them).
+            // Without this header, a service may compress its response (RFC 9110 section 12.5.3).
             .header(ACCEPT_ENCODING, "identity")
-            // DSP0266 section 6.7.
+            // Redfish is based on OData 4.0, and some services insist on this header (DSP0266 section 6.7).
             .header("OData-Version", "4.0");
-        if let Some((name, value)) = authority {
+        if let Some((name, value)) = auth_header {
             request = request.header(name, value);
         }
         if self.options.sends_referer {
@@ -308,72 +330,75 @@ impl Service {
         })
     }
 
-    /// RFC 9110 section 7.2: the name that the certificate carries, without the port that the scheme implies.
+    /// Returns the value of the `Host` header (RFC 9110 section 7.2): the TLS server name or the IP address,
+    /// followed by the port unless it is the default.
     fn host(&self) -> String {
-        let (name, implied) = match &self.tls {
+        let (name, default_port) = match &self.tls {
             Some(tls) => (tls.host_name(), 443),
             None => (None, 80),
         };
         let ip = self.address.ip();
         let name = name.unwrap_or_else(|| if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() });
         match self.address.port() {
-            port if port == implied => name,
+            port if port == default_port => name,
             port => format!("{name}:{port}"),
         }
     }
 
-    /// One reading. If the first connection fails or stays silent, a second one is tried, and the first answer counts.
+    /// Performs a reading. Tries a second connection if a reused connection fails, or if no response arrives
+    /// within `overdue_after`. The first successful response is returned.
     async fn read(
         &self,
-        idle: Option<Sender>,
+        idle_sender: Option<Sender>,
         request: Request<Full<Bytes>>,
         overdue_after: Duration,
-    ) -> Exchange {
-        let was_idle = idle.as_ref().is_some_and(|idle| !idle.is_closed());
+    ) -> RequestOutcome {
+        let reused_connection = idle_sender.as_ref().is_some_and(|idle_sender| !idle_sender.is_closed());
         let give_up_at = Instant::now() + self.options.connect_timeout;
-        let sender = match self.connect(idle).await {
+        let sender = match self.connect(idle_sender).await {
             Ok(sender) => sender,
-            Err(failure) => return Exchange::failed(failure),
+            Err(error) => return RequestOutcome::failed(error),
         };
-        let mut first = pin!(exchange(sender, request.clone()));
+        let mut first = pin!(send_request(sender, request.clone()));
         let mut second = pin!(async {
             match self.connect(None).await {
-                Ok(sender) => exchange(sender, request).await,
-                Err(failure) => Exchange::failed(failure),
+                Ok(sender) => send_request(sender, request).await,
+                Err(error) => RequestOutcome::failed(error),
             }
         });
         match time::timeout(overdue_after, &mut first).await {
-            Ok(ended) if ended.reply.is_err() && was_idle => return second.await,
-            Ok(ended) => return ended,
+            Ok(outcome) if outcome.reply.is_err() && reused_connection => return second.await,
+            Ok(outcome) => return outcome,
             Err(_) => {}
         }
-        let second_ended = tokio::select! {
+        let second_outcome = tokio::select! {
             biased;
-            ended = &mut first => return if ended.reply.is_ok() { ended } else { second.await },
-            ended = &mut second => ended,
+            outcome = &mut first => return if outcome.reply.is_ok() { outcome } else { second.await },
+            outcome = &mut second => outcome,
         };
-        if second_ended.reply.is_ok() {
-            return second_ended;
+        if second_outcome.reply.is_ok() {
+            return second_outcome;
         }
-        if was_idle {
-            // Nothing shows that the device is still there.
-            return time::timeout_at(give_up_at, first).await.unwrap_or(second_ended);
+        if reused_connection {
+            // The old connection is silent and a new one has failed, so the device is probably dead.
+            return time::timeout_at(give_up_at, first).await.unwrap_or(second_outcome);
         }
-        // The device has just accepted the first connection. Some devices serve only one at a time.
+        // The device has just accepted the first connection, so it is alive. The second attempt may have
+        // failed only because the device serves one connection at a time.
         first.await
     }
 
-    async fn connect(&self, idle: Option<Sender>) -> Result<Sender, DeviceError> {
-        if let Some(mut idle) = idle
-            && idle.ready().await.is_ok()
+    async fn connect(&self, idle_sender: Option<Sender>) -> Result<Sender, DeviceError> {
+        if let Some(mut idle_sender) = idle_sender
+            && idle_sender.ready().await.is_ok()
         {
-            return Ok(idle);
+            return Ok(idle_sender);
         }
-        let limit = self.options.connect_timeout;
-        time::timeout(limit, self.connect_anew()).await.unwrap_or_else(|_| Err(no_answer(limit)))
+        let timeout = self.options.connect_timeout;
+        time::timeout(timeout, self.open_connection()).await.unwrap_or_else(|_| Err(no_answer(timeout)))
     }
 
-    async fn connect_anew(&self) -> Result<Sender, DeviceError> {
+    async fn open_connection(&self) -> Result<Sender, DeviceError> {
         let unreachable = |error: std::io::Error| DeviceError::Unreachable { error: error.to_string() };
         let stream = tcp::connect(self.address).await.map_err(unreachable)?;
         match &self.tls {
@@ -387,37 +412,43 @@ impl Service {
     }
 }
 
-async fn exchange(mut sender: Sender, request: Request<Full<Bytes>>) -> Exchange {
+async fn send_request(mut sender: Sender, request: Request<Full<Bytes>>) -> RequestOutcome {
     let started = Instant::now();
     let response = match sender.send_request(request).await {
         Ok(response) => response,
-        Err(error) => return Exchange { was_closed: !error.is_parse(), ..Exchange::failed(broken(&error)) },
+        Err(error) => {
+            return RequestOutcome {
+                was_closed: !error.is_parse(),
+                ..RequestOutcome::failed(request_error(&error))
+            };
+        }
     };
     let (head, body) = response.into_parts();
-    let body = Limited::new(body, BODY_MAX).collect();
+    let body = Limited::new(body, MAX_BODY_BYTES).collect();
     let body = if head.status.is_success() {
         match body.await {
             Ok(body) => Some(body.to_bytes()),
             Err(error) => {
                 let detail =
                     format!("the device's HTTP answer cannot be read: {}", sanitize(&error.to_string()));
-                return Exchange::failed(DeviceError::MalformedResponse { detail });
+                return RequestOutcome::failed(DeviceError::MalformedResponse { detail });
             }
         }
     } else {
         // The status counts even without a body: iDRAC 8 closes the connection in the middle of a 401.
         time::timeout(ERROR_BODY_TIMEOUT, body).await.ok().and_then(Result::ok).map(|body| body.to_bytes())
     };
-    let closes =
+    let has_close_header =
         head.headers.get(CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"));
-    let lasts = body.is_some() && head.version == Version::HTTP_11 && !closes;
+    let is_reusable = body.is_some() && head.version == Version::HTTP_11 && !has_close_header;
     let reply = HttpReply {
         status: head.status,
         headers: head.headers,
         body: body.unwrap_or_default(),
         duration: started.elapsed(),
     };
-    Exchange { reply: Ok(reply), sender: lasts.then_some(sender), was_closed: false }
+    let sender = if is_reusable { Some(sender) } else { None };
+    RequestOutcome { reply: Ok(reply), sender, was_closed: false }
 }
 
 async fn handshake<S>(stream: S) -> Result<Sender, DeviceError>
@@ -427,19 +458,16 @@ where
     let (sender, connection) = http1::handshake(stream)
         .await
         .map_err(|error| DeviceError::Unreachable { error: sanitize(&error.to_string()) })?;
-    // Ends with the sender, or with the other side.
+    // This task drives the connection, and ends when the sender is dropped or the device disconnects.
     tokio::spawn(async move { drop(connection.await) });
     Ok(sender)
 }
 
-fn broken(error: &hyper::Error) -> DeviceError {
-    let words = sanitize(&error.to_string());
-    match error.is_parse() {
-        true => {
-            DeviceError::MalformedResponse { detail: format!("the device's answer is not HTTP: {words}") }
-        }
-        false => {
-            DeviceError::Unreachable { error: format!("the connection to the device was lost: {words}") }
-        }
+fn request_error(error: &hyper::Error) -> DeviceError {
+    let message = sanitize(&error.to_string());
+    if error.is_parse() {
+        DeviceError::MalformedResponse { detail: format!("the device's answer is not HTTP: {message}") }
+    } else {
+        DeviceError::Unreachable { error: format!("the connection to the device was lost: {message}") }
     }
 }

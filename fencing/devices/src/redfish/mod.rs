@@ -1,11 +1,18 @@
-//! Redfish (DSP0266 1.20, schema ComputerSystem of DSP8010): powers a host off through its BMC's web service.
+//! Powers a host off and on through Redfish, the REST API of its baseboard management controller (BMC). See
+//! DMTF's DSP0266 1.20 for the protocol, and DSP8010 for the schemas.
 //!
-//! Decides nothing: it reads the one ComputerSystem whose UUID is the configured one, orders it `ForceOff` or `On`, and hands
-//! back the service's own words. It never restarts a system, and never sends an order to a system with another UUID. An accepted
-//! order is no success: many services answer at once and switch seconds later.
+//! The driver finds the `ComputerSystem` resource with the configured UUID or serial number, and sends it the
+//! reset type `ForceOff` or `On`. The driver never restarts a system, and never switches one with another
+//! identity. An accepted request does not mean that the power is off, because many BMCs respond immediately
+//! and switch seconds later.
 //!
-//! From the bottom: `resource` reads what the service says (pure), `tls` knows the service, `http` carries one request at a time,
-//! `session` logs in, `driver` is the device. `certificate` is for the first set-up, before a service is known.
+//! The submodules, from the lowest layer up:
+//! - `resource` parses the JSON resources.
+//! - `tls` authenticates the BMC, and `http` sends the requests.
+//! - `session` logs in.
+//! - `driver` implements the fence commands.
+//!
+//! `certificate` fetches the certificate of an unknown BMC during the initial setup.
 
 mod certificate;
 mod driver;
@@ -44,29 +51,32 @@ pub struct RedfishConfig {
 }
 
 impl RedfishConfig {
-    /// `read` reads the file with the certificates, and `load` the password.
+    /// Loads the trusted certificates and the password.
     ///
     /// # Errors
-    /// The certificates or the password cannot be used. The text says why.
+    /// Fails if the certificates or the password cannot be read, or are not valid.
     pub fn new(
         settings: Settings,
-        read: &dyn Fn(&Path) -> io::Result<Vec<u8>>,
-        load: &dyn Fn(&SecretRef) -> Result<Secret, String>,
+        read_file: &dyn Fn(&Path) -> io::Result<Vec<u8>>,
+        load_secret: &dyn Fn(&SecretRef) -> Result<Secret, String>,
     ) -> Result<Self, String> {
-        let tls = settings.tls.as_ref().map(|tls| {
-            let pem = read(&tls.ca).map_err(|error| error.to_string());
-            pem.and_then(|pem| TlsConfig::new(&pem, &tls.server_name))
-                .map_err(|error| format!("ca {}: {error}", tls.ca.display()))
-        });
-        let tls = tls.transpose()?;
-        let password = load(&settings.password)?;
+        let tls = match &settings.tls {
+            Some(tls) => {
+                let with_path = |error: String| format!("ca {}: {error}", tls.ca.display());
+                let pem = read_file(&tls.ca).map_err(|error| with_path(error.to_string()))?;
+                Some(TlsConfig::new(&pem, &tls.server_name).map_err(with_path)?)
+            }
+            None => None,
+        };
+        let password = load_secret(&settings.password)?;
         if password.is_empty() || core::str::from_utf8(password.expose()).is_err() {
             return Err("the password is empty or not UTF-8".to_owned());
         }
         Ok(Self { settings, tls, password, http: HttpOptions::default() })
     }
 
-    /// For a reader of sensors, which never has two requests under way and so leaves the service to a fence.
+    /// Adapts the configuration for reading sensors. Such a client never opens a second connection, so that
+    /// it leaves the BMC's capacity to fencing.
     pub(crate) fn for_sensors(self) -> Self {
         Self { http: HttpOptions { repeats_overdue_readings: false, ..HttpOptions::default() }, ..self }
     }
@@ -76,9 +86,10 @@ impl DeviceSettings for Settings {
     type Config = RedfishConfig;
     type Driver = RedfishDriver;
 
-    fn driver_config(&self, around: &DriverContext<'_>) -> Result<RedfishConfig, String> {
-        let mut config = RedfishConfig::new(self.clone(), around.read_file, around.load_secret)?;
-        for device in around.cluster.devices_of(around.fenced_host) {
+    fn driver_config(&self, context: &DriverContext<'_>) -> Result<RedfishConfig, String> {
+        let mut config = RedfishConfig::new(self.clone(), context.read_file, context.load_secret)?;
+        // The timeouts are common to all kinds of device, so they are not part of the Redfish settings.
+        for device in context.cluster.devices_of(context.fenced_host) {
             if matches!(&device.kind, DeviceKind::Redfish(settings) if settings == self) {
                 config.http.connect_timeout = Duration::from_millis(device.answer_timeout.0);
                 config.http.reading_timeout = Duration::from_millis(device.slow_reading_timeout.0);
@@ -104,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_one_that_json_can_carry() {
+    fn a_password_must_be_non_empty_utf8() {
         assert!(config(b"secret").is_ok());
         for password in [&b""[..], b"\xff"] {
             assert_eq!(config(password), Err("the password is empty or not UTF-8".to_owned()));
@@ -113,7 +124,7 @@ mod tests {
 
     #[test]
     fn safe_6_a_config_prints_without_its_secrets() {
-        let shown = format!("{:?}", config(b"hunter2").unwrap());
-        assert!(!shown.contains("hunter2"), "{shown}");
+        let printed = format!("{:?}", config(b"hunter2").unwrap());
+        assert!(!printed.contains("hunter2"), "{printed}");
     }
 }

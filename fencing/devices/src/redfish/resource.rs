@@ -1,4 +1,8 @@
-//! What a Redfish service says, read. Unknown members are passed over; a member of the wrong shape is an error with its name.
+//! Parses the JSON resources and error responses of a Redfish service.
+//!
+//! Only the properties that fencing needs are read, and all others are ignored. A link from the service is
+//! followed only if it is a plain path on the same service, so that credentials are never sent elsewhere.
+//! This module does no I/O.
 
 use palisade_ladder::{DeviceError, DeviceIdentity, DeviceReading};
 use serde::Deserialize;
@@ -6,25 +10,30 @@ use serde::Deserialize;
 use crate::text::sanitize;
 
 /// The longest path that is followed.
-const PATH_LEN_MAX: usize = 512;
-/// The messages with which iDRAC, iLO and iDRAC 10 reject an order while they are busy with the previous one.
+const MAX_PATH_LEN: usize = 512;
+/// The message ids with which iDRAC, iLO and iDRAC 10 reject a power command while they are busy with the
+/// previous one.
 const NOT_READY_MESSAGES: [&str; 3] =
     ["SYS518", "InvalidOperationForSystemState", "ActionParameterValueConflict"];
 
-/// A path on the same service: absolute, and nothing that HTTP could read otherwise.
+/// Returns whether `text` is an absolute path on the same service, without a host, a query, a fragment or
+/// unusual characters.
 pub(super) fn is_safe_local_path(text: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_graphic() && !b"\"#\\<>?".contains(&byte);
-    text.starts_with('/') && !text.starts_with("//") && text.len() <= PATH_LEN_MAX && text.bytes().all(plain)
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"#\\<>?".contains(&byte);
+    text.starts_with('/')
+        && !text.starts_with("//")
+        && text.len() <= MAX_PATH_LEN
+        && text.bytes().all(is_allowed)
 }
 
-/// One step from a resource to another.
+/// A link to another resource.
 #[derive(Debug, Deserialize)]
 pub(super) struct ResourceLink {
     #[serde(rename = "@odata.id")]
     pub(super) id: String,
 }
 
-/// The service root, as far as it is needed.
+/// The relevant properties of the service root.
 #[derive(Debug, Deserialize)]
 pub(super) struct ServiceRoot {
     #[serde(rename = "UUID")]
@@ -41,13 +50,14 @@ pub(super) struct RootLinks {
     pub(super) sessions: Option<ResourceLink>,
 }
 
-/// A collection's members.
+/// A collection resource, such as the list of systems.
 #[derive(Debug, Deserialize)]
 pub(super) struct ResourceCollection {
     #[serde(rename = "Members")]
     pub(super) members: Vec<ResourceLink>,
 }
 
+/// A `ComputerSystem` as the service sends it.
 #[derive(Debug, Deserialize)]
 struct RawSystem {
     #[serde(rename = "UUID")]
@@ -73,28 +83,31 @@ struct RawReset {
     allowed: Option<Vec<String>>,
 }
 
-/// A ComputerSystem, as far as a fence needs it.
+/// The validated properties of a `ComputerSystem` that fencing needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ComputerSystem {
-    /// 32 lower-case hexadecimal digits; empty if the service tells none.
+    /// The UUID in lower case and without hyphens. Empty if the service reports none.
     pub(super) uuid: DeviceIdentity,
-    /// Without the spaces that BMCs pad it with.
+    /// The serial number, without the spaces with which some BMCs pad it.
     pub(super) serial: DeviceIdentity,
     pub(super) power: DeviceReading,
     pub(super) reset_action: Option<Reset>,
 }
 
-/// How the system is switched.
+/// The action `ComputerSystem.Reset`, which switches the system's power.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reset {
+    /// The path to which the action is posted.
     pub(super) target: String,
-    /// `None`: the service does not say.
+    /// The supported reset types. `None` if the service does not list them, in which case any type is tried.
     pub(super) allowed_types: Option<Vec<String>>,
 }
 
 impl Reset {
     pub(super) fn allows(&self, reset_type: &str) -> bool {
-        self.allowed_types.as_ref().is_none_or(|allowed| allowed.iter().any(|one| one == reset_type))
+        self.allowed_types
+            .as_ref()
+            .is_none_or(|allowed| allowed.iter().any(|candidate| candidate == reset_type))
     }
 }
 
@@ -112,7 +125,8 @@ impl ComputerSystem {
             None => None,
         };
         let serial = DeviceIdentity(sanitize(raw.serial.unwrap_or_default().trim()));
-        // DSP8010, ComputerSystem.PowerState: On, Off, PoweringOn, PoweringOff, Paused, or null. Only two of them are certain.
+        // The other values, such as `PoweringOff`, `Paused` and null, do not show that the power is off
+        // (DSP8010, `PowerState`).
         let power = match raw.power.as_deref() {
             Some("On") => DeviceReading::On,
             Some("Off") => DeviceReading::Off,
@@ -122,16 +136,18 @@ impl ComputerSystem {
     }
 }
 
-pub(super) fn normalize_uuid(told: Option<String>) -> DeviceIdentity {
-    DeviceIdentity(sanitize(&told.unwrap_or_default().replace('-', "").to_ascii_lowercase()))
+pub(super) fn normalize_uuid(uuid: Option<String>) -> DeviceIdentity {
+    DeviceIdentity(sanitize(&uuid.unwrap_or_default().replace('-', "").to_ascii_lowercase()))
 }
 
-/// A JSON body of this kind. All of it is UTF-8 (RFC 8259 section 8.1), also what is passed over.
-pub(super) fn parse_json<'b, T: Deserialize<'b>>(what: &str, body: &'b [u8]) -> Result<T, String> {
-    let text = core::str::from_utf8(body).map_err(|error| format!("{what}: {error}"))?;
-    serde_json::from_str(text).map_err(|error| format!("{what}: {error}"))
+/// Parses a JSON body. `subject` names the resource in error messages. The whole body must be UTF-8 (RFC 8259
+/// section 8.1), including the properties that are ignored.
+pub(super) fn parse_json<'b, T: Deserialize<'b>>(subject: &str, body: &'b [u8]) -> Result<T, String> {
+    let text = core::str::from_utf8(body).map_err(|error| format!("{subject}: {error}"))?;
+    serde_json::from_str(text).map_err(|error| format!("{subject}: {error}"))
 }
 
+/// The body of an error response (DSP0266 section 8.6).
 #[derive(Deserialize)]
 struct ErrorBody {
     error: Error,
@@ -153,32 +169,33 @@ struct Extended {
     id: Option<String>,
 }
 
-/// The service's own words about an error (DSP0266 section 8.6), for people.
+/// Returns the most specific human-readable message in an error response, sanitised.
 pub(super) fn error_message(body: &[u8]) -> Option<String> {
     let ErrorBody { error } = serde_json::from_slice(body).ok()?;
     let first = error.extended.into_iter().next();
-    let words = first.and_then(|first| first.message.or(first.id)).or(error.message)?;
-    Some(sanitize(&words))
+    let message = first.and_then(|first| first.message.or(first.id)).or(error.message)?;
+    Some(sanitize(&message))
 }
 
-/// Which message of a registry an error is, such as `Base.1.16.SessionLimitExceeded`.
+/// Returns the message id of an error response, such as `Base.1.16.SessionLimitExceeded`.
 pub(super) fn error_id(body: &[u8]) -> Option<String> {
     let ErrorBody { error } = serde_json::from_slice(body).ok()?;
     error.extended.into_iter().find_map(|info| info.id).or(error.code)
 }
 
-/// Whether an error is to pass by itself, by its message (DSP8011) or its words.
+/// Returns whether an error is temporary, judging by its message id (DSP8011) or its text.
 pub(super) fn is_transient_error(body: &[u8]) -> bool {
-    let by_id = error_id(body).is_some_and(|id| {
-        [".ServiceTemporarilyUnavailable", ".ResourceInUse"].iter().any(|later| id.ends_with(later))
+    let has_transient_id = error_id(body).is_some_and(|id| {
+        [".ServiceTemporarilyUnavailable", ".ResourceInUse"].iter().any(|suffix| id.ends_with(suffix))
     });
-    let words = error_message(body).unwrap_or_default().to_ascii_lowercase();
-    by_id
-        || ["try again", "retry"].iter().any(|later| words.contains(later))
+    let message = error_message(body).unwrap_or_default().to_ascii_lowercase();
+    has_transient_id
+        || ["try again", "retry"].iter().any(|phrase| message.contains(phrase))
         || NOT_READY_MESSAGES.iter().any(|id| mentions(body, id))
 }
 
-/// What to change on the BMC, if an answer names a cause that is neither the password nor the account's role.
+/// Returns advice for the operator if the response names a known problem that would otherwise look like a
+/// wrong password or a missing permission.
 pub(super) fn known_obstacle(body: &[u8]) -> Option<&'static str> {
     if mentions(body, "PasswordChangeRequired") {
         return Some(
@@ -193,19 +210,24 @@ pub(super) fn known_obstacle(body: &[u8]) -> Option<&'static str> {
     None
 }
 
-/// Searches the whole body, because makers put the id of a message in different places.
+/// Searches the whole body for `message_id`, because vendors put it in different places.
 fn mentions(body: &[u8], message_id: &str) -> bool {
     String::from_utf8_lossy(body).contains(message_id)
 }
 
-/// Where a link leads, if it leads to this service.
-pub(super) fn link_path(what: &str, link: Option<ResourceLink>) -> Result<String, DeviceError> {
+/// Returns the path of `link`. Fails if the link is missing, or is not a path on the same service.
+pub(super) fn link_path(subject: &str, link: Option<ResourceLink>) -> Result<String, DeviceError> {
     match link {
         Some(link) if is_safe_local_path(&link.id) => Ok(link.id),
         Some(link) => Err(DeviceError::MalformedResponse {
-            detail: format!("{what}: the link {} is not a path on the Redfish service", sanitize(&link.id)),
+            detail: format!(
+                "{subject}: the link {} is not a path on the Redfish service",
+                sanitize(&link.id)
+            ),
         }),
-        None => Err(DeviceError::MalformedResponse { detail: format!("the Redfish service has no {what}") }),
+        None => {
+            Err(DeviceError::MalformedResponse { detail: format!("the Redfish service has no {subject}") })
+        }
     }
 }
 
@@ -221,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn only_on_and_off_are_certain() {
+    fn power_states_other_than_on_and_off_read_as_unknown() {
         let table = [
             ("\"On\"", DeviceReading::On),
             ("\"Off\"", DeviceReading::Off),
@@ -231,22 +253,22 @@ mod tests {
             ("\"Paused\"", DeviceReading::Unknown),
             ("null", DeviceReading::Unknown),
         ];
-        for (said, power) in table {
-            assert_eq!(system(said, "null", "").unwrap().power, power, "{said}");
+        for (reported, power) in table {
+            assert_eq!(system(reported, "null", "").unwrap().power, power, "{reported}");
         }
         assert!(system("7", "null", "").is_err());
         assert!(ComputerSystem::parse(b"{\"PowerState\": \"Off\", \"Name\": \"\xff\"}").is_err());
     }
 
     #[test]
-    fn a_uuid_is_compared_without_hyphens_and_case() {
+    fn a_uuid_is_normalized_to_lower_case_without_hyphens() {
         let uuid = "\"4C4C4544-0051-3510-8052-00000000000A\"";
         assert_eq!(system("\"On\"", uuid, "").unwrap().uuid.0, "4c4c454400513510805200000000000a");
         assert_eq!(system("\"On\"", "null", "").unwrap().uuid.0, "");
     }
 
     #[test]
-    fn an_action_elsewhere_is_refused() {
+    fn a_reset_action_must_be_a_local_path_and_may_restrict_the_types() {
         for target in ["http://other/x", "//other/x", "x", "", "/a b", "/a\\r\\nb", "/a?b", "/a#b"] {
             let action = format!("\"#ComputerSystem.Reset\": {{\"target\": \"{target}\"}}");
             assert!(system("\"On\"", "null", &action).is_err(), "{target}");
@@ -255,18 +277,18 @@ mod tests {
                       \"ResetType@Redfish.AllowableValues\": [\"On\", \"GracefulShutdown\"]}";
         let reset = system("\"On\"", "null", action).unwrap().reset_action.unwrap();
         assert!(reset.allows("On") && !reset.allows("ForceOff"));
-        let unsaid = Reset { allowed_types: None, ..reset };
-        assert!(unsaid.allows("ForceOff"));
+        let unrestricted = Reset { allowed_types: None, ..reset };
+        assert!(unrestricted.allows("ForceOff"));
     }
 
     #[test]
-    fn an_errors_words_are_short_and_harmless() {
+    fn an_error_message_is_truncated_and_sanitized() {
         let body = format!(
             "{{\"error\": {{\"code\": \"x\", \"message\": \"general\", \"@Message.ExtendedInfo\": [{{\"Message\": \"no\\u001b[31m {}\"}}]}}}}",
             "x".repeat(900)
         );
-        let words = error_message(body.as_bytes()).unwrap();
-        assert!(words.starts_with("no [31m x") && words.chars().count() == MAX_TEXT_CHARS, "{words}");
+        let message = error_message(body.as_bytes()).unwrap();
+        assert!(message.starts_with("no [31m x") && message.chars().count() == MAX_TEXT_CHARS, "{message}");
         assert_eq!(error_message(b"{\"error\": {\"message\": \"general\"}}").unwrap(), "general");
         assert_eq!(error_message(b"<html>"), None);
     }

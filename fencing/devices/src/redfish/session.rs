@@ -1,10 +1,12 @@
-//! Showing who one is: a session, or user and password with each request.
+//! Authenticates requests to a Redfish service, with a session token if possible, and otherwise with basic
+//! authentication.
 //!
-//! A login runs to its own end in a task: a command whose deadline passes meanwhile leaves no session at the service that nobody
-//! knows of, and the next command finds it.
+//! A login runs in its own task. If a command's deadline passes during the login, the next command picks up
+//! the session, which would otherwise occupy one of the service's few slots.
 //!
-//! Services answer a session that they have forgotten in many ways besides a proper 401. So a session that has led to any doubtful answer is
-//! retired: the next login deletes it, in case it still exists, and makes a new one.
+//! A service that has forgotten a session should respond with 401, but many send other errors or a login
+//! page. After any such suspicious response, the session is *retired*: the next login deletes it, in case it
+//! still exists, and creates a new one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,27 +28,29 @@ use super::resource::{self, ResourceLink, ServiceRoot, is_safe_local_path, link_
 use crate::text::sanitize;
 use crate::warrant::no_answer;
 
-/// DSP0266 section 13.3.4.
-const TOKEN: HeaderName = HeaderName::from_static("x-auth-token");
-/// What the slowest services take for a login; after that it is begun anew.
-const LOGIN_WAIT: Duration = Duration::from_secs(30);
-/// A fence may be waiting for the login that follows the deletion of a retired session.
-const DELETE_WAIT: Duration = Duration::from_secs(1);
+/// The header that carries the session token (DSP0266 section 13.3.4).
+const TOKEN_HEADER: HeaderName = HeaderName::from_static("x-auth-token");
+/// The timeout for a login, which allows for the slowest known services.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for deleting a retired session. The timeout is short, because a fence may be waiting for the
+/// login that follows.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between two retirements, so that a fault with another cause does not lead to a login for each command.
-const RETIREMENT_PAUSE: Duration = Duration::from_secs(20);
-/// A session that has had no answer for longer than the slowest reading is doubtful too.
-const SILENCE_MAX: Duration = Duration::from_millis(palisade_config::Redfish::SLOWEST_READING.0);
-/// How long a service that had no session to give is not asked for one again.
-const WITHOUT_SESSION: Duration = Duration::from_secs(60);
+const MIN_RETIREMENT_INTERVAL: Duration = Duration::from_secs(20);
+/// A session is retired if its requests have gone unanswered for longer than the slowest reading can take.
+const MAX_SILENCE: Duration = Duration::from_millis(palisade_config::Redfish::SLOWEST_READING.0);
+/// How long to use basic authentication after the service has failed to provide a session.
+const BASIC_FALLBACK_DURATION: Duration = Duration::from_secs(60);
 
-/// One login's state at the service.
+/// The authentication state for one Redfish service.
 pub(super) struct RedfishAuthenticator {
     config: Arc<RedfishConfig>,
     session: Option<Session>,
-    login: Option<JoinHandle<LoggedIn>>,
-    /// Until then user and password go with each request.
+    /// The login that is in progress, if there is one.
+    login_task: Option<JoinHandle<LoginOutcome>>,
+    /// The time until which requests use basic authentication instead of a session.
     basic_until: Option<Instant>,
-    /// They were refused so, too.
+    /// Whether the service has rejected basic authentication since the last successful login.
     basic_refused: bool,
     /// A session that is no longer used, and that the service may still know.
     retired: Option<Session>,
@@ -54,43 +58,50 @@ pub(super) struct RedfishAuthenticator {
 }
 
 struct Session {
-    authority: AuthHeader,
-    /// Deleted when the agent takes its leave.
+    auth_header: AuthHeader,
+    /// The path of the session's resource, which is deleted to log out.
     location: Option<String>,
-    /// The service has shown the configured UUID within this session.
-    is_bound: bool,
-    /// A session that the present command has made cannot be stale.
+    /// Whether the service has reported the configured UUID in this session.
+    is_identity_verified: bool,
+    /// Whether the session was created before the current command. Only such a session can be stale.
     is_from_earlier_command: bool,
     /// When the oldest request without an answer was sent.
     unanswered_since: Option<Instant>,
 }
 
 impl Session {
-    /// Best effort: a service forgets an idle session by itself.
+    /// Logs out. Errors are ignored, because the service eventually expires an idle session itself.
     async fn delete(self, connection: &mut HttpConnection) {
         if let Some(location) = &self.location {
-            drop(connection.send_if(|| true, Method::DELETE, location, Some(&self.authority), None).await);
+            drop(connection.send_if(|| true, Method::DELETE, location, Some(&self.auth_header), None).await);
         }
     }
 }
 
-/// The connection comes back; no session: the service has none to give.
-type LoggedIn = (HttpConnection, Result<Option<Session>, DeviceError>);
+/// The result of the login task.
+struct LoginOutcome {
+    /// The connection that was lent to the task.
+    connection: HttpConnection,
+    /// The new session, or `Ok(None)` if the service cannot provide one.
+    result: Result<Option<Session>, DeviceError>,
+}
 
-/// How a request shows who asks.
+/// The header that authenticates a request, and where it comes from.
 pub(super) enum Authentication {
-    /// With each request anew.
+    /// The user name and password.
     Basic(AuthHeader),
-    /// By a session that this very request began.
+    /// The token of a session that was created for this request.
     NewSession(AuthHeader),
-    /// By a session that may have ended since.
+    /// The token of an older session, which may have expired.
     Session(AuthHeader),
 }
 
 impl Authentication {
     pub(super) fn header(&self) -> &AuthHeader {
         match self {
-            Self::Basic(authority) | Self::NewSession(authority) | Self::Session(authority) => authority,
+            Self::Basic(auth_header) | Self::NewSession(auth_header) | Self::Session(auth_header) => {
+                auth_header
+            }
         }
     }
 }
@@ -100,7 +111,7 @@ impl RedfishAuthenticator {
         Self {
             config,
             session: None,
-            login: None,
+            login_task: None,
             basic_until: None,
             basic_refused: false,
             retired: None,
@@ -108,11 +119,12 @@ impl RedfishAuthenticator {
         }
     }
 
-    /// Marks the beginning of a command, and retires a session that the service has long been silent about.
+    /// Marks the beginning of a command, and retires the session if its requests have gone unanswered for too
+    /// long.
     pub(super) fn begin_command(&mut self) {
         let Some(session) = &mut self.session else { return };
         session.is_from_earlier_command = true;
-        if session.unanswered_since.is_some_and(|since| since.elapsed() >= SILENCE_MAX) {
+        if session.unanswered_since.is_some_and(|since| since.elapsed() >= MAX_SILENCE) {
             self.retire_session();
         }
     }
@@ -129,10 +141,13 @@ impl RedfishAuthenticator {
         }
     }
 
-    /// Stops using the session after a doubtful answer. Returns whether it did, so that a new login is worth a try.
+    /// Retires the session after a suspicious response, unless the session is new or another one was retired
+    /// recently. Returns whether the session was retired, in which case the caller should try again.
     pub(super) fn retire_session(&mut self) -> bool {
         let may_be_stale = self.session.as_ref().is_some_and(|session| session.is_from_earlier_command);
-        if !may_be_stale || self.retired_at.is_some_and(|at| at.elapsed() < RETIREMENT_PAUSE) {
+        if !may_be_stale
+            || self.retired_at.is_some_and(|retired_at| retired_at.elapsed() < MIN_RETIREMENT_INTERVAL)
+        {
             return false;
         }
         self.retired = self.session.take();
@@ -140,87 +155,95 @@ impl RedfishAuthenticator {
         true
     }
 
-    /// Logs in if need be, on this connection.
+    /// Returns the authentication for the next request, and logs in first if necessary.
     pub(super) async fn authenticate(
         &mut self,
         connection: &mut HttpConnection,
     ) -> Result<Authentication, DeviceError> {
         if let Some(session) = &self.session {
-            return Ok(Authentication::Session(session.authority.clone()));
+            return Ok(Authentication::Session(session.auth_header.clone()));
         }
         if self.config.settings.auth == RedfishAuth::Basic
             || self.basic_until.is_some_and(|until| Instant::now() < until)
         {
-            return Ok(Authentication::Basic(basic(&self.config)?));
+            return Ok(Authentication::Basic(basic_auth_header(&self.config)?));
         }
-        // One that an earlier command began may have made a session that has ended since.
-        let begun_now = self.login.is_none();
+        // If an earlier command has started the login, the resulting session may already have expired.
+        let is_new_login = self.login_task.is_none();
         match self.finish_login(connection).await {
-            // Some services refuse a session and take user and password. A wrong password is tried so once: services lock accounts.
+            // Some services refuse sessions but accept basic authentication, so fall back to that. Do not
+            // repeat the fallback once it has failed, because a wrong password would get the account locked
+            // sooner.
             Err(DeviceError::LoginRefused { .. }) if !self.basic_refused => {}
-            Err(failure) => return Err(failure),
+            Err(error) => return Err(error),
             Ok(()) => {}
         }
         match &self.session {
-            Some(session) if begun_now => Ok(Authentication::NewSession(session.authority.clone())),
-            Some(session) => Ok(Authentication::Session(session.authority.clone())),
+            Some(session) if is_new_login => Ok(Authentication::NewSession(session.auth_header.clone())),
+            Some(session) => Ok(Authentication::Session(session.auth_header.clone())),
             None => {
-                self.basic_until = Some(Instant::now() + WITHOUT_SESSION);
-                Ok(Authentication::Basic(basic(&self.config)?))
+                self.basic_until = Some(Instant::now() + BASIC_FALLBACK_DURATION);
+                Ok(Authentication::Basic(basic_auth_header(&self.config)?))
             }
         }
     }
 
-    /// Ends with a session, or without one that the service would have.
+    /// Starts a login unless one is in progress, and waits for it. On success, `self.session` is set, unless
+    /// the service cannot provide a session.
     async fn finish_login(&mut self, connection: &mut HttpConnection) -> Result<(), DeviceError> {
-        if self.login.is_none() {
-            let Some(sessions) = sessions(connection).await? else { return Ok(()) };
-            let fresh = connection.new_to_same_service();
-            let mut connection = std::mem::replace(connection, fresh);
+        if self.login_task.is_none() {
+            let Some(sessions_path) = find_sessions_path(connection).await? else { return Ok(()) };
+            let replacement = connection.new_to_same_service();
+            let mut connection = std::mem::replace(connection, replacement);
             let config = Arc::clone(&self.config);
             let retired = self.retired.take();
-            self.login = Some(tokio::spawn(async move {
+            self.login_task = Some(tokio::spawn(async move {
                 if let Some(retired) = retired {
-                    drop(time::timeout(DELETE_WAIT, retired.delete(&mut connection)).await);
+                    drop(time::timeout(DELETE_TIMEOUT, retired.delete(&mut connection)).await);
                 }
-                let made = time::timeout(LOGIN_WAIT, log_in(&config, &mut connection, &sessions)).await;
-                (connection, made.unwrap_or_else(|_| Err(no_answer(LOGIN_WAIT))))
+                let result =
+                    time::timeout(LOGIN_TIMEOUT, log_in(&config, &mut connection, &sessions_path)).await;
+                LoginOutcome { connection, result: result.unwrap_or_else(|_| Err(no_answer(LOGIN_TIMEOUT))) }
             }));
         }
-        let Some(login) = &mut self.login else { return Ok(()) };
-        let ended = login.await;
-        self.login = None;
-        let Ok((back, made)) = ended else { return Err(DeviceError::Cancelled) };
-        *connection = back;
-        self.session = made?;
-        self.basic_refused &= self.session.is_none();
+        let Some(login_task) = &mut self.login_task else { return Ok(()) };
+        let joined = login_task.await;
+        self.login_task = None;
+        let Ok(outcome) = joined else { return Err(DeviceError::Cancelled) };
+        *connection = outcome.connection;
+        self.session = outcome.result?;
+        if self.session.is_some() {
+            self.basic_refused = false;
+        }
         Ok(())
     }
 
-    /// User and password with a request are not taken either.
+    /// Records that the service has rejected basic authentication, which ends the fallback to it.
     pub(super) fn note_basic_refused(&mut self) {
-        (self.basic_refused, self.basic_until) = (true, None);
+        self.basic_refused = true;
+        self.basic_until = None;
     }
 
-    /// SAFE-4: whether the service has shown the configured UUID within the present session. No other service accepts its token.
+    /// Returns whether the service has reported the configured UUID in the current session. SAFE-4: one check
+    /// per session is enough, because no other service would accept the session's token.
     pub(super) fn is_identity_verified(&self) -> bool {
-        self.session.as_ref().is_some_and(|session| session.is_bound)
+        self.session.as_ref().is_some_and(|session| session.is_identity_verified)
     }
 
-    pub(super) fn set_identity_verified(&mut self, is_bound: bool) {
+    pub(super) fn set_identity_verified(&mut self, is_identity_verified: bool) {
         if let Some(session) = &mut self.session {
-            session.is_bound = is_bound;
+            session.is_identity_verified = is_identity_verified;
         }
     }
 
-    /// The service knows the session no more.
+    /// Drops a session that the service has reported as expired.
     pub(super) fn forget_session(&mut self) {
         self.session = None;
     }
 
-    /// Gives the session back, also one that is only being made.
+    /// Deletes the session. If a login is in progress, waits for it first.
     pub(super) async fn log_out(&mut self, connection: &mut HttpConnection) {
-        if self.login.is_some() && self.finish_login(connection).await.is_err() {
+        if self.login_task.is_some() && self.finish_login(connection).await.is_err() {
             return;
         }
         if let Some(session) = self.session.take().or_else(|| self.retired.take()) {
@@ -229,12 +252,12 @@ impl RedfishAuthenticator {
     }
 }
 
-/// User and password with a request (RFC 7617).
-fn basic(config: &RedfishConfig) -> Result<AuthHeader, DeviceError> {
-    let mut pair = Zeroizing::new(config.settings.user.clone().into_bytes());
-    pair.push(b':');
-    pair.extend_from_slice(config.password.expose());
-    let encoded = Zeroizing::new(format!("Basic {}", BASE64_STANDARD.encode(&*pair)));
+/// Builds the header for basic authentication (RFC 7617).
+fn basic_auth_header(config: &RedfishConfig) -> Result<AuthHeader, DeviceError> {
+    let mut credentials = Zeroizing::new(config.settings.user.clone().into_bytes());
+    credentials.push(b':');
+    credentials.extend_from_slice(config.password.expose());
+    let encoded = Zeroizing::new(format!("Basic {}", BASE64_STANDARD.encode(&*credentials)));
     let mut value = HeaderValue::from_str(&encoded).map_err(|_| DeviceError::MalformedResponse {
         detail: "the user name or password has a character that HTTP does not allow".to_owned(),
     })?;
@@ -242,35 +265,37 @@ fn basic(config: &RedfishConfig) -> Result<AuthHeader, DeviceError> {
     Ok((AUTHORIZATION, value))
 }
 
-/// DSP8010, Session.
+/// The body of the request that creates a session (DSP8010, `Session`).
 #[derive(serde::Serialize)]
-struct Login<'c> {
+struct LoginRequest<'c> {
     #[serde(rename = "UserName")]
     user: &'c str,
     #[serde(rename = "Password")]
     password: &'c str,
 }
 
-/// A body that is wiped once it was sent.
-struct Wiped(Zeroizing<String>);
+/// A request body that is wiped from memory when it is dropped.
+struct SecretBody(Zeroizing<String>);
 
-impl AsRef<[u8]> for Wiped {
+impl AsRef<[u8]> for SecretBody {
     fn as_ref(&self) -> &[u8] {
         self.0.as_bytes()
     }
 }
 
-/// Where most services have them, for one that shows its root to nobody without a login.
-const USUAL_SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
+/// The usual path of the session collection, for services that require a login even for their root resource.
+const DEFAULT_SESSIONS_PATH: &str = "/redfish/v1/SessionService/Sessions";
 
-/// DSP0266 section 13.3.4: a session is made at the Sessions that the root links to.
-async fn sessions(connection: &mut HttpConnection) -> Result<Option<String>, DeviceError> {
+/// Reads the path of the session collection from the service root (DSP0266 section 13.3.4). Returns `None` if
+/// the caller should use basic authentication instead.
+async fn find_sessions_path(connection: &mut HttpConnection) -> Result<Option<String>, DeviceError> {
     let root = connection.get(super::driver::SERVICE_ROOT, None).await?;
     if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&root.status) {
-        return Ok(Some(USUAL_SESSIONS.to_owned()));
+        return Ok(Some(DEFAULT_SESSIONS_PATH.to_owned()));
     }
     if !root.status.is_success() {
-        // The request with user and password that follows is repeated if the fault is transient, and explains it otherwise.
+        // The caller's next request uses basic authentication. That request is retried after a transient
+        // error, and otherwise yields a better error message.
         return Ok(None);
     }
     let root: ServiceRoot = resource::parse_json("the service root", &root.body)
@@ -279,20 +304,22 @@ async fn sessions(connection: &mut HttpConnection) -> Result<Option<String>, Dev
     sessions.map(|sessions| link_path("Sessions", Some(sessions))).transpose()
 }
 
+/// Creates a session. Returns `None` if the service does not support sessions, or has none free.
 async fn log_in(
     config: &RedfishConfig,
     connection: &mut HttpConnection,
-    sessions: &str,
+    sessions_path: &str,
 ) -> Result<Option<Session>, DeviceError> {
     let password = core::str::from_utf8(config.password.expose()).unwrap_or_default();
-    let body = serde_json::to_string(&Login { user: &config.settings.user, password }).map_err(|error| {
-        DeviceError::MalformedResponse {
-            detail: format!("cannot create the login request for the Redfish service: {error}"),
-        }
-    })?;
-    let body = Bytes::from_owner(Wiped(Zeroizing::new(body)));
-    let reply = connection.send_if(|| true, Method::POST, sessions, None, Some(body)).await?;
-    if has_none_left(&reply) {
+    let body =
+        serde_json::to_string(&LoginRequest { user: &config.settings.user, password }).map_err(|error| {
+            DeviceError::MalformedResponse {
+                detail: format!("cannot create the login request for the Redfish service: {error}"),
+            }
+        })?;
+    let body = Bytes::from_owner(SecretBody(Zeroizing::new(body)));
+    let reply = connection.send_if(|| true, Method::POST, sessions_path, None, Some(body)).await?;
+    if is_session_limit_reached(&reply) {
         return Ok(None);
     }
     if !reply.status.is_success()
@@ -300,41 +327,44 @@ async fn log_in(
     {
         return Err(DeviceError::Refused { code: obstacle.to_owned() });
     }
-    // SAFE-6: a service may repeat in its words what it was given, so none of them are passed on.
-    let said = format!("Sessions: {}", reply.status);
+    // SAFE-6: report only the status, because the service's error message may echo the password.
+    let description = format!("Sessions: {}", reply.status);
     match reply.status {
         status if status.is_success() => {}
         StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            return Err(DeviceError::LoginRefused { step: said });
+            return Err(DeviceError::LoginRefused { step: description });
         }
         // The service has no sessions, or cannot make one now.
         _ => return Ok(None),
     }
-    let Some(token) = reply.headers.get(TOKEN) else { return Ok(None) };
+    let Some(token) = reply.headers.get(TOKEN_HEADER) else { return Ok(None) };
     let mut token = token.clone();
     token.set_sensitive(true);
     Ok(Some(Session {
-        authority: (TOKEN, token),
-        location: location(&reply),
-        is_bound: false,
+        auth_header: (TOKEN_HEADER, token),
+        location: session_path(&reply),
+        is_identity_verified: false,
         is_from_earlier_command: false,
         unanswered_since: None,
     }))
 }
 
-/// Services allow a handful of sessions; DSP8011 has a message for when they are used up.
-fn has_none_left(reply: &HttpReply) -> bool {
-    let used_up = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::INSUFFICIENT_STORAGE];
+/// Returns whether a login has failed because all of the service's sessions are in use (see the message
+/// registry, DSP8011).
+fn is_session_limit_reached(reply: &HttpReply) -> bool {
+    let limit_statuses = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::INSUFFICIENT_STORAGE];
     !reply.status.is_success()
-        && (used_up.contains(&reply.status)
+        && (limit_statuses.contains(&reply.status)
             || resource::error_id(&reply.body).is_some_and(|id| id.ends_with(".SessionLimitExceeded")))
 }
 
-fn location(reply: &HttpReply) -> Option<String> {
+/// Returns the path of a new session. Some services omit the `Location` header, and give the path only in the
+/// body.
+fn session_path(reply: &HttpReply) -> Option<String> {
     let in_header = reply.headers.get(LOCATION).and_then(|location| location.to_str().ok());
     let location = match in_header {
         Some(location) => location_path(location).to_owned(),
         None => resource::parse_json::<ResourceLink>("Session", &reply.body).ok()?.id,
     };
-    is_safe_local_path(&location).then_some(location)
+    if is_safe_local_path(&location) { Some(location) } else { None }
 }

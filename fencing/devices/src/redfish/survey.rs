@@ -1,4 +1,7 @@
-//! What a Redfish service says about itself. Only the members that are listed here are kept, because any other may name the machine.
+//! Collects and interprets the Redfish resources that describe a BMC, for `palisade check hardware`.
+//!
+//! Users share the result, so it must not identify the machine. Only an explicit list of properties is kept,
+//! and the system's path and UUID are replaced with placeholders.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -9,12 +12,12 @@ use super::resource::{ComputerSystem, is_safe_local_path};
 use crate::survey::{self, BmcDescription, BmcSurveyor};
 use crate::text::sanitize;
 
-/// It stands for the path of the system, which may be a serial number.
-const SYSTEM: &str = "/redfish/v1/Systems/1";
-const RESET: &str = "/Actions/#ComputerSystem.Reset";
-const ALLOWED: &str = "ResetType@Redfish.AllowableValues";
+/// Replaces the real path of the system, which may contain a serial number.
+const PLACEHOLDER_SYSTEM_PATH: &str = "/redfish/v1/Systems/1";
+const RESET_ACTION_POINTER: &str = "/Actions/#ComputerSystem.Reset";
+const ALLOWED_RESET_TYPES: &str = "ResetType@Redfish.AllowableValues";
 
-/// Parts of three resources (DSP8010).
+/// The anonymised service root, `ComputerSystem` and `Manager` resources of a BMC.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedfishAnswers {
     root: Value,
@@ -24,87 +27,99 @@ pub struct RedfishAnswers {
 
 impl BmcSurveyor for RedfishDriver {
     async fn collect_answers(&mut self, deadline: Instant) -> survey::SurveyAnswers {
-        let path = self.known_system_path.clone().unwrap_or_default();
-        let mut read = async |path: &str| {
-            let reply = if is_safe_local_path(path) {
-                time::timeout_at(deadline, self.get_authenticated(path)).await.ok().and_then(Result::ok)
-            } else {
-                None
-            };
-            reply.and_then(|reply| serde_json::from_slice::<Value>(&reply.body).ok()).unwrap_or_default()
+        let system_path = self.known_system_path.clone().unwrap_or_default();
+        let mut fetch = async |path: &str| {
+            if !is_safe_local_path(path) {
+                return Value::Null;
+            }
+            match time::timeout_at(deadline, self.get_authenticated(path)).await {
+                Ok(Ok(reply)) => serde_json::from_slice(&reply.body).unwrap_or_default(),
+                Ok(Err(_)) | Err(_) => Value::Null,
+            }
         };
-        let (root, system) = (read(SERVICE_ROOT).await, read(&path).await);
-        let manager =
-            read(system.pointer("/Links/ManagedBy/0/@odata.id").and_then(Value::as_str).unwrap_or_default())
-                .await;
-        survey::SurveyAnswers::Redfish(Box::new(RedfishAnswers::of(&root, (&path, &system), &manager)))
+        let root = fetch(SERVICE_ROOT).await;
+        let system = fetch(&system_path).await;
+        let manager_path = system.pointer("/Links/ManagedBy/0/@odata.id").and_then(Value::as_str);
+        let manager = fetch(manager_path.unwrap_or_default()).await;
+        survey::SurveyAnswers::Redfish(Box::new(RedfishAnswers::anonymize(
+            &root,
+            &system_path,
+            &system,
+            &manager,
+        )))
     }
 }
 
-fn only(resource: &Value, names: &[&str]) -> Map<String, Value> {
+fn select_properties(resource: &Value, names: &[&str]) -> Map<String, Value> {
     names.iter().filter_map(|name| Some(((*name).to_owned(), resource.get(name)?.clone()))).collect()
 }
 
 impl RedfishAnswers {
-    fn of(root: &Value, (path, system): (&str, &Value), manager: &Value) -> Self {
-        let mut kept = only(system, &["@odata.type", "Manufacturer", "Model", "PowerState"]);
-        // Its form is kept, since the driver has to read that.
-        let uuid = system
-            .get("UUID")
-            .and_then(Value::as_str)
-            .map(|uuid| uuid.replace(|letter: char| letter.is_ascii_alphanumeric(), "1"));
-        kept.extend(uuid.map(|uuid| ("UUID".to_owned(), uuid.into())));
-        if let Some(reset) = system.pointer(RESET) {
-            let below = reset
-                .get("target")
-                .and_then(Value::as_str)
-                .and_then(|target| target.strip_prefix(path.trim_end_matches('/')));
-            let mut action = only(reset, &[ALLOWED]);
-            action.insert(
-                "target".to_owned(),
-                below.map_or_else(|| "/elsewhere".to_owned(), |below| format!("{SYSTEM}{below}")).into(),
-            );
-            kept.insert("Actions".to_owned(), json!({ "#ComputerSystem.Reset": action }));
+    fn anonymize(root: &Value, system_path: &str, system: &Value, manager: &Value) -> Self {
+        let mut properties =
+            select_properties(system, &["@odata.type", "Manufacturer", "Model", "PowerState"]);
+        if let Some(uuid) = system.get("UUID").and_then(Value::as_str) {
+            // Mask the digits but keep the format, which the driver has to be able to parse.
+            let masked = uuid.replace(|character: char| character.is_ascii_alphanumeric(), "1");
+            properties.insert("UUID".to_owned(), masked.into());
+        }
+        if let Some(reset) = system.pointer(RESET_ACTION_POINTER) {
+            let target = reset.get("target").and_then(Value::as_str);
+            let masked_target =
+                match target.and_then(|target| target.strip_prefix(system_path.trim_end_matches('/'))) {
+                    Some(suffix) => format!("{PLACEHOLDER_SYSTEM_PATH}{suffix}"),
+                    None => "/elsewhere".to_owned(),
+                };
+            let mut action = select_properties(reset, &[ALLOWED_RESET_TYPES]);
+            action.insert("target".to_owned(), masked_target.into());
+            properties.insert("Actions".to_owned(), json!({ "#ComputerSystem.Reset": action }));
         }
         Self {
-            root: only(root, &["RedfishVersion", "Vendor"]).into(),
-            system: kept.into(),
-            manager: only(manager, &["Model", "FirmwareVersion"]).into(),
+            root: select_properties(root, &["RedfishVersion", "Vendor"]).into(),
+            system: properties.into(),
+            manager: select_properties(manager, &["Model", "FirmwareVersion"]).into(),
         }
     }
 
     pub(crate) fn describe_bmc(&self) -> BmcDescription {
-        let text = |resource: &Value, name: &str| {
-            resource
-                .get(name)
-                .and_then(Value::as_str)
-                .map(|text| sanitize(text.trim()))
-                .filter(|text| !text.is_empty())
-        };
         let system = ComputerSystem::parse(self.system.to_string().as_bytes()).ok();
-        let note = system.as_ref().and_then(|system| match &system.reset_action {
-            Some(reset) if !reset.target.starts_with(SYSTEM) => Some("its action to switch the power does not lie below the system, so Palisade does not use it"),
-            Some(reset) if reset.allowed_types.is_none() => Some("it does not list the ways in which it can switch, so only a fence shows whether it accepts ForceOff"),
-            Some(reset) if reset.allows("ForceOff") => None,
-            Some(_) | None => Some("it does not offer ForceOff now"),
-        });
+        let warning = system.as_ref().and_then(reset_action_warning);
+        let maker =
+            text_property(&self.system, "Manufacturer").or_else(|| text_property(&self.root, "Vendor"));
+        let models = [text_property(&self.system, "Model"), text_property(&self.manager, "Model")];
+        let version = text_property(&self.root, "RedfishVersion");
         BmcDescription {
-            maker: text(&self.system, "Manufacturer")
-                .or_else(|| text(&self.root, "Vendor"))
-                .unwrap_or_default(),
-            product: [text(&self.system, "Model"), text(&self.manager, "Model")]
-                .into_iter()
-                .flatten()
-                .collect::<Vec<_>>()
-                .join(" with "),
-            firmware: text(&self.manager, "FirmwareVersion").unwrap_or_default(),
-            protocol: text(&self.root, "RedfishVersion")
-                .map(|version| format!("Redfish {version}"))
-                .unwrap_or_default(),
+            maker: maker.unwrap_or_default(),
+            product: models.into_iter().flatten().collect::<Vec<_>>().join(" with "),
+            firmware: text_property(&self.manager, "FirmwareVersion").unwrap_or_default(),
+            protocol: version.map(|version| format!("Redfish {version}")).unwrap_or_default(),
             power_reading: system.map(|system| system.power),
-            notes: note.into_iter().map(str::to_owned).collect(),
+            notes: warning.into_iter().map(str::to_owned).collect(),
         }
     }
+}
+
+/// Returns a warning if the system's reset action may not be usable for fencing.
+fn reset_action_warning(system: &ComputerSystem) -> Option<&'static str> {
+    match &system.reset_action {
+        Some(reset) if !reset.target.starts_with(PLACEHOLDER_SYSTEM_PATH) => {
+            Some("its action to switch the power does not lie below the system, so Palisade does not use it")
+        }
+        Some(reset) if reset.allowed_types.is_none() => Some(
+            "it does not list the ways in which it can switch, so only a fence shows whether it accepts ForceOff",
+        ),
+        Some(reset) if reset.allows("ForceOff") => None,
+        Some(_) | None => Some("it does not offer ForceOff now"),
+    }
+}
+
+/// Returns a string property, trimmed and sanitised, or `None` if it is missing or blank.
+fn text_property(resource: &Value, name: &str) -> Option<String> {
+    resource
+        .get(name)
+        .and_then(Value::as_str)
+        .map(|text| sanitize(text.trim()))
+        .filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]
@@ -112,18 +127,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transcript_does_not_name_the_machine() {
+    fn a_transcript_does_not_identify_the_machine() {
         let path = "/redfish/v1/Systems/SN77";
         let system = json!({
             "@odata.id": path, "SerialNumber": "SN77", "HostName": "SN77", "UUID": "00000077-0000-0000-0000-000000000077", "Model": "R1",
             "PowerState": "On", "Actions": { "#ComputerSystem.Reset": { "target": format!("{path}/Actions/Reset"), "@Redfish.ActionInfo": path } },
         });
         let other = json!({ "UUID": "SN77", "Oem": { "ServiceTag": "SN77" }, "FirmwareVersion": "1.0" });
-        let answers = RedfishAnswers::of(&other, (path, &system), &other);
+        let answers = RedfishAnswers::anonymize(&other, path, &system, &other);
         assert!(!serde_json::to_string(&answers).unwrap().contains("77"), "{answers:?}");
-        let BmcDescription { product, firmware, power_reading: reads, notes, .. } = answers.describe_bmc();
+        let BmcDescription { product, firmware, power_reading, notes, .. } = answers.describe_bmc();
         assert_eq!(
-            (product.as_str(), firmware.as_str(), reads),
+            (product.as_str(), firmware.as_str(), power_reading),
             ("R1", "1.0", Some(palisade_ladder::DeviceReading::On))
         );
         assert!(notes[0].starts_with("it does not list"), "{notes:?}");

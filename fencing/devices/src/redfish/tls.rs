@@ -1,4 +1,5 @@
-//! How to know that a service is the configured one: by a CA, or by its very certificate.
+//! Authenticates a Redfish service over TLS, either through a certificate authority (CA) or by pinning the
+//! service's own certificate.
 
 use core::fmt;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-/// How to know that the service is the configured one, and to keep the password between the two.
+/// The TLS settings for one Redfish service.
 #[derive(Clone)]
 pub(crate) struct TlsConfig {
     pem: Vec<u8>,
@@ -18,33 +19,38 @@ pub(crate) struct TlsConfig {
 }
 
 impl TlsConfig {
-    /// Accepts a certificate for `name`, a host name or an address, that descends from one of the certificates in `pem`; and any
-    /// certificate that stands in `pem` itself, whatever its name and dates: most BMCs come with one that they have signed
-    /// themselves.
+    /// Creates settings that accept a certificate in two cases:
+    /// - The certificate is valid for `name`, and chains to a certificate in `pem`.
+    /// - The certificate itself is in `pem`. Its names and dates are then ignored, because most BMCs ship
+    ///   with a self-signed certificate.
     ///
     /// # Errors
-    /// The PEM text holds no certificate, or the name is neither a host name nor an address. The text says which.
+    /// Fails if `pem` contains no certificate or an invalid one, or if `name` is neither a host name nor an
+    /// IP address.
     pub(crate) fn new(pem: &[u8], name: &str) -> Result<Self, String> {
-        let bad = |error: String| format!("the CA certificates cannot be used: {error}");
+        let invalid_ca = |error: String| format!("the CA certificates cannot be used: {error}");
         let mut roots = RootCertStore::empty();
         let mut pinned = Vec::new();
         for certificate in CertificateDer::pem_slice_iter(pem) {
-            let certificate = certificate.map_err(|error| bad(error.to_string()))?.into_owned();
-            roots.add(certificate.clone()).map_err(|error| bad(error.to_string()))?;
+            let certificate = certificate.map_err(|error| invalid_ca(error.to_string()))?.into_owned();
+            roots.add(certificate.clone()).map_err(|error| invalid_ca(error.to_string()))?;
             pinned.push(certificate);
         }
         if pinned.is_empty() {
-            return Err(bad("the file has no certificate in PEM format".to_owned()));
+            return Err(invalid_ca("the file has no certificate in PEM format".to_owned()));
         }
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| format!("{name:?} is neither a host name nor an address"))?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let by_ca =
+        let ca_verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
-        let verifier = Pinned { pinned, by_ca: by_ca.map_err(|error| bad(error.to_string()))? };
+        let verifier = PinningVerifier {
+            pinned,
+            ca_verifier: ca_verifier.map_err(|error| invalid_ca(error.to_string()))?,
+        };
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|error| bad(error.to_string()))?
+            .map_err(|error| invalid_ca(error.to_string()))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
@@ -59,7 +65,7 @@ impl TlsConfig {
         self.name.clone()
     }
 
-    /// The host name, if the service is known by one.
+    /// Returns the server name, unless it is an IP address.
     pub(super) fn host_name(&self) -> Option<String> {
         if let ServerName::DnsName(name) = &self.name { Some(name.as_ref().to_owned()) } else { None }
     }
@@ -67,7 +73,7 @@ impl TlsConfig {
 
 impl PartialEq for TlsConfig {
     fn eq(&self, other: &Self) -> bool {
-        (&self.pem, &self.name) == (&other.pem, &other.name)
+        self.pem == other.pem && self.name == other.name
     }
 }
 
@@ -79,15 +85,15 @@ impl fmt::Debug for TlsConfig {
     }
 }
 
-/// Leaves everything to the CAs, but for a certificate that is one of the pinned ones byte by byte. That the service has its key is
-/// verified in either case.
+/// Accepts a certificate that is identical to a pinned one, and verifies any other against the CAs. In both
+/// cases, the handshake still proves that the service holds the private key.
 #[derive(Debug)]
-struct Pinned {
+struct PinningVerifier {
     pinned: Vec<CertificateDer<'static>>,
-    by_ca: Arc<WebPkiServerVerifier>,
+    ca_verifier: Arc<WebPkiServerVerifier>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinningVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -99,29 +105,29 @@ impl ServerCertVerifier for Pinned {
         if self.pinned.iter().any(|pinned| pinned == end_entity) {
             return Ok(ServerCertVerified::assertion());
         }
-        self.by_ca.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+        self.ca_verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.by_ca.verify_tls12_signature(message, cert, signed)
+        self.ca_verifier.verify_tls12_signature(message, cert, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.by_ca.verify_tls13_signature(message, cert, signed)
+        self.ca_verifier.verify_tls13_signature(message, cert, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.by_ca.supported_verify_schemes()
+        self.ca_verifier.supported_verify_schemes()
     }
 }
 
@@ -130,11 +136,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ca_is_a_certificate() {
+    fn a_ca_file_without_a_valid_certificate_is_rejected() {
         let broken = "-----BEGIN CERTIFICATE-----\naGVsbG8=\n-----END CERTIFICATE-----\n";
         for pem in ["", "hello", broken] {
-            let refused = TlsConfig::new(pem.as_bytes(), "bmc").unwrap_err();
-            assert!(refused.starts_with("the CA certificates cannot be used: "), "{refused}");
+            let error = TlsConfig::new(pem.as_bytes(), "bmc").unwrap_err();
+            assert!(error.starts_with("the CA certificates cannot be used: "), "{error}");
         }
     }
 }

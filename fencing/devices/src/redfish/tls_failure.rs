@@ -1,4 +1,5 @@
-//! Explains why a TLS handshake with a BMC has failed, and what to change.
+//! Converts a failed TLS handshake with a server's management controller (BMC) to an error that tells the
+//! operator what to change.
 
 use std::io::ErrorKind;
 
@@ -8,55 +9,14 @@ use rustls::{AlertDescription, CertificateError, PeerIncompatible};
 
 use crate::text::sanitize;
 
-/// The error for a failed handshake. No request, and so no password, has been sent.
+const NEW_CERTIFICATE_HINT: &str = "Give the BMC a new certificate of version 3 with an RSA key of 2048 bits";
+const REPLACE_CA_HINT: &str = "If the certificate was renewed, compare it with the one on the BMC's web page, save it in the file that `ca` names, and run `palisade push`";
+
+/// Returns the error for a failed handshake. At this point, no request and no password has been sent.
 pub(super) fn tls_failure(error: std::io::Error) -> DeviceError {
     if error.kind() == ErrorKind::InvalidData {
-        let words = sanitize(&error.to_string());
-        match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(rustls::Error::InvalidMessage(_)) => DeviceError::MalformedResponse {
-                detail: format!("the Redfish service does not use TLS on this port: {words}"),
-            },
-            Some(
-                rustls::Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13)
-                | rustls::Error::AlertReceived(AlertDescription::ProtocolVersion),
-            ) => too_old(&words, "supports only TLS 1.1 or older", "Update the firmware of the device"),
-            Some(
-                rustls::Error::PeerIncompatible(_)
-                | rustls::Error::AlertReceived(
-                    AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
-                ),
-            ) => too_old(
-                &words,
-                "has no cipher suite with ECDHE and with AES-GCM or ChaCha20. Old BMCs have only RSA key exchange, DHE or CBC",
-                "Enable such a suite in the BMC, update its firmware",
-            ),
-            Some(rustls::Error::InvalidCertificate(CertificateError::Other(why)))
-                if why.to_string().contains("UnsupportedCertVersion") =>
-            {
-                too_old(&words, "has a certificate of X.509 version 1", NEW_CERTIFICATE)
-            }
-            // A certificate that the BMC has signed itself is accepted only if `ca` holds that very certificate.
-            Some(rustls::Error::InvalidCertificate(CertificateError::Other(why)))
-                if why.to_string().contains("CaUsedAsEndEntity") =>
-            {
-                unknown_certificate()
-            }
-            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => unknown_certificate(),
-            Some(rustls::Error::InvalidCertificate(CertificateError::BadSignature)) => too_old(
-                &words,
-                "has a certificate that `ca` has not signed, or an RSA key of less than 2048 bits",
-                &format!("{REPLACE_CA}. If the key is too short: {NEW_CERTIFICATE}"),
-            ),
-            Some(rustls::Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => DeviceError::Refused {
-                code: format!("TLS: {words}. Write a name from the BMC's certificate into `tls_name`"),
-            },
-            Some(_) | None => {
-                let words = CertificateValidityError::parse(&words).map_or(words, |dated| dated.to_string());
-                DeviceError::Refused { code: format!("TLS: {words}") }
-            }
-        }
+        let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref());
+        explain_tls_error(tls_error, sanitize(&error.to_string()))
     } else if error.kind() == ErrorKind::UnexpectedEof {
         DeviceError::MalformedResponse {
             detail: "the Redfish service closed the connection during the TLS handshake".to_owned(),
@@ -66,20 +26,70 @@ pub(super) fn tls_failure(error: std::io::Error) -> DeviceError {
     }
 }
 
-const NEW_CERTIFICATE: &str = "Give the BMC a new certificate of version 3 with an RSA key of 2048 bits";
-
-const REPLACE_CA: &str = "If the certificate was renewed, compare it with the one on the BMC's web page, save it in the file that `ca` names, and run `palisade push`";
+fn explain_tls_error(error: Option<&rustls::Error>, message: String) -> DeviceError {
+    match error {
+        Some(rustls::Error::InvalidMessage(_)) => DeviceError::MalformedResponse {
+            detail: format!("the Redfish service does not use TLS on this port: {message}"),
+        },
+        Some(
+            rustls::Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13)
+            | rustls::Error::AlertReceived(AlertDescription::ProtocolVersion),
+        ) => {
+            outdated_service(&message, "supports only TLS 1.1 or older", "Update the firmware of the device")
+        }
+        Some(
+            rustls::Error::PeerIncompatible(_)
+            | rustls::Error::AlertReceived(
+                AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
+            ),
+        ) => outdated_service(
+            &message,
+            "has no cipher suite with ECDHE and with AES-GCM or ChaCha20. Old BMCs have only RSA key exchange, DHE or CBC",
+            "Enable such a suite in the BMC, update its firmware",
+        ),
+        // rustls has no variants for the next two errors of webpki, so they are recognised by name.
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
+            if cause.to_string().contains("UnsupportedCertVersion") =>
+        {
+            outdated_service(&message, "has a certificate of X.509 version 1", NEW_CERTIFICATE_HINT)
+        }
+        // A self-signed certificate causes this error if the setting `ca` does not contain that exact
+        // certificate.
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
+            if cause.to_string().contains("CaUsedAsEndEntity") =>
+        {
+            unknown_certificate()
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => unknown_certificate(),
+        Some(rustls::Error::InvalidCertificate(CertificateError::BadSignature)) => outdated_service(
+            &message,
+            "has a certificate that `ca` has not signed, or an RSA key of less than 2048 bits",
+            &format!("{REPLACE_CA_HINT}. If the key is too short: {NEW_CERTIFICATE_HINT}"),
+        ),
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+        )) => DeviceError::Refused {
+            code: format!("TLS: {message}. Write a name from the BMC's certificate into `tls_name`"),
+        },
+        Some(_) | None => {
+            // For a certificate that has expired or is not valid yet, show readable dates.
+            let message =
+                CertificateValidityError::parse(&message).map_or(message, |error| error.to_string());
+            DeviceError::Refused { code: format!("TLS: {message}") }
+        }
+    }
+}
 
 fn unknown_certificate() -> DeviceError {
     let code = format!(
-        "TLS: the BMC's certificate is neither in `ca` nor signed by a certificate in `ca`. {REPLACE_CA}"
+        "TLS: the BMC's certificate is neither in `ca` nor signed by a certificate in `ca`. {REPLACE_CA_HINT}"
     );
     DeviceError::Refused { code }
 }
 
-fn too_old(words: &str, cause: &str, remedy: &str) -> DeviceError {
+fn outdated_service(message: &str, cause: &str, hint: &str) -> DeviceError {
     let code =
-        format!("TLS: {words}. The service {cause}. {remedy}, or fence the host with `kind = \"ipmi\"`");
+        format!("TLS: {message}. The service {cause}. {hint}, or fence the host with `kind = \"ipmi\"`");
     DeviceError::Refused { code }
 }
 
@@ -93,26 +103,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_that_this_hosts_clock_does_not_accept_names_the_clock() {
-        let at = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-        let (year_2000, year_2026, year_2040) = (at(946_685_400), at(1_767_225_600), at(2_208_988_800));
-        let early = NotValidYetContext { time: year_2000, not_before: year_2026 };
-        let late = ExpiredContext { time: year_2040, not_after: year_2026 };
-        for (why, said) in [
+    fn a_validity_error_shows_both_the_local_time_and_the_certificate_date() {
+        let unix_time = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+        let year_2000 = unix_time(946_685_400);
+        let year_2026 = unix_time(1_767_225_600);
+        let year_2040 = unix_time(2_208_988_800);
+        let not_yet_valid = NotValidYetContext { time: year_2000, not_before: year_2026 };
+        let expired = ExpiredContext { time: year_2040, not_after: year_2026 };
+        for (certificate_error, expected_prefix) in [
             (
-                early,
+                not_yet_valid,
                 "TLS: this host's clock says 2000-01-01 00:10 UTC, but the certificate of the other side is valid only from 2026-01-01 00:00 UTC. ",
             ),
             (
-                late,
+                expired,
                 "TLS: this host's clock says 2040-01-01 00:00 UTC, but the certificate of the other side has expired on 2026-01-01 00:00 UTC. ",
             ),
         ] {
-            let error = rustls::Error::InvalidCertificate(why);
-            let failure = tls_failure(std::io::Error::new(ErrorKind::InvalidData, error));
+            let tls_error = rustls::Error::InvalidCertificate(certificate_error);
+            let error = tls_failure(std::io::Error::new(ErrorKind::InvalidData, tls_error));
             assert!(
-                matches!(&failure, DeviceError::Refused { code } if code.starts_with(said)),
-                "{failure:?}"
+                matches!(&error, DeviceError::Refused { code } if code.starts_with(expected_prefix)),
+                "{error:?}"
             );
         }
     }
