@@ -30,7 +30,7 @@ pub fn hypervisor_reply(bytes: &[u8]) {
     if let Ok(domain) = parse_domain(state, info)
         && domain.state.reading() == DeviceReading::Off
     {
-        let reasons = ["destroyed", "shutdown", "crashed", "failed", "daemon", "unknown"];
+        let reasons = ["destroyed", "shutdown", "crashed", "failed", "daemon"];
         assert!(reasons.iter().any(|reason| state.trim() == format!("shut off ({reason})")));
     }
 }
