@@ -1,7 +1,9 @@
-//! What is said to a SCSI logical unit and what it answers, as bytes. Pure.
+//! Encodes the SCSI commands for persistent reservations, and parses their replies. This module does no I/O.
 //!
-//! Commands and parameter data: SPC-4 (INCITS 513), 6.15 PERSISTENT RESERVE IN, 6.16 PERSISTENT RESERVE OUT, 6.6 INQUIRY, 7.8.6 Device
-//! Identification VPD page, 4.5 sense data.
+//! The formats are defined in SPC-4 (INCITS 513):
+//! - Section 4.5: sense data.
+//! - Sections 6.6 and 7.8.6: INQUIRY, and the Device Identification page of the vital product data (VPD).
+//! - Sections 6.15 and 6.16: PERSISTENT RESERVE IN and PERSISTENT RESERVE OUT.
 
 use std::time::Duration;
 
@@ -12,55 +14,106 @@ use super::reservation::{
     CommandVerdict, Reservation, ReservationCapabilities, ReservationCommand, garbled_reply_error,
 };
 
-/// More registrations than 32 hosts with 8 paths each have. A list that is longer is not read in part: it proves nothing.
-const KEYS_MAX: usize = 512;
-/// Write Exclusive - Registrants Only (SPC-4 table 52), logical unit scope.
-const WERO: u8 = 5;
+/// The most keys that are read, which is twice as many as 32 hosts with 8 paths each need. A longer list is
+/// rejected, because part of a list cannot show that a key is absent.
+const MAX_KEYS: usize = 512;
+/// The reservation type Write Exclusive - Registrants Only, with logical unit scope (SPC-4 table 52).
+const WRITE_EXCLUSIVE_REGISTRANTS_ONLY: u8 = 5;
+
+// Operation codes.
+const INQUIRY: u8 = 0x12;
+const PERSISTENT_RESERVE_IN: u8 = 0x5e;
+const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
+
+// Service actions of PERSISTENT RESERVE IN.
+const READ_KEYS: u8 = 0x00;
+const READ_RESERVATION: u8 = 0x01;
+const REPORT_CAPABILITIES: u8 = 0x02;
+
+// Service actions of PERSISTENT RESERVE OUT.
+const REGISTER: u8 = 0x00;
+const RESERVE: u8 = 0x01;
+const PREEMPT_AND_ABORT: u8 = 0x05;
+const REGISTER_AND_IGNORE_EXISTING_KEY: u8 = 0x06;
+/// The length of the parameter list of PERSISTENT RESERVE OUT.
+const PARAMETER_LIST_LEN: u8 = 24;
+
+// Parameters of INQUIRY.
+const ENABLE_VPD: u8 = 0x01;
+const DEVICE_IDENTIFICATION_PAGE: u8 = 0x83;
+
+// Status codes.
 const GOOD: u8 = 0x00;
 const CHECK_CONDITION: u8 = 0x02;
+const BUSY: u8 = 0x08;
 pub(super) const RESERVATION_CONFLICT: u8 = 0x18;
+const TASK_SET_FULL: u8 = 0x28;
 
-/// One command for one path of a logical unit.
+// Sense keys.
+const NOT_READY: u8 = 0x2;
+const ILLEGAL_REQUEST: u8 = 0x5;
+const UNIT_ATTENTION: u8 = 0x6;
+
+// Additional sense codes.
+const LOGICAL_UNIT_NOT_READY: u8 = 0x04;
+const INVALID_OPERATION_CODE: u8 = 0x20;
+const INVALID_FIELD_IN_CDB: u8 = 0x24;
+
+/// An encoded SCSI command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScsiRequest {
     /// The command descriptor block.
     pub cdb: Vec<u8>,
-    /// What goes out with it.
+    /// The data that is sent to the disk.
     pub data_out: Vec<u8>,
-    /// The most bytes that come back.
+    /// The maximum number of bytes that the disk may return.
     pub max_reply_len: usize,
-    /// For the initiator's own timer: when to give up.
+    /// How long the caller will wait for the reply.
     pub timeout: Duration,
 }
 
-/// What came back.
+/// The reply to a SCSI command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScsiReply {
-    /// SAM-5 status code.
+    /// The status code, as defined in SAM-5.
     pub status: u8,
-    /// Sense data, with a check condition.
+    /// The sense data, which describes the error if the status is CHECK CONDITION.
     pub sense: Vec<u8>,
-    /// As much as came.
+    /// The data that the disk has returned.
     pub data: Vec<u8>,
 }
 
 impl ReservationCommand {
-    pub(super) fn to_request(self, within: Duration) -> ScsiRequest {
-        let (action, reservation, for_action, persist) = match self {
-            Self::Register { key, old_key: None, persist } => (0x06, [0; 8], key.0, persist),
-            Self::Register { key, old_key: Some(before), persist } => (0x00, before.0, key.0, persist),
-            Self::Reserve { key } => (0x01, key.0, [0; 8], false),
-            Self::PreemptAndAbort { key, victim } => (0x05, key.0, victim.0, false),
+    pub(super) fn to_request(self, timeout: Duration) -> ScsiRequest {
+        const NO_KEY: [u8; 8] = [0; 8];
+        let (action, reservation_key, service_action_key, persist) = match self {
+            Self::Register { key, old_key: None, persist } => {
+                (REGISTER_AND_IGNORE_EXISTING_KEY, NO_KEY, key.0, persist)
+            }
+            Self::Register { key, old_key: Some(old_key), persist } => (REGISTER, old_key.0, key.0, persist),
+            Self::Reserve { key } => (RESERVE, key.0, NO_KEY, false),
+            Self::PreemptAndAbort { key, victim } => (PREEMPT_AND_ABORT, key.0, victim.0, false),
         };
-        let mut out = Vec::with_capacity(24);
-        out.extend(reservation);
-        out.extend(for_action);
-        out.extend([0, 0, 0, 0, u8::from(persist), 0, 0, 0]);
+        let mut parameters = Vec::with_capacity(usize::from(PARAMETER_LIST_LEN));
+        parameters.extend(reservation_key);
+        parameters.extend(service_action_key);
+        parameters.extend([0, 0, 0, 0, u8::from(persist), 0, 0, 0]);
         ScsiRequest {
-            cdb: vec![0x5f, action, WERO, 0, 0, 0, 0, 0, 24, 0],
-            data_out: out,
+            cdb: vec![
+                PERSISTENT_RESERVE_OUT,
+                action,
+                WRITE_EXCLUSIVE_REGISTRANTS_ONLY,
+                0,
+                0,
+                0,
+                0,
+                0,
+                PARAMETER_LIST_LEN,
+                0,
+            ],
+            data_out: parameters,
             max_reply_len: 0,
-            timeout: within,
+            timeout,
         }
     }
 
@@ -74,7 +127,7 @@ impl ReservationCommand {
     }
 }
 
-/// What is asked without changing anything.
+/// A read-only SCSI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ScsiQuery {
     Keys,
@@ -84,21 +137,22 @@ pub(super) enum ScsiQuery {
 }
 
 impl ScsiQuery {
-    pub(super) fn to_request(self, within: Duration) -> ScsiRequest {
-        let expect: u16 = match self {
-            Self::Keys => 8 + 8 * KEYS_MAX as u16,
+    pub(super) fn to_request(self, timeout: Duration) -> ScsiRequest {
+        let reply_len: u16 = match self {
+            Self::Keys => 8 + 8 * MAX_KEYS as u16,
             Self::Reservation => 24,
             Self::Capabilities => 8,
             Self::Identification => 1024,
         };
-        let [high, low] = expect.to_be_bytes();
+        let [high, low] = reply_len.to_be_bytes();
+        let reserve_in = |action| vec![PERSISTENT_RESERVE_IN, action, 0, 0, 0, 0, 0, high, low, 0];
         let cdb = match self {
-            Self::Keys => vec![0x5e, 0x00, 0, 0, 0, 0, 0, high, low, 0],
-            Self::Reservation => vec![0x5e, 0x01, 0, 0, 0, 0, 0, high, low, 0],
-            Self::Capabilities => vec![0x5e, 0x02, 0, 0, 0, 0, 0, high, low, 0],
-            Self::Identification => vec![0x12, 0x01, 0x83, high, low, 0],
+            Self::Keys => reserve_in(READ_KEYS),
+            Self::Reservation => reserve_in(READ_RESERVATION),
+            Self::Capabilities => reserve_in(REPORT_CAPABILITIES),
+            Self::Identification => vec![INQUIRY, ENABLE_VPD, DEVICE_IDENTIFICATION_PAGE, high, low, 0],
         };
-        ScsiRequest { cdb, data_out: Vec::new(), max_reply_len: usize::from(expect), timeout: within }
+        ScsiRequest { cdb, data_out: Vec::new(), max_reply_len: usize::from(reply_len), timeout }
     }
 
     pub(super) const fn name(self) -> &'static str {
@@ -115,21 +169,22 @@ pub(super) fn classify_reply(reply: &ScsiReply) -> CommandVerdict {
     match reply.status {
         GOOD => CommandVerdict::Done,
         RESERVATION_CONFLICT => CommandVerdict::Conflict,
-        // BUSY, TASK SET FULL
-        0x08 | 0x28 => CommandVerdict::Retry,
-        CHECK_CONDITION => match sense(&reply.sense) {
-            Some(Sense { key: 0x6, .. }) => CommandVerdict::Retry,
-            // NOT READY, LOGICAL UNIT NOT READY: a controller that hands over to the other one, or stands by. The other path is ready.
-            Some(Sense { key: 0x2, code: (0x04, qualifier) }) => CommandVerdict::PathLost(format!(
-                "the controller is not ready (04h/{qualifier:02x}h), for example during a failover"
-            )),
-            Some(Sense { key: 0x5, code: (0x20, 0x00) }) => {
+        BUSY | TASK_SET_FULL => CommandVerdict::Retry,
+        CHECK_CONDITION => match parse_sense(&reply.sense) {
+            Some(Sense { key: UNIT_ATTENTION, .. }) => CommandVerdict::Retry,
+            // This path's storage controller is failing over or on standby, so another path may work.
+            Some(Sense { key: NOT_READY, code: LOGICAL_UNIT_NOT_READY, qualifier }) => {
+                CommandVerdict::PathLost(format!(
+                    "the controller is not ready (04h/{qualifier:02x}h), for example during a failover"
+                ))
+            }
+            Some(Sense { key: ILLEGAL_REQUEST, code: INVALID_OPERATION_CODE, qualifier: 0 }) => {
                 CommandVerdict::Refused("the disk does not support this command".into())
             }
-            Some(Sense { key: 0x5, code: (0x24, 0x00) }) => {
+            Some(Sense { key: ILLEGAL_REQUEST, code: INVALID_FIELD_IN_CDB, qualifier: 0 }) => {
                 CommandVerdict::Refused("the disk does not support this service action".into())
             }
-            Some(Sense { key, code: (code, qualifier) }) => CommandVerdict::Refused(format!(
+            Some(Sense { key, code, qualifier }) => CommandVerdict::Refused(format!(
                 "the disk reported an error: sense key {key:x}h, ASC/ASCQ {code:02x}h/{qualifier:02x}h"
             )),
             None => CommandVerdict::Refused("the disk reported an error without details".into()),
@@ -140,24 +195,31 @@ pub(super) fn classify_reply(reply: &ScsiReply) -> CommandVerdict {
 
 struct Sense {
     key: u8,
-    /// Additional sense code and qualifier.
-    code: (u8, u8),
+    /// The additional sense code (ASC).
+    code: u8,
+    /// The additional sense code qualifier (ASCQ).
+    qualifier: u8,
 }
 
-fn sense(bytes: &[u8]) -> Option<Sense> {
-    let at = |index: usize| bytes.get(index).copied();
-    match at(0)? & 0x7f {
-        0x70 | 0x71 => {
-            Some(Sense { key: at(2)? & 0x0f, code: (at(12).unwrap_or_default(), at(13).unwrap_or_default()) })
-        }
-        0x72 | 0x73 => Some(Sense { key: at(1)? & 0x0f, code: (at(2)?, at(3)?) }),
+fn parse_sense(bytes: &[u8]) -> Option<Sense> {
+    let byte = |index: usize| bytes.get(index).copied();
+    let response_code = byte(0)? & 0x7f;
+    match response_code {
+        // Fixed format, which may end before the additional sense code.
+        0x70 | 0x71 => Some(Sense {
+            key: byte(2)? & 0x0f,
+            code: byte(12).unwrap_or_default(),
+            qualifier: byte(13).unwrap_or_default(),
+        }),
+        // Descriptor format.
+        0x72 | 0x73 => Some(Sense { key: byte(1)? & 0x0f, code: byte(2)?, qualifier: byte(3)? }),
         _ => None,
     }
 }
 
-/// READ KEYS: one entry for each registered path; a host with two paths has its key there twice.
+/// Parses the reply to READ KEYS. A key appears once for each path that is registered with it.
 pub(super) fn parse_keys(data: &[u8]) -> Result<Vec<ReservationKey>, DeviceError> {
-    let list = after_header(data, "READ KEYS")?;
+    let list = reply_payload(data, "READ KEYS")?;
     let keys = list.chunks_exact(8);
     if !keys.remainder().is_empty() {
         return Err(garbled_reply_error("READ KEYS: the disk's answer is incomplete".into()));
@@ -165,8 +227,9 @@ pub(super) fn parse_keys(data: &[u8]) -> Result<Vec<ReservationKey>, DeviceError
     Ok(keys.filter_map(|key| key.try_into().ok().map(ReservationKey)).collect())
 }
 
+/// Parses the reply to READ RESERVATION.
 pub(super) fn parse_reservation(data: &[u8]) -> Result<Reservation, DeviceError> {
-    let rest = after_header(data, "READ RESERVATION")?;
+    let rest = reply_payload(data, "READ RESERVATION")?;
     if rest.is_empty() {
         return Ok(Reservation::None);
     }
@@ -176,70 +239,91 @@ pub(super) fn parse_reservation(data: &[u8]) -> Result<Reservation, DeviceError>
             rest.len()
         )));
     };
-    Ok(if *kind == WERO {
-        Reservation::Ours { holder: ReservationKey(*holder) }
+    Ok(if *kind == WRITE_EXCLUSIVE_REGISTRANTS_ONLY {
+        Reservation::RegistrantsOnly { holder: ReservationKey(*holder) }
     } else {
         Reservation::Other { kind: *kind }
     })
 }
 
-/// Generation and length, then the list; whole, or nothing.
-fn after_header<'a>(data: &'a [u8], what: &str) -> Result<&'a [u8], DeviceError> {
+/// Returns the payload of a reply to PERSISTENT RESERVE IN, whose header consists of a generation counter and
+/// the length of the payload. Fails if the payload is truncated.
+fn reply_payload<'a>(data: &'a [u8], command: &str) -> Result<&'a [u8], DeviceError> {
     let Some((header, rest)) = data.split_first_chunk::<8>() else {
         return Err(garbled_reply_error(format!(
-            "{what}: the disk's answer is incomplete: it has only {} bytes",
+            "{command}: the disk's answer is incomplete: it has only {} bytes",
             data.len()
         )));
     };
-    let [_, _, _, _, a, b, c, d] = *header;
-    let length = u32::from_be_bytes([a, b, c, d]);
+    let [_, _, _, _, length_bytes @ ..] = *header;
+    let length = u32::from_be_bytes(length_bytes);
     usize::try_from(length).ok().and_then(|length| rest.get(..length)).ok_or_else(|| {
         garbled_reply_error(format!(
-            "{what}: the disk's answer is incomplete: it has {} of {length} bytes",
+            "{command}: the disk's answer is incomplete: it has {} of {length} bytes",
             rest.len()
         ))
     })
 }
 
+/// Parses the reply to REPORT CAPABILITIES.
 pub(super) fn parse_capabilities(data: &[u8]) -> Result<ReservationCapabilities, DeviceError> {
-    let Some([_, _, flags, more, kinds, ..]) = data.first_chunk::<8>() else {
+    const CAN_PERSIST_THROUGH_POWER_LOSS: u8 = 0x01;
+    const TYPE_MASK_VALID: u8 = 0x80;
+    const TYPE_MASK_REGISTRANTS_ONLY: u8 = 0x20;
+
+    let Some([_, _, features, flags, type_mask, ..]) = data.first_chunk::<8>() else {
         return Err(garbled_reply_error(format!(
             "REPORT CAPABILITIES: the disk's answer is incomplete: it has only {} bytes",
             data.len()
         )));
     };
-    let tells_kinds = more & 0x80 != 0;
+    let supports_registrants_only =
+        if flags & TYPE_MASK_VALID != 0 { Some(type_mask & TYPE_MASK_REGISTRANTS_ONLY != 0) } else { None };
     Ok(ReservationCapabilities {
-        survives_power_loss: flags & 0x01 != 0,
-        supports_registrants_only: tells_kinds.then_some(kinds & 0x20 != 0),
+        survives_power_loss: features & CAN_PERSIST_THROUGH_POWER_LOSS != 0,
+        supports_registrants_only,
     })
 }
 
-/// The names of the logical unit itself (not of its ports) that the world agrees on, such as `naa.60014051234...`.
+/// Parses the Device Identification page, and returns the World Wide Identifiers of the logical unit, such as
+/// `naa.60014005aabbccdd`. Identifiers of its ports are ignored.
 pub(super) fn parse_lun_names(data: &[u8]) -> Result<Vec<String>, DeviceError> {
-    let wrong = || garbled_reply_error("the disk's identifiers (VPD page 83h) are not valid".into());
-    let (header, rest) = data.split_first_chunk::<4>().ok_or_else(wrong)?;
+    const CODE_SET_MASK: u8 = 0x0f;
+    const CODE_SET_BINARY: u8 = 0x1;
+    const ASSOCIATION_MASK: u8 = 0x30;
+    const ASSOCIATION_LOGICAL_UNIT: u8 = 0x00;
+    const TYPE_MASK: u8 = 0x0f;
+    const TYPE_EUI_64: u8 = 0x2;
+    const TYPE_NAA: u8 = 0x3;
+
+    let invalid_page = || garbled_reply_error("the disk's identifiers (VPD page 83h) are not valid".into());
+    let (header, rest) = data.split_first_chunk::<4>().ok_or_else(invalid_page)?;
     let [_, page, high, low] = *header;
-    if page != 0x83 {
-        return Err(wrong());
+    if page != DEVICE_IDENTIFICATION_PAGE {
+        return Err(invalid_page());
     }
-    let length = usize::from(u16::from_be_bytes([high, low]));
-    // A page that was longer than what was asked for is read as far as it goes.
-    let mut rest = rest.get(..length).unwrap_or(rest);
+    let page_len = usize::from(u16::from_be_bytes([high, low]));
+
+    // The page is truncated if it is longer than requested. Its complete descriptors are still usable.
+    let mut descriptors = rest.get(..page_len).unwrap_or(rest);
     let mut names = Vec::new();
-    while let Some((head, tail)) = rest.split_first_chunk::<4>() {
-        let [set, kind, _, length] = *head;
+    while let Some((descriptor_header, tail)) = descriptors.split_first_chunk::<4>() {
+        let [code_set, flags, _, length] = *descriptor_header;
         let Some((name, next)) = tail.split_at_checked(usize::from(length)) else { break };
-        let (binary, of_unit) = (set & 0x0f == 1, kind & 0x30 == 0);
-        let prefix = match kind & 0x0f {
-            0x2 => Some("eui."),
-            0x3 => Some("naa."),
+        let is_binary = code_set & CODE_SET_MASK == CODE_SET_BINARY;
+        let names_logical_unit = flags & ASSOCIATION_MASK == ASSOCIATION_LOGICAL_UNIT;
+        let prefix = match flags & TYPE_MASK {
+            TYPE_EUI_64 => Some("eui."),
+            TYPE_NAA => Some("naa."),
             _ => None,
         };
-        if let Some(prefix) = prefix.filter(|_| binary && of_unit) {
+        if is_binary
+            && names_logical_unit
+            && let Some(prefix) = prefix
+        {
             names.push(format!("{prefix}{}", hex::encode(name)));
         }
-        rest = next;
+        descriptors = next;
     }
     Ok(names)
 }
@@ -248,47 +332,49 @@ pub(super) fn parse_lun_names(data: &[u8]) -> Result<Vec<String>, DeviceError> {
 mod tests {
     use super::*;
 
-    const WITHIN: Duration = Duration::from_secs(1);
+    const TIMEOUT: Duration = Duration::from_secs(1);
 
-    /// SPC-4 tables 206 and 211; never to be edited.
+    /// The expected bytes come from SPC-4 tables 206 and 211, and must not be changed.
     #[test]
     fn golden_commands() {
-        let (mine, theirs) = (ReservationKey([1, 2, 3, 4, 5, 6, 7, 8]), ReservationKey([9; 8]));
-        let out = |out: ReservationCommand| out.to_request(WITHIN);
-        let register = out(ReservationCommand::Register { key: mine, old_key: None, persist: true });
+        let own_key = ReservationKey([1, 2, 3, 4, 5, 6, 7, 8]);
+        let other_key = ReservationKey([9; 8]);
+        let encode = |command: ReservationCommand| command.to_request(TIMEOUT);
+        let register = encode(ReservationCommand::Register { key: own_key, old_key: None, persist: true });
         assert_eq!(register.cdb, [0x5f, 0x06, 0x05, 0, 0, 0, 0, 0, 24, 0]);
         assert_eq!(
             register.data_out,
             [0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 1, 0, 0, 0]
         );
-        let replace = out(ReservationCommand::Register { key: mine, old_key: Some(theirs), persist: true });
+        let replace =
+            encode(ReservationCommand::Register { key: own_key, old_key: Some(other_key), persist: true });
         assert_eq!(replace.cdb, [0x5f, 0x00, 0x05, 0, 0, 0, 0, 0, 24, 0]);
         assert_eq!(
             replace.data_out,
             [9, 9, 9, 9, 9, 9, 9, 9, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 1, 0, 0, 0]
         );
-        let reserve = out(ReservationCommand::Reserve { key: mine });
+        let reserve = encode(ReservationCommand::Reserve { key: own_key });
         assert_eq!(reserve.cdb, [0x5f, 0x01, 0x05, 0, 0, 0, 0, 0, 24, 0]);
         assert_eq!(
             reserve.data_out,
             [1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
         );
-        let preempt = out(ReservationCommand::PreemptAndAbort { key: mine, victim: theirs });
+        let preempt = encode(ReservationCommand::PreemptAndAbort { key: own_key, victim: other_key });
         assert_eq!(preempt.cdb, [0x5f, 0x05, 0x05, 0, 0, 0, 0, 0, 24, 0]);
         assert_eq!(
             preempt.data_out,
             [1, 2, 3, 4, 5, 6, 7, 8, 9, 9, 9, 9, 9, 9, 9, 9, 0, 0, 0, 0, 0, 0, 0, 0]
         );
-        let read = |question: ScsiQuery| question.to_request(WITHIN).cdb;
-        assert_eq!(read(ScsiQuery::Keys), [0x5e, 0, 0, 0, 0, 0, 0, 0x10, 0x08, 0]);
-        assert_eq!(read(ScsiQuery::Reservation), [0x5e, 1, 0, 0, 0, 0, 0, 0, 24, 0]);
-        assert_eq!(read(ScsiQuery::Capabilities), [0x5e, 2, 0, 0, 0, 0, 0, 0, 8, 0]);
-        assert_eq!(read(ScsiQuery::Identification), [0x12, 1, 0x83, 4, 0, 0]);
+        let query_cdb = |query: ScsiQuery| query.to_request(TIMEOUT).cdb;
+        assert_eq!(query_cdb(ScsiQuery::Keys), [0x5e, 0, 0, 0, 0, 0, 0, 0x10, 0x08, 0]);
+        assert_eq!(query_cdb(ScsiQuery::Reservation), [0x5e, 1, 0, 0, 0, 0, 0, 0, 24, 0]);
+        assert_eq!(query_cdb(ScsiQuery::Capabilities), [0x5e, 2, 0, 0, 0, 0, 0, 0, 8, 0]);
+        assert_eq!(query_cdb(ScsiQuery::Identification), [0x12, 1, 0x83, 4, 0, 0]);
     }
 
-    /// SAFE-4: a list of keys that did not come whole must not look like one without the victim's.
+    /// SAFE-4: a truncated list could make it appear that the fenced host's key has been removed.
     #[test]
-    fn keys_come_whole_or_not_at_all() {
+    fn a_truncated_list_of_keys_is_rejected() {
         let list = |announced: u8, keys: &[u8]| [&[0, 0, 0, 7, 0, 0, 0, announced], keys].concat();
         assert_eq!(parse_keys(&list(0, &[])).unwrap(), []);
         assert_eq!(
@@ -300,34 +386,37 @@ mod tests {
             [ReservationKey([1; 8])],
             "padding is none"
         );
-        for short in [list(16, &[1; 8]), list(12, &[1; 12]), list(8, &[]), vec![0; 7], Vec::new()] {
-            assert!(matches!(parse_keys(&short), Err(DeviceError::MalformedResponse { .. })), "{short:?}");
+        for truncated in [list(16, &[1; 8]), list(12, &[1; 12]), list(8, &[]), vec![0; 7], Vec::new()] {
+            assert!(
+                matches!(parse_keys(&truncated), Err(DeviceError::MalformedResponse { .. })),
+                "{truncated:?}"
+            );
         }
     }
 
     #[test]
-    fn a_reservation_is_of_our_kind_of_another_or_none() {
-        let of = |kind: u8| {
+    fn parses_each_type_of_reservation() {
+        let parse_type = |kind: u8| {
             let mut data = vec![0, 0, 0, 7, 0, 0, 0, 16, 1, 1, 1, 1, 1, 1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0];
             if let Some(byte) = data.get_mut(21) {
                 *byte = kind;
             }
             parse_reservation(&data).unwrap()
         };
-        assert_eq!(of(5), Reservation::Ours { holder: ReservationKey([1; 8]) });
+        assert_eq!(parse_type(5), Reservation::RegistrantsOnly { holder: ReservationKey([1; 8]) });
         for kind in [0x01, 0x03, 0x06, 0x07, 0x08, 0x15] {
-            assert_eq!(of(kind), Reservation::Other { kind });
+            assert_eq!(parse_type(kind), Reservation::Other { kind });
         }
         assert_eq!(parse_reservation(&[0, 0, 0, 7, 0, 0, 0, 0]).unwrap(), Reservation::None);
         assert!(parse_reservation(&[0, 0, 0, 7, 0, 0, 0, 8, 1, 1, 1, 1, 1, 1, 1, 1]).is_err());
     }
 
     #[test]
-    fn what_a_unit_answers_is_told_apart() {
-        let checked =
+    fn classifies_replies_by_status_and_sense_data() {
+        let classify_sense =
             |sense: &[u8]| classify_reply(&ScsiReply { status: 2, sense: sense.to_vec(), data: vec![] });
-        let fixed = |key: u8, code: u8, qualifier: u8| {
-            checked(&[0x70, 0, key, 0, 0, 0, 0, 10, 0, 0, 0, 0, code, qualifier])
+        let classify_fixed_sense = |key: u8, code: u8, qualifier: u8| {
+            classify_sense(&[0x70, 0, key, 0, 0, 0, 0, 10, 0, 0, 0, 0, code, qualifier])
         };
         assert_eq!(classify_reply(&ScsiReply::default()), CommandVerdict::Done);
         assert_eq!(
@@ -338,11 +427,11 @@ mod tests {
             classify_reply(&ScsiReply { status: 0x08, ..ScsiReply::default() }),
             CommandVerdict::Retry
         );
-        // REGISTRATIONS PREEMPTED, in both formats.
-        assert_eq!(fixed(6, 0x2a, 0x05), CommandVerdict::Retry);
-        assert_eq!(checked(&[0x72, 6, 0x2a, 0x05]), CommandVerdict::Retry);
-        let words = |verdict| match verdict {
-            CommandVerdict::Refused(words) => words,
+        // The unit attention REGISTRATIONS PREEMPTED, in fixed and in descriptor format.
+        assert_eq!(classify_fixed_sense(6, 0x2a, 0x05), CommandVerdict::Retry);
+        assert_eq!(classify_sense(&[0x72, 6, 0x2a, 0x05]), CommandVerdict::Retry);
+        let describe = |verdict| match verdict {
+            CommandVerdict::Refused(reason) => reason,
             other @ (CommandVerdict::Done
             | CommandVerdict::Retry
             | CommandVerdict::Conflict
@@ -350,28 +439,31 @@ mod tests {
                 format!("{other:?}")
             }
         };
-        // ASYMMETRIC ACCESS STATE TRANSITION, and TARGET PORT IN STANDBY STATE: another path is taken.
+        // After ASYMMETRIC ACCESS STATE TRANSITION or TARGET PORT IN STANDBY STATE, another path may work.
         for qualifier in [0x0a, 0x0b] {
-            assert!(matches!(fixed(2, 0x04, qualifier), CommandVerdict::PathLost(_)));
+            assert!(matches!(classify_fixed_sense(2, 0x04, qualifier), CommandVerdict::PathLost(_)));
         }
         assert!(
-            matches!(fixed(2, 0x3a, 0), CommandVerdict::Refused(_)),
+            matches!(classify_fixed_sense(2, 0x3a, 0), CommandVerdict::Refused(_)),
             "another path has the same missing medium"
         );
-        assert!(words(fixed(5, 0x20, 0)).contains("does not support this command"));
-        assert!(words(fixed(5, 0x24, 0)).contains("does not support this service action"));
-        assert_eq!(words(fixed(5, 0x55, 0x04)), "the disk reported an error: sense key 5h, ASC/ASCQ 55h/04h");
-        assert!(words(checked(&[])).contains("without details"));
+        assert!(describe(classify_fixed_sense(5, 0x20, 0)).contains("does not support this command"));
+        assert!(describe(classify_fixed_sense(5, 0x24, 0)).contains("does not support this service action"));
         assert_eq!(
-            words(classify_reply(&ScsiReply { status: 0x40, ..ScsiReply::default() })),
+            describe(classify_fixed_sense(5, 0x55, 0x04)),
+            "the disk reported an error: sense key 5h, ASC/ASCQ 55h/04h"
+        );
+        assert!(describe(classify_sense(&[])).contains("without details"));
+        assert_eq!(
+            describe(classify_reply(&ScsiReply { status: 0x40, ..ScsiReply::default() })),
             "the disk returned status 40h"
         );
     }
 
     #[test]
-    fn names_are_the_logical_units_own() {
+    fn only_binary_identifiers_of_the_logical_unit_are_returned() {
         let naa = [&[0x01, 0x03, 0, 8][..], &[0x60, 1, 0x40, 5, 0xaa, 0xbb, 0xcc, 0xdd]].concat();
-        // Of its target port, and in text.
+        // The identifier of a target port and the textual identifier must be ignored.
         let port = [&[0x61, 0x93, 0, 8][..], &[0x50, 1, 1, 1, 1, 1, 1, 1]].concat();
         let text = [&[0x02, 0x01, 0, 3][..], b"LIO"].concat();
         let body = [port, text, naa].concat();
@@ -387,18 +479,20 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_tell_whether_our_kind_can_be_done() {
-        let of = |flags, more, kinds| parse_capabilities(&[0, 8, flags, more, kinds, 1, 0, 0]).unwrap();
+    fn parses_support_for_persistence_and_registrants_only_reservations() {
+        let parse = |features, flags, type_mask| {
+            parse_capabilities(&[0, 8, features, flags, type_mask, 1, 0, 0]).unwrap()
+        };
         assert_eq!(
-            of(1, 0x80, 0x20),
+            parse(1, 0x80, 0x20),
             ReservationCapabilities { survives_power_loss: true, supports_registrants_only: Some(true) }
         );
         assert_eq!(
-            of(0, 0x80, 0xca),
+            parse(0, 0x80, 0xca),
             ReservationCapabilities { survives_power_loss: false, supports_registrants_only: Some(false) }
         );
         assert_eq!(
-            of(0x1c, 0, 0),
+            parse(0x1c, 0, 0),
             ReservationCapabilities { survives_power_loss: false, supports_registrants_only: None }
         );
         assert!(parse_capabilities(&[0, 8, 1]).is_err());

@@ -1,4 +1,14 @@
-//! The device: the paths of one host to its logical units, as their registrations say.
+//! Implements the fence commands for one host's access to a set of shared disks.
+//!
+//! The host that a driver isolates is its *fenced host*. The *sender* is the host on which the driver runs.
+//! Each *incarnation* of a host (one run, until the host reboots or its agent stops) has its own key.
+//!
+//! - `Off` removes the key of one incarnation of the fenced host from every disk.
+//! - `On` registers the fenced host's key, and works only on that host itself.
+//! - `Read` reports whether the fenced host can still write.
+//! - `VerifyPath` checks that the disks are reserved and the sender is registered, so that a fence would work.
+//!
+//! Disk commands block, so each fence command runs on its own thread.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -25,119 +35,132 @@ use crate::text::sanitize;
 use crate::{FenceDriver, Warrant};
 use errors::{half_registered, needs_agent, not_reserved, shared_host_identifier, wrong_reservation_kind};
 
-/// For a thread that waits in the kernel; all of it is resident where memory is locked.
-const STACK_BYTES: usize = 128 * 1024;
-/// By so many Host Identifiers a host is remembered, the latest ones. It has one, or a new one with each installation.
-const IDENTIFIERS_MAX: usize = 16;
+/// The stack size of a command's thread. The stack is small because the agent locks its memory into RAM.
+const THREAD_STACK_BYTES: usize = 128 * 1024;
+/// How many of the fenced host's NVMe Host Identifiers are remembered. A host normally has one, but gets a
+/// new one when it is reinstalled.
+const MAX_REMEMBERED_IDENTIFIERS: usize = 16;
 
-/// Who gives the orders.
+/// The host that sends fence commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceSender {
-    /// This life, with whose key they are given.
+    /// The host's current incarnation, which determines its reservation key.
     pub incarnation: Incarnation,
-    /// Whether it is the first one of its host's boot. The kernel's memory may hold what an earlier one of the same boot wrote and
-    /// was not allowed to bring to the disk.
+    /// Whether this is the first incarnation since the host booted. If not, the kernel may still hold writes
+    /// of an earlier incarnation that the disk has rejected.
     pub is_first_since_boot: bool,
 }
 
-/// The paths of one host to shared disks.
+/// The driver that isolates one host from its shared disks.
 pub struct ScsiDriver<F> {
     config: Arc<ScsiConfig>,
-    me: Option<FenceSender>,
+    sender: Option<FenceSender>,
     fabric: Arc<F>,
-    /// A command may hang in the kernel for as long as the disk likes: no second one joins it.
-    one: Arc<Semaphore>,
-    known_by: Arc<Mutex<VecDeque<HostIdentifier>>>,
+    /// Allows one command at a time, so that threads do not pile up while a disk hangs.
+    command_slot: Arc<Semaphore>,
+    /// The NVMe Host Identifiers with which this driver has seen the fenced host registered, oldest first.
+    fenced_host_identifiers: Arc<Mutex<VecDeque<HostIdentifier>>>,
 }
 
 impl<F: StorageFabric> FenceDriver for ScsiDriver<F> {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        warrant.run_until_deadline(self.carry_out(command, &warrant)).await
+        warrant.run_until_deadline(self.run_on_thread(command, &warrant)).await
     }
 }
 
 impl<F: StorageFabric> ScsiDriver<F> {
-    /// A device that nothing has been asked of yet. `me`: the life with whose key orders are given; none for a look by hand.
+    /// Creates the driver without accessing any disk. `sender` is `None` for an operator's manual commands,
+    /// which have no key and can only read.
     #[must_use]
-    pub fn new(config: ScsiConfig, me: Option<FenceSender>, fabric: F) -> Self {
+    pub fn new(config: ScsiConfig, sender: Option<FenceSender>, fabric: F) -> Self {
         Self {
             config: Arc::new(config),
-            me,
+            sender,
             fabric: Arc::new(fabric),
-            one: Arc::new(Semaphore::new(1)),
-            known_by: Arc::default(),
+            command_slot: Arc::new(Semaphore::new(1)),
+            fenced_host_identifiers: Arc::default(),
         }
     }
 
-    async fn carry_out(
+    async fn run_on_thread(
         &self,
         command: DeviceCommand,
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
-        // Waits for one that hangs, as long as there is time.
-        let turn = Arc::clone(&self.one).acquire_owned().await.map_err(|_| DeviceError::Cancelled)?;
-        let (me, (reply, answer)) = (self.me, oneshot::channel());
-        let (config, fabric, warrant) = (Arc::clone(&self.config), Arc::clone(&self.fabric), warrant.clone());
-        let known_by = Arc::clone(&self.known_by);
-        let work = move || {
-            let talk = CommandContext { warrant: &warrant, reply: &reply };
-            let job =
-                ScsiJob { config: &config, sender: me, fabric: &*fabric, context: talk, known_by: &known_by };
-            let outcome = job.carry_out(command);
-            drop(turn);
-            // Whoever asked may have gone.
-            let _ = reply.send(outcome);
+        // If an earlier command is stuck in the kernel, this waits until `run` gives up at the deadline.
+        let permit =
+            Arc::clone(&self.command_slot).acquire_owned().await.map_err(|_| DeviceError::Cancelled)?;
+
+        let (result_tx, result_rx) = oneshot::channel();
+        let sender = self.sender;
+        let config = Arc::clone(&self.config);
+        let fabric = Arc::clone(&self.fabric);
+        let warrant = warrant.clone();
+        let identifiers = Arc::clone(&self.fenced_host_identifiers);
+        let run_job = move || {
+            let job = ScsiJob {
+                config: &config,
+                sender,
+                fabric: &*fabric,
+                context: CommandContext { warrant: &warrant, reply: &result_tx },
+                fenced_host_identifiers: &identifiers,
+            };
+            let result = job.execute(command);
+            drop(permit);
+            // The caller may have stopped waiting.
+            let _ = result_tx.send(result);
         };
+
         std::thread::Builder::new()
             .name("palisade-scsi".to_owned())
-            .stack_size(STACK_BYTES)
-            .spawn(work)
+            .stack_size(THREAD_STACK_BYTES)
+            .spawn(run_job)
             .map_err(|error| DeviceError::Refused { code: format!("cannot start a thread: {error}") })?;
-        answer.await.unwrap_or(Err(DeviceError::Cancelled))
+        result_rx.await.unwrap_or(Err(DeviceError::Cancelled))
     }
 }
 
-/// One command, on a thread of its own.
+/// The blocking execution of one fence command.
 struct ScsiJob<'a> {
     config: &'a ScsiConfig,
     sender: Option<FenceSender>,
     fabric: &'a dyn StorageFabric,
     context: CommandContext<'a>,
-    /// By which Host Identifiers this host was seen registered (NVMe), since this device is there.
-    known_by: &'a Mutex<VecDeque<HostIdentifier>>,
+    fenced_host_identifiers: &'a Mutex<VecDeque<HostIdentifier>>,
 }
 
-/// One logical unit and the paths to it.
+/// One shared disk, which is a SCSI logical unit (LUN) or an NVMe namespace, and this host's paths to it.
 struct LogicalUnit<'a> {
     name: &'a str,
-    /// Those that have shown whose they are.
+    /// The paths on which the disk has confirmed its identity.
     paths: Vec<IoPath>,
-    /// Why another one has not.
+    /// The error of the last path that was dropped because it did not answer.
     path_failure: Option<DeviceError>,
 }
 
 impl ScsiJob<'_> {
-    fn carry_out(&self, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+    fn execute(&self, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+        let has_joined_cluster = !self.context.warrant.protected_writers.is_empty();
         match command {
-            DeviceCommand::Off => self.off(),
-            DeviceCommand::On if self.context.warrant.protected_writers.is_empty() => self.register_all(),
-            // SAFE-1: a member may have been isolated, so it never registers as a new life does.
-            DeviceCommand::On => self.renew_reservations(),
-            DeviceCommand::Read => self
-                .open_luns()?
-                .iter_mut()
-                .try_fold(DeviceReading::Off, |reads, lun| Ok(combine_readings(reads, self.reading(lun)?)))
-                .map(DeviceResponse::Reading),
-            DeviceCommand::VerifyPath => self.prove(),
+            DeviceCommand::Off => self.isolate(),
+            // SAFE-1: a host that has already joined may have been isolated since. Registering it
+            // unconditionally would undo that fence.
+            DeviceCommand::On if has_joined_cluster => self.renew_reservations(),
+            DeviceCommand::On => self.register_all(),
+            DeviceCommand::Read => self.read_all_luns().map(DeviceResponse::Reading),
+            DeviceCommand::VerifyPath => self.verify_path(),
         }
     }
 
-    /// Whether the host is this one, whose paths this process opens.
-    fn is_own(&self) -> bool {
-        self.sender.is_some_and(|me| me.incarnation.host == self.config.fenced_host)
+    fn runs_on_fenced_host(&self) -> bool {
+        self.sender.is_some_and(|sender| sender.incarnation.host == self.config.fenced_host)
     }
 
-    /// Every logical unit, each by at least one path, and each the one that its name says.
+    fn sender_key(&self) -> Option<ReservationKey> {
+        self.sender.map(|sender| self.config.key_for(sender.incarnation))
+    }
+
+    /// Opens all configured disks and verifies their identities. Fails if any disk has no working path.
     fn open_luns(&self) -> Result<Vec<LogicalUnit<'_>>, DeviceError> {
         let mut luns = Vec::new();
         for name in &self.config.settings.luns {
@@ -149,194 +172,236 @@ impl ScsiJob<'_> {
                     ),
                 });
             }
-            lun.identify(self)?;
+            lun.verify_identity(self)?;
             luns.push(lun);
         }
         Ok(luns)
     }
 
-    /// Takes the key of the life that the order names. By one path: the list of registrations is the logical unit's, not the path's
-    /// (SPC-4 5.13.1; NVMe 8.19).
-    fn off(&self) -> Result<DeviceResponse, DeviceError> {
+    /// Removes the key of the warrant's target incarnation from every disk.
+    fn isolate(&self) -> Result<DeviceResponse, DeviceError> {
         let Some(victim) = self.context.warrant.target_incarnation else { return Err(needs_agent()) };
-        let Some(me) = self.sender else { return Err(needs_agent()) };
-        if victim.host != self.config.fenced_host || self.is_own() {
+        let Some(own_key) = self.sender_key() else { return Err(needs_agent()) };
+        if victim.host != self.config.fenced_host || self.runs_on_fenced_host() {
             return Err(DeviceError::Refused {
                 code: format!(
                     "the fence device cannot isolate {victim}: the device is for another host, or a host tried to isolate itself"
                 ),
             });
         }
-        let (mine, theirs) = (self.config.key_for(me.incarnation), self.config.key_for(victim));
-        let (mut took, mut failed) = (false, None);
+
+        let victim_key = self.config.key_for(victim);
+        let preempt = ReservationCommand::PreemptAndAbort { key: own_key, victim: victim_key };
+        let mut has_removed_key = false;
         for mut lun in self.open_luns()? {
-            if !lun.read_registrations(self)?.has_key(theirs) {
+            if !lun.read_registrations(self)?.has_key(victim_key) {
                 continue;
             }
-            match self.take(&mut lun, ReservationCommand::PreemptAndAbort { key: mine, victim: theirs }) {
-                Ok(()) => took = true,
-                Err(failure) => {
-                    failed = Some(failure);
-                    break;
+            match self.preempt_on_any_path(&mut lun, preempt) {
+                Ok(()) => has_removed_key = true,
+                // The host has already lost some of its disks, so the error must not suggest that the command
+                // had no effect.
+                Err(error) if has_removed_key => {
+                    let detail = sanitize(&format!(
+                        "the host was isolated from some of its disks, but not from all: {error}"
+                    ));
+                    return Err(DeviceError::MalformedResponse { detail });
                 }
+                Err(error) => return Err(error),
             }
         }
-        match failed {
-            // It has lost some of its paths: nobody may take this for an order that did nothing.
-            Some(failure) if took => Err(DeviceError::MalformedResponse {
-                detail: sanitize(&format!(
-                    "the host was isolated from some of its disks, but not from all: {failure}"
-                )),
-            }),
-            Some(failure) => Err(failure),
-            None if took => Ok(DeviceResponse::Acknowledged),
-            None => Ok(DeviceResponse::AlreadyInState),
-        }
+        if has_removed_key { Ok(DeviceResponse::Acknowledged) } else { Ok(DeviceResponse::AlreadyInState) }
     }
 
-    /// By the first path of ours that is there and allowed to.
-    fn take(&self, lun: &mut LogicalUnit<'_>, out: ReservationCommand) -> Result<(), DeviceError> {
-        let (mut silent, mut conflict) = (None, None);
+    /// Tries `preempt` on each path until it succeeds. One path is enough, because all paths share the disk's
+    /// list of registrations (SPC-4 section 5.13.1, NVMe section 8.19).
+    fn preempt_on_any_path(
+        &self,
+        lun: &mut LogicalUnit<'_>,
+        preempt: ReservationCommand,
+    ) -> Result<(), DeviceError> {
+        let mut unreachable_error = None;
+        let mut conflicting_path = None;
         for path in &mut lun.paths {
-            match path.send_order(out, self.context) {
+            match path.send_command(preempt, self.context) {
                 Ok(ReservationOutcome::Done) => return Ok(()),
-                Ok(ReservationOutcome::Conflict) => conflict = Some(path.name().to_owned()),
-                Err(failure @ DeviceError::Unreachable { .. }) => silent = Some(failure),
-                Err(failure) => return Err(failure),
+                Ok(ReservationOutcome::Conflict) => conflicting_path = Some(path.name().to_owned()),
+                Err(error @ DeviceError::Unreachable { .. }) => unreachable_error = Some(error),
+                Err(error) => return Err(error),
             }
         }
-        match (silent, conflict) {
-            // What a silent path was sent may have been carried out.
-            (Some(failure), _) => Err(failure),
-            (None, conflict) => {
-                let path = conflict.unwrap_or_default();
-                let code = format!(
-                    "{}: reservation conflict on {path}. Either this host is not registered, or another host has already removed the fenced host's key",
-                    lun.name
-                );
-                Err(DeviceError::Refused { code })
-            }
-        }
-    }
 
-    fn prove(&self) -> Result<DeviceResponse, DeviceError> {
-        let mut reads = DeviceReading::Off;
-        for mut lun in self.open_luns()? {
-            lun.read_capabilities(self)?;
-            let look = lun.read_registrations(self)?;
-            match look.reservation {
-                Reservation::Ours { .. } => {}
-                Reservation::Other { kind } => return Err(wrong_reservation_kind(lun.name, kind)),
-                Reservation::None if self.config.is_shadow_mode => {
-                    reads = combine_readings(reads, DeviceReading::Unknown);
-                    continue;
-                }
-                Reservation::None => {
-                    return Err(not_reserved(lun.name, &self.config.unregistered_hosts(lun.name, &look)));
-                }
-            }
-            if self.is_own() && look.has_key(self.config.fenced_host_keys().provisional()) {
-                return Err(half_registered(lun.name));
-            }
-            self.is_registered(&mut lun, &look)?;
-            reads = combine_readings(reads, self.reading(&mut lun)?);
+        // An unanswered command may have been executed, so this error takes precedence over a conflict.
+        if let Some(error) = unreachable_error {
+            return Err(error);
         }
-        let identity = DeviceIdentity(self.config.settings.luns.join(" "));
-        Ok(DeviceResponse::PathVerified(VerifiedFencePath { identity, may_fence: true, reading: reads }))
-    }
-
-    /// Of another host it takes one path to give the order; of its own a host needs each. A look by hand has no key.
-    fn is_registered(&self, lun: &mut LogicalUnit<'_>, look: &Registrations) -> Result<(), DeviceError> {
-        let Some(mine) = self.sender.map(|me| self.config.key_for(me.incarnation)) else { return Ok(()) };
-        let registered = if self.is_own() {
-            lun.registered(self, look, mine)?
-        } else {
-            look.keys().filter(|key| *key == mine).count()
-        };
-        let paths = lun.paths.len();
-        if registered >= if self.is_own() { paths } else { 1 } {
-            return Ok(());
-        }
+        let path = conflicting_path.unwrap_or_default();
         let code = format!(
-            "{}: only {registered} of {paths} paths of this host are registered. On this host, run `systemctl stop palisade` and then `systemctl start palisade`",
+            "{}: reservation conflict on {path}. Either this host is not registered, or another host has already removed the fenced host's key",
             lun.name
         );
         Err(DeviceError::Refused { code })
     }
 
-    /// What one logical unit reads, by every path of ours that answers: a target whose ports keep lists of their own shows it here.
-    fn reading(&self, lun: &mut LogicalUnit<'_>) -> Result<DeviceReading, DeviceError> {
-        let looks = lun.looks(self)?;
-        for look in &looks {
-            self.is_known_by_nobody_else(lun.name, look)?;
+    /// Checks that every disk is reserved, and that this host is registered on it.
+    fn verify_path(&self) -> Result<DeviceResponse, DeviceError> {
+        let mut reading = DeviceReading::Off;
+        for mut lun in self.open_luns()? {
+            lun.read_capabilities(self)?;
+            let registrations = lun.read_registrations(self)?;
+            match registrations.reservation {
+                Reservation::RegistrantsOnly { .. } => {}
+                Reservation::Other { kind } => return Err(wrong_reservation_kind(lun.name, kind)),
+                // In shadow mode, hosts do not register or reserve, so a missing reservation is expected.
+                Reservation::None if self.config.is_shadow_mode => {
+                    reading = combine_readings(reading, DeviceReading::Unknown);
+                    continue;
+                }
+                Reservation::None => {
+                    return Err(not_reserved(
+                        lun.name,
+                        &self.config.unregistered_hosts(lun.name, &registrations),
+                    ));
+                }
+            }
+            if self.runs_on_fenced_host()
+                && registrations.has_key(self.config.fenced_host_keys().provisional())
+            {
+                return Err(half_registered(lun.name));
+            }
+            self.check_sender_is_registered(&mut lun, &registrations)?;
+            reading = combine_readings(reading, self.read_lun(&mut lun)?);
         }
-        Ok(looks.iter().map(|look| self.read(look)).fold(DeviceReading::Off, combine_readings))
+        let identity = DeviceIdentity(self.config.settings.luns.join(" "));
+        Ok(DeviceResponse::PathVerified(VerifiedFencePath { identity, may_fence: true, reading }))
     }
 
-    /// SAFE-4: a host that lost its key writes on where another one has its Host Identifier and is registered.
-    fn is_known_by_nobody_else(&self, lun: &str, look: &Registrations) -> Result<(), DeviceError> {
-        let of_host = self.config.fenced_host_keys();
-        let known_by = lock(self.known_by);
-        let other = look.registrants.iter().filter(|there| !of_host.contains(there.key));
-        let mut other = other.filter_map(|there| there.host.map(|host| (host, there.key)));
-        match other.find(|(host, _)| known_by.contains(host)) {
-            Some((host, key)) => Err(shared_host_identifier(lun, host, key)),
-            None => Ok(()),
+    /// One registered path is enough to fence another host. On the fenced host itself, all paths must be
+    /// registered, because its workloads may write through any of them.
+    fn check_sender_is_registered(
+        &self,
+        lun: &mut LogicalUnit<'_>,
+        registrations: &Registrations,
+    ) -> Result<(), DeviceError> {
+        // An operator's manual check has no key to look for.
+        let Some(own_key) = self.sender_key() else { return Ok(()) };
+        let path_count = lun.paths.len();
+        let (registered, required) = if self.runs_on_fenced_host() {
+            (lun.count_registered_paths(self, registrations, own_key)?, path_count)
+        } else {
+            (registrations.count_key(own_key), 1)
+        };
+        if registered >= required {
+            return Ok(());
+        }
+        let code = format!(
+            "{}: only {registered} of {path_count} paths of this host are registered. On this host, run `systemctl stop palisade` and then `systemctl start palisade`",
+            lun.name
+        );
+        Err(DeviceError::Refused { code })
+    }
+
+    fn read_all_luns(&self) -> Result<DeviceReading, DeviceError> {
+        let mut reading = DeviceReading::Off;
+        for lun in &mut self.open_luns()? {
+            reading = combine_readings(reading, self.read_lun(lun)?);
+        }
+        Ok(reading)
+    }
+
+    /// Determines whether the fenced host can write to `lun`. Every path is queried, in case a faulty storage
+    /// array keeps a separate list of registrations for each port.
+    fn read_lun(&self, lun: &mut LogicalUnit<'_>) -> Result<DeviceReading, DeviceError> {
+        let mut reading = DeviceReading::Off;
+        for registrations in lun.read_registrations_on_each_path(self)? {
+            self.check_identifier_is_not_shared(lun.name, &registrations)?;
+            reading = combine_readings(reading, self.reading_from(&registrations));
+        }
+        Ok(reading)
+    }
+
+    /// SAFE-4: even without a key, the fenced host can write if another host is registered with the same NVMe
+    /// Host Identifier.
+    fn check_identifier_is_not_shared(
+        &self,
+        lun: &str,
+        registrations: &Registrations,
+    ) -> Result<(), DeviceError> {
+        let host_keys = self.config.fenced_host_keys();
+        let identifiers = lock(self.fenced_host_identifiers);
+        for registrant in &registrations.registrants {
+            if let Some(identifier) = registrant.host
+                && identifiers.contains(&identifier)
+                && !host_keys.contains(registrant.key)
+            {
+                return Err(shared_host_identifier(lun, identifier, registrant.key));
+            }
+        }
+        Ok(())
+    }
+
+    fn remember_fenced_host_identifiers(&self, registrations: &Registrations) {
+        let host_keys = self.config.fenced_host_keys();
+        let mut identifiers = lock(self.fenced_host_identifiers);
+        for registrant in &registrations.registrants {
+            if let Some(identifier) = registrant.host
+                && host_keys.contains(registrant.key)
+                && !identifiers.contains(&identifier)
+            {
+                if identifiers.len() == MAX_REMEMBERED_IDENTIFIERS {
+                    identifiers.pop_front();
+                }
+                identifiers.push_back(identifier);
+            }
         }
     }
 
-    fn remember(&self, look: &Registrations) {
-        let of_host = self.config.fenced_host_keys();
-        let mut known_by = lock(self.known_by);
-        let its = look.registrants.iter().filter(|there| of_host.contains(there.key));
-        for host in its.filter_map(|there| there.host) {
-            if known_by.contains(&host) {
-                continue;
-            }
-            if known_by.len() == IDENTIFIERS_MAX {
-                known_by.pop_front();
-            }
-            known_by.push_back(host);
-        }
-    }
+    /// Derives the fenced host's state from a disk's registrations. On means that the host can write, and off
+    /// means that it is isolated.
+    fn reading_from(&self, registrations: &Registrations) -> DeviceReading {
+        let host_keys = self.config.fenced_host_keys();
 
-    fn read(&self, look: &Registrations) -> DeviceReading {
-        let of_host = self.config.fenced_host_keys();
-        let has = |key: &ReservationKey| of_host.contains(*key);
-        let (some, reserved) =
-            (look.keys().any(|key| has(&key)), matches!(look.reservation, Reservation::Ours { .. }));
-        let own = self.sender.filter(|_| self.is_own()).map(|me| self.config.key_for(me.incarnation));
-        match own {
-            // Open is: this life and no earlier one, and no reservation that keeps it out.
-            Some(mine) if look.has_key(mine) => {
-                let alone = !look.keys().any(|key| has(&key) && key != mine);
-                let kept_out = matches!(look.reservation, Reservation::Other { .. });
-                if alone && !kept_out { DeviceReading::On } else { DeviceReading::Unknown }
+        // A host that reads its own state wants to know whether its registration is complete.
+        if self.runs_on_fenced_host()
+            && let Some(own_key) = self.sender_key()
+            && registrations.has_key(own_key)
+        {
+            let has_stale_key = registrations.keys().any(|key| host_keys.contains(key) && key != own_key);
+            let has_foreign_reservation = matches!(registrations.reservation, Reservation::Other { .. });
+            if has_stale_key || has_foreign_reservation {
+                return DeviceReading::Unknown;
             }
-            // SAFE-4: whichever life's it is, on whichever path.
-            Some(_) | None if some => DeviceReading::On,
-            // SAFE-4: without a reservation of ours an unregistered host writes as it likes.
-            Some(_) | None if !reserved => DeviceReading::Unknown,
-            Some(_) | None => DeviceReading::Off,
+            return DeviceReading::On;
+        }
+
+        // SAFE-4: any key of the host lets it write, even that of an earlier incarnation.
+        if registrations.keys().any(|key| host_keys.contains(key)) {
+            return DeviceReading::On;
+        }
+        match registrations.reservation {
+            Reservation::RegistrantsOnly { .. } => DeviceReading::Off,
+            // SAFE-4: without this type of reservation, an unregistered host may still be able to write.
+            Reservation::None | Reservation::Other { .. } => DeviceReading::Unknown,
         }
     }
 }
 
 impl LogicalUnit<'_> {
-    /// SAFE-4: each path that is used leads to the logical unit with that name. What the kernel has noted is from when it found the
-    /// disk. A path that does not answer is not used for anything else either: at least one does.
-    fn identify(&mut self, job: &ScsiJob<'_>) -> Result<(), DeviceError> {
+    /// SAFE-4: checks that each path leads to the configured disk. The identifier in sysfs is not enough,
+    /// because it dates from when the kernel discovered the path. Paths that do not answer are dropped, and
+    /// at least one must remain.
+    fn verify_identity(&mut self, job: &ScsiJob<'_>) -> Result<(), DeviceError> {
         for mut path in std::mem::take(&mut self.paths) {
-            let found = match path.read_names(self.name, job.context) {
-                Ok(found) => found,
-                Err(failure @ DeviceError::Unreachable { .. }) => {
-                    self.path_failure = Some(failure);
+            let names = match path.read_names(self.name, job.context) {
+                Ok(names) => names,
+                Err(error @ DeviceError::Unreachable { .. }) => {
+                    self.path_failure = Some(error);
                     continue;
                 }
-                Err(failure) => return Err(failure),
+                Err(error) => return Err(error),
             };
-            if !found.iter().any(|name| name == self.name) {
-                let found = if found.is_empty() { "nothing".to_owned() } else { found.join(" ") };
+            if !names.iter().any(|name| name == self.name) {
+                let found = if names.is_empty() { "nothing".to_owned() } else { names.join(" ") };
                 return Err(DeviceError::WrongIdentity {
                     expected: DeviceIdentity(self.name.to_owned()),
                     found: DeviceIdentity(found),
@@ -344,78 +409,83 @@ impl LogicalUnit<'_> {
             }
             self.paths.push(path);
         }
-        match (&self.path_failure, self.paths.is_empty()) {
-            (Some(failure), true) => Err(failure.clone()),
-            (Some(_) | None, _) => Ok(()),
+        match &self.path_failure {
+            Some(error) if self.paths.is_empty() => Err(error.clone()),
+            Some(_) | None => Ok(()),
         }
     }
 
-    /// What it can do; our kind of reservation is among it.
+    /// Reads the disk's capabilities. Fails if the disk reports that it lacks the required type of reservation.
     fn read_capabilities(&mut self, job: &ScsiJob<'_>) -> Result<ReservationCapabilities, DeviceError> {
-        let mut all = self.each(|path| path.read_capabilities(job.context))?;
-        let can =
-            all.pop().ok_or_else(|| garbled_reply_error(format!("{} has no working path", self.name)))?;
-        if can.supports_registrants_only == Some(false) {
+        let mut replies = self.query_each_path(|path| path.read_capabilities(job.context))?;
+        let capabilities =
+            replies.pop().ok_or_else(|| garbled_reply_error(format!("{} has no working path", self.name)))?;
+        if capabilities.supports_registrants_only == Some(false) {
             let code = format!(
                 "{} does not support reservations of type Write Exclusive - Registrants Only",
                 self.name
             );
             return Err(DeviceError::Refused { code });
         }
-        Ok(can)
+        Ok(capabilities)
     }
 
-    /// How many of these paths are registered with a key: with SCSI as many as have it, with NVMe those that the registered host
-    /// comes by.
-    fn registered(
+    /// Counts this host's paths that are registered with `key`. An NVMe path counts if its Host Identifier is
+    /// registered with the key.
+    fn count_registered_paths(
         &mut self,
         job: &ScsiJob<'_>,
-        look: &Registrations,
+        registrations: &Registrations,
         key: ReservationKey,
     ) -> Result<usize, DeviceError> {
         let mut count = 0;
         for path in &mut self.paths {
             let Some(host) = path.read_host_identifier(job.context)? else {
-                return Ok(look.keys().filter(|there| *there == key).count());
+                // A SCSI disk lists the key once for each registered path.
+                return Ok(registrations.count_key(key));
             };
-            count += usize::from(look.registrants.contains(&Registrant { key, host: Some(host) }));
+            if registrations.registrants.contains(&Registrant { key, host: Some(host) }) {
+                count += 1;
+            }
         }
         Ok(count)
     }
 
-    /// By the first path that answers.
+    /// Returns the registrations as reported on the first path that answers.
     fn read_registrations(&mut self, job: &ScsiJob<'_>) -> Result<Registrations, DeviceError> {
-        let mut looks = self.looks(job)?;
-        if looks.is_empty() {
-            Err(garbled_reply_error(format!("{} has no working path", self.name)))
-        } else {
-            Ok(looks.swap_remove(0))
-        }
+        let first_reply = self.read_registrations_on_each_path(job)?.into_iter().next();
+        first_reply.ok_or_else(|| garbled_reply_error(format!("{} has no working path", self.name)))
     }
 
-    /// By each path that answers.
-    fn looks(&mut self, job: &ScsiJob<'_>) -> Result<Vec<Registrations>, DeviceError> {
-        let looks = self.each(|path| path.read_registrations(job.context))?;
-        looks.iter().for_each(|look| job.remember(look));
-        Ok(looks)
-    }
-
-    /// What each path says; one that cannot be reached is left out as long as another one answers. Never empty.
-    fn each<T>(
+    fn read_registrations_on_each_path(
         &mut self,
-        mut what: impl FnMut(&mut IoPath) -> Result<T, DeviceError>,
+        job: &ScsiJob<'_>,
+    ) -> Result<Vec<Registrations>, DeviceError> {
+        let replies = self.query_each_path(|path| path.read_registrations(job.context))?;
+        for registrations in &replies {
+            job.remember_fenced_host_identifiers(registrations);
+        }
+        Ok(replies)
+    }
+
+    /// Runs `query` on every path, and returns the replies. Unreachable paths are skipped, as long as at least
+    /// one path answers.
+    fn query_each_path<T>(
+        &mut self,
+        mut query: impl FnMut(&mut IoPath) -> Result<T, DeviceError>,
     ) -> Result<Vec<T>, DeviceError> {
-        let (mut said, mut silent) = (Vec::new(), None);
+        let mut replies = Vec::new();
+        let mut unreachable_error = None;
         for path in &mut self.paths {
-            match what(path) {
-                Ok(one) => said.push(one),
-                Err(failure @ DeviceError::Unreachable { .. }) => silent = Some(failure),
-                Err(failure) => return Err(failure),
+            match query(path) {
+                Ok(reply) => replies.push(reply),
+                Err(error @ DeviceError::Unreachable { .. }) => unreachable_error = Some(error),
+                Err(error) => return Err(error),
             }
         }
-        match silent {
-            Some(failure) if said.is_empty() => Err(failure),
-            Some(_) | None => Ok(said),
+        match unreachable_error {
+            Some(error) if replies.is_empty() => Err(error),
+            Some(_) | None => Ok(replies),
         }
     }
 }

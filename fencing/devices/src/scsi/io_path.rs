@@ -1,4 +1,7 @@
-//! One way to a logical unit: what is meant goes out in the words of its protocol, until it is heard.
+//! Provides one interface for reservation commands on SCSI logical units and NVMe namespaces.
+//!
+//! An [`IoPath`] is one path from this host to a disk. The path encodes each command for its protocol,
+//! retries the command while the disk is busy, and parses the reply. All functions here block.
 
 use std::time::Duration;
 
@@ -14,66 +17,76 @@ use super::reservation::{
 use crate::Warrant;
 use crate::text::sanitize;
 
-/// A logical unit has a few things to tell first (a reset, registrations preempted): each costs one try.
-const TRIES: u32 = 8;
+/// How often a command is tried. A disk may first report several pending events, such as a reset or a
+/// preempted registration, and each of them uses up one attempt.
+const MAX_ATTEMPTS: u32 = 8;
 
-/// The kernel's own timer is never shorter, the one that it has for the workloads' commands. When it ends the kernel resets the logical
-/// unit or its connection, with all that they have under way there. The driver itself gives up at its own deadline.
-const TIMER_MIN: Duration = Duration::from_secs(30);
+/// The shortest timeout that is passed to the kernel, which equals its default for ordinary I/O. When a
+/// command times out, the kernel resets the disk or the connection, which also disturbs the workloads' I/O.
+/// The fence driver stops waiting at its own deadline anyway.
+const MIN_KERNEL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The kernel's timer for a command that is waited for so long, in milliseconds.
-pub(super) fn timer_ms(within: Duration) -> u32 {
-    u32::try_from(within.max(TIMER_MIN).as_millis()).unwrap_or(u32::MAX)
+const ATTEMPTS_EXHAUSTED: &str =
+    "the disk did not carry out the command: at each attempt, the disk was busy or reported another event";
+
+/// Converts the timeout of a command to the value for the kernel, in milliseconds.
+pub(super) fn kernel_timeout_ms(timeout: Duration) -> u32 {
+    u32::try_from(timeout.max(MIN_KERNEL_TIMEOUT).as_millis()).unwrap_or(u32::MAX)
 }
 
-/// A way that speaks SCSI. Blocks.
+/// A transport for SCSI commands to one logical unit.
 pub trait ScsiPath: Send {
-    /// What operators call it.
+    /// Returns the name of the path for error messages, such as `/dev/sda`.
     fn name(&self) -> &str;
 
-    /// Carries out one command, and returns when it has ended, whichever way.
+    /// Sends one command, and blocks until it has completed or failed.
     ///
     /// # Errors
-    /// [`DeviceError::Unreachable`] where no answer came from the logical unit; it may have carried out the command.
+    /// Returns [`DeviceError::Unreachable`] if the disk does not answer. The command may still have been
+    /// executed.
     fn execute(&mut self, request: &ScsiRequest) -> Result<ScsiReply, DeviceError>;
 }
 
-/// A way that speaks NVMe. Blocks.
+/// A transport for NVMe commands to one namespace.
 pub trait NvmePath: Send {
-    /// What operators call it.
+    /// Returns the name of the path for error messages, such as `/dev/nvme0n1`.
     fn name(&self) -> &str;
 
-    /// As [`ScsiPath::execute`].
+    /// Sends one command, and blocks until it has completed or failed.
     ///
     /// # Errors
-    /// [`DeviceError::Unreachable`] where no answer came from the namespace; it may have carried out the command.
+    /// Returns [`DeviceError::Unreachable`] if the disk does not answer. The command may still have been
+    /// executed.
     fn execute(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError>;
 }
 
-/// Where the paths are.
+/// Finds the paths from this host to shared disks.
 pub trait StorageFabric: Send + Sync + 'static {
-    /// Every path that this host has now to the logical unit of that name. There may be none.
+    /// Returns all current paths to the disk with the World Wide Identifier `lun`. The list may be empty.
     ///
     /// # Errors
-    /// What keeps this host from looking.
+    /// Fails if the paths cannot be listed or opened.
     fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError>;
 }
 
-/// One way to a logical unit, or to what NVMe calls a namespace.
+/// One path from this host to a disk.
 pub enum IoPath {
-    /// A `/dev/sdX`.
+    /// A path to a SCSI logical unit.
     Scsi(Box<dyn ScsiPath>),
-    /// A `/dev/nvmeXnY`: all paths of it, where the kernel has them together (native multipath).
+    /// A path to an NVMe namespace. With native multipath, the kernel combines all physical paths into one.
     Nvme(Box<dyn NvmePath>),
 }
 
-/// For whom is spoken, and how long.
+/// The fence command on whose behalf disk commands are sent.
 #[derive(Clone, Copy)]
 pub(super) struct CommandContext<'a> {
+    /// The deadline of the fence command, and the permission to send changes.
     pub(super) warrant: &'a Warrant,
+    /// The channel for the result, which is closed if the caller has cancelled the fence command.
     pub(super) reply: &'a oneshot::Sender<Result<DeviceResponse, DeviceError>>,
 }
 
+/// Whether a disk has executed a [`ReservationCommand`], or has reported a reservation conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReservationOutcome {
     Done,
@@ -81,71 +94,73 @@ pub(super) enum ReservationOutcome {
 }
 
 impl CommandContext<'_> {
-    fn left(&self) -> Result<Duration, DeviceError> {
-        let left = self.warrant.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() { Err(DeviceError::NoAnswer { waited_ms: 0 }) } else { Ok(left) }
+    fn remaining_time(&self) -> Result<Duration, DeviceError> {
+        let remaining = self.warrant.deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() { Err(DeviceError::NoAnswer { waited_ms: 0 }) } else { Ok(remaining) }
     }
 
-    /// A command that changes something. Each copy of it is sent only while it may be (SAFE-2).
-    fn order(
+    /// Runs a command that changes the disk's state. `attempt` sends the command once with the given timeout.
+    /// The names `path` and `command` appear in error messages.
+    fn modify_with_retries(
         &self,
-        (path, what): (&str, &str),
-        mut copy: impl FnMut(Duration) -> Result<CommandVerdict, DeviceError>,
+        path: &str,
+        command: &str,
+        mut attempt: impl FnMut(Duration) -> Result<CommandVerdict, DeviceError>,
     ) -> Result<ReservationOutcome, DeviceError> {
-        for _ in 0..TRIES {
-            // SAFE-2: right before each copy; whoever asked and has gone wants none either.
+        for _ in 0..MAX_ATTEMPTS {
+            // SAFE-2: check before every attempt, because this host may have lost its quorum, or the caller
+            // may have cancelled the command.
             if !self.warrant.permit_send() || self.reply.is_closed() {
                 return Err(DeviceError::Cancelled);
             }
-            match copy(self.left()?)? {
+            match attempt(self.remaining_time()?)? {
                 CommandVerdict::Done => return Ok(ReservationOutcome::Done),
                 CommandVerdict::Conflict => return Ok(ReservationOutcome::Conflict),
                 CommandVerdict::Retry => {}
-                CommandVerdict::Refused(why) => return Err(refused(path, what, &why)),
-                CommandVerdict::PathLost(why) => return Err(lost(path, what, &why)),
+                CommandVerdict::Refused(reason) => return Err(refused_error(path, command, &reason)),
+                CommandVerdict::PathLost(reason) => return Err(path_lost_error(path, command, &reason)),
             }
         }
-        Err(refused(path, what, TOO_OFTEN))
+        Err(refused_error(path, command, ATTEMPTS_EXHAUSTED))
     }
 
-    /// A command that changes nothing.
-    fn ask(
+    /// Runs a read-only command, and returns its data. `attempt` sends the command once with the given
+    /// timeout.
+    fn query_with_retries(
         &self,
-        (path, what): (&str, &str),
-        mut copy: impl FnMut(Duration) -> Result<(CommandVerdict, Vec<u8>), DeviceError>,
+        path: &str,
+        command: &str,
+        mut attempt: impl FnMut(Duration) -> Result<(CommandVerdict, Vec<u8>), DeviceError>,
     ) -> Result<Vec<u8>, DeviceError> {
-        for _ in 0..TRIES {
-            let (verdict, data) = copy(self.left()?)?;
+        for _ in 0..MAX_ATTEMPTS {
+            let (verdict, data) = attempt(self.remaining_time()?)?;
             match verdict {
                 CommandVerdict::Done => return Ok(data),
                 CommandVerdict::Retry => {}
-                CommandVerdict::Conflict => return Err(refused(path, what, "reservation conflict")),
-                CommandVerdict::Refused(why) => return Err(refused(path, what, &why)),
-                CommandVerdict::PathLost(why) => return Err(lost(path, what, &why)),
+                CommandVerdict::Conflict => return Err(refused_error(path, command, "reservation conflict")),
+                CommandVerdict::Refused(reason) => return Err(refused_error(path, command, &reason)),
+                CommandVerdict::PathLost(reason) => return Err(path_lost_error(path, command, &reason)),
             }
         }
-        Err(refused(path, what, TOO_OFTEN))
+        Err(refused_error(path, command, ATTEMPTS_EXHAUSTED))
     }
 
-    fn ask_scsi(&self, path: &mut dyn ScsiPath, question: ScsiQuery) -> Result<Vec<u8>, DeviceError> {
+    fn query_scsi(&self, path: &mut dyn ScsiPath, query: ScsiQuery) -> Result<Vec<u8>, DeviceError> {
         let name = path.name().to_owned();
-        self.ask((&name, question.name()), |within| {
-            let reply = path.execute(&question.to_request(within))?;
+        self.query_with_retries(&name, query.name(), |timeout| {
+            let reply = path.execute(&query.to_request(timeout))?;
             Ok((codec::classify_reply(&reply), reply.data))
         })
     }
 
-    fn ask_nvme(&self, path: &mut dyn NvmePath, question: NvmeQuery) -> Result<Vec<u8>, DeviceError> {
+    fn query_nvme(&self, path: &mut dyn NvmePath, query: NvmeQuery) -> Result<Vec<u8>, DeviceError> {
         let name = path.name().to_owned();
-        self.ask((&name, question.name()), |within| {
-            let reply = path.execute(&question.to_request(within))?;
+        self.query_with_retries(&name, query.name(), |timeout| {
+            let reply = path.execute(&query.to_request(timeout))?;
             Ok((nvme::classify_status(reply.status), reply.data))
         })
     }
 }
-
-const TOO_OFTEN: &str =
-    "the disk did not carry out the command: at each attempt, the disk was busy or reported another event";
 
 impl IoPath {
     pub(super) fn name(&self) -> &str {
@@ -155,59 +170,60 @@ impl IoPath {
         }
     }
 
-    pub(super) fn send_order(
+    pub(super) fn send_command(
         &mut self,
-        out: ReservationCommand,
-        talk: CommandContext<'_>,
+        command: ReservationCommand,
+        context: CommandContext<'_>,
     ) -> Result<ReservationOutcome, DeviceError> {
         let name = self.name().to_owned();
         match self {
-            Self::Scsi(path) => talk.order((&name, out.name()), |within| {
-                Ok(codec::classify_reply(&path.execute(&out.to_request(within))?))
+            Self::Scsi(path) => context.modify_with_retries(&name, command.name(), |timeout| {
+                Ok(codec::classify_reply(&path.execute(&command.to_request(timeout))?))
             }),
-            Self::Nvme(path) => talk.order((&name, nvme::command_name(out)), |within| {
-                Ok(nvme::classify_status(path.execute(&nvme::reservation_request(out, within))?.status))
+            Self::Nvme(path) => context.modify_with_retries(&name, nvme::command_name(command), |timeout| {
+                Ok(nvme::classify_status(path.execute(&nvme::reservation_request(command, timeout))?.status))
             }),
         }
     }
 
-    /// By what names the world knows what is at its end; of a namespace those of the sort that is wanted.
+    /// Asks the disk for its World Wide Identifiers. NVMe reports UUIDs through a separate command, so the
+    /// format of `expected_name` selects the query.
     pub(super) fn read_names(
         &mut self,
-        wanted: &str,
-        talk: CommandContext<'_>,
+        expected_name: &str,
+        context: CommandContext<'_>,
     ) -> Result<Vec<String>, DeviceError> {
         match self {
             Self::Scsi(path) => {
-                codec::parse_lun_names(&talk.ask_scsi(path.as_mut(), ScsiQuery::Identification)?)
+                codec::parse_lun_names(&context.query_scsi(path.as_mut(), ScsiQuery::Identification)?)
             }
-            Self::Nvme(path) if wanted.starts_with("uuid.") => {
-                nvme::parse_descriptor_names(&talk.ask_nvme(path.as_mut(), NvmeQuery::Descriptors)?)
+            Self::Nvme(path) if expected_name.starts_with("uuid.") => {
+                nvme::parse_descriptor_names(&context.query_nvme(path.as_mut(), NvmeQuery::Descriptors)?)
             }
             Self::Nvme(path) => {
-                nvme::parse_namespace_names(&talk.ask_nvme(path.as_mut(), NvmeQuery::Namespace)?)
+                nvme::parse_namespace_names(&context.query_nvme(path.as_mut(), NvmeQuery::Namespace)?)
             }
         }
     }
 
     pub(super) fn read_capabilities(
         &mut self,
-        talk: CommandContext<'_>,
+        context: CommandContext<'_>,
     ) -> Result<ReservationCapabilities, DeviceError> {
         match self {
             Self::Scsi(path) => {
-                codec::parse_capabilities(&talk.ask_scsi(path.as_mut(), ScsiQuery::Capabilities)?)
+                codec::parse_capabilities(&context.query_scsi(path.as_mut(), ScsiQuery::Capabilities)?)
             }
             Self::Nvme(path) => {
-                let controller = talk.ask_nvme(path.as_mut(), NvmeQuery::Controller)?;
+                let controller = context.query_nvme(path.as_mut(), NvmeQuery::Controller)?;
                 if !nvme::supports_reservations(&controller)? {
-                    let why = "the controller does not support reservations (ONCS)";
-                    return Err(refused(path.name(), NvmeQuery::Controller.name(), why));
+                    let reason = "the controller does not support reservations (ONCS)";
+                    return Err(refused_error(path.name(), NvmeQuery::Controller.name(), reason));
                 }
-                let namespace = talk.ask_nvme(path.as_mut(), NvmeQuery::Namespace)?;
+                let namespace = context.query_nvme(path.as_mut(), NvmeQuery::Namespace)?;
                 nvme::parse_capabilities(&namespace)?.ok_or_else(|| {
-                    let why = "the namespace does not support reservations (RESCAP)";
-                    refused(path.name(), NvmeQuery::Namespace.name(), why)
+                    let reason = "the namespace does not support reservations (RESCAP)";
+                    refused_error(path.name(), NvmeQuery::Namespace.name(), reason)
                 })
             }
         }
@@ -215,48 +231,48 @@ impl IoPath {
 
     pub(super) fn read_registrations(
         &mut self,
-        talk: CommandContext<'_>,
+        context: CommandContext<'_>,
     ) -> Result<Registrations, DeviceError> {
         match self {
             Self::Scsi(path) => {
-                let keys = codec::parse_keys(&talk.ask_scsi(path.as_mut(), ScsiQuery::Keys)?)?;
+                let keys = codec::parse_keys(&context.query_scsi(path.as_mut(), ScsiQuery::Keys)?)?;
                 let reservation =
-                    codec::parse_reservation(&talk.ask_scsi(path.as_mut(), ScsiQuery::Reservation)?)?;
+                    codec::parse_reservation(&context.query_scsi(path.as_mut(), ScsiQuery::Reservation)?)?;
                 let registrants = keys.into_iter().map(|key| Registrant { key, host: None }).collect();
                 Ok(Registrations { registrants, reservation })
             }
             Self::Nvme(path) => {
-                nvme::parse_report(&talk.ask_nvme(path.as_mut(), NvmeQuery::ReservationReport)?)
+                nvme::parse_report(&context.query_nvme(path.as_mut(), NvmeQuery::ReservationReport)?)
             }
         }
     }
 
-    /// Who this host is at its end, where registrations are the host's (NVMe). `None` where they are the path's own (SCSI).
+    /// Returns the NVMe Host Identifier that this host uses on the path, or `None` for a SCSI path.
     pub(super) fn read_host_identifier(
         &mut self,
-        talk: CommandContext<'_>,
+        context: CommandContext<'_>,
     ) -> Result<Option<HostIdentifier>, DeviceError> {
         match self {
             Self::Scsi(_) => Ok(None),
             Self::Nvme(path) => {
-                let data = talk.ask_nvme(path.as_mut(), NvmeQuery::HostIdentifier)?;
+                let data = context.query_nvme(path.as_mut(), NvmeQuery::HostIdentifier)?;
                 let host = nvme::parse_host_identifier(&data)?;
                 host.map(Some).ok_or_else(|| {
-                    let why =
+                    let reason =
                         "this host has no Host Identifier. Set a unique Host Identifier in /etc/nvme/hostid";
-                    refused(path.name(), NvmeQuery::HostIdentifier.name(), why)
+                    refused_error(path.name(), NvmeQuery::HostIdentifier.name(), reason)
                 })
             }
         }
     }
 }
 
-fn refused(path: &str, command: &str, why: &str) -> DeviceError {
-    DeviceError::Refused { code: sanitize(&format!("{path}: {command}: {why}")) }
+fn refused_error(path: &str, command: &str, reason: &str) -> DeviceError {
+    DeviceError::Refused { code: sanitize(&format!("{path}: {command}: {reason}")) }
 }
 
-fn lost(path: &str, command: &str, why: &str) -> DeviceError {
-    DeviceError::Unreachable { error: sanitize(&format!("{path}: {command}: {why}")) }
+fn path_lost_error(path: &str, command: &str, reason: &str) -> DeviceError {
+    DeviceError::Unreachable { error: sanitize(&format!("{path}: {command}: {reason}")) }
 }
 
 #[cfg(test)]
@@ -264,9 +280,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_deadline_is_not_the_kernels() {
-        assert_eq!(timer_ms(Duration::from_millis(1)), 30_000);
-        assert_eq!(timer_ms(Duration::from_secs(31)), 31_000);
-        assert_eq!(timer_ms(Duration::MAX), u32::MAX);
+    fn the_kernel_timeout_is_at_least_30_seconds_and_saturates() {
+        assert_eq!(kernel_timeout_ms(Duration::from_millis(1)), 30_000);
+        assert_eq!(kernel_timeout_ms(Duration::from_secs(31)), 31_000);
+        assert_eq!(kernel_timeout_ms(Duration::MAX), u32::MAX);
     }
 }

@@ -1,10 +1,14 @@
-//! Logical units and namespaces of this host's kernel, found by their world-wide names in sysfs.
+//! Finds and opens the block devices through which this host reaches a shared SCSI or NVMe disk.
+//!
+//! The configuration names a disk by its World Wide Identifier (WWID), which is the same on every host. A
+//! disk with several paths can appear as several block devices, so this module searches sysfs for all usable
+//! devices with that WWID.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path as FilePath, PathBuf};
+use std::path::{Path, PathBuf};
 
 use palisade_ladder::DeviceError;
 
@@ -12,7 +16,7 @@ use super::io_path::{IoPath, StorageFabric};
 use super::passthrough::NvmeNamespace;
 use super::sg::ScsiDisk;
 
-/// The disks of this host.
+/// The disks that this host's kernel provides.
 #[derive(Clone, Debug)]
 pub struct KernelFabric {
     sysfs: PathBuf,
@@ -25,9 +29,8 @@ impl Default for KernelFabric {
     }
 }
 
-/// What speaks which protocol.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum Protocol {
     Scsi,
     Nvme,
 }
@@ -41,56 +44,59 @@ impl StorageFabric for KernelFabric {
         let unreadable = |error: io::Error| DeviceError::Unreachable {
             error: format!("{}: {error}", self.sysfs.display()),
         };
-        let mut found: Vec<(String, Kind)> = Vec::new();
+        let mut devices: Vec<(String, Protocol)> = Vec::new();
         for entry in fs::read_dir(&self.sysfs).map_err(unreadable)? {
             let entry = entry.map_err(unreadable)?;
-            let Some((kind, name)) = named(&entry.path()) else { continue };
-            if name.eq_ignore_ascii_case(lun) && is_way(&entry.path(), kind) {
-                found.push((entry.file_name().to_string_lossy().into_owned(), kind));
+            let Some((protocol, wwid)) = read_wwid(&entry.path()) else { continue };
+            if wwid.eq_ignore_ascii_case(lun) && is_usable(&entry.path(), protocol) {
+                devices.push((entry.file_name().to_string_lossy().into_owned(), protocol));
             }
         }
-        found.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-        found.into_iter().map(|(name, kind)| self.open(&name, kind)).collect()
+        devices.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
+        devices.into_iter().map(|(name, protocol)| self.open(&name, protocol)).collect()
     }
 }
 
 impl KernelFabric {
-    fn open(&self, name: &str, kind: Kind) -> Result<IoPath, DeviceError> {
+    fn open(&self, name: &str, protocol: Protocol) -> Result<IoPath, DeviceError> {
         let node = self.dev.join(name);
-        let file = open(&node)
+        let file = open_node(&node)
             .map_err(|error| DeviceError::Unreachable { error: format!("{}: {error}", node.display()) })?;
-        Ok(match kind {
-            Kind::Scsi => IoPath::Scsi(Box::new(ScsiDisk::new(node.display().to_string(), file))),
-            Kind::Nvme => IoPath::Nvme(Box::new(NvmeNamespace::new(&node, file)?)),
+        Ok(match protocol {
+            Protocol::Scsi => IoPath::Scsi(Box::new(ScsiDisk::new(node.display().to_string(), file))),
+            Protocol::Nvme => IoPath::Nvme(Box::new(NvmeNamespace::new(&node, file)?)),
         })
     }
 }
 
-/// A disk's world-wide name. A device mapper's disk has none: it is made of those that have.
-fn named(disk: &FilePath) -> Option<(Kind, String)> {
+/// Returns the protocol and the WWID of the block device with the sysfs directory `disk`. A device-mapper
+/// device has no WWID there, so only its underlying paths are found.
+fn read_wwid(disk: &Path) -> Option<(Protocol, String)> {
     let is_nvme = disk.file_name().and_then(OsStr::to_str).is_some_and(|name| name.starts_with("nvme"));
-    let (kind, file) = if is_nvme { (Kind::Nvme, "wwid") } else { (Kind::Scsi, "device/wwid") };
-    read(&disk.join(file)).map(|name| (kind, name))
+    let (protocol, attribute) =
+        if is_nvme { (Protocol::Nvme, "wwid") } else { (Protocol::Scsi, "device/wwid") };
+    read_attribute(&disk.join(attribute)).map(|wwid| (protocol, wwid))
 }
 
-/// Not what the kernel has given up (offline, transport-offline, blocked; a controller that is not live), and not the single paths
-/// that it has taken together (native multipath): those have no node.
-fn is_way(disk: &FilePath, kind: Kind) -> bool {
-    let well = match kind {
-        Kind::Scsi => "running",
-        Kind::Nvme => "live",
+/// Returns whether commands can be sent to a block device. This excludes devices that are offline, blocked or
+/// reconnecting, and the hidden paths of native NVMe multipath, which have no device node.
+fn is_usable(disk: &Path, protocol: Protocol) -> bool {
+    let online_state = match protocol {
+        Protocol::Scsi => "running",
+        Protocol::Nvme => "live",
     };
-    let works = read(&disk.join("device/state")).is_none_or(|state| state == well);
-    let hidden = read(&disk.join("hidden")).is_some_and(|hidden| hidden == "1");
-    works && !hidden
+    let is_online = read_attribute(&disk.join("device/state")).is_none_or(|state| state == online_state);
+    let is_hidden = read_attribute(&disk.join("hidden")).is_some_and(|hidden| hidden == "1");
+    is_online && !is_hidden
 }
 
-/// Read-only is enough as root, and nobody is told of a writer that closes (udev would look at the disk anew).
-fn open(node: &FilePath) -> io::Result<File> {
+/// Opens a device node read-only, which is enough for root to send any command. Closing a node that was open
+/// for writing would make udev probe the disk again.
+fn open_node(node: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(nix::libc::O_NONBLOCK | nix::libc::O_CLOEXEC).open(node)
 }
 
-fn read(path: &FilePath) -> Option<String> {
+fn read_attribute(path: &Path) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 
@@ -101,12 +107,13 @@ mod tests {
     use super::super::codec::ScsiRequest;
     use super::*;
 
-    struct Place {
+    /// Temporary stand-ins for `/sys/block` and `/dev`, with regular files as device nodes.
+    struct FakeHost {
         _dir: tempfile::TempDir,
         kernel: KernelFabric,
     }
 
-    impl Place {
+    impl FakeHost {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let (sysfs, dev) = (dir.path().join("block"), dir.path().join("dev"));
@@ -115,7 +122,7 @@ mod tests {
             Self { _dir: dir, kernel: KernelFabric { sysfs, dev } }
         }
 
-        fn disk(&self, name: &str, files: &[(&str, &str)]) {
+        fn add_disk(&self, name: &str, files: &[(&str, &str)]) {
             let disk = self.kernel.sysfs.join(name);
             fs::create_dir_all(disk.join("device")).unwrap();
             for (file, text) in files {
@@ -126,26 +133,27 @@ mod tests {
     }
 
     #[test]
-    fn a_lun_is_found_by_its_name_on_every_path_that_runs() {
-        let place = Place::new();
+    fn finds_every_running_path_to_a_scsi_disk() {
+        let host = FakeHost::new();
         for (name, wwid, state) in [
             ("sda", "naa.6001405aaaaaaaaaaaaaaaaaaaaaaaa1", "running"),
             ("sdb", "naa.6001405AAAAAAAAAAAAAAAAAAAAAAAA1", "running"),
             ("sdc", "naa.6001405aaaaaaaaaaaaaaaaaaaaaaaa1", "transport-offline"),
             ("sdd", "naa.6001405bbbbbbbbbbbbbbbbbbbbbbbb2", "running"),
         ] {
-            place.disk(name, &[("device/wwid", wwid), ("device/state", state)]);
+            host.add_disk(name, &[("device/wwid", wwid), ("device/state", state)]);
         }
-        place.disk("dm-0", &[]);
+        host.add_disk("dm-0", &[]);
         let names = |lun: &str| -> Vec<String> {
-            let paths = place.kernel.paths(lun).unwrap();
+            let paths = host.kernel.paths(lun).unwrap();
             paths.iter().map(|path| path.name().rsplit('/').next().unwrap_or_default().to_owned()).collect()
         };
         assert_eq!(names("naa.6001405aaaaaaaaaaaaaaaaaaaaaaaa1"), ["sda", "sdb"]);
         assert_eq!(names("naa.6001405bbbbbbbbbbbbbbbbbbbbbbbb2"), ["sdd"]);
         assert!(names("naa.6001405ccccccccccccccccccccccccc").is_empty());
-        // No SCSI device answers behind a plain file.
-        let mut paths = place.kernel.paths("naa.6001405bbbbbbbbbbbbbbbbbbbbbbbb2").unwrap();
+
+        // The device node is a regular file, so the ioctl fails.
+        let mut paths = host.kernel.paths("naa.6001405bbbbbbbbbbbbbbbbbbbbbbbb2").unwrap();
         let request = ScsiRequest {
             cdb: vec![0; 6],
             data_out: vec![],
@@ -153,30 +161,41 @@ mod tests {
             timeout: Duration::from_secs(1),
         };
         let Some(IoPath::Scsi(mut path)) = paths.pop() else { panic!("a SCSI disk") };
-        let refused = path.execute(&request).unwrap_err();
-        assert!(matches!(refused, DeviceError::Unreachable { error } if error.contains("sdd: SG_IO")));
+        let error = path.execute(&request).unwrap_err();
+        assert!(matches!(error, DeviceError::Unreachable { error } if error.contains("sdd: SG_IO")));
     }
 
-    /// As Linux 6.1 shows a namespace with two controllers, with and without native multipath.
+    /// The files match what Linux 6.1 shows for a namespace with several controllers. With native multipath,
+    /// there is one visible *head* device. Without it, each controller has its own device.
     #[test]
-    fn a_namespace_is_found_at_its_head_or_at_each_path_that_lives() {
-        let place = Place::new();
-        let (head, apart) = ("uuid.e63ad639-d398-4bb1-9cb4-8f7abb3e6910", "eui.0025385b71b00f00");
-        place.disk("nvme0n1", &[("wwid", head), ("hidden", "0")]);
-        place.disk("nvme0c0n1", &[("wwid", head), ("hidden", "1"), ("device/state", "live")]);
-        place.disk("nvme0c1n1", &[("wwid", head), ("hidden", "1"), ("device/state", "live")]);
+    fn finds_an_nvme_namespace_with_and_without_native_multipath() {
+        let host = FakeHost::new();
+        let multipath_wwid = "uuid.e63ad639-d398-4bb1-9cb4-8f7abb3e6910";
+        let separate_wwid = "eui.0025385b71b00f00";
+        host.add_disk("nvme0n1", &[("wwid", multipath_wwid), ("hidden", "0")]);
+        host.add_disk("nvme0c0n1", &[("wwid", multipath_wwid), ("hidden", "1"), ("device/state", "live")]);
+        host.add_disk("nvme0c1n1", &[("wwid", multipath_wwid), ("hidden", "1"), ("device/state", "live")]);
         for (name, state) in [("nvme1n1", "live"), ("nvme2n1", "live"), ("nvme3n1", "connecting")] {
-            place.disk(name, &[("wwid", apart), ("hidden", "0"), ("device/state", state)]);
+            host.add_disk(name, &[("wwid", separate_wwid), ("hidden", "0"), ("device/state", state)]);
         }
-        place.disk("sda", &[("wwid", head), ("device/state", "running")]);
-        // Behind a plain file is no namespace: which one was opened is told by the refusal.
-        let opened = |lun: &str| place.kernel.paths(lun).map(|ways| ways.len()).unwrap_err().to_string();
-        assert!(opened(head).contains("nvme0n1: NVMe passthrough"), "{}", opened(head));
-        assert!(opened(apart).contains("nvme1n1: NVMe passthrough"), "{}", opened(apart));
-        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
-        fs::remove_dir_all(place.kernel.sysfs.join("nvme0n1")).unwrap();
+        host.add_disk("sda", &[("wwid", multipath_wwid), ("device/state", "running")]);
+
+        // The ioctl fails on a regular file, and the error shows which node was opened first.
+        let open_error = |lun: &str| host.kernel.paths(lun).map(|paths| paths.len()).unwrap_err().to_string();
         assert!(
-            place.kernel.paths(head).unwrap().is_empty(),
+            open_error(multipath_wwid).contains("nvme0n1: NVMe passthrough"),
+            "{}",
+            open_error(multipath_wwid)
+        );
+        assert!(
+            open_error(separate_wwid).contains("nvme1n1: NVMe passthrough"),
+            "{}",
+            open_error(separate_wwid)
+        );
+        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
+        fs::remove_dir_all(host.kernel.sysfs.join("nvme0n1")).unwrap();
+        assert!(
+            host.kernel.paths(multipath_wwid).unwrap().is_empty(),
             "a single path without its head, or a SCSI disk"
         );
     }

@@ -1,39 +1,39 @@
-//! Reservation keys: 64 bits that tell cluster, host and life.
+//! Derives the 64-bit reservation keys with which hosts register on a shared disk.
 //!
-//! | bytes | what |
+//! A key identifies the cluster, the host and the *incarnation*, which is one run of the host until it
+//! reboots or its agent stops.
+//!
+//! | Bytes | Content |
 //! |---|---|
-//! | 0-2 | which cluster: of SHA-256 of its name |
-//! | 3 | the host's id + 1, so that no key is zero (zero means "none": SPC-4 5.13.7) |
-//! | 4-7 | which life: of SHA-256 of cluster and incarnation. Zero in the provisional key (`driver/renewal.rs`) |
+//! | 0-2 | The start of a SHA-256 hash of the cluster's name. |
+//! | 3 | The host's id plus one, because a key of zero means "not registered" (SPC-4 section 5.13.7). |
+//! | 4-7 | The start of a SHA-256 hash of the cluster's name and the incarnation, or zero in a provisional key. |
 //!
-//! A life that began after an order was given has another key, so the order, however late, finds nothing to take away.
+//! Each incarnation has a different key, so a delayed fence command cannot isolate a host that has restarted
+//! in the meantime.
 
 use core::fmt;
 
 use palisade_proto::{HostId, Incarnation};
 use ring::digest::{Context, SHA256};
 
-/// A reservation key, as it stands in SCSI's parameter data: big-endian.
+/// A reservation key, in the big-endian byte order of SCSI.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReservationKey(pub(crate) [u8; 8]);
 
 impl ReservationKey {
-    /// The key of one life.
+    /// Returns the key with which `incarnation` registers.
     #[must_use]
-    pub fn for_incarnation(cluster: &str, who: Incarnation) -> Self {
-        let [a, b, c, d] = HostReservationKeys::new(cluster, who.host).prefix;
-        let mut context = Context::new(&SHA256);
-        context.update(b"palisade life\0");
-        context.update(cluster.as_bytes());
-        context.update(&[0, who.host.number()]);
-        context.update(&who.id.0);
-        let digest = context.finish();
-        let mut life = digest.as_ref().iter().copied();
-        let mut next = || life.next().unwrap_or_default();
-        Self([a, b, c, d, next(), next(), next(), next()])
+    pub fn for_incarnation(cluster: &str, incarnation: Incarnation) -> Self {
+        let mut hash = Context::new(&SHA256);
+        hash.update(b"palisade life\0");
+        hash.update(cluster.as_bytes());
+        hash.update(&[0, incarnation.host.number()]);
+        hash.update(&incarnation.id.0);
+        HostReservationKeys::new(cluster, incarnation.host).key_with_suffix(truncated_digest(hash))
     }
 
-    /// The key as it stands in NVMe's data.
+    /// Returns the key in the little-endian byte order of NVMe.
     pub(super) fn to_le_bytes(self) -> [u8; 8] {
         let mut bytes = self.0;
         bytes.reverse();
@@ -59,7 +59,7 @@ impl fmt::Debug for ReservationKey {
     }
 }
 
-/// The keys of every life of one host.
+/// The set of all keys that one host can have, which share their first four bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HostReservationKeys {
     prefix: [u8; 4],
@@ -67,23 +67,21 @@ pub(crate) struct HostReservationKeys {
 
 impl HostReservationKeys {
     pub(crate) fn new(cluster: &str, host: HostId) -> Self {
-        let mut context = Context::new(&SHA256);
-        context.update(b"palisade cluster\0");
-        context.update(cluster.as_bytes());
-        let digest = context.finish();
-        let mut prefix = [0; 4];
-        prefix.iter_mut().zip(digest.as_ref()).for_each(|(to, from)| *to = *from);
+        let mut hash = Context::new(&SHA256);
+        hash.update(b"palisade cluster\0");
+        hash.update(cluster.as_bytes());
+        let mut prefix = truncated_digest(hash);
         prefix[3] = host.number().saturating_add(1);
         Self { prefix }
     }
 
-    /// The key of a host that is registering again, and may not have reached all of its paths yet.
+    /// Returns the temporary key that the host uses while it registers again on a disk that has lost its
+    /// keys. See `driver/renewal.rs`.
     pub(crate) fn provisional(self) -> ReservationKey {
-        let [a, b, c, d] = self.prefix;
-        ReservationKey([a, b, c, d, 0, 0, 0, 0])
+        self.key_with_suffix([0; 4])
     }
 
-    /// Whether this is the key of one of the host's lives.
+    /// Returns whether `key` belongs to the host and is not its provisional key.
     pub(crate) fn is_incarnation_key(self, key: ReservationKey) -> bool {
         self.contains(key) && key != self.provisional()
     }
@@ -91,30 +89,46 @@ impl HostReservationKeys {
     pub(crate) fn contains(self, key: ReservationKey) -> bool {
         key.0.starts_with(&self.prefix)
     }
+
+    fn key_with_suffix(self, suffix: [u8; 4]) -> ReservationKey {
+        let mut key = [0; 8];
+        key[..4].copy_from_slice(&self.prefix);
+        key[4..].copy_from_slice(&suffix);
+        ReservationKey(key)
+    }
+}
+
+fn truncated_digest(hash: Context) -> [u8; 4] {
+    hash.finish().as_ref().first_chunk().copied().unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn life(host: u8, life: u8) -> Incarnation {
-        Incarnation::new(HostId::new(host).unwrap(), [life; 8])
+    fn incarnation(host: u8, run: u8) -> Incarnation {
+        Incarnation::new(HostId::new(host).unwrap(), [run; 8])
     }
 
     #[test]
-    fn a_key_tells_cluster_host_and_life() {
-        let key = ReservationKey::for_incarnation("edge-7", life(2, 1));
-        let of = |cluster, host| HostReservationKeys::new(cluster, HostId::new(host).unwrap());
-        assert!(of("edge-7", 2).contains(key));
-        assert!(!of("edge-7", 3).contains(key) && !of("edge-8", 2).contains(key));
-        assert_ne!(key, ReservationKey::for_incarnation("edge-7", life(2, 2)), "another life");
-        assert!(of("edge-7", 2).contains(ReservationKey::for_incarnation("edge-7", life(2, 2))));
+    fn a_key_identifies_the_cluster_the_host_and_the_incarnation() {
+        let key = ReservationKey::for_incarnation("edge-7", incarnation(2, 1));
+        let host_keys = |cluster, host| HostReservationKeys::new(cluster, HostId::new(host).unwrap());
+        assert!(host_keys("edge-7", 2).contains(key));
+        assert!(!host_keys("edge-7", 3).contains(key) && !host_keys("edge-8", 2).contains(key));
+        assert_ne!(key, ReservationKey::for_incarnation("edge-7", incarnation(2, 2)), "another life");
+        assert!(
+            host_keys("edge-7", 2).contains(ReservationKey::for_incarnation("edge-7", incarnation(2, 2)))
+        );
         assert_ne!(key.0, [0; 8]);
     }
 
-    /// Keys stand on LUNs while hosts are upgraded: never to be edited.
+    /// Keys stay registered during a rolling upgrade, so the expected value must never change.
     #[test]
     fn golden_a_key_is_the_same_in_every_version() {
-        assert_eq!(ReservationKey::for_incarnation("edge-7", life(2, 1)).to_string(), "0x47a81a03b81e29d3");
+        assert_eq!(
+            ReservationKey::for_incarnation("edge-7", incarnation(2, 1)).to_string(),
+            "0x47a81a03b81e29d3"
+        );
     }
 }

@@ -1,21 +1,28 @@
-//! Hosts cut from shared disks by persistent reservations, those of SCSI (SPC-4 5.13) or of NVMe (Base Specification 2.0, 8.19),
-//! kind Write Exclusive - Registrants Only: only a path (SCSI) or a host (NVMe) that is registered may write.
+//! Isolates a host from shared disks with the persistent reservations of SCSI (SPC-4 section 5.13) or NVMe
+//! (Base Specification 2.0, section 8.19).
 //!
-//! Each life of a host registers a key of its own on each of its paths, before it is taken in ([`DeviceCommand::On`], for a device of this
-//! host itself). The others take that very key away ([`DeviceCommand::Off`]: PREEMPT AND ABORT), on every logical unit; what the host had
-//! under way is aborted, and what it sends later, also after it was frozen for an hour, meets a reservation conflict. Off reads a
-//! logical unit only where no key of **any** life of that host is left on any path, and a reservation of our kind stands: without it
-//! everybody may write. The members make a lost reservation again (`driver/renewal.rs`).
+//! Each disk has a reservation of the type Write Exclusive - Registrants Only, so only hosts that have
+//! registered a key may write to it. Each *incarnation* of a host (one run, until the host reboots or its
+//! agent stops) has its own key, which it registers on all of its paths before it joins the cluster
+//! ([`DeviceCommand::On`]). To fence the host, another host removes that key from every disk with PREEMPT AND
+//! ABORT ([`DeviceCommand::Off`]). This aborts the fenced host's outstanding commands, and makes its later
+//! writes fail with a reservation conflict. A fence removes only the key of the incarnation that it names,
+//! and no host ever registers on behalf of another.
 //!
-//! Never: a key taken from a life other than the one that the order names; registering again for another host.
+//! A disk reads as off only if it has no key of any incarnation of the host, and is still reserved. Without
+//! the reservation, every host can write, so the members of the cluster restore a reservation that was lost.
 //!
-//! To an NVMe namespace a host is its Host Identifier, whichever controller it comes by: one registration, one key. Two hosts with
-//! one identifier are one to it, so that a cut of either cuts none: the second one is refused when it registers; and a device that
-//! has seen its host under an identifier takes nothing for a cut while somebody else is registered by that. What no device has
-//! seen, none can tell.
+//! SCSI registers each path, whereas NVMe registers each host by its Host Identifier. Two hosts with the same
+//! identifier share a registration, and neither can be isolated. The driver therefore refuses to register the
+//! second host, and does not report a host as isolated while another one is registered with its identifier.
+//! The latter check covers only the identifiers that the driver has seen the fenced host use.
 //!
-//! From the bottom: `key` names lives, `reservation` is what is said and answered, `codec` (SCSI) and `nvme` are its bytes (all of them
-//! pure), `sg` and `passthrough` are the ways to a disk, `kernel` finds them, `io_path` is either of them, `driver` is the device.
+//! The submodules, from the lowest layer up:
+//! - `key` derives the keys, and `reservation` defines the types that both protocols share.
+//! - `codec` (SCSI) and `nvme` encode commands and parse replies.
+//! - `sg` (SCSI) and `passthrough` (NVMe) send commands to the disks that `kernel` finds in sysfs.
+//! - `io_path` provides one interface for both protocols.
+//! - `driver` implements the fence commands.
 //!
 //! [`DeviceCommand::On`]: palisade_ladder::DeviceCommand::On
 //! [`DeviceCommand::Off`]: palisade_ladder::DeviceCommand::Off
@@ -48,21 +55,36 @@ use crate::access::{DeviceSettings, DriverContext};
 use key::HostReservationKeys;
 use reservation::Registrations;
 
-/// The settings of a device of kind `scsi`, with what the driver has to know of the rest of the cluster.
+/// The settings of a device of kind `scsi`, and what its driver needs to know about the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScsiConfig {
     settings: palisade_config::Scsi,
     cluster: String,
-    /// The host that the device blocks.
+    /// The host that the device isolates.
     fenced_host: HostId,
-    /// All hosts that register on such disks, with their names, and the disks of each.
-    disk_users: Vec<(String, HostId, palisade_config::Scsi)>,
-    /// No host registers in shadow mode.
+    /// One entry for each device of kind `scsi` in the cluster.
+    disk_users: Vec<DiskUser>,
+    /// Whether the cluster only reports what it would do. Hosts do not register in this mode.
     is_shadow_mode: bool,
 }
 
+/// A host, and the shared disks on which it registers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct DiskUser {
+    name: String,
+    host: HostId,
+    settings: palisade_config::Scsi,
+}
+
+impl DiskUser {
+    fn uses(&self, lun: &str) -> bool {
+        self.settings.luns.iter().any(|name| name == lun)
+    }
+}
+
 impl ScsiConfig {
-    /// The device that blocks `host` of `cluster`, as if no other host used the disks.
+    /// Creates the configuration for isolating `host`, without any knowledge of other hosts that use the
+    /// disks.
     #[must_use]
     pub fn new(settings: palisade_config::Scsi, cluster: &str, host: HostId) -> Self {
         Self {
@@ -74,28 +96,30 @@ impl ScsiConfig {
         }
     }
 
-    /// The names of the hosts that use a disk and have no key among `look`: a reservation would cut them off from it.
-    fn unregistered_hosts(&self, lun: &str, look: &Registrations) -> Vec<&str> {
-        let users = self.disk_users.iter().filter(|(.., disks)| disks.luns.iter().any(|its| its == lun));
-        let absent = users.filter(|(_, host, _)| {
-            let keys = HostReservationKeys::new(&self.cluster, *host);
-            !look.keys().any(|key| keys.is_incarnation_key(key))
-        });
-        absent.map(|(name, ..)| name.as_str()).collect()
+    /// Returns the names of the hosts that use `lun` but are not registered on it. Reserving the disk would
+    /// stop these hosts from writing.
+    fn unregistered_hosts(&self, lun: &str, registrations: &Registrations) -> Vec<&str> {
+        let is_registered = |host| {
+            let host_keys = HostReservationKeys::new(&self.cluster, host);
+            registrations.keys().any(|key| host_keys.is_incarnation_key(key))
+        };
+        self.disk_users
+            .iter()
+            .filter(|user| user.uses(lun) && !is_registered(user.host))
+            .map(|user| user.name.as_str())
+            .collect()
     }
 
     fn uses_disk(&self, host: HostId, lun: &str) -> bool {
-        self.disk_users
-            .iter()
-            .any(|(_, user, disks)| *user == host && disks.luns.iter().any(|its| its == lun))
+        self.disk_users.iter().any(|user| user.host == host && user.uses(lun))
     }
 
     fn fenced_host_keys(&self) -> HostReservationKeys {
         HostReservationKeys::new(&self.cluster, self.fenced_host)
     }
 
-    fn key_for(&self, who: Incarnation) -> ReservationKey {
-        ReservationKey::for_incarnation(&self.cluster, who)
+    fn key_for(&self, incarnation: Incarnation) -> ReservationKey {
+        ReservationKey::for_incarnation(&self.cluster, incarnation)
     }
 }
 
@@ -103,20 +127,24 @@ impl DeviceSettings for palisade_config::Scsi {
     type Config = ScsiConfig;
     type Driver = ScsiDriver<KernelFabric>;
 
-    fn driver_config(&self, around: &DriverContext<'_>) -> Result<ScsiConfig, String> {
-        let cluster = around.cluster;
-        let mut config = ScsiConfig::new(self.clone(), &cluster.name, around.fenced_host);
+    fn driver_config(&self, context: &DriverContext<'_>) -> Result<ScsiConfig, String> {
+        let cluster = context.cluster;
+        let mut config = ScsiConfig::new(self.clone(), &cluster.name, context.fenced_host);
         config.is_shadow_mode = cluster.fencing.mode == FencingMode::Shadow;
         for device in &cluster.devices {
             if let DeviceKind::Scsi(scsi) = &device.kind {
                 let name = cluster.host(device.target_host).map_or("", |host| &host.name);
-                config.disk_users.push((name.to_owned(), device.target_host, scsi.clone()));
+                config.disk_users.push(DiskUser {
+                    name: name.to_owned(),
+                    host: device.target_host,
+                    settings: scsi.clone(),
+                });
             }
         }
         Ok(config)
     }
 
-    fn open_driver(config: ScsiConfig, me: Option<FenceSender>) -> ScsiDriver<KernelFabric> {
-        ScsiDriver::new(config, me, KernelFabric::default())
+    fn open_driver(config: ScsiConfig, sender: Option<FenceSender>) -> ScsiDriver<KernelFabric> {
+        ScsiDriver::new(config, sender, KernelFabric::default())
     }
 }

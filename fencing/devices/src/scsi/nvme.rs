@@ -1,10 +1,11 @@
-//! What is said to an NVMe namespace and what it answers, as bytes. Pure.
+//! Encodes the NVMe commands for reservations, and parses their replies. This module does no I/O.
 //!
-//! NVM Express Base Specification 2.0: 7.2 Reservation Acquire, 7.3 Reservation Register, 7.5 Reservation Report, 8.19
-//! Reservations, 5.17 Identify, 5.15 Get Features, 5.27.1 (Host Identifier), 3.3.3.2 Status Field; NVM Command Set Specification
-//! 1.0: 4.1.5.1 Identify Namespace. Numbers are little-endian.
+//! Unlike SCSI, NVMe registers hosts and not paths. A host is known by its Host Identifier, and has the same
+//! key on all of its controllers.
 //!
-//! A registration is a host's, known by its Host Identifier, and not a path's: by whichever controller it comes, it has one key.
+//! All numbers are little-endian. Section numbers refer to the NVM Express Base Specification 2.0, which
+//! describes reservations in section 8.19 and their commands in sections 7.2 to 7.5. The Identify Namespace
+//! data structure is defined in section 4.1.5.1 of the NVM Command Set Specification 1.0.
 
 use std::time::Duration;
 
@@ -16,87 +17,127 @@ use super::reservation::{
     ReservationCommand, format_uuid, garbled_reply_error,
 };
 
-/// More controllers than 32 hosts have with 7 each. A report that is longer is not read in part: it proves nothing.
-const CONTROLLERS_MAX: usize = 255;
-/// Of a report, and of each entry (7.5, the extended data structures).
-const HEADER_BYTES: usize = 64;
-const ENTRY_BYTES: usize = 64;
-/// Of an Identify data structure.
+/// The most entries that are read from a reservation report, which is enough for 32 hosts with 7 controllers
+/// each. A longer report is rejected, because part of a report cannot show that a key is absent.
+const MAX_CONTROLLERS: usize = 255;
+// The sizes in the extended format of a reservation report (section 7.5).
+const REPORT_HEADER_BYTES: usize = 64;
+const REPORT_ENTRY_BYTES: usize = 64;
+/// The size of each data structure that the Identify command returns (section 5.17).
 const IDENTIFY_BYTES: usize = 4096;
-/// Write Exclusive - Registrants Only (7.2, Reservation Type).
-const WERO: u8 = 3;
-/// Of Get Features (5.27.1).
-const HOST_IDENTIFIER: u32 = 0x81;
-/// Status Field: Do Not Retry.
-const DNR: u16 = 0x4000;
+/// The reservation type that fencing uses (section 7.2).
+const WRITE_EXCLUSIVE_REGISTRANTS_ONLY: u8 = 3;
+/// The feature identifier of the Host Identifier (section 5.27.1).
+const FEATURE_HOST_IDENTIFIER: u32 = 0x81;
+/// A flag in the Status Field (section 3.3.3.2).
+const DO_NOT_RETRY: u16 = 0x4000;
 
-/// Which commands a command is one of: opcodes mean different things.
+// Opcodes of admin commands.
+const IDENTIFY: u8 = 0x06;
+const GET_FEATURES: u8 = 0x0a;
+
+// Opcodes of I/O commands.
+const RESERVATION_REGISTER: u8 = 0x0d;
+const RESERVATION_REPORT: u8 = 0x0e;
+const RESERVATION_ACQUIRE: u8 = 0x11;
+
+// Values in Command Dword 10 of Reservation Register.
+const ACTION_REGISTER: u32 = 0;
+const ACTION_REPLACE: u32 = 2;
+const PERSIST_THROUGH_POWER_LOSS: u32 = 0b11 << 30;
+
+// Values in Command Dword 10 of Reservation Acquire.
+const ACTION_ACQUIRE: u32 = 0;
+const ACTION_PREEMPT_AND_ABORT: u32 = 2;
+const RESERVATION_TYPE_SHIFT: u32 = 8;
+
+// Values in Command Dword 10 of Identify, which select the data structure.
+const IDENTIFY_NAMESPACE: u32 = 0x00;
+const IDENTIFY_CONTROLLER: u32 = 0x01;
+const IDENTIFY_DESCRIPTORS: u32 = 0x03;
+
+/// The flag in Command Dword 11 of Get Features and Reservation Report that selects 128-bit Host Identifiers.
+const EXTENDED_HOST_IDENTIFIER: u32 = 1;
+
+// Status code types.
+const GENERIC: u16 = 0x0;
+const COMMAND_SPECIFIC: u16 = 0x1;
+const PATH_RELATED: u16 = 0x3;
+
+/// The queue to which a command is submitted. Each queue has its own set of opcodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NvmeQueue {
-    /// Of the controller.
+    /// The queue for commands that manage the controller.
     Admin,
-    /// Of the namespace.
+    /// A queue for commands that access a namespace.
     Io,
 }
 
-/// One command for one path of a namespace.
+/// An encoded NVMe command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NvmeRequest {
-    /// Where it goes.
+    /// The queue to which the command is submitted.
     pub queue: NvmeQueue,
-    /// What it is.
+    /// The command's opcode.
     pub opcode: u8,
-    /// Whether it is about this namespace.
+    /// Whether the command carries the id of the namespace.
     pub targets_namespace: bool,
     /// Command Dwords 10 and 11.
     pub dwords: [u32; 2],
-    /// What goes out with it.
+    /// The data that is sent to the disk.
     pub data_out: Vec<u8>,
-    /// As many bytes come back.
+    /// The size of the buffer for the reply, in bytes.
     pub reply_len: usize,
-    /// When to give up.
+    /// How long the caller will wait for the reply.
     pub timeout: Duration,
 }
 
-/// What came back.
+/// The reply to an NVMe command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NvmeReply {
     /// The Status Field without its phase tag.
     pub status: u16,
-    /// As long as was asked for; what was not transferred is zeros.
+    /// The whole reply buffer. Bytes that the disk did not transfer are zero.
     pub data: Vec<u8>,
 }
 
-/// A command that changes something.
-pub(super) fn reservation_request(out: ReservationCommand, within: Duration) -> NvmeRequest {
-    let (opcode, dword, keys) = match out {
-        ReservationCommand::Register { key, old_key: instead_of, persist } => {
-            // The key that it has is compared: never does one host take over what another by its identifier has registered.
-            let (action, current) = match instead_of {
-                None => (0, [0; 8]),
-                Some(before) => (2, before.to_le_bytes()),
+/// Encodes a command that changes the registrations or the reservation.
+pub(super) fn reservation_request(command: ReservationCommand, timeout: Duration) -> NvmeRequest {
+    const NO_KEY: [u8; 8] = [0; 8];
+    let reservation_type = u32::from(WRITE_EXCLUSIVE_REGISTRANTS_ONLY) << RESERVATION_TYPE_SHIFT;
+    let (opcode, dword10, keys) = match command {
+        ReservationCommand::Register { key, old_key, persist } => {
+            // Always let the controller check the current key, so that a host cannot overwrite the
+            // registration of another host with the same Host Identifier.
+            let (action, current_key) = match old_key {
+                None => (ACTION_REGISTER, NO_KEY),
+                Some(old_key) => (ACTION_REPLACE, old_key.to_le_bytes()),
             };
-            let cptpl = if persist { 0b11 << 30 } else { 0 };
-            (0x0d, action | cptpl, [current, key.to_le_bytes()])
+            let persistence = if persist { PERSIST_THROUGH_POWER_LOSS } else { 0 };
+            (RESERVATION_REGISTER, action | persistence, [current_key, key.to_le_bytes()])
         }
-        ReservationCommand::Reserve { key } => (0x11, u32::from(WERO) << 8, [key.to_le_bytes(), [0; 8]]),
-        ReservationCommand::PreemptAndAbort { key, victim } => {
-            (0x11, 2 | u32::from(WERO) << 8, [key.to_le_bytes(), victim.to_le_bytes()])
+        ReservationCommand::Reserve { key } => {
+            (RESERVATION_ACQUIRE, ACTION_ACQUIRE | reservation_type, [key.to_le_bytes(), NO_KEY])
         }
+        ReservationCommand::PreemptAndAbort { key, victim } => (
+            RESERVATION_ACQUIRE,
+            ACTION_PREEMPT_AND_ABORT | reservation_type,
+            [key.to_le_bytes(), victim.to_le_bytes()],
+        ),
     };
     NvmeRequest {
         queue: NvmeQueue::Io,
         opcode,
         targets_namespace: true,
-        dwords: [dword, 0],
+        dwords: [dword10, 0],
         data_out: keys.concat(),
         reply_len: 0,
-        timeout: within,
+        timeout,
     }
 }
 
-pub(super) const fn command_name(out: ReservationCommand) -> &'static str {
-    match out {
+pub(super) const fn command_name(command: ReservationCommand) -> &'static str {
+    match command {
         ReservationCommand::Register { old_key: None, .. } => "Reservation Register",
         ReservationCommand::Register { old_key: Some(_), .. } => "Reservation Register (replace)",
         ReservationCommand::Reserve { .. } => "Reservation Acquire",
@@ -104,39 +145,54 @@ pub(super) const fn command_name(out: ReservationCommand) -> &'static str {
     }
 }
 
-/// What is asked without changing anything.
+/// A read-only NVMe command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NvmeQuery {
     Controller,
     Namespace,
-    /// By which names the world knows the namespace, UUID included (since NVMe 1.3).
+    /// Reads the namespace's identifiers, including its UUID. Requires NVMe 1.3.
     Descriptors,
     HostIdentifier,
     ReservationReport,
 }
 
 impl NvmeQuery {
-    pub(super) fn to_request(self, within: Duration) -> NvmeRequest {
-        let ask = |opcode, of_namespace, dwords, expect| NvmeRequest {
+    pub(super) fn to_request(self, timeout: Duration) -> NvmeRequest {
+        let identify = |data_structure| NvmeRequest {
             queue: NvmeQueue::Admin,
-            opcode,
-            targets_namespace: of_namespace,
-            dwords,
+            opcode: IDENTIFY,
+            targets_namespace: data_structure != IDENTIFY_CONTROLLER,
+            dwords: [data_structure, 0],
             data_out: Vec::new(),
-            reply_len: expect,
-            timeout: within,
+            reply_len: IDENTIFY_BYTES,
+            timeout,
         };
         match self {
-            Self::Controller => ask(0x06, false, [0x01, 0], IDENTIFY_BYTES),
-            Self::Namespace => ask(0x06, true, [0x00, 0], IDENTIFY_BYTES),
-            Self::Descriptors => ask(0x06, true, [0x03, 0], IDENTIFY_BYTES),
-            // EXHID: all 128 bits.
-            Self::HostIdentifier => ask(0x0a, false, [HOST_IDENTIFIER, 1], 16),
+            Self::Controller => identify(IDENTIFY_CONTROLLER),
+            Self::Namespace => identify(IDENTIFY_NAMESPACE),
+            Self::Descriptors => identify(IDENTIFY_DESCRIPTORS),
+            Self::HostIdentifier => NvmeRequest {
+                queue: NvmeQueue::Admin,
+                opcode: GET_FEATURES,
+                targets_namespace: false,
+                dwords: [FEATURE_HOST_IDENTIFIER, EXTENDED_HOST_IDENTIFIER],
+                data_out: Vec::new(),
+                reply_len: size_of::<HostIdentifier>(),
+                timeout,
+            },
             Self::ReservationReport => {
-                let bytes = HEADER_BYTES + CONTROLLERS_MAX * ENTRY_BYTES;
-                // Dwords, counted from zero; EDS: Host Identifiers of 128 bits.
-                let dwords = [bytes as u32 / 4 - 1, 1];
-                NvmeRequest { queue: NvmeQueue::Io, ..ask(0x0e, true, dwords, bytes) }
+                let reply_len = REPORT_HEADER_BYTES + MAX_CONTROLLERS * REPORT_ENTRY_BYTES;
+                // The length is encoded as the number of 32-bit words minus one.
+                let encoded_len = reply_len as u32 / 4 - 1;
+                NvmeRequest {
+                    queue: NvmeQueue::Io,
+                    opcode: RESERVATION_REPORT,
+                    targets_namespace: true,
+                    dwords: [encoded_len, EXTENDED_HOST_IDENTIFIER],
+                    data_out: Vec::new(),
+                    reply_len,
+                    timeout,
+                }
             }
         }
     }
@@ -152,125 +208,156 @@ impl NvmeQuery {
     }
 }
 
+/// Interprets a Status Field, which contains a status code and its type (section 3.3.3.2).
 pub(super) fn classify_status(status: u16) -> CommandVerdict {
-    let (kind, code) = (status >> 8 & 0x7, status & 0xff);
-    let named = |name: &str| format!("{name} (status {kind:x}h/{code:02x}h)");
-    match (kind, code) {
-        (0x0, 0x00) => CommandVerdict::Done,
-        (0x0, 0x83) => CommandVerdict::Conflict,
-        // Command Interrupted, Namespace Not Ready.
-        (0x0, 0x21 | 0x82) if status & DNR == 0 => CommandVerdict::Retry,
-        (0x0, 0x07 | 0x08) => CommandVerdict::PathLost(named("Command Aborted")),
-        (0x0, 0x22) => CommandVerdict::PathLost(named("Transient Transport Error")),
-        // Path Related Status.
-        (0x3, 0x01..=0x03) => {
-            CommandVerdict::PathLost(named("the path is inaccessible (Asymmetric Access State)"))
+    let code_type = (status >> 8) & 0x7;
+    let code = status & 0xff;
+    let describe = |name: &str| format!("{name} (status {code_type:x}h/{code:02x}h)");
+    match (code_type, code) {
+        (GENERIC, 0x00) => CommandVerdict::Done,
+        (GENERIC, 0x83) => CommandVerdict::Conflict,
+        // Command Interrupted and Namespace Not Ready are usually temporary.
+        (GENERIC, 0x21 | 0x82) if status & DO_NOT_RETRY == 0 => CommandVerdict::Retry,
+        (GENERIC, 0x07 | 0x08) => CommandVerdict::PathLost(describe("Command Aborted")),
+        (GENERIC, 0x22) => CommandVerdict::PathLost(describe("Transient Transport Error")),
+        (PATH_RELATED, 0x01..=0x03) => {
+            CommandVerdict::PathLost(describe("the path is inaccessible (Asymmetric Access State)"))
         }
-        (0x3, 0x70) => CommandVerdict::PathLost(named("Host Pathing Error")),
-        (0x3, 0x71) => CommandVerdict::PathLost(named("Command Aborted By Host")),
-        (0x3, _) => CommandVerdict::PathLost(named("the path failed")),
-        (0x0, 0x01) => {
-            CommandVerdict::Refused(named("Invalid Command Opcode: the disk does not support reservations"))
-        }
-        (0x0, 0x02) => CommandVerdict::Refused(named("Invalid Field in Command")),
-        (0x0, 0x0b) => CommandVerdict::Refused(named("Invalid Namespace or Format")),
-        (0x0, 0x15) => CommandVerdict::Refused(named("Operation Denied")),
-        (0x0, 0x18) => CommandVerdict::Refused(named(
+        (PATH_RELATED, 0x70) => CommandVerdict::PathLost(describe("Host Pathing Error")),
+        (PATH_RELATED, 0x71) => CommandVerdict::PathLost(describe("Command Aborted By Host")),
+        (PATH_RELATED, _) => CommandVerdict::PathLost(describe("the path failed")),
+        (GENERIC, 0x01) => CommandVerdict::Refused(describe(
+            "Invalid Command Opcode: the disk does not support reservations",
+        )),
+        (GENERIC, 0x02) => CommandVerdict::Refused(describe("Invalid Field in Command")),
+        (GENERIC, 0x0b) => CommandVerdict::Refused(describe("Invalid Namespace or Format")),
+        (GENERIC, 0x15) => CommandVerdict::Refused(describe("Operation Denied")),
+        (GENERIC, 0x18) => CommandVerdict::Refused(describe(
             "Host Identifier Inconsistent Format: NVMe reservations need a Host Identifier of 128 bits. Write a unique UUID into /etc/nvme/hostid on this host, and reconnect the disk",
         )),
-        (0x0, 0x20) => CommandVerdict::Refused(named("Namespace is Write Protected")),
-        (0x0, _) => CommandVerdict::Refused(named("generic error")),
-        (0x1, _) => CommandVerdict::Refused(named("command-specific error")),
-        (_, _) => CommandVerdict::Refused(named("unknown error")),
+        (GENERIC, 0x20) => CommandVerdict::Refused(describe("Namespace is Write Protected")),
+        (GENERIC, _) => CommandVerdict::Refused(describe("generic error")),
+        (COMMAND_SPECIFIC, _) => CommandVerdict::Refused(describe("command-specific error")),
+        (_, _) => CommandVerdict::Refused(describe("unknown error")),
     }
 }
 
-/// Reservation Report in its extended form: who is registered, and what stands.
+/// Parses the reply to Reservation Report in the extended format.
 pub(super) fn parse_report(data: &[u8]) -> Result<Registrations, DeviceError> {
-    let wrong =
-        |what: String| garbled_reply_error(format!("{}: {what}", NvmeQuery::ReservationReport.name()));
-    let Some((header, rest)) = data.split_first_chunk::<HEADER_BYTES>() else {
-        return Err(wrong(format!("the disk's answer is incomplete: it has only {} bytes", data.len())));
+    const ENTRY_STATUS_OFFSET: usize = 2;
+    const ENTRY_KEY_OFFSET: usize = 8;
+    const ENTRY_HOST_OFFSET: usize = 16;
+    const HOLDS_RESERVATION: u8 = 0x01;
+    const NOT_RESERVED: u8 = 0;
+
+    let report_error =
+        |problem: String| garbled_reply_error(format!("{}: {problem}", NvmeQuery::ReservationReport.name()));
+    let Some((header, rest)) = data.split_first_chunk::<REPORT_HEADER_BYTES>() else {
+        return Err(report_error(format!(
+            "the disk's answer is incomplete: it has only {} bytes",
+            data.len()
+        )));
     };
     let [_, _, _, _, kind, low, high, ..] = *header;
     let count = usize::from(u16::from_le_bytes([low, high]));
-    let Some(list) = rest.get(..count * ENTRY_BYTES) else {
-        return Err(wrong(format!(
+    let Some(list) = rest.get(..count * REPORT_ENTRY_BYTES) else {
+        return Err(report_error(format!(
             "the disk's answer is incomplete: it should describe {count} controllers, but has only {} bytes",
             rest.len()
         )));
     };
+
     let mut registrants = Vec::with_capacity(count);
     let mut holder = None;
-    for entry in list.chunks_exact(ENTRY_BYTES) {
-        let at = |index: usize| entry.get(index).copied().unwrap_or_default();
-        let key = ReservationKey::from_le_bytes(core::array::from_fn(|byte| at(8 + byte)));
-        let host = HostIdentifier(core::array::from_fn(|byte| at(16 + byte)));
-        // SAFE-4: nobody is told how much was transferred. An entry of zeros is one that did not come, and could be the victim's.
+    for entry in list.chunks_exact(REPORT_ENTRY_BYTES) {
+        let byte_at = |index: usize| entry.get(index).copied().unwrap_or_default();
+        let key =
+            ReservationKey::from_le_bytes(core::array::from_fn(|index| byte_at(ENTRY_KEY_OFFSET + index)));
+        let host = HostIdentifier(core::array::from_fn(|index| byte_at(ENTRY_HOST_OFFSET + index)));
+        // SAFE-4: NVMe does not report how many bytes were transferred, so a truncated entry shows up only as
+        // zeros. That entry could be the fenced host's.
         if host.is_unset() {
-            return Err(wrong(format!(
+            return Err(report_error(format!(
                 "the disk's answer is incomplete: one of {count} controllers has no Host Identifier"
             )));
         }
-        if at(2) & 0x01 != 0 {
+        if byte_at(ENTRY_STATUS_OFFSET) & HOLDS_RESERVATION != 0 {
             holder = Some(key);
         }
         registrants.push(Registrant { key, host: Some(host) });
     }
+
     let reservation = match (kind, holder) {
-        (0, _) => Reservation::None,
-        (WERO, Some(holder)) => Reservation::Ours { holder },
-        (WERO, None) => {
-            return Err(wrong("the disk has a reservation, but does not report which host holds it".into()));
+        (NOT_RESERVED, _) => Reservation::None,
+        (WRITE_EXCLUSIVE_REGISTRANTS_ONLY, Some(holder)) => Reservation::RegistrantsOnly { holder },
+        (WRITE_EXCLUSIVE_REGISTRANTS_ONLY, None) => {
+            return Err(report_error(
+                "the disk has a reservation, but does not report which host holds it".into(),
+            ));
         }
         (kind, _) => Reservation::Other { kind },
     };
     Ok(Registrations { registrants, reservation })
 }
 
-/// Whether a controller does reservations at all (Identify Controller, ONCS).
+/// Returns whether the Identify Controller data lists reservations under Optional NVM Command Support (ONCS).
 pub(super) fn supports_reservations(controller: &[u8]) -> Result<bool, DeviceError> {
-    match controller.get(520) {
-        Some(oncs) => Ok(oncs & 0x20 != 0),
-        None => Err(short(NvmeQuery::Controller, controller)),
+    const ONCS_OFFSET: usize = 520;
+    const ONCS_RESERVATIONS: u8 = 0x20;
+
+    match controller.get(ONCS_OFFSET) {
+        Some(oncs) => Ok(oncs & ONCS_RESERVATIONS != 0),
+        None => Err(short_reply_error(NvmeQuery::Controller, controller)),
     }
 }
 
-/// What a namespace can do (Identify Namespace, RESCAP); `None` if no reservation at all.
+/// Parses the Reservation Capabilities (RESCAP) in the Identify Namespace data. Returns `None` if the
+/// namespace supports no type of reservation.
 pub(super) fn parse_capabilities(namespace: &[u8]) -> Result<Option<ReservationCapabilities>, DeviceError> {
-    let Some(rescap) = namespace.get(31) else { return Err(short(NvmeQuery::Namespace, namespace)) };
-    // Bits 1 to 6 are the kinds.
-    if rescap & 0x7e == 0 {
+    const RESCAP_OFFSET: usize = 31;
+    const RESCAP_PERSISTENCE: u8 = 0x01;
+    const RESCAP_REGISTRANTS_ONLY: u8 = 0x08;
+    const RESCAP_ALL_TYPES: u8 = 0x7e;
+
+    let Some(rescap) = namespace.get(RESCAP_OFFSET) else {
+        return Err(short_reply_error(NvmeQuery::Namespace, namespace));
+    };
+    if rescap & RESCAP_ALL_TYPES == 0 {
         return Ok(None);
     }
     Ok(Some(ReservationCapabilities {
-        survives_power_loss: rescap & 0x01 != 0,
-        supports_registrants_only: Some(rescap & 0x08 != 0),
+        survives_power_loss: rescap & RESCAP_PERSISTENCE != 0,
+        supports_registrants_only: Some(rescap & RESCAP_REGISTRANTS_ONLY != 0),
     }))
 }
 
-/// The names that an Identify Namespace data structure has: NGUID and EUI64.
+/// Returns the globally unique identifiers (NGUID and EUI-64) that are set in the Identify Namespace data.
 pub(super) fn parse_namespace_names(namespace: &[u8]) -> Result<Vec<String>, DeviceError> {
     let (Some(nguid), Some(eui64)) = (namespace.get(104..120), namespace.get(120..128)) else {
-        return Err(short(NvmeQuery::Namespace, namespace));
+        return Err(short_reply_error(NvmeQuery::Namespace, namespace));
     };
-    let set = |name: &&[u8]| name.iter().any(|byte| *byte != 0);
-    Ok([nguid, eui64].into_iter().filter(set).map(|name| format!("eui.{}", hex::encode(name))).collect())
+    let is_set = |name: &&[u8]| name.iter().any(|byte| *byte != 0);
+    Ok([nguid, eui64].into_iter().filter(is_set).map(|name| format!("eui.{}", hex::encode(name))).collect())
 }
 
-/// The names in a list of Namespace Identification Descriptors (Identify, CNS 03h).
+/// Returns the globally unique identifiers in a list of Namespace Identification Descriptors.
 pub(super) fn parse_descriptor_names(list: &[u8]) -> Result<Vec<String>, DeviceError> {
+    const END_OF_LIST: u8 = 0;
+    const TYPE_EUI_64: u8 = 1;
+    const TYPE_NGUID: u8 = 2;
+    const TYPE_UUID: u8 = 3;
+
     if list.is_empty() {
-        return Err(short(NvmeQuery::Descriptors, list));
+        return Err(short_reply_error(NvmeQuery::Descriptors, list));
     }
-    let (mut rest, mut names) = (list, Vec::new());
+    let mut rest = list;
+    let mut names = Vec::new();
     while let Some(([kind, length, _, _], tail)) = rest.split_first_chunk::<4>() {
         let Some((name, next)) = tail.split_at_checked(usize::from(*length)) else { break };
-        match (kind, <&[u8; 16]>::try_from(name)) {
-            // It ends with an empty one.
-            (0, _) => break,
-            (1 | 2, _) => names.push(format!("eui.{}", hex::encode(name))),
-            (3, Ok(name)) => names.push(format!("uuid.{}", format_uuid(name))),
+        match (*kind, <&[u8; 16]>::try_from(name)) {
+            (END_OF_LIST, _) => break,
+            (TYPE_EUI_64 | TYPE_NGUID, _) => names.push(format!("eui.{}", hex::encode(name))),
+            (TYPE_UUID, Ok(uuid)) => names.push(format!("uuid.{}", format_uuid(uuid))),
             (_, _) => {}
         }
         rest = next;
@@ -278,70 +365,77 @@ pub(super) fn parse_descriptor_names(list: &[u8]) -> Result<Vec<String>, DeviceE
     Ok(names)
 }
 
-/// Who this host is to the controller; `None` if it never said so.
+/// Parses the Host Identifier feature. Returns `None` if this host has not set an identifier.
 pub(super) fn parse_host_identifier(data: &[u8]) -> Result<Option<HostIdentifier>, DeviceError> {
-    let Some(bytes) = data.first_chunk::<16>() else { return Err(short(NvmeQuery::HostIdentifier, data)) };
-    Ok(Some(HostIdentifier(*bytes)).filter(|host| !host.is_unset()))
+    let Some(bytes) = data.first_chunk::<16>() else {
+        return Err(short_reply_error(NvmeQuery::HostIdentifier, data));
+    };
+    let identifier = HostIdentifier(*bytes);
+    if identifier.is_unset() { Ok(None) } else { Ok(Some(identifier)) }
 }
 
-fn short(question: NvmeQuery, data: &[u8]) -> DeviceError {
-    garbled_reply_error(format!("{}: {} bytes", question.name(), data.len()))
+fn short_reply_error(query: NvmeQuery, data: &[u8]) -> DeviceError {
+    garbled_reply_error(format!("{}: {} bytes", query.name(), data.len()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const WITHIN: Duration = Duration::from_secs(1);
-    const MINE: ReservationKey = ReservationKey([1, 2, 3, 4, 5, 6, 7, 8]);
-    const MINE_LE: [u8; 8] = [8, 7, 6, 5, 4, 3, 2, 1];
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    const OWN_KEY: ReservationKey = ReservationKey([1, 2, 3, 4, 5, 6, 7, 8]);
+    const OWN_KEY_LE: [u8; 8] = [8, 7, 6, 5, 4, 3, 2, 1];
 
-    /// NVM Express Base Specification 2.0, 7.2 and 7.3; never to be edited.
+    /// The expected values come from sections 7.2 and 7.3, and must not be changed.
     #[test]
-    fn golden_orders() {
-        let said = |out: ReservationCommand| {
-            let request = reservation_request(out, WITHIN);
+    fn golden_reservation_commands() {
+        let encode = |command: ReservationCommand| {
+            let request = reservation_request(command, TIMEOUT);
             assert!(request.queue == NvmeQueue::Io && request.targets_namespace && request.dwords[1] == 0);
             (request.opcode, request.dwords[0], request.data_out)
         };
-        let theirs = ReservationKey([9, 9, 9, 9, 9, 9, 9, 1]);
-        let (none, theirs_le) = ([0; 8], [1, 9, 9, 9, 9, 9, 9, 9]);
-        let register = |instead_of, persist| {
-            said(ReservationCommand::Register { key: MINE, old_key: instead_of, persist })
-        };
-        assert_eq!(register(None, false), (0x0d, 0x0000_0000, [none, MINE_LE].concat()));
-        assert_eq!(register(None, true), (0x0d, 0xc000_0000, [none, MINE_LE].concat()));
-        assert_eq!(register(Some(theirs), true), (0x0d, 0xc000_0002, [theirs_le, MINE_LE].concat()));
-        assert_eq!(said(ReservationCommand::Reserve { key: MINE }), (0x11, 0x0300, [MINE_LE, none].concat()));
+        let other_key = ReservationKey([9, 9, 9, 9, 9, 9, 9, 1]);
+        let other_key_le = [1, 9, 9, 9, 9, 9, 9, 9];
+        let no_key = [0; 8];
+        let register =
+            |old_key, persist| encode(ReservationCommand::Register { key: OWN_KEY, old_key, persist });
+        assert_eq!(register(None, false), (0x0d, 0x0000_0000, [no_key, OWN_KEY_LE].concat()));
+        assert_eq!(register(None, true), (0x0d, 0xc000_0000, [no_key, OWN_KEY_LE].concat()));
+        assert_eq!(register(Some(other_key), true), (0x0d, 0xc000_0002, [other_key_le, OWN_KEY_LE].concat()));
         assert_eq!(
-            said(ReservationCommand::PreemptAndAbort { key: MINE, victim: theirs }),
-            (0x11, 0x0302, [MINE_LE, theirs_le].concat())
+            encode(ReservationCommand::Reserve { key: OWN_KEY }),
+            (0x11, 0x0300, [OWN_KEY_LE, no_key].concat())
+        );
+        assert_eq!(
+            encode(ReservationCommand::PreemptAndAbort { key: OWN_KEY, victim: other_key }),
+            (0x11, 0x0302, [OWN_KEY_LE, other_key_le].concat())
         );
     }
 
-    /// As above, 5.15, 5.17 and 7.5.
+    /// The expected values come from sections 5.15, 5.17 and 7.5, and must not be changed.
     #[test]
-    fn golden_questions() {
-        let asked = |question: NvmeQuery| {
-            let request = question.to_request(WITHIN);
+    fn golden_queries() {
+        let encode = |query: NvmeQuery| {
+            let request = query.to_request(TIMEOUT);
             assert!(request.data_out.is_empty());
             (request.queue, request.opcode, request.targets_namespace, request.dwords, request.reply_len)
         };
-        assert_eq!(asked(NvmeQuery::Controller), (NvmeQueue::Admin, 0x06, false, [1, 0], 4096));
-        assert_eq!(asked(NvmeQuery::Namespace), (NvmeQueue::Admin, 0x06, true, [0, 0], 4096));
-        assert_eq!(asked(NvmeQuery::Descriptors), (NvmeQueue::Admin, 0x06, true, [3, 0], 4096));
-        assert_eq!(asked(NvmeQuery::HostIdentifier), (NvmeQueue::Admin, 0x0a, false, [0x81, 1], 16));
-        assert_eq!(asked(NvmeQuery::ReservationReport), (NvmeQueue::Io, 0x0e, true, [4095, 1], 16384));
+        assert_eq!(encode(NvmeQuery::Controller), (NvmeQueue::Admin, 0x06, false, [1, 0], 4096));
+        assert_eq!(encode(NvmeQuery::Namespace), (NvmeQueue::Admin, 0x06, true, [0, 0], 4096));
+        assert_eq!(encode(NvmeQuery::Descriptors), (NvmeQueue::Admin, 0x06, true, [3, 0], 4096));
+        assert_eq!(encode(NvmeQuery::HostIdentifier), (NvmeQueue::Admin, 0x0a, false, [0x81, 1], 16));
+        assert_eq!(encode(NvmeQuery::ReservationReport), (NvmeQueue::Io, 0x0e, true, [4095, 1], 16384));
     }
 
-    /// As Linux 7.3's target answered two registered hosts, the second of which holds the reservation.
-    fn two_hosts() -> Vec<u8> {
+    /// Returns a report as sent by the NVMe target of Linux 7.3. Two hosts are registered, and the second one
+    /// holds the reservation.
+    fn report_with_two_hosts() -> Vec<u8> {
         let mut data = vec![0; 16384];
         data[..7].copy_from_slice(&[6, 0, 0, 0, 3, 2, 0]);
-        for (at, holds, key, host) in [(64, 0, 0xa2, 0x01), (128, 1, 0xb1, 0x02)] {
-            data[at..at + 3].copy_from_slice(&[0xff, 0xff, holds]);
-            data[at + 8] = key;
-            data[at + 16..at + 32].copy_from_slice(&[
+        for (offset, is_holder, key, host) in [(64, 0, 0xa2, 0x01), (128, 1, 0xb1, 0x02)] {
+            data[offset..offset + 3].copy_from_slice(&[0xff, 0xff, is_holder]);
+            data[offset + 8] = key;
+            data[offset + 16..offset + 32].copy_from_slice(&[
                 0x11, 0x11, 0x11, 0x11, 0x22, 0x22, 0x43, 0x33, 0x84, 0x44, 0x55, 0x55, 0x55, 0x55, 0x55,
                 host,
             ]);
@@ -350,23 +444,23 @@ mod tests {
     }
 
     #[test]
-    fn a_report_tells_who_is_registered_and_what_stands() {
-        let look = parse_report(&two_hosts()).unwrap();
-        let [first, second] = look.registrants[..] else { panic!("{look:?}") };
+    fn parses_the_registrants_and_the_reservation_in_a_report() {
+        let report = parse_report(&report_with_two_hosts()).unwrap();
+        let [first, second] = report.registrants[..] else { panic!("{report:?}") };
         assert_eq!(
             (first.key, second.key),
             (ReservationKey([0, 0, 0, 0, 0, 0, 0, 0xa2]), ReservationKey([0, 0, 0, 0, 0, 0, 0, 0xb1]))
         );
         assert_eq!(first.host.unwrap().to_string(), "11111111-2222-4333-8444-555555555501");
-        assert_eq!(look.reservation, Reservation::Ours { holder: second.key });
-        let of_kind = |kind: u8| {
-            let mut data = two_hosts();
+        assert_eq!(report.reservation, Reservation::RegistrantsOnly { holder: second.key });
+        let parse_with_type = |kind: u8| {
+            let mut data = report_with_two_hosts();
             data[4] = kind;
             parse_report(&data).unwrap().reservation
         };
-        assert_eq!(of_kind(0), Reservation::None);
+        assert_eq!(parse_with_type(0), Reservation::None);
         for kind in [1, 2, 4, 5, 6, 7, 255] {
-            assert_eq!(of_kind(kind), Reservation::Other { kind });
+            assert_eq!(parse_with_type(kind), Reservation::Other { kind });
         }
         assert_eq!(
             parse_report(&[0; 64]).unwrap(),
@@ -374,36 +468,36 @@ mod tests {
         );
     }
 
-    /// SAFE-4: a report that did not come whole must not look like one without the victim's key.
+    /// SAFE-4: a truncated report could make it appear that the fenced host's key has been removed.
     #[test]
-    fn a_report_comes_whole_or_not_at_all() {
-        let whole = two_hosts();
+    fn an_incomplete_report_is_rejected() {
+        let complete = report_with_two_hosts();
         for length in [0, 7, 63, 64, 191] {
             assert!(
-                matches!(parse_report(&whole[..length]), Err(DeviceError::MalformedResponse { .. })),
+                matches!(parse_report(&complete[..length]), Err(DeviceError::MalformedResponse { .. })),
                 "{length} bytes"
             );
         }
-        // What was not transferred is zeros to whoever asked.
+        // After a short transfer, the buffer has its full length and ends in zeros.
         for length in [65, 100, 128, 129, 140, 144] {
-            let mut cut = whole.clone();
-            cut[length..].fill(0);
-            let read = parse_report(&cut);
+            let mut truncated = complete.clone();
+            truncated[length..].fill(0);
+            let result = parse_report(&truncated);
             assert!(
-                matches!(read, Err(DeviceError::MalformedResponse { .. })),
-                "{length} bytes transferred: {read:?}"
+                matches!(result, Err(DeviceError::MalformedResponse { .. })),
+                "{length} bytes transferred: {result:?}"
             );
         }
-        let mut unheld = whole;
-        unheld[130] = 0;
+        let mut without_holder = complete;
+        without_holder[130] = 0;
         assert!(
-            matches!(parse_report(&unheld), Err(DeviceError::MalformedResponse { .. })),
+            matches!(parse_report(&without_holder), Err(DeviceError::MalformedResponse { .. })),
             "no entry says that it holds"
         );
     }
 
     #[test]
-    fn a_status_is_told_by_its_name() {
+    fn classifies_and_describes_status_codes() {
         assert_eq!(classify_status(0), CommandVerdict::Done);
         assert_eq!(
             classify_status(0x4083),
@@ -415,14 +509,14 @@ mod tests {
             (classify_status(0x82), classify_status(0x21)),
             (CommandVerdict::Retry, CommandVerdict::Retry)
         );
-        let words = |status| match classify_status(status) {
-            CommandVerdict::Refused(words) => format!("refused: {words}"),
-            CommandVerdict::PathLost(words) => format!("lost: {words}"),
+        let describe = |status| match classify_status(status) {
+            CommandVerdict::Refused(reason) => format!("refused: {reason}"),
+            CommandVerdict::PathLost(reason) => format!("lost: {reason}"),
             other @ (CommandVerdict::Done | CommandVerdict::Retry | CommandVerdict::Conflict) => {
                 format!("{other:?}")
             }
         };
-        for (status, want) in [
+        for (status, expected) in [
             (
                 0x4001,
                 "refused: Invalid Command Opcode: the disk does not support reservations (status 0h/01h)",
@@ -437,12 +531,12 @@ mod tests {
             (0x0302, "lost: the path is inaccessible (Asymmetric Access State)"),
             (0x0007, "lost: Command Aborted"),
         ] {
-            assert!(words(status).starts_with(want), "{status:x}h: {}", words(status));
+            assert!(describe(status).starts_with(expected), "{status:x}h: {}", describe(status));
         }
     }
 
     #[test]
-    fn names_are_the_namespaces_own() {
+    fn parses_the_identifiers_of_a_namespace() {
         let mut namespace = vec![0; 4096];
         assert_eq!(parse_namespace_names(&namespace).unwrap(), Vec::<String>::new());
         namespace[104..120].copy_from_slice(&[0x6e; 16]);
@@ -463,9 +557,10 @@ mod tests {
     }
 
     #[test]
-    fn who_does_no_reservations_says_so() {
-        let (mut controller, mut namespace) = (vec![0; 4096], vec![0; 4096]);
-        // What Linux's target says: Write Zeroes, Dataset Management, and Reservations.
+    fn detects_missing_reservation_support_and_a_missing_host_identifier() {
+        let mut controller = vec![0; 4096];
+        let mut namespace = vec![0; 4096];
+        // Linux's NVMe target reports support for Write Zeroes, Dataset Management and reservations.
         controller[520] = 0x2c;
         assert!(supports_reservations(&controller).unwrap());
         controller[520] = 0x0c;
@@ -473,7 +568,7 @@ mod tests {
             !supports_reservations(&controller).unwrap()
                 && supports_reservations(&controller[..520]).is_err()
         );
-        for (rescap, want) in [
+        for (rescap, expected) in [
             (0x00, None),
             (0x81, None),
             (
@@ -499,7 +594,7 @@ mod tests {
             ),
         ] {
             namespace[31] = rescap;
-            assert_eq!(parse_capabilities(&namespace).unwrap(), want, "{rescap:02x}h");
+            assert_eq!(parse_capabilities(&namespace).unwrap(), expected, "{rescap:02x}h");
         }
         assert!(parse_capabilities(&namespace[..31]).is_err());
         assert_eq!(parse_host_identifier(&[0; 16]).unwrap(), None, "never set");

@@ -1,28 +1,29 @@
-//! An NVMe namespace of this host's kernel, spoken to by passthrough (linux/include/uapi/linux/nvme_ioctl.h).
+//! Sends commands to an NVMe namespace with Linux's passthrough ioctls (see
+//! `include/uapi/linux/nvme_ioctl.h` in the kernel).
 //!
-//! Where the kernel has all paths of a namespace together (native multipath), it takes one that works for each command. It does not
-//! take the next one for a command that failed: whoever asked asks again.
+//! With native multipath, the kernel chooses a working path for each command. The kernel does not retry a
+//! failed passthrough command on another path, so that is left to the caller.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
-use std::path::Path as FilePath;
+use std::path::Path;
 
 use nix::errno::Errno;
 use palisade_ladder::DeviceError;
 
-use super::io_path::{NvmePath, timer_ms};
+use super::io_path::{NvmePath, kernel_timeout_ms};
 use super::nvme::{NvmeQueue, NvmeReply, NvmeRequest};
 
-/// One `/dev/nvmeXnY`.
+/// An open NVMe block device, such as `/dev/nvme0n1`.
 pub(super) struct NvmeNamespace {
     name: String,
     file: File,
     id: u32,
 }
 
-/// `struct nvme_passthru_cmd`.
+/// The kernel's `struct nvme_passthru_cmd`.
 #[repr(C)]
-struct Passthrough {
+struct PassthroughCommand {
     opcode: u8,
     flags: u8,
     rsvd1: u16,
@@ -45,17 +46,18 @@ struct Passthrough {
 
 mod ioctls {
     nix::ioctl_none!(namespace_id, b'N', 0x40);
-    nix::ioctl_readwrite!(admin_command, b'N', 0x41, super::Passthrough);
-    nix::ioctl_readwrite!(io_command, b'N', 0x43, super::Passthrough);
+    nix::ioctl_readwrite!(admin_command, b'N', 0x41, super::PassthroughCommand);
+    nix::ioctl_readwrite!(io_command, b'N', 0x43, super::PassthroughCommand);
 }
 
 impl NvmeNamespace {
-    /// Asks the kernel for the namespace's number at its controllers.
-    pub(super) fn new(node: &FilePath, file: File) -> Result<Self, DeviceError> {
+    /// Wraps `file`, which was opened from the device node `node`, and queries its namespace id.
+    pub(super) fn new(node: &Path, file: File) -> Result<Self, DeviceError> {
         let name = node.display().to_string();
-        // SAFETY: it takes no argument.
-        let id = unsafe { ioctls::namespace_id(file.as_raw_fd()) }.map_err(|errno| failed(&name, errno))?;
-        let id = u32::try_from(id).map_err(|_| failed(&name, Errno::EINVAL))?;
+        // SAFETY: the file descriptor is open, and this ioctl takes no argument.
+        let id =
+            unsafe { ioctls::namespace_id(file.as_raw_fd()) }.map_err(|errno| ioctl_error(&name, errno))?;
+        let id = u32::try_from(id).map_err(|_| ioctl_error(&name, Errno::EINVAL))?;
         Ok(Self { name, file, id })
     }
 }
@@ -66,10 +68,10 @@ impl NvmePath for NvmeNamespace {
     }
 
     fn execute(&mut self, request: &NvmeRequest) -> Result<NvmeReply, DeviceError> {
-        let outward = !request.data_out.is_empty();
-        let mut data = if outward { request.data_out.clone() } else { vec![0; request.reply_len] };
+        let sends_data = !request.data_out.is_empty();
+        let mut data = if sends_data { request.data_out.clone() } else { vec![0; request.reply_len] };
         let [cdw10, cdw11] = request.dwords;
-        let mut command = Passthrough {
+        let mut command = PassthroughCommand {
             opcode: request.opcode,
             flags: 0,
             rsvd1: 0,
@@ -86,41 +88,43 @@ impl NvmePath for NvmeNamespace {
             cdw13: 0,
             cdw14: 0,
             cdw15: 0,
-            timeout_ms: timer_ms(request.timeout),
+            timeout_ms: kernel_timeout_ms(request.timeout),
             result: 0,
         };
         let ioctl = match request.queue {
             NvmeQueue::Admin => ioctls::admin_command,
             NvmeQueue::Io => ioctls::io_command,
         };
-        // SAFETY: `Passthrough` is laid out as the kernel's, its address is that of a buffer of the length beside it, and both
-        // outlive the call, which returns only when the command has ended.
+
+        // SAFETY: `PassthroughCommand` has the layout that the kernel expects, and `addr` points to a buffer of
+        // `data_len` bytes. The command and the buffer outlive the call, which blocks until the command has ended.
         let status = unsafe { ioctl(self.file.as_raw_fd(), &raw mut command) }
-            .map_err(|errno| failed(&self.name, errno))?;
-        if outward {
+            .map_err(|errno| ioctl_error(&self.name, errno))?;
+        if sends_data {
             data.clear();
         }
-        // What is no error of the kernel's own is the Status Field.
-        let status = u16::try_from(status).map_err(|_| failed(&self.name, Errno::EPROTO))?;
+        // A successful ioctl returns the Status Field of the command's completion.
+        let status = u16::try_from(status).map_err(|_| ioctl_error(&self.name, Errno::EPROTO))?;
         Ok(NvmeReply { status, data })
     }
 }
 
-fn failed(name: &str, errno: Errno) -> DeviceError {
+fn ioctl_error(name: &str, errno: Errno) -> DeviceError {
     if [Errno::EACCES, Errno::EPERM].contains(&errno) {
         let detail = format!(
             "{name}: NVMe commands need CAP_SYS_ADMIN. Add CAP_SYS_ADMIN to CapabilityBoundingSet= in the agent's unit"
         );
         return DeviceError::PrivilegeTooLow { detail };
     }
-    let why = if errno == Errno::EINTR {
+
+    let reason = if errno == Errno::EINTR {
         "the command was cancelled, because the controller does not answer or is being reset"
     } else if errno == Errno::EAGAIN {
         "no path to the disk works"
     } else {
         errno.desc()
     };
-    DeviceError::Unreachable { error: format!("{name}: NVMe passthrough: {why}") }
+    DeviceError::Unreachable { error: format!("{name}: NVMe passthrough: {reason}") }
 }
 
 #[cfg(test)]
@@ -128,25 +132,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_refuses_is_told_apart_from_what_does_not_answer() {
-        let failed = |errno| failed("/dev/nvme0n1", errno);
+    fn a_missing_privilege_is_distinguished_from_an_unreachable_disk() {
+        let error_for = |errno| ioctl_error("/dev/nvme0n1", errno);
         for errno in [Errno::EACCES, Errno::EPERM] {
-            let told = failed(errno);
+            let error = error_for(errno);
             assert!(
-                matches!(&told, DeviceError::PrivilegeTooLow { detail } if detail.contains("CAP_SYS_ADMIN"))
+                matches!(&error, DeviceError::PrivilegeTooLow { detail } if detail.contains("CAP_SYS_ADMIN"))
             );
         }
         for errno in [Errno::EINTR, Errno::EAGAIN, Errno::ENODEV] {
-            assert!(matches!(failed(errno), DeviceError::Unreachable { .. }), "{errno}");
+            assert!(matches!(error_for(errno), DeviceError::Unreachable { .. }), "{errno}");
         }
     }
 
-    /// `struct nvme_passthru_cmd` of linux/include/uapi/linux/nvme_ioctl.h.
+    /// The expected values are those of `struct nvme_passthru_cmd`.
     #[test]
-    fn a_command_is_laid_out_as_the_kernels() {
-        assert_eq!(size_of::<Passthrough>(), 72);
-        assert_eq!(core::mem::offset_of!(Passthrough, addr), 24);
-        assert_eq!(core::mem::offset_of!(Passthrough, cdw10), 40);
-        assert_eq!(core::mem::offset_of!(Passthrough, timeout_ms), 64);
+    fn the_command_has_the_layout_that_the_kernel_expects() {
+        assert_eq!(size_of::<PassthroughCommand>(), 72);
+        assert_eq!(core::mem::offset_of!(PassthroughCommand, addr), 24);
+        assert_eq!(core::mem::offset_of!(PassthroughCommand, cdw10), 40);
+        assert_eq!(core::mem::offset_of!(PassthroughCommand, timeout_ms), 64);
     }
 }

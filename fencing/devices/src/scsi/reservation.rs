@@ -1,4 +1,8 @@
-//! What is said to a logical unit and what it answers, as it is meant, in whichever protocol. Pure.
+//! Types for persistent reservations that are common to SCSI and NVMe.
+//!
+//! A disk keeps a list of *registrants*, each with a key. A registrant is one path from a host to the disk in
+//! SCSI, and a whole host in NVMe. While the disk has a reservation of the type Write Exclusive - Registrants
+//! Only, it rejects writes from anyone who is not on that list.
 
 use core::fmt;
 
@@ -7,45 +11,46 @@ use palisade_ladder::{DeviceError, DeviceReading};
 use super::key::ReservationKey;
 use crate::text::sanitize;
 
-/// What a persistent reservation is asked to become.
+/// A command that changes the registrations or the reservation of a disk. `key` is the sender's own key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReservationCommand {
-    /// This path (SCSI) or this host (NVMe) has this key from now on. With `old_key`, only if it has that key now. With
-    /// `persist`, also after the target lost its power.
+    /// Registers the sender with `key`. If `old_key` is set, the command succeeds only if the sender is
+    /// currently registered with that key. With `persist`, the registration survives a power loss.
     Register { key: ReservationKey, old_key: Option<ReservationKey>, persist: bool },
-    /// Write exclusive for registrants.
+    /// Creates a reservation of the type Write Exclusive - Registrants Only.
     Reserve { key: ReservationKey },
-    /// Every path or host with the victim's key loses it, and what it has under way is aborted.
+    /// Removes all registrants with the key `victim`, and aborts their outstanding commands.
     PreemptAndAbort { key: ReservationKey, victim: ReservationKey },
 }
 
-/// How a command ended.
+/// The meaning of the status that a disk has returned for a command.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum CommandVerdict {
-    /// It was carried out.
+    /// The command succeeded.
     Done,
-    /// It was not carried out, since the logical unit has something to tell first (unit attention), or is busy: say it again.
+    /// The disk was busy or reported an unrelated event (a unit attention), so the command should be sent
+    /// again.
     Retry,
-    /// Another key is needed, or another reservation stands.
+    /// The disk reported a reservation conflict: a key does not match, or the disk is already reserved.
     Conflict,
-    /// It was not carried out, and why.
+    /// The disk rejected the command for the given reason.
     Refused(String),
-    /// Nobody knows whether it was carried out: its path was lost, and how.
+    /// The path failed for the given reason. The command may still have been executed.
     PathLost(String),
 }
 
-/// Who may write while our reservation stands.
+/// An entry in a disk's list of registrations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Registrant {
     pub(super) key: ReservationKey,
-    /// Who that is to an NVMe namespace. SCSI registers paths, and READ KEYS does not say which.
+    /// The registered NVMe host. `None` for SCSI, whose READ KEYS command returns only the keys.
     pub(super) host: Option<HostIdentifier>,
 }
 
-/// What the registrations of one logical unit say, by one path.
+/// The registrants and the reservation of a disk, as read through one path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Registrations {
-    /// One for each registered path (SCSI), or for each controller by which a registered host comes (NVMe).
+    /// One entry for each registered path (SCSI), or for each controller of a registered host (NVMe).
     pub(super) registrants: Vec<Registrant>,
     pub(super) reservation: Reservation,
 }
@@ -56,35 +61,40 @@ impl Registrations {
     }
 
     pub(super) fn has_key(&self, key: ReservationKey) -> bool {
-        self.keys().any(|there| there == key)
+        self.keys().any(|registered| registered == key)
+    }
+
+    pub(super) fn count_key(&self, key: ReservationKey) -> usize {
+        self.keys().filter(|registered| *registered == key).count()
     }
 }
 
-/// The reservation that stands.
+/// The current reservation of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reservation {
-    /// None: whoever reaches the logical unit may write.
+    /// The disk is not reserved, so every connected host can write.
     None,
-    /// Only who is registered may write.
-    Ours { holder: ReservationKey },
-    /// Of another kind (SPC-4 table 52; in NVMe 8.19, the Reservation Type).
+    /// Only registrants can write. This is the type of reservation that fencing relies on.
+    RegistrantsOnly { holder: ReservationKey },
+    /// The disk has a reservation of another type. `kind` is the type code (SPC-4 table 52, NVMe section
+    /// 8.19).
     Other { kind: u8 },
 }
 
-/// Whether registrations outlast a loss of the target's power, and whether it can do our kind of reservation.
+/// The reservation features that a disk supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReservationCapabilities {
     pub(super) survives_power_loss: bool,
-    /// Unknown where the logical unit does not tell its kinds.
+    /// `None` if the disk does not report which types of reservation it supports.
     pub(super) supports_registrants_only: Option<bool>,
 }
 
-/// Who a host is to NVMe, whichever controller it comes by: 128 bits, on Linux those of `/etc/nvme/hostid`.
+/// The 128-bit identifier of an NVMe host, which Linux takes from `/etc/nvme/hostid`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HostIdentifier(pub(super) [u8; 16]);
 
 impl HostIdentifier {
-    /// None was ever set: such a host is nobody, and takes no part in reservations.
+    /// Returns whether the host has not set an identifier, in which case it cannot use reservations.
     pub(super) fn is_unset(self) -> bool {
         self.0 == [0; 16]
     }
@@ -102,11 +112,11 @@ impl fmt::Debug for HostIdentifier {
     }
 }
 
-/// In groups of 8, 4, 4, 4 and 12 digits.
+/// Formats a UUID as groups of 8, 4, 4, 4 and 12 hexadecimal digits.
 pub(super) fn format_uuid(bytes: &[u8; 16]) -> String {
     let mut text = hex::encode(bytes);
-    for at in [20, 16, 12, 8] {
-        text.insert(at, '-');
+    for index in [20, 16, 12, 8] {
+        text.insert(index, '-');
     }
     text
 }
@@ -115,9 +125,10 @@ pub(super) fn garbled_reply_error(detail: String) -> DeviceError {
     DeviceError::MalformedResponse { detail: sanitize(&detail) }
 }
 
-/// On beats unknown, and unknown beats off: one open path is enough to write.
-pub(super) fn combine_readings(one: DeviceReading, other: DeviceReading) -> DeviceReading {
-    match (one, other) {
+/// Combines the readings of two paths or disks. The result is off only if both are off, because a host can
+/// write as long as it has one usable path.
+pub(super) fn combine_readings(first: DeviceReading, second: DeviceReading) -> DeviceReading {
+    match (first, second) {
         (DeviceReading::On, _) | (_, DeviceReading::On) => DeviceReading::On,
         (DeviceReading::Unknown, _) | (_, DeviceReading::Unknown) => DeviceReading::Unknown,
         (DeviceReading::Off, DeviceReading::Off) => DeviceReading::Off,

@@ -1,4 +1,4 @@
-//! A path to a SCSI logical unit of this host's kernel, spoken to by `SG_IO` (linux/include/scsi/sg.h).
+//! Sends commands to a SCSI disk with Linux's `SG_IO` ioctl (see `include/scsi/sg.h` in the kernel).
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
@@ -6,12 +6,12 @@ use std::os::fd::AsRawFd as _;
 use palisade_ladder::DeviceError;
 
 use super::codec::{RESERVATION_CONFLICT, ScsiReply, ScsiRequest};
-use super::io_path::{ScsiPath, timer_ms};
+use super::io_path::{ScsiPath, kernel_timeout_ms};
 
-/// Sense data are at most so long (SPC-4 4.5.1).
-const SENSE_MAX: usize = 252;
+/// The maximum length of sense data (SPC-4 section 4.5.1).
+const MAX_SENSE_LEN: usize = 252;
 
-/// One `/dev/sdX`.
+/// An open SCSI block device, such as `/dev/sda`.
 pub(super) struct ScsiDisk {
     name: String,
     file: File,
@@ -23,9 +23,9 @@ impl ScsiDisk {
     }
 }
 
-/// `struct sg_io_hdr`.
+/// The kernel's `struct sg_io_hdr`.
 #[repr(C)]
-struct Header {
+struct SgIoHeader {
     interface_id: i32,
     dxfer_direction: i32,
     cmd_len: u8,
@@ -51,16 +51,19 @@ struct Header {
 }
 
 mod ioctls {
-    // sg.h predates the encoding of directions and sizes.
-    nix::ioctl_readwrite_bad!(sg_io, 0x2285, super::Header);
+    // `SG_IO` is a legacy request number, which does not encode a direction or a size.
+    nix::ioctl_readwrite_bad!(sg_io, 0x2285, super::SgIoHeader);
 }
 
-const TO_DEVICE: i32 = -2;
-const FROM_DEVICE: i32 = -3;
-/// DRIVER_SENSE: sense data are there, no failure of its own (linux/include/scsi/scsi.h before 5.14).
+const SG_DXFER_TO_DEV: i32 = -2;
+const SG_DXFER_FROM_DEV: i32 = -3;
+/// The driver status which only indicates that sense data is available. Kernels before 5.14 define it in
+/// `include/scsi/scsi.h`.
 const DRIVER_SENSE: u16 = 0x08;
-
-/// With this kernels before 6.0 pass on a reservation conflict (linux/drivers/scsi/scsi_error.c).
+/// The host status of a command that has reached the disk and was answered.
+const DID_OK: u16 = 0x00;
+/// The host status with which kernels before 6.0 report a reservation conflict (see
+/// `drivers/scsi/scsi_error.c`).
 const DID_NEXUS_FAILURE: u16 = 0x11;
 
 impl ScsiPath for ScsiDisk {
@@ -69,14 +72,15 @@ impl ScsiPath for ScsiDisk {
     }
 
     fn execute(&mut self, request: &ScsiRequest) -> Result<ScsiReply, DeviceError> {
-        let trouble = |what: String| DeviceError::Unreachable { error: format!("{}: {what}", self.name) };
+        let path_error =
+            |reason: String| DeviceError::Unreachable { error: format!("{}: {reason}", self.name) };
         let mut cdb = request.cdb.clone();
-        let outward = !request.data_out.is_empty();
-        let mut data = if outward { request.data_out.clone() } else { vec![0; request.max_reply_len] };
-        let mut sense = vec![0; SENSE_MAX];
-        let mut header = Header {
+        let sends_data = !request.data_out.is_empty();
+        let mut data = if sends_data { request.data_out.clone() } else { vec![0; request.max_reply_len] };
+        let mut sense = vec![0; MAX_SENSE_LEN];
+        let mut header = SgIoHeader {
             interface_id: i32::from(b'S'),
-            dxfer_direction: if outward { TO_DEVICE } else { FROM_DEVICE },
+            dxfer_direction: if sends_data { SG_DXFER_TO_DEV } else { SG_DXFER_FROM_DEV },
             cmd_len: u8::try_from(cdb.len()).unwrap_or_default(),
             mx_sb_len: u8::try_from(sense.len()).unwrap_or_default(),
             iovec_count: 0,
@@ -84,7 +88,7 @@ impl ScsiPath for ScsiDisk {
             dxferp: data.as_mut_ptr(),
             cmdp: cdb.as_mut_ptr(),
             sbp: sense.as_mut_ptr(),
-            timeout: timer_ms(request.timeout),
+            timeout: kernel_timeout_ms(request.timeout),
             flags: 0,
             pack_id: 0,
             usr_ptr: core::ptr::null_mut(),
@@ -98,23 +102,25 @@ impl ScsiPath for ScsiDisk {
             duration: 0,
             info: 0,
         };
-        // SAFETY: `Header` is laid out as the kernel's, its pointers are to buffers of the lengths beside them, and all of them
-        // outlive the call, which returns only when the command has ended.
+
+        // SAFETY: `SgIoHeader` has the layout that the kernel expects. Each pointer is either null or refers to
+        // a buffer of the stated length. The buffers outlive the call, which blocks until the command has ended.
         unsafe { ioctls::sg_io(self.file.as_raw_fd(), &raw mut header) }
-            .map_err(|errno| trouble(format!("SG_IO: {}", errno.desc())))?;
-        // DID_OK is zero; 3 is DID_TIME_OUT, after the kernel has aborted the command.
-        let answered = header.host_status == 0
+            .map_err(|errno| path_error(format!("SG_IO: {}", errno.desc())))?;
+
+        let answered = header.host_status == DID_OK
             || (header.host_status == DID_NEXUS_FAILURE && header.status == RESERVATION_CONFLICT);
         if !answered || header.driver_status & !DRIVER_SENSE != 0 {
-            return Err(trouble(format!(
+            return Err(path_error(format!(
                 "the disk did not answer (host status {:02x}h, driver status {:02x}h)",
                 header.host_status, header.driver_status
             )));
         }
+
         sense.truncate(usize::from(header.sb_len_wr));
-        let left = usize::try_from(header.resid).unwrap_or_default();
-        data.truncate(data.len().saturating_sub(left));
-        if outward {
+        let untransferred_len = usize::try_from(header.resid).unwrap_or_default();
+        data.truncate(data.len().saturating_sub(untransferred_len));
+        if sends_data {
             data.clear();
         }
         Ok(ScsiReply { status: header.status, sense, data })

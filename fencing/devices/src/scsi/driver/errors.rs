@@ -1,4 +1,4 @@
-//! Why a logical unit cannot be used as the configuration wants it, and what to do.
+//! Builds the errors for a shared disk that cannot be used for fencing, with advice for the operator.
 
 use palisade_ladder::DeviceError;
 
@@ -6,7 +6,8 @@ use crate::scsi::io_path::IoPath;
 use crate::scsi::key::ReservationKey;
 use crate::scsi::reservation::HostIdentifier;
 
-/// Two hosts with one Host Identifier: one registrant.
+/// Reports two hosts with the same NVMe Host Identifier. The disk cannot tell them apart, so neither can be
+/// isolated.
 pub(super) fn shared_host_identifier(lun: &str, host: HostIdentifier, key: ReservationKey) -> DeviceError {
     let code = format!(
         "{lun}: the Host Identifier {host} is also used by another host (key {key}). Give each host its own Host Identifier in /etc/nvme/hostid, reconnect the disk, and restart the agents. If no host uses the key any more, remove the key with `nvme resv-register --rrega=1 --iekey` on the host that registered it"
@@ -15,7 +16,7 @@ pub(super) fn shared_host_identifier(lun: &str, host: HostIdentifier, key: Reser
 }
 
 pub(super) fn registration_denied(lun: &str, path: &IoPath) -> DeviceError {
-    let why = match path {
+    let reason = match path {
         IoPath::Scsi(_) => {
             "another system has reserved this disk, so this host cannot register. The other system must release the disk first"
         }
@@ -23,7 +24,7 @@ pub(super) fn registration_denied(lun: &str, path: &IoPath) -> DeviceError {
             "another host has just registered with this host's Host Identifier. Give each host its own Host Identifier in /etc/nvme/hostid"
         }
     };
-    DeviceError::Refused { code: format!("{lun}: {why}") }
+    DeviceError::Refused { code: format!("{lun}: {reason}") }
 }
 
 pub(super) fn wrong_reservation_kind(lun: &str, kind: u8) -> DeviceError {
@@ -31,14 +32,14 @@ pub(super) fn wrong_reservation_kind(lun: &str, kind: u8) -> DeviceError {
     DeviceError::Refused { code }
 }
 
-/// `unregistered`: the hosts that use the disk without a key.
+/// Reports a disk without a reservation. `unregistered` names the hosts that use the disk but have no key on it.
 pub(super) fn not_reserved(lun: &str, unregistered: &[&str]) -> DeviceError {
-    let lacks = match unregistered {
+    let unregistered_note = match unregistered {
         [] => String::new(),
         hosts => format!(". Not registered: {}", hosts.join(", ")),
     };
     let detail = format!(
-        "{lun} is not reserved, so even a fenced host could write to it. The agents reserve it once each member has registered{lacks}. \
+        "{lun} is not reserved, so even a fenced host could write to it. The agents reserve it once each member has registered{unregistered_note}. \
          If this lasts, run `systemctl stop palisade`, then `systemctl start palisade` on one host after the other"
     );
     DeviceError::NotReserved { detail }

@@ -1,4 +1,8 @@
-//! How a host opens its own paths: it registers on each disk, and the disk is reserved.
+//! Gives a host write access to its shared disks before it joins the cluster.
+//!
+//! Each *incarnation* of a host (one run, until the host reboots or its agent stops) has its own key. The
+//! host registers that key on all of its paths, reserves each disk that is not reserved yet, and removes the
+//! keys of its earlier incarnations.
 
 use std::collections::BTreeSet;
 
@@ -11,79 +15,90 @@ use crate::scsi::key::ReservationKey;
 use crate::scsi::reservation::{Registrations, Reservation, ReservationCapabilities, ReservationCommand};
 
 impl ScsiJob<'_> {
-    /// Registers this life on each of its own paths, and takes what earlier lives of this host have left.
+    /// Registers this host's current incarnation on every disk.
     pub(super) fn register_all(&self) -> Result<DeviceResponse, DeviceError> {
-        let me = self.sender_if_own_host()?;
-        let mine = self.config.key_for(me.incarnation);
+        let sender = self.sender_if_own_host()?;
+        let own_key = self.config.key_for(sender.incarnation);
         for mut lun in self.open_luns()? {
             lun.check_all_paths()?;
-            let can = lun.read_capabilities(self)?;
-            self.is_clean(me, &mut lun)?;
-            self.register(&mut lun, mine, can)?;
-            let look = lun.read_registrations(self)?;
-            // Members that are not registered write to the disk now, and would lose it. The last one to register reserves.
-            let is_awaited = self.context.warrant.has_other_members
-                && !self.config.unregistered_hosts(lun.name, &look).is_empty();
-            if !is_reserved(lun.name, &look)? && !is_awaited {
-                self.reserve(&mut lun, mine)?;
+            let capabilities = lun.read_capabilities(self)?;
+            self.check_no_stale_writes(sender, &mut lun)?;
+            self.register(&mut lun, own_key, capabilities)?;
+
+            // Running members may be using the disk without a key, and a reservation would lock them out. In
+            // that case, the last host to register reserves the disk.
+            let registrations = lun.read_registrations(self)?;
+            let must_wait_for_others = self.context.warrant.has_other_members
+                && !self.config.unregistered_hosts(lun.name, &registrations).is_empty();
+            if !is_reserved(lun.name, &registrations)? && !must_wait_for_others {
+                self.reserve(&mut lun, own_key)?;
             }
-            self.clear_earlier_lives(&mut lun, mine)?;
+            self.remove_stale_keys(&mut lun, own_key)?;
         }
         Ok(DeviceResponse::Acknowledged)
     }
 
+    /// Returns the sender if it is the host that this device isolates. A host can register only its own paths.
     pub(super) fn sender_if_own_host(&self) -> Result<FenceSender, DeviceError> {
-        self.sender.filter(|me| me.incarnation.host == self.config.fenced_host).ok_or_else(not_own_host)
+        self.sender
+            .filter(|sender| sender.incarnation.host == self.config.fenced_host)
+            .ok_or_else(not_own_host)
     }
 
-    /// Gives each path this key, whether or not the path is registered.
+    /// Registers `key` on every path, whether or not the path is already registered.
     pub(super) fn register(
         &self,
         lun: &mut LogicalUnit<'_>,
         key: ReservationKey,
-        can: ReservationCapabilities,
+        capabilities: ReservationCapabilities,
     ) -> Result<(), DeviceError> {
         for path in &mut lun.paths {
-            let instead_of = self.left_there(lun.name, path, key)?;
-            if path.send_order(
-                ReservationCommand::Register { key, old_key: instead_of, persist: can.survives_power_loss },
-                self.context,
-            )? == ReservationOutcome::Conflict
-            {
+            let old_key = self.key_to_replace(lun.name, path, key)?;
+            let command =
+                ReservationCommand::Register { key, old_key, persist: capabilities.survives_power_loss };
+            if path.send_command(command, self.context)? == ReservationOutcome::Conflict {
                 return Err(registration_denied(lun.name, path));
             }
         }
         Ok(())
     }
 
-    /// The key of an earlier life, where registrations are the host's (NVMe): it is replaced, and only while it is that one. A key
-    /// of anybody else there means that two hosts have one Host Identifier: to the namespace they are one, and a fence of one of
-    /// them lets it write on by the other's registration.
-    fn left_there(
+    /// Returns the key with which this host is still registered on an NVMe disk, if it differs from `new_key`.
+    /// Returns `None` for SCSI, which can replace a key without knowing it.
+    ///
+    /// Fails if the key belongs to another host. The two hosts then share a Host Identifier, so either could
+    /// keep writing through the other's registration after a fence.
+    fn key_to_replace(
         &self,
         lun: &str,
         path: &mut IoPath,
-        mine: ReservationKey,
+        new_key: ReservationKey,
     ) -> Result<Option<ReservationKey>, DeviceError> {
         let Some(host) = path.read_host_identifier(self.context)? else { return Ok(None) };
-        let look = path.read_registrations(self.context)?;
-        let there = look.registrants.iter().find(|there| there.host == Some(host) && there.key != mine);
-        match there.map(|there| there.key) {
-            Some(other) if !self.config.fenced_host_keys().contains(other) => {
-                Err(shared_host_identifier(lun, host, other))
-            }
-            left => Ok(left),
+        let registrations = path.read_registrations(self.context)?;
+        let existing =
+            registrations.registrants.iter().find(|entry| entry.host == Some(host) && entry.key != new_key);
+        let Some(existing) = existing else { return Ok(None) };
+        if !self.config.fenced_host_keys().contains(existing.key) {
+            return Err(shared_host_identifier(lun, host, existing.key));
         }
+        Ok(Some(existing.key))
     }
 
-    /// A host that was cut in this boot may have writes in its memory that were refused and are tried again: they are older than
-    /// what its survivors have written since. With a key of an earlier life still there nothing was ever refused.
-    fn is_clean(&self, me: FenceSender, lun: &mut LogicalUnit<'_>) -> Result<(), DeviceError> {
-        let of_host = self.config.fenced_host_keys();
-        let look = lun.read_registrations(self)?;
-        // Without a reservation nothing is refused: what this host had to write, it could write since.
-        let is_open = matches!(look.reservation, Reservation::None);
-        if me.is_first_since_boot || is_open || look.keys().any(|key| of_host.contains(key)) {
+    /// Fails if this host may have been isolated since it booted. Its kernel could then retry rejected writes,
+    /// and overwrite newer data from the hosts that took over.
+    fn check_no_stale_writes(
+        &self,
+        sender: FenceSender,
+        lun: &mut LogicalUnit<'_>,
+    ) -> Result<(), DeviceError> {
+        let host_keys = self.config.fenced_host_keys();
+        let registrations = lun.read_registrations(self)?;
+        // An unreserved disk accepts all writes, so none can be waiting for a retry.
+        let is_unreserved = matches!(registrations.reservation, Reservation::None);
+        // A fence would have removed the key of the earlier incarnation.
+        let is_still_registered = registrations.keys().any(|key| host_keys.contains(key));
+        if sender.is_first_since_boot || is_unreserved || is_still_registered {
             return Ok(());
         }
         let code = format!(
@@ -93,13 +108,15 @@ impl ScsiJob<'_> {
         Err(DeviceError::Refused { code })
     }
 
-    pub(super) fn reserve(&self, lun: &mut LogicalUnit<'_>, mine: ReservationKey) -> Result<(), DeviceError> {
+    pub(super) fn reserve(
+        &self,
+        lun: &mut LogicalUnit<'_>,
+        own_key: ReservationKey,
+    ) -> Result<(), DeviceError> {
         let Some(path) = lun.paths.first_mut() else { return Ok(()) };
-        // After a conflict, another host may have been faster: what stands now is what counts.
-        if path.send_order(ReservationCommand::Reserve { key: mine }, self.context)?
-            == ReservationOutcome::Done
-            || is_reserved(lun.name, &lun.read_registrations(self)?)?
-        {
+        let outcome = path.send_command(ReservationCommand::Reserve { key: own_key }, self.context)?;
+        // A conflict is fine if another host has just made the same reservation.
+        if outcome == ReservationOutcome::Done || is_reserved(lun.name, &lun.read_registrations(self)?)? {
             return Ok(());
         }
         let code = format!(
@@ -109,24 +126,25 @@ impl ScsiJob<'_> {
         Err(DeviceError::Refused { code })
     }
 
-    /// A path that this host had in an earlier life (another adapter, another initiator name) would otherwise stay open.
-    fn clear_earlier_lives(
+    /// Removes the keys of this host's earlier incarnations. A path that the host no longer uses, for example
+    /// after a change of adapter or initiator name, would otherwise keep its write access.
+    fn remove_stale_keys(
         &self,
         lun: &mut LogicalUnit<'_>,
-        mine: ReservationKey,
+        own_key: ReservationKey,
     ) -> Result<(), DeviceError> {
-        let of_host = self.config.fenced_host_keys();
-        let stale: BTreeSet<ReservationKey> = lun
+        let host_keys = self.config.fenced_host_keys();
+        let stale_keys: BTreeSet<ReservationKey> = lun
             .read_registrations(self)?
             .keys()
-            .filter(|key| of_host.contains(*key) && *key != mine)
+            .filter(|key| host_keys.contains(*key) && *key != own_key)
             .collect();
         let Some(path) = lun.paths.first_mut() else { return Ok(()) };
-        for victim in stale {
-            if path.send_order(ReservationCommand::PreemptAndAbort { key: mine, victim }, self.context)?
-                == ReservationOutcome::Conflict
-            {
-                // Gone by itself meanwhile, or our own registration is: the reading tells.
+        for victim in stale_keys {
+            let command = ReservationCommand::PreemptAndAbort { key: own_key, victim };
+            if path.send_command(command, self.context)? == ReservationOutcome::Conflict {
+                // Either the stale key or our own has been removed in the meantime. The next reading shows
+                // which.
                 break;
             }
         }
@@ -135,16 +153,17 @@ impl ScsiJob<'_> {
 }
 
 impl LogicalUnit<'_> {
-    /// A silent path would stay unregistered, and its disk would fail whenever the kernel chooses that path.
+    /// Fails if any path did not answer. That path would stay unregistered, so writes would fail whenever
+    /// the kernel chose it.
     pub(super) fn check_all_paths(&self) -> Result<(), DeviceError> {
         self.path_failure.clone().map_or(Ok(()), Err)
     }
 }
 
-/// Whether our reservation stands. One of another kind is a failure.
-pub(super) fn is_reserved(lun: &str, look: &Registrations) -> Result<bool, DeviceError> {
-    match look.reservation {
-        Reservation::Ours { .. } => Ok(true),
+/// Returns whether the disk is reserved for its registrants. Fails if it has a reservation of another type.
+pub(super) fn is_reserved(lun: &str, registrations: &Registrations) -> Result<bool, DeviceError> {
+    match registrations.reservation {
+        Reservation::RegistrantsOnly { .. } => Ok(true),
         Reservation::Other { kind } => Err(wrong_reservation_kind(lun, kind)),
         Reservation::None => Ok(false),
     }

@@ -1,11 +1,16 @@
-//! How members make a reservation again that a disk has lost. A target without APTPL loses it at each restart, with all keys.
+//! Restores the reservation on a disk that has lost it while the cluster is running. Storage that cannot
+//! persist reservations through a power loss forgets the reservation and all keys whenever it restarts.
 //!
-//! Never: registers a path while a reservation stands, because a missing key then means that this host was isolated. Never: reserves a
-//! disk before each member has registered, because that member would lose the disk.
+//! Each member of the cluster registers again, and the last one reserves the disk. Two rules make this safe:
+//! - A member does not register while the disk is reserved, because a missing key then means that the member
+//!   has been isolated by a fence.
+//! - The disk is not reserved until all members have registered, because the others would lose access.
 //!
-//! A host can hang between its look and its command, and a late registration would undo its isolation. So it registers a provisional key,
-//! which keeps the others from reserving, and so from isolating it. When each path has that key, the host exchanges it for its own. The
-//! disk rejects that exchange on a path that is no longer registered.
+//! A member can stall after it has seen the disk unreserved, and its delayed registration could then undo a
+//! fence. To prevent this, the member first registers a *provisional* key. The other members do not reserve
+//! the disk on the basis of that key, so they cannot isolate the member yet. Once all of its paths have the
+//! provisional key, the member replaces it with its final key. A delayed replacement is harmless, because the
+//! disk rejects it on a path that is no longer registered.
 
 use palisade_ladder::{DeviceError, DeviceResponse};
 
@@ -16,49 +21,55 @@ use crate::scsi::key::ReservationKey;
 use crate::scsi::reservation::ReservationCommand;
 
 impl ScsiJob<'_> {
-    /// Does this member's part on each of its disks. One that fails does not hold up the others.
+    /// Performs this member's part of the renewal on every disk. Continues after a disk has failed, and
+    /// returns the last error.
     pub(super) fn renew_reservations(&self) -> Result<DeviceResponse, DeviceError> {
-        let mine = self.config.key_for(self.sender_if_own_host()?.incarnation);
-        let mut outcome = Ok(DeviceResponse::Acknowledged);
+        let own_key = self.config.key_for(self.sender_if_own_host()?.incarnation);
+        let mut result = Ok(DeviceResponse::Acknowledged);
         for mut lun in self.open_luns()? {
-            if let Err(failure) = self.renew_one(&mut lun, mine) {
-                outcome = Err(failure);
+            if let Err(error) = self.renew_lun(&mut lun, own_key) {
+                result = Err(error);
             }
         }
-        outcome
+        result
     }
 
-    fn renew_one(&self, lun: &mut LogicalUnit<'_>, mine: ReservationKey) -> Result<(), DeviceError> {
-        let can = lun.read_capabilities(self)?;
-        let of_host = self.config.fenced_host_keys();
-        let provisional = of_host.provisional();
-        let look = lun.read_registrations(self)?;
-        // SAFE-1: once the disk shows a final key of this host, another host may reserve it, and isolate this one, at any moment.
-        if !is_reserved(lun.name, &look)? && !look.keys().any(|key| of_host.is_incarnation_key(key)) {
+    fn renew_lun(&self, lun: &mut LogicalUnit<'_>, own_key: ReservationKey) -> Result<(), DeviceError> {
+        let capabilities = lun.read_capabilities(self)?;
+        let host_keys = self.config.fenced_host_keys();
+        let provisional_key = host_keys.provisional();
+
+        // SAFE-1: once the disk shows a final key of this host, another member may reserve the disk and
+        // isolate this host at any moment. An unconditional registration could undo that.
+        let registrations = lun.read_registrations(self)?;
+        let has_final_key = registrations.keys().any(|key| host_keys.is_incarnation_key(key));
+        if !is_reserved(lun.name, &registrations)? && !has_final_key {
             lun.check_all_paths()?;
-            self.register(lun, provisional, can)?;
+            self.register(lun, provisional_key, capabilities)?;
         }
-        if lun.read_registrations(self)?.has_key(provisional) {
-            let exchange = ReservationCommand::Register {
-                key: mine,
-                old_key: Some(provisional),
-                persist: can.survives_power_loss,
+
+        if lun.read_registrations(self)?.has_key(provisional_key) {
+            let replace_key = ReservationCommand::Register {
+                key: own_key,
+                old_key: Some(provisional_key),
+                persist: capabilities.survives_power_loss,
             };
             for path in &mut lun.paths {
-                // A path with a conflict has the final key already, or has lost its key. The next test of the device tells.
+                // A conflict means that the path already has the final key, or has lost its registration. The
+                // next periodic check of the device detects the latter.
                 let (ReservationOutcome::Done | ReservationOutcome::Conflict) =
-                    path.send_order(exchange, self.context)?;
+                    path.send_command(replace_key, self.context)?;
             }
         }
-        let look = lun.read_registrations(self)?;
-        let mut writers = self
-            .context
-            .warrant
-            .protected_writers
+
+        let registrations = lun.read_registrations(self)?;
+        let members = &self.context.warrant.protected_writers;
+        let all_members_registered = members
             .iter()
-            .filter(|who| self.config.uses_disk(who.host, lun.name));
-        if !is_reserved(lun.name, &look)? && writers.all(|who| look.has_key(self.config.key_for(*who))) {
-            self.reserve(lun, mine)?;
+            .filter(|member| self.config.uses_disk(member.host, lun.name))
+            .all(|member| registrations.has_key(self.config.key_for(*member)));
+        if !is_reserved(lun.name, &registrations)? && all_members_registered {
+            self.reserve(lun, own_key)?;
         }
         Ok(())
     }

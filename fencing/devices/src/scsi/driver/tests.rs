@@ -1,5 +1,8 @@
-//! Paths that fail in ways that no real target does when asked to: against **a fake of ours**, a logical unit in memory that does
-//! persistent reservations as far as the driver goes. Real targets: `fencing/devices/tests/peers/scsi.rs`.
+//! Tests the driver against in-memory SCSI disks, which can simulate path failures that are hard to cause
+//! with real storage. The tests against real targets are in `fencing/devices/tests/peers/scsi.rs`.
+//!
+//! The hosts a, b and c have the ids 0, 1 and 2. The name of a path, such as `b1`, begins with the name of its
+//! host. An *order* is a command that changes a disk's registrations or its reservation.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -8,514 +11,613 @@ use std::time::Duration;
 use palisade_proto::HostId;
 use tokio::time::Instant;
 
+use super::super::DiskUser;
 use super::super::codec::{ScsiReply, ScsiRequest};
 use super::super::io_path::ScsiPath;
 use super::*;
 use crate::configured::reservations;
 
-const DEADLINE: Duration = Duration::from_secs(5);
-const LUN: [&str; 2] = ["naa.6001405aaaaaaaaa", "naa.6001405bbbbbbbbb"];
+const TIMEOUT: Duration = Duration::from_secs(5);
+const LUNS: [&str; 2] = ["naa.6001405aaaaaaaaa", "naa.6001405bbbbbbbbb"];
 
-/// What stands on one logical unit.
+// Operation codes.
+const INQUIRY: u8 = 0x12;
+const PERSISTENT_RESERVE_IN: u8 = 0x5e;
+
+// Service actions of PERSISTENT RESERVE IN.
+const READ_KEYS: u8 = 0;
+const READ_RESERVATION: u8 = 1;
+
+// Service actions of PERSISTENT RESERVE OUT.
+const REGISTER: u8 = 0;
+const RESERVE: u8 = 1;
+const REGISTER_AND_IGNORE_EXISTING_KEY: u8 = 6;
+
+/// The reservation state of one disk.
 #[derive(Default)]
-struct Unit {
+struct FakeDisk {
+    /// The key of each registered path.
     registered: BTreeMap<&'static str, ReservationKey>,
+    /// The path that holds the reservation.
     holder: Option<&'static str>,
-    /// Refuses PREEMPT AND ABORT.
-    cannot_abort: bool,
+    rejects_preempt: bool,
 }
 
-/// How a path fails.
+/// A simulated failure of a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PathFault {
-    Well,
+    None,
+    /// No command is answered.
     Dead,
-    /// It is not there for the first so many commands.
-    Late(u32),
-    /// Inquiries are answered, orders are lost.
+    /// The given number of commands go unanswered, and then the path recovers.
+    DropsFirst(u32),
+    /// Queries are answered, but orders never reach the disk.
     LosesOrders,
-    /// Orders are carried out, and their answers are lost.
+    /// Orders are executed, but their replies are lost.
     LosesAnswers,
-    /// Its controller hands over to the other one: NOT READY, ASYMMETRIC ACCESS STATE TRANSITION to all but inquiries.
+    /// The storage controller is failing over, and answers all commands except INQUIRY with NOT READY.
     Failover,
 }
 
+struct PathState {
+    name: &'static str,
+    lun: &'static str,
+    fault: PathFault,
+}
+
 #[derive(Default)]
-struct State {
-    units: BTreeMap<&'static str, Unit>,
-    ways: Vec<(&'static str, &'static str, PathFault)>,
-    /// Orders that came, by path.
+struct StorageState {
+    disks: BTreeMap<&'static str, FakeDisk>,
+    paths: Vec<PathState>,
+    /// The path of each order that has reached a disk.
     orders: Vec<&'static str>,
-    asked: u32,
-    /// The next order after so many is held up on its way, and ends up in `late`.
-    holds_up_after: Option<usize>,
-    late: Option<(&'static str, ScsiRequest)>,
+    command_count: u32,
+    /// Once this many orders have arrived, the next one is stored in `delayed_order` instead of being executed.
+    delay_order_after: Option<usize>,
+    delayed_order: Option<(&'static str, ScsiRequest)>,
 }
 
+/// The storage that all hosts share.
 #[derive(Clone, Default)]
-struct World {
-    state: Arc<(Mutex<State>, Condvar)>,
-    /// Every command waits until this is let go.
+struct FakeStorage {
+    state: Arc<Mutex<StorageState>>,
+    /// While this is set, every command blocks until `resumed` is notified.
     hangs: Arc<Mutex<bool>>,
+    resumed: Arc<Condvar>,
 }
 
-impl World {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.0.lock().unwrap()
+impl FakeStorage {
+    fn state(&self) -> MutexGuard<'_, StorageState> {
+        self.state.lock().unwrap()
     }
 
-    fn path(&self, name: &'static str, lun: &'static str, way: PathFault) {
+    fn add_path(&self, name: &'static str, lun: &'static str, fault: PathFault) {
         let mut state = self.state();
-        state.units.entry(lun).or_default();
-        state.ways.push((name, lun, way));
+        state.disks.entry(lun).or_default();
+        state.paths.push(PathState { name, lun, fault });
     }
 
     fn keys(&self, lun: &str) -> Vec<ReservationKey> {
-        self.state().units[lun].registered.values().copied().collect()
+        self.state().disks[lun].registered.values().copied().collect()
+    }
+
+    fn fabric_of(&self, host_name: &'static str) -> FakeFabric {
+        FakeFabric { storage: self.clone(), host_name }
     }
 }
 
-struct Route {
-    world: World,
+struct FakePath {
+    storage: FakeStorage,
     name: &'static str,
     lun: &'static str,
 }
 
-/// The paths whose names begin with the host's.
-struct Of(World, &'static str);
+/// The paths of one host.
+struct FakeFabric {
+    storage: FakeStorage,
+    host_name: &'static str,
+}
 
-impl StorageFabric for Of {
-    fn paths(&self, lun: &str) -> Result<Vec<super::IoPath>, DeviceError> {
-        let state = self.0.state();
-        let ours = state.ways.iter().filter(|(name, of, _)| *of == lun && name.starts_with(self.1));
-        let route = |name, lun| super::IoPath::Scsi(Box::new(Route { world: self.0.clone(), name, lun }));
-        Ok(ours.map(|(name, lun, _)| route(name, lun)).collect())
+impl StorageFabric for FakeFabric {
+    fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError> {
+        let state = self.storage.state();
+        let own_paths =
+            state.paths.iter().filter(|path| path.lun == lun && path.name.starts_with(self.host_name));
+        let open = |path: &PathState| {
+            IoPath::Scsi(Box::new(FakePath { storage: self.storage.clone(), name: path.name, lun: path.lun }))
+        };
+        Ok(own_paths.map(open).collect())
     }
 }
 
-impl ScsiPath for Route {
+impl ScsiPath for FakePath {
     fn name(&self) -> &str {
         self.name
     }
 
     fn execute(&mut self, request: &ScsiRequest) -> Result<ScsiReply, DeviceError> {
-        let mut state = self.world.state();
-        state.asked += 1;
-        while *self.world.hangs.lock().unwrap() {
-            state = self.world.state.1.wait(state).unwrap();
+        let mut state = self.storage.state();
+        state.command_count += 1;
+        while *self.storage.hangs.lock().unwrap() {
+            state = self.storage.resumed.wait(state).unwrap();
         }
-        let lost = || Err(DeviceError::Unreachable { error: "no answer".into() });
-        let order = !request.data_out.is_empty();
-        let sent = state.orders.len();
-        let way =
-            state.ways.iter_mut().find(|(name, lun, _)| (*name, *lun) == (self.name, self.lun)).unwrap();
-        match &mut way.2 {
-            PathFault::Dead => return lost(),
-            PathFault::Late(left @ 1..) => {
-                *left -= 1;
-                return lost();
+
+        let no_answer = || Err(DeviceError::Unreachable { error: "no answer".into() });
+        let is_order = !request.data_out.is_empty();
+        let order_count = state.orders.len();
+        let path =
+            state.paths.iter_mut().find(|path| path.name == self.name && path.lun == self.lun).unwrap();
+        match &mut path.fault {
+            PathFault::Dead => return no_answer(),
+            PathFault::DropsFirst(remaining @ 1..) => {
+                *remaining -= 1;
+                return no_answer();
             }
-            PathFault::LosesOrders if order => return lost(),
-            PathFault::Failover if request.cdb.first() != Some(&0x12) => {
+            PathFault::LosesOrders if is_order => return no_answer(),
+            PathFault::Failover if request.cdb.first() != Some(&INQUIRY) => {
+                // NOT READY, ASYMMETRIC ACCESS STATE TRANSITION.
                 return Ok(ScsiReply { status: 0x02, sense: vec![0x72, 0x02, 0x04, 0x0a], data: Vec::new() });
             }
-            PathFault::Well
-            | PathFault::Late(_)
+            PathFault::None
+            | PathFault::DropsFirst(_)
             | PathFault::LosesOrders
             | PathFault::LosesAnswers
             | PathFault::Failover => {}
         }
-        let loses = way.2 == PathFault::LosesAnswers && order;
-        if order && state.holds_up_after.take_if(|orders| *orders == sent).is_some() {
-            state.late = Some((self.name, request.clone()));
-            return lost();
+        let loses_answer = path.fault == PathFault::LosesAnswers && is_order;
+        if is_order && state.delay_order_after == Some(order_count) {
+            state.delay_order_after = None;
+            state.delayed_order = Some((self.name, request.clone()));
+            return no_answer();
         }
-        if order {
+
+        if is_order {
             state.orders.push(self.name);
         }
-        let unit = state.units.get_mut(self.lun).unwrap();
-        let reply = unit.carry_out(self.name, self.lun, request);
-        if loses { lost() } else { Ok(reply) }
+        let disk = state.disks.get_mut(self.lun).unwrap();
+        let reply = disk.execute(self.name, self.lun, request);
+        if loses_answer { no_answer() } else { Ok(reply) }
     }
 }
 
-impl Unit {
-    fn carry_out(&mut self, path: &'static str, lun: &str, request: &ScsiRequest) -> ScsiReply {
-        let good = |data: Vec<u8>| ScsiReply { data, ..ScsiReply::default() };
-        let listed = |body: Vec<u8>| {
-            good([&[0, 0, 0, 1][..], &u32::try_from(body.len()).unwrap().to_be_bytes(), &body].concat())
+impl FakeDisk {
+    fn execute(&mut self, path: &'static str, lun: &str, request: &ScsiRequest) -> ScsiReply {
+        let reply_with_header = |body: Vec<u8>| {
+            good_reply([&[0, 0, 0, 1][..], &u32::try_from(body.len()).unwrap().to_be_bytes(), &body].concat())
         };
-        let conflict = ScsiReply { status: 0x18, ..ScsiReply::default() };
-        let key = |at: usize| ReservationKey(request.data_out[at..at + 8].try_into().unwrap());
         match (request.cdb[0], request.cdb[1]) {
-            (0x12, _) => {
+            (INQUIRY, _) => {
                 let digits = lun.strip_prefix("naa.").unwrap();
                 let name = hex::decode(&digits[..16]).unwrap();
-                good([&[0, 0x83, 0, 12, 1, 3, 0, 8][..], &name].concat())
+                good_reply([&[0, 0x83, 0, 12, 1, 3, 0, 8][..], &name].concat())
             }
-            (0x5e, 0) => listed(self.registered.values().flat_map(|key| key.0).collect()),
-            (0x5e, 1) => match self.holder.and_then(|holder| self.registered.get(holder)) {
-                Some(holder) => listed([&holder.0[..], &[0, 0, 0, 0, 0, 5, 0, 0]].concat()),
-                None => listed(Vec::new()),
-            },
-            (0x5e, _) => good(vec![0, 8, 1, 0x80, 0x20, 1, 0, 0]),
-            (_, 6) => {
-                self.registered.insert(path, key(8));
-                good(Vec::new())
+            (PERSISTENT_RESERVE_IN, READ_KEYS) => {
+                reply_with_header(self.registered.values().flat_map(|key| key.0).collect())
             }
-            (_, _) if self.registered.get(path) != Some(&key(0)) => conflict,
-            (_, 0) => {
-                self.registered.insert(path, key(8));
-                good(Vec::new())
+            (PERSISTENT_RESERVE_IN, READ_RESERVATION) => {
+                match self.holder.and_then(|holder| self.registered.get(holder)) {
+                    Some(holder) => reply_with_header([&holder.0[..], &[0, 0, 0, 0, 0, 5, 0, 0]].concat()),
+                    None => reply_with_header(Vec::new()),
+                }
             }
-            (_, 1) => {
-                self.holder = self.holder.or(Some(path));
-                good(Vec::new())
+            // The only other query is REPORT CAPABILITIES.
+            (PERSISTENT_RESERVE_IN, _) => good_reply(vec![0, 8, 1, 0x80, 0x20, 1, 0, 0]),
+            (_, action) => self.execute_order(path, action, &request.data_out),
+        }
+    }
+
+    fn execute_order(&mut self, path: &'static str, action: u8, parameters: &[u8]) -> ScsiReply {
+        let conflict = ScsiReply { status: 0x18, ..ScsiReply::default() };
+        let sender_key = ReservationKey(parameters[..8].try_into().unwrap());
+        let action_key = ReservationKey(parameters[8..16].try_into().unwrap());
+        if action != REGISTER_AND_IGNORE_EXISTING_KEY && self.registered.get(path) != Some(&sender_key) {
+            return conflict;
+        }
+
+        match action {
+            REGISTER | REGISTER_AND_IGNORE_EXISTING_KEY => {
+                self.registered.insert(path, action_key);
             }
-            (_, _) if self.cannot_abort => ScsiReply {
-                status: 2,
-                sense: vec![0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 0],
-                data: vec![],
-            },
-            // SPC-4 5.13.11.2.4: a key that nobody has is a conflict.
-            (_, _) if !self.registered.values().any(|other| *other == key(8)) => conflict,
-            (_, _) => {
-                self.registered.retain(|_, other| *other != key(8));
+            RESERVE => self.holder = self.holder.or(Some(path)),
+            // The only other order is PREEMPT AND ABORT.
+            _ => {
+                if self.rejects_preempt {
+                    let invalid_field_in_cdb = vec![0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 0];
+                    return ScsiReply { status: 2, sense: invalid_field_in_cdb, data: vec![] };
+                }
+                // Preempting a key that is not registered is a conflict (SPC-4 section 5.13.11.2.4).
+                if !self.registered.values().any(|key| *key == action_key) {
+                    return conflict;
+                }
+                self.registered.retain(|_, key| *key != action_key);
                 if self.holder.is_some_and(|holder| !self.registered.contains_key(holder)) {
                     self.holder = Some(path);
                 }
-                good(Vec::new())
             }
         }
+        good_reply(Vec::new())
     }
 }
 
-fn life(host: u8, life: u8) -> Incarnation {
-    Incarnation::new(HostId::new(host).unwrap(), [life; 8])
+fn good_reply(data: Vec<u8>) -> ScsiReply {
+    ScsiReply { data, ..ScsiReply::default() }
 }
 
-fn device(world: &World, paths: &'static str, luns: &[&str], host: u8, me: Incarnation) -> ScsiDriver<Of> {
+/// Returns an incarnation of `host`. A host gets a new incarnation, and a new key, each time it restarts.
+fn incarnation(host: u8, run: u8) -> Incarnation {
+    Incarnation::new(HostId::new(host).unwrap(), [run; 8])
+}
+
+/// Creates a driver that runs on the host `sender_name` and controls the disk access of `fenced_host`.
+fn driver(
+    storage: &FakeStorage,
+    sender_name: &'static str,
+    luns: &[&str],
+    fenced_host: u8,
+    sender: Incarnation,
+) -> ScsiDriver<FakeFabric> {
     let luns: Vec<String> = luns.iter().map(|&lun| lun.to_owned()).collect();
-    let config = ScsiConfig::new(reservations(&luns), "edge", HostId::new(host).unwrap());
+    let config = ScsiConfig::new(reservations(&luns), "edge", HostId::new(fenced_host).unwrap());
     ScsiDriver::new(
         config,
-        Some(FenceSender { incarnation: me, is_first_since_boot: true }),
-        Of(world.clone(), paths),
+        Some(FenceSender { incarnation: sender, is_first_since_boot: true }),
+        storage.fabric_of(sender_name),
     )
 }
 
 async fn run(
-    device: &mut ScsiDriver<Of>,
+    driver: &mut ScsiDriver<FakeFabric>,
     command: DeviceCommand,
-    whom: Incarnation,
+    target: Incarnation,
 ) -> Result<DeviceResponse, DeviceError> {
-    let warrant = Warrant { target_incarnation: Some(whom), ..(Instant::now() + DEADLINE).into() };
-    device.run(command, warrant).await
+    let warrant = Warrant { target_incarnation: Some(target), ..(Instant::now() + TIMEOUT).into() };
+    driver.run(command, warrant).await
 }
 
-/// Hosts 0 (`a`, to be cut) and 1 (`b`), registered on each logical unit by one path; b has another one that goes `second`.
-async fn two_hosts(luns: &[&'static str], second: PathFault) -> (World, ScsiDriver<Of>) {
-    let world = World::default();
+/// Registers the hosts a and b on each disk, and returns the driver with which b fences a. The paths `a1` and
+/// `b2` work, and `b1` has the fault `b1_fault`.
+async fn two_hosts(luns: &[&'static str], b1_fault: PathFault) -> (FakeStorage, ScsiDriver<FakeFabric>) {
+    let storage = FakeStorage::default();
     for lun in luns {
-        world.path("a1", lun, PathFault::Well);
-        world.path("b2", lun, PathFault::Well);
+        storage.add_path("a1", lun, PathFault::None);
+        storage.add_path("b2", lun, PathFault::None);
     }
-    for (paths, host) in [("a", 0), ("b", 1)] {
-        let me = life(host, 1);
-        let mut own = device(&world, paths, luns, host, me);
-        assert_eq!(run(&mut own, DeviceCommand::On, me).await, Ok(DeviceResponse::Acknowledged));
+    for (name, host) in [("a", 0), ("b", 1)] {
+        let sender = incarnation(host, 1);
+        let mut driver = driver(&storage, name, luns, host, sender);
+        assert_eq!(run(&mut driver, DeviceCommand::On, sender).await, Ok(DeviceResponse::Acknowledged));
     }
     for lun in luns {
-        // First in the order in which paths are tried.
-        world.state().ways.insert(0, ("b1", lun, second));
-        let mine = ReservationKey::for_incarnation("edge", life(1, 1));
-        world.state().units.get_mut(lun).unwrap().registered.insert("b1", mine);
+        // Insert the path at the front, so that the driver tries it first.
+        storage.state().paths.insert(0, PathState { name: "b1", lun, fault: b1_fault });
+        let key_of_b = ReservationKey::for_incarnation("edge", incarnation(1, 1));
+        storage.state().disks.get_mut(lun).unwrap().registered.insert("b1", key_of_b);
     }
-    let of_a = device(&world, "b", luns, 0, life(1, 1));
-    world.state().orders.clear();
-    (world, of_a)
+    let driver_for_a = driver(&storage, "b", luns, 0, incarnation(1, 1));
+    storage.state().orders.clear();
+    (storage, driver_for_a)
 }
 
 #[tokio::test]
-async fn a_dead_path_does_not_keep_the_other_one_from_cutting() {
-    for way in [PathFault::Dead, PathFault::LosesOrders, PathFault::Failover] {
-        let (_world, mut of_a) = two_hosts(&LUN, way).await;
-        assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::Acknowledged));
+async fn a_fence_uses_the_second_path_if_the_first_one_fails() {
+    for fault in [PathFault::Dead, PathFault::LosesOrders, PathFault::Failover] {
+        let (_world, mut driver_for_a) = two_hosts(&LUNS, fault).await;
         assert_eq!(
-            run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+            run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
+            Ok(DeviceResponse::Acknowledged)
+        );
+        assert_eq!(
+            run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await,
             Ok(DeviceResponse::Reading(DeviceReading::Off))
         );
     }
 }
 
-/// SAFE-4: it may lead elsewhere by now.
+/// SAFE-4: such a path could lead to a different disk.
 #[tokio::test]
-async fn a_path_that_did_not_say_whose_it_is_gets_no_order() {
-    let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Late(1)).await;
-    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::Acknowledged));
+async fn no_order_is_sent_on_a_path_whose_disk_was_not_identified() {
+    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::DropsFirst(1)).await;
     assert_eq!(
-        world.state().orders,
+        run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
+        Ok(DeviceResponse::Acknowledged)
+    );
+    assert_eq!(
+        storage.state().orders,
         ["b2"],
         "b1 was silent when it was asked for its name, and answers since"
     );
 }
 
 #[tokio::test]
-async fn an_order_whose_answer_is_lost_is_in_doubt_and_the_reading_tells() {
-    let (_world, mut of_a) = two_hosts(&LUN[..1], PathFault::LosesAnswers).await;
-    // By b1 it was carried out; by b2 there is nothing left to take.
-    let outcome = run(&mut of_a, DeviceCommand::Off, life(0, 1)).await;
+async fn a_lost_reply_fails_the_fence_but_a_later_reading_shows_the_isolation() {
+    let (_world, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::LosesAnswers).await;
+    // The order is executed through `b1`, so the retry through `b2` finds no key to remove.
+    let outcome = run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await;
     assert!(matches!(outcome, Err(DeviceError::Unreachable { .. })), "{outcome:?}");
-    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!(
-        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
+        Ok(DeviceResponse::AlreadyInState)
+    );
+    assert_eq!(
+        run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await,
         Ok(DeviceResponse::Reading(DeviceReading::Off))
     );
 }
 
 #[tokio::test]
-async fn a_host_that_lost_one_of_two_units_is_never_told_to_have_lost_none() {
-    let (world, mut of_a) = two_hosts(&LUN, PathFault::Dead).await;
-    world.state().units.get_mut(LUN[1]).unwrap().cannot_abort = true;
-    let outcome = run(&mut of_a, DeviceCommand::Off, life(0, 1)).await.unwrap_err();
+async fn a_partial_isolation_is_not_reported_as_a_refusal() {
+    let (storage, mut driver_for_a) = two_hosts(&LUNS, PathFault::Dead).await;
+    storage.state().disks.get_mut(LUNS[1]).unwrap().rejects_preempt = true;
+    let outcome = run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await.unwrap_err();
     assert!(
         matches!(&outcome, DeviceError::MalformedResponse { detail } if detail.contains("not from all")),
         "{outcome}"
     );
     assert_eq!(
-        world
-            .keys(LUN[0])
+        storage
+            .keys(LUNS[0])
             .iter()
-            .filter(|key| **key == ReservationKey::for_incarnation("edge", life(0, 1)))
+            .filter(|key| **key == ReservationKey::for_incarnation("edge", incarnation(0, 1)))
             .count(),
         0
     );
     assert_eq!(
-        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await,
         Ok(DeviceResponse::Reading(DeviceReading::On))
     );
-    // With the first unit alone it is a plain refusal.
-    let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Dead).await;
-    world.state().units.get_mut(LUN[0]).unwrap().cannot_abort = true;
-    let outcome = run(&mut of_a, DeviceCommand::Off, life(0, 1)).await;
+
+    // If the first disk rejects the order, nothing has changed, and the error is a plain refusal.
+    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::Dead).await;
+    storage.state().disks.get_mut(LUNS[0]).unwrap().rejects_preempt = true;
+    let outcome = run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await;
     assert!(matches!(outcome, Err(DeviceError::Refused { .. })), "{outcome:?}");
 }
 
 #[tokio::test]
-async fn a_host_does_not_begin_with_a_path_that_it_could_not_register() {
-    let world = World::default();
-    world.path("a1", LUN[0], PathFault::Well);
-    world.path("a2", LUN[0], PathFault::Dead);
-    let mut own = device(&world, "a", &LUN[..1], 0, life(0, 1));
+async fn a_host_does_not_register_while_one_of_its_paths_is_dead() {
+    let storage = FakeStorage::default();
+    storage.add_path("a1", LUNS[0], PathFault::None);
+    storage.add_path("a2", LUNS[0], PathFault::Dead);
+    let mut driver = driver(&storage, "a", &LUNS[..1], 0, incarnation(0, 1));
     assert!(matches!(
-        run(&mut own, DeviceCommand::On, life(0, 1)).await,
+        run(&mut driver, DeviceCommand::On, incarnation(0, 1)).await,
         Err(DeviceError::Unreachable { .. })
     ));
-    assert!(world.state().orders.is_empty());
+    assert!(storage.state().orders.is_empty());
 }
 
 #[tokio::test]
-async fn what_earlier_lives_left_is_cleared_and_a_key_of_any_of_them_is_no_off() {
-    let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Dead).await;
-    let old = ReservationKey::for_incarnation("edge", life(0, 9));
-    world.state().units.get_mut(LUN[0]).unwrap().registered.insert("a0", old);
-    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::Acknowledged));
+async fn a_stale_key_reads_as_on_until_the_next_incarnation_removes_it() {
+    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::Dead).await;
+    let stale_key = ReservationKey::for_incarnation("edge", incarnation(0, 9));
+    storage.state().disks.get_mut(LUNS[0]).unwrap().registered.insert("a0", stale_key);
     assert_eq!(
-        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
+        Ok(DeviceResponse::Acknowledged)
+    );
+    assert_eq!(
+        run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await,
         Ok(DeviceResponse::Reading(DeviceReading::On)),
         "by a0"
     );
-    let mut own = device(&world, "a", &LUN[..1], 0, life(0, 2));
-    assert_eq!(run(&mut own, DeviceCommand::On, life(0, 2)).await, Ok(DeviceResponse::Acknowledged));
+    let mut driver = driver(&storage, "a", &LUNS[..1], 0, incarnation(0, 2));
     assert_eq!(
-        run(&mut own, DeviceCommand::Read, life(0, 2)).await,
+        run(&mut driver, DeviceCommand::On, incarnation(0, 2)).await,
+        Ok(DeviceResponse::Acknowledged)
+    );
+    assert_eq!(
+        run(&mut driver, DeviceCommand::Read, incarnation(0, 2)).await,
         Ok(DeviceResponse::Reading(DeviceReading::On))
     );
-    assert!(!world.keys(LUN[0]).contains(&old));
-    // A late order for the life before takes nothing from this one, and is no proof about it.
-    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::AlreadyInState));
+    assert!(!storage.keys(LUNS[0]).contains(&stale_key));
+
+    // A delayed fence of the previous incarnation does not affect the new one, which still reads as on.
     assert_eq!(
-        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
+        Ok(DeviceResponse::AlreadyInState)
+    );
+    assert_eq!(
+        run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await,
         Ok(DeviceResponse::Reading(DeviceReading::On))
     );
 }
 
 #[tokio::test]
-async fn a_command_that_hangs_in_the_kernel_is_joined_by_no_second() {
-    let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Dead).await;
-    world.state().asked = 0;
-    *world.hangs.lock().unwrap() = true;
+async fn no_further_command_is_sent_while_one_hangs_in_the_kernel() {
+    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::Dead).await;
+    storage.state().command_count = 0;
+    *storage.hangs.lock().unwrap() = true;
     for _ in 0..3 {
-        let soon = Instant::now() + Duration::from_millis(20);
-        let outcome = of_a.run(DeviceCommand::Read, soon.into()).await;
+        let deadline = Instant::now() + Duration::from_millis(20);
+        let outcome = driver_for_a.run(DeviceCommand::Read, deadline.into()).await;
         assert!(matches!(outcome, Err(DeviceError::NoAnswer { .. })), "{outcome:?}");
     }
-    assert!(world.state().asked <= 1);
+    assert!(storage.state().command_count <= 1);
     {
-        // With the state held: whoever waits has seen it or will be told.
-        let _state = world.state();
-        *world.hangs.lock().unwrap() = false;
-        world.state.1.notify_all();
+        // Hold the state lock, so that a blocked command cannot miss the notification.
+        let _state = storage.state();
+        *storage.hangs.lock().unwrap() = false;
+        storage.resumed.notify_all();
     }
     assert_eq!(
-        run(&mut of_a, DeviceCommand::Read, life(0, 1)).await,
+        run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await,
         Ok(DeviceResponse::Reading(DeviceReading::On))
     );
 }
 
-/// Hosts that became members without a key, in shadow mode or before they had the device, lose nothing while one after the other restarts.
+/// Hosts have no key if they joined before the device was configured, or in shadow mode, in which the cluster
+/// only observes. Such hosts must keep their access while they restart one by one.
 #[tokio::test]
 async fn a_disk_in_use_is_reserved_by_the_last_host_that_registers() {
-    let world = World::default();
+    let storage = FakeStorage::default();
     let hosts = [("a", 0), ("b", 1), ("c", 2)];
-    hosts.iter().for_each(|(name, _)| world.path(name, LUN[0], PathFault::Well));
-    let luns = [LUN[0].to_owned()];
-    let users = hosts.map(|(name, host)| (name.to_owned(), HostId::new(host).unwrap(), reservations(&luns)));
+    for (name, _) in hosts {
+        storage.add_path(name, LUNS[0], PathFault::None);
+    }
+    let luns = [LUNS[0].to_owned()];
+    let users = hosts.map(|(name, host)| DiskUser {
+        name: name.to_owned(),
+        host: HostId::new(host).unwrap(),
+        settings: reservations(&luns),
+    });
     for (name, host) in hosts {
         let mut config = ScsiConfig::new(reservations(&luns), "edge", HostId::new(host).unwrap());
         config.disk_users = users.to_vec();
-        let me = life(host, 2);
-        // `palisade start` ends shadow mode only once every path works.
-        let trial = ScsiConfig { is_shadow_mode: true, ..config.clone() };
-        let mut trial = ScsiDriver::new(trial, None, Of(world.clone(), name));
-        let seen = run(&mut trial, DeviceCommand::VerifyPath, me).await;
+        let sender = incarnation(host, 2);
+
+        // The check must pass in shadow mode, because `palisade start` requires that before it ends the mode.
+        let shadow_config = ScsiConfig { is_shadow_mode: true, ..config.clone() };
+        let mut shadow_driver = ScsiDriver::new(shadow_config, None, storage.fabric_of(name));
+        let verification = run(&mut shadow_driver, DeviceCommand::VerifyPath, sender).await;
         assert!(
             matches!(
-                seen,
+                verification,
                 Ok(DeviceResponse::PathVerified(VerifiedFencePath { reading: DeviceReading::Unknown, .. }))
             ),
-            "{seen:?}"
+            "{verification:?}"
         );
-        let me_again = Some(FenceSender { incarnation: me, is_first_since_boot: false });
-        let mut own = ScsiDriver::new(config, me_again, Of(world.clone(), name));
-        let deadline = Instant::now() + DEADLINE;
-        let warrant = Warrant { target_incarnation: Some(me), has_other_members: true, ..deadline.into() };
-        assert_eq!(own.run(DeviceCommand::On, warrant).await, Ok(DeviceResponse::Acknowledged));
+
+        let restarted_sender = Some(FenceSender { incarnation: sender, is_first_since_boot: false });
+        let mut driver = ScsiDriver::new(config, restarted_sender, storage.fabric_of(name));
+        let deadline = Instant::now() + TIMEOUT;
+        let warrant =
+            Warrant { target_incarnation: Some(sender), has_other_members: true, ..deadline.into() };
+        assert_eq!(driver.run(DeviceCommand::On, warrant).await, Ok(DeviceResponse::Acknowledged));
         assert_eq!(
-            run(&mut own, DeviceCommand::Read, me).await,
+            run(&mut driver, DeviceCommand::Read, sender).await,
             Ok(DeviceResponse::Reading(DeviceReading::On))
         );
-        assert_eq!(world.state().units[LUN[0]].holder, (name == "c").then_some("c"));
-        let proven = run(&mut own, DeviceCommand::VerifyPath, me).await;
+        let expected_holder = if name == "c" { Some("c") } else { None };
+        assert_eq!(storage.state().disks[LUNS[0]].holder, expected_holder);
+        let verification = run(&mut driver, DeviceCommand::VerifyPath, sender).await;
         match name {
-            "a" => assert!(proven.unwrap_err().to_string().contains("Not registered: b, c.")),
-            "b" => assert!(proven.unwrap_err().to_string().contains("Not registered: c.")),
-            _ => assert!(matches!(proven, Ok(DeviceResponse::PathVerified(_)))),
+            "a" => assert!(verification.unwrap_err().to_string().contains("Not registered: b, c.")),
+            "b" => assert!(verification.unwrap_err().to_string().contains("Not registered: c.")),
+            _ => assert!(matches!(verification, Ok(DeviceResponse::PathVerified(_)))),
         }
     }
 }
 
-/// Hosts a, b and c with two paths each, on a disk that has lost its reservation and all keys.
-fn restarted_target() -> World {
-    let world = World::default();
+/// Returns storage whose disk has lost its reservation and all keys. The hosts a, b and c have two paths each.
+fn restarted_storage() -> FakeStorage {
+    let storage = FakeStorage::default();
     for name in ["a1", "a2", "b1", "b2", "c1", "c2"] {
-        world.path(name, LUN[0], PathFault::Well);
+        storage.add_path(name, LUNS[0], PathFault::None);
     }
-    world
+    storage
 }
 
-fn own_device(world: &World, host: u8) -> ScsiDriver<Of> {
-    let luns = [LUN[0].to_owned()];
+/// Creates the driver with which `host` registers its own paths.
+fn own_driver(storage: &FakeStorage, host: u8) -> ScsiDriver<FakeFabric> {
+    let luns = [LUNS[0].to_owned()];
     let id = |host| HostId::new(host).unwrap();
     let mut config = ScsiConfig::new(reservations(&luns), "edge", id(host));
-    config.disk_users = (0..3).map(|host| (host.to_string(), id(host), reservations(&luns))).collect();
-    let me = FenceSender { incarnation: life(host, 1), is_first_since_boot: true };
-    ScsiDriver::new(config, Some(me), Of(world.clone(), ["a", "b", "c"][usize::from(host)]))
+    config.disk_users = (0..3)
+        .map(|host| DiskUser { name: host.to_string(), host: id(host), settings: reservations(&luns) })
+        .collect();
+    let sender = FenceSender { incarnation: incarnation(host, 1), is_first_since_boot: true };
+    ScsiDriver::new(config, Some(sender), storage.fabric_of(["a", "b", "c"][usize::from(host)]))
 }
 
-/// `host` does its part, and counts these hosts as members.
-async fn renew(world: &World, host: u8, members: &[u8]) -> Result<DeviceResponse, DeviceError> {
-    let writers = members.iter().map(|host| life(*host, 1)).collect();
-    own_device(world, host)
-        .run(DeviceCommand::On, Warrant { protected_writers: writers, ..(Instant::now() + DEADLINE).into() })
+/// Lets `host` perform its part of restoring the reservation, in a cluster that consists of `members`.
+async fn renew(storage: &FakeStorage, host: u8, members: &[u8]) -> Result<DeviceResponse, DeviceError> {
+    let writers = members.iter().map(|host| incarnation(*host, 1)).collect();
+    own_driver(storage, host)
+        .run(DeviceCommand::On, Warrant { protected_writers: writers, ..(Instant::now() + TIMEOUT).into() })
         .await
 }
 
-fn has_holder(world: &World) -> bool {
-    world.state().units[LUN[0]].holder.is_some()
+fn has_holder(storage: &FakeStorage) -> bool {
+    storage.state().disks[LUNS[0]].holder.is_some()
 }
 
-/// Host c is off or isolated, and host 7 does not use the disk.
+/// The reservation waits neither for host c, which is not a member, nor for host 7, which does not use the disk.
 #[tokio::test]
 async fn the_last_member_that_registers_again_reserves_the_disk() {
-    let world = restarted_target();
+    let storage = restarted_storage();
     for host in [0, 0, 1] {
-        let tested = run(&mut own_device(&world, host), DeviceCommand::VerifyPath, life(host, 1)).await;
-        assert!(matches!(tested, Err(DeviceError::NotReserved { .. })), "{tested:?}");
-        assert_eq!(renew(&world, host, &[0, 1, 7]).await, Ok(DeviceResponse::Acknowledged));
-        assert_eq!(has_holder(&world), host == 1);
+        let verification =
+            run(&mut own_driver(&storage, host), DeviceCommand::VerifyPath, incarnation(host, 1)).await;
+        assert!(matches!(verification, Err(DeviceError::NotReserved { .. })), "{verification:?}");
+        assert_eq!(renew(&storage, host, &[0, 1, 7]).await, Ok(DeviceResponse::Acknowledged));
+        assert_eq!(has_holder(&storage), host == 1);
     }
     assert_eq!(
-        world.keys(LUN[0]),
-        [0, 0, 1, 1].map(|host| ReservationKey::for_incarnation("edge", life(host, 1)))
+        storage.keys(LUNS[0]),
+        [0, 0, 1, 1].map(|host| ReservationKey::for_incarnation("edge", incarnation(host, 1)))
     );
-    // Only the reservation is lost.
-    world.state().units.get_mut(LUN[0]).unwrap().holder = None;
-    world.state().orders.clear();
-    assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
-    assert!(has_holder(&world));
-    assert_eq!(world.state().orders, ["a1"]);
+
+    // If the disk keeps its keys and loses only the reservation, one order restores it.
+    storage.state().disks.get_mut(LUNS[0]).unwrap().holder = None;
+    storage.state().orders.clear();
+    assert_eq!(renew(&storage, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+    assert!(has_holder(&storage));
+    assert_eq!(storage.state().orders, ["a1"]);
 }
 
 #[tokio::test]
 async fn safe_1_a_member_that_was_isolated_does_not_register_again() {
-    let (world, mut of_a) = two_hosts(&LUN[..1], PathFault::Well).await;
-    assert_eq!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await, Ok(DeviceResponse::Acknowledged));
-    world.state().orders.clear();
-    assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
-    assert!(world.state().orders.is_empty());
+    let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::None).await;
+    assert_eq!(
+        run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
+        Ok(DeviceResponse::Acknowledged)
+    );
+    storage.state().orders.clear();
+    assert_eq!(renew(&storage, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+    assert!(storage.state().orders.is_empty());
 }
 
-/// Host a hangs in each of its commands in turn. Host b reserves and isolates it if it can, and then the command arrives.
+/// Delays each of host a's four orders in turn. Meanwhile, host b reserves the disk and isolates a if it can.
+/// The delayed order then reaches the disk.
 #[tokio::test]
 async fn safe_1_a_late_command_of_a_member_never_undoes_its_isolation() {
-    for sent in 0..4 {
-        let world = restarted_target();
-        world.state().holds_up_after = Some(sent);
-        assert!(renew(&world, 0, &[0, 1]).await.is_err());
-        assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
-        let mut of_a = device(&world, "b", &LUN[..1], 0, life(1, 1));
-        assert!(run(&mut of_a, DeviceCommand::Off, life(0, 1)).await.is_ok());
-        let before = run(&mut of_a, DeviceCommand::Read, life(0, 1)).await;
-        let (path, request) = world.state().late.take().unwrap();
-        world.state().units.get_mut(LUN[0]).unwrap().carry_out(path, LUN[0], &request);
-        let after = run(&mut of_a, DeviceCommand::Read, life(0, 1)).await;
+    for orders_before_delay in 0..4 {
+        let storage = restarted_storage();
+        storage.state().delay_order_after = Some(orders_before_delay);
+        assert!(renew(&storage, 0, &[0, 1]).await.is_err());
+        assert_eq!(renew(&storage, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+        let mut driver_for_a = driver(&storage, "b", &LUNS[..1], 0, incarnation(1, 1));
+        assert!(run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await.is_ok());
+        let before = run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await;
+        let (path, request) = storage.state().delayed_order.take().unwrap();
+        storage.state().disks.get_mut(LUNS[0]).unwrap().execute(path, LUNS[0], &request);
+        let after = run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await;
         assert!(
             before != Ok(DeviceResponse::Reading(DeviceReading::Off)) || after == before,
-            "after {sent} commands"
+            "after {orders_before_delay} commands"
         );
     }
 }
 
 #[tokio::test]
 async fn a_member_that_was_interrupted_finishes_its_registration() {
-    for sent in 0..4 {
-        let world = restarted_target();
-        world.state().holds_up_after = Some(sent);
-        assert!(renew(&world, 0, &[0, 1]).await.is_err());
-        assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
-        let mut own = own_device(&world, 0);
+    for orders_before_delay in 0..4 {
+        let storage = restarted_storage();
+        storage.state().delay_order_after = Some(orders_before_delay);
+        assert!(renew(&storage, 0, &[0, 1]).await.is_err());
+        assert_eq!(renew(&storage, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+        let mut driver = own_driver(&storage, 0);
         assert!(matches!(
-            run(&mut own, DeviceCommand::VerifyPath, life(0, 1)).await,
+            run(&mut driver, DeviceCommand::VerifyPath, incarnation(0, 1)).await,
             Err(DeviceError::NotReserved { .. })
         ));
-        assert_eq!(renew(&world, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
-        let tested = run(&mut own, DeviceCommand::VerifyPath, life(0, 1)).await;
+        assert_eq!(renew(&storage, 0, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+        let verification = run(&mut driver, DeviceCommand::VerifyPath, incarnation(0, 1)).await;
         assert!(
             matches!(
-                tested,
+                verification,
                 Ok(DeviceResponse::PathVerified(VerifiedFencePath { reading: DeviceReading::On, .. }))
             ),
-            "{sent}: {tested:?}"
+            "{orders_before_delay}: {verification:?}"
         );
     }
 }
 
 #[tokio::test]
 async fn no_disk_is_reserved_while_a_member_cannot_register_one_of_its_paths() {
-    let world = restarted_target();
-    world.path("a3", LUN[0], PathFault::Dead);
-    assert!(matches!(renew(&world, 0, &[0, 1]).await, Err(DeviceError::Unreachable { .. })));
-    assert_eq!(renew(&world, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
-    assert!(!has_holder(&world));
+    let storage = restarted_storage();
+    storage.add_path("a3", LUNS[0], PathFault::Dead);
+    assert!(matches!(renew(&storage, 0, &[0, 1]).await, Err(DeviceError::Unreachable { .. })));
+    assert_eq!(renew(&storage, 1, &[0, 1]).await, Ok(DeviceResponse::Acknowledged));
+    assert!(!has_holder(&storage));
 }
