@@ -35,7 +35,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for deleting a retired session. The timeout is short, because a fence may be waiting for the
 /// login that follows.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The shortest time between two retirements, so that a fault with another cause does not lead to a login for each command.
+/// The shortest time between two retirements, so that a fault with another cause does not lead to a login for
+/// each command.
 const MIN_RETIREMENT_INTERVAL: Duration = Duration::from_secs(20);
 /// A session is retired if its requests have gone unanswered for longer than the slowest reading can take.
 const MAX_SILENCE: Duration = Duration::from_millis(palisade_config::Redfish::SLOWEST_READING.0);

@@ -116,7 +116,8 @@ mod tests {
     impl FakeHost {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let (sysfs, dev) = (dir.path().join("block"), dir.path().join("dev"));
+            let sysfs = dir.path().join("block");
+            let dev = dir.path().join("dev");
             fs::create_dir_all(&dev).unwrap();
             fs::create_dir_all(&sysfs).unwrap();
             Self { _dir: dir, kernel: KernelFabric { sysfs, dev } }

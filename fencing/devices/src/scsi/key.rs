@@ -7,7 +7,7 @@
 //! |---|---|
 //! | 0-2 | The start of a SHA-256 hash of the cluster's name. |
 //! | 3 | The host's id plus one, because a key of zero means "not registered" (SPC-4 section 5.13.7). |
-//! | 4-7 | The start of a SHA-256 hash of the cluster's name and the incarnation, or zero in a provisional key. |
+//! | 4-7 | The start of a SHA-256 hash of the cluster and the incarnation, or zero in a provisional key. |
 //!
 //! Each incarnation has a different key, so a delayed fence command cannot isolate a host that has restarted
 //! in the meantime.

@@ -96,8 +96,9 @@ impl NvmePath for NvmeNamespace {
             NvmeQueue::Io => ioctls::io_command,
         };
 
-        // SAFETY: `PassthroughCommand` has the layout that the kernel expects, and `addr` points to a buffer of
-        // `data_len` bytes. The command and the buffer outlive the call, which blocks until the command has ended.
+        // SAFETY: `PassthroughCommand` has the layout that the kernel expects, and `addr` points to a buffer
+        // of `data_len` bytes. The command and the buffer outlive the call, which blocks until the command
+        // has ended.
         let status = unsafe { ioctl(self.file.as_raw_fd(), &raw mut command) }
             .map_err(|errno| ioctl_error(&self.name, errno))?;
         if sends_data {

@@ -103,8 +103,9 @@ impl ScsiPath for ScsiDisk {
             info: 0,
         };
 
-        // SAFETY: `SgIoHeader` has the layout that the kernel expects. Each pointer is either null or refers to
-        // a buffer of the stated length. The buffers outlive the call, which blocks until the command has ended.
+        // SAFETY: `SgIoHeader` has the layout that the kernel expects. Each pointer is either null or refers
+        // to a buffer of the stated length. The buffers outlive the call, which blocks until the command has
+        // ended.
         unsafe { ioctls::sg_io(self.file.as_raw_fd(), &raw mut header) }
             .map_err(|errno| path_error(format!("SG_IO: {}", errno.desc())))?;
 

@@ -32,7 +32,8 @@ pub(super) fn wrong_reservation_kind(lun: &str, kind: u8) -> DeviceError {
     DeviceError::Refused { code }
 }
 
-/// Reports a disk without a reservation. `unregistered` names the hosts that use the disk but have no key on it.
+/// Reports a disk without a reservation. `unregistered` names the hosts that use the disk but have no key on
+/// it.
 pub(super) fn not_reserved(lun: &str, unregistered: &[&str]) -> DeviceError {
     let unregistered_note = match unregistered {
         [] => String::new(),

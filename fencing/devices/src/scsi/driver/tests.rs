@@ -531,7 +531,8 @@ fn has_holder(storage: &FakeStorage) -> bool {
     storage.state().disks[LUNS[0]].holder.is_some()
 }
 
-/// The reservation waits neither for host c, which is not a member, nor for host 7, which does not use the disk.
+/// The reservation waits neither for host c, which is not a member, nor for host 7, which does not use the
+/// disk.
 #[tokio::test]
 async fn the_last_member_that_registers_again_reserves_the_disk() {
     let storage = restarted_storage();
