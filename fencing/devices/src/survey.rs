@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "a failure fails the test")]
+    #[expect(clippy::disallowed_methods, reason = "the test panics if the listing fails")]
     fn the_drivers_understand_each_recorded_bmc() {
         let files: Vec<_> = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/transcripts"))
             .unwrap()

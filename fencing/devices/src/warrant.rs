@@ -165,14 +165,14 @@ mod tests {
         let warrant = Warrant { send_deadline: Some(send_deadline.clone()), ..deadline.into() };
         assert!(warrant.permit_send());
         send_deadline.set(1000);
-        assert!(!warrant.permit_send(), "exactly at its end it is over");
+        assert!(!warrant.permit_send(), "sending must be denied exactly at the send deadline");
         send_deadline.set(2000);
         assert!(warrant.permit_send());
         send_deadline.expire();
         assert!(!warrant.permit_send());
         send_deadline.set(u64::MAX);
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert!(!warrant.permit_send(), "the deadline ends it, standing or not");
+        assert!(!warrant.permit_send(), "the command's deadline applies even if the send deadline is later");
         assert!(!Warrant::from(deadline).permit_send());
     }
 

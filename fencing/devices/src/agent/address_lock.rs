@@ -21,7 +21,9 @@ pub(super) struct AddressLock {
 }
 
 /// Exclusive access to the device, which is released on drop.
-pub(super) struct AddressGuard<'a>(#[allow(dead_code, reason = "held")] SemaphorePermit<'a>);
+pub(super) struct AddressGuard<'a>(
+    #[allow(dead_code, reason = "the permit is only held until it is dropped")] SemaphorePermit<'a>,
+);
 
 /// Decrements the number of pending commands on drop, so that the count stays right if a command is
 /// cancelled.

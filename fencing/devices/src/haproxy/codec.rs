@@ -151,13 +151,19 @@ mod tests {
             );
         }
         assert_eq!(parse_server("Can't find backend.\n", "web", "b"), Err("Can't find backend.".to_owned()));
-        assert!(parse_server(&STATE.replacen('1', "2", 1), "web", "b").is_err(), "another format");
+        assert!(
+            parse_server(&STATE.replacen('1', "2", 1), "web", "b").is_err(),
+            "an unknown format version must be rejected"
+        );
         assert!(parse_server(&STATE.replace("srv_admin_state", "x"), "web", "b").is_err());
-        assert!(parse_server(&STATE.replace("2 c", "2 b"), "web", "b").is_err(), "two of one name");
+        assert!(
+            parse_server(&STATE.replace("2 c", "2 b"), "web", "b").is_err(),
+            "duplicate server names must be rejected"
+        );
         assert_eq!(
             parse_session_count(&STAT.replace("b,0,0,2", "b,3,3,2"), "web", "b"),
             Ok(5),
-            "who waits counts"
+            "queued connections must be counted"
         );
         assert!(parse_session_count(&STAT.replace("scur", "x"), "web", "b").is_err());
         assert!(parse_session_count(&STAT.replace("qcur", "x"), "web", "b").is_err());

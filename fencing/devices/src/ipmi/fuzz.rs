@@ -138,7 +138,10 @@ fn fuzz_response(bytes: &[u8]) {
         );
     }
     match GetChassisStatus::parse_success_response(&response.data) {
-        Ok(DeviceReading::Off) => assert!(response.data.len() >= 3 && response.data[0] & 1 == 0, "SAFE-4"),
+        Ok(DeviceReading::Off) => assert!(
+            response.data.len() >= 3 && response.data[0] & 1 == 0,
+            "SAFE-4: the power was read as off, although the response does not say so"
+        ),
         Ok(DeviceReading::On) => assert!(response.data[0] & 1 == 1),
         Ok(DeviceReading::Unknown) => panic!("the chassis status was read as neither on nor off"),
         Err(_) => assert!(response.data.len() < 3),

@@ -336,7 +336,11 @@ mod tests {
         let message_1 = login(CipherSuite::Suite3).message_1(BMC_SESSION);
         assert_eq!(message_1[..8], bytes("7e0000000d0c0b0a")[..]);
         assert_eq!(message_1[8..24], [0x11; 16]);
-        assert_eq!(message_1[24..], bytes("1300000561646d696e")[..], "role: operator, by name only");
+        assert_eq!(
+            message_1[24..],
+            bytes("1300000561646d696e")[..],
+            "the message must request the operator role with a name-only lookup"
+        );
     }
 
     #[test]
@@ -356,7 +360,7 @@ mod tests {
             assert_eq!(
                 error,
                 Some(LoginStepError::Denied(LoginDenial::AuthCodeMismatch)),
-                "wrong Kg shows in message 4"
+                "a wrong BMC key (Kg) must fail the verification of message 4"
             );
         }
     }
@@ -393,12 +397,12 @@ mod tests {
         assert_eq!(
             login.parse_open_session(&bytes("7f00030004030201")),
             Err(LoginStepError::Ignore(DiscardReason::Unrelated)),
-            "other tag"
+            "a response with another tag must be ignored"
         );
         assert_eq!(
             login.parse_open_session(&bytes("7e00030004030202")),
             Err(LoginStepError::Ignore(DiscardReason::Unrelated)),
-            "other session"
+            "a response for another session must be ignored"
         );
         assert_eq!(
             login.parse_open_session(&bytes("7e11")),
@@ -411,7 +415,7 @@ mod tests {
         assert_eq!(
             login.parse_open_session(&bytes("7e0d000009090909")),
             Err(LoginStepError::Ignore(DiscardReason::Unrelated)),
-            "an error for another session"
+            "an error for another session must be ignored"
         );
         assert!(matches!(
             login.parse_open_session(&[]),

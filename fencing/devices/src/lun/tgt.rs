@@ -241,7 +241,11 @@ mod tests {
         assert_eq!(reading("", &["iqn.2026-01.example:c", BLOCK_MARKER]), DeviceReading::Off);
         assert_eq!(reading("", &[INITIATOR, BLOCK_MARKER]), DeviceReading::On);
         assert_eq!(reading(SESSIONS, &[INITIATOR]), DeviceReading::On);
-        assert_eq!(reading(SESSIONS, &[BLOCK_MARKER]), DeviceReading::Unknown, "its session goes on");
+        assert_eq!(
+            reading(SESSIONS, &[BLOCK_MARKER]),
+            DeviceReading::Unknown,
+            "the initiator still has a session"
+        );
         for (acl, address) in
             [(vec![BLOCK_MARKER, "ALL"], "ALL"), (vec!["10.0.0.0/24", BLOCK_MARKER], "10.0.0.0/24")]
         {
@@ -253,7 +257,11 @@ mod tests {
         }
         let unknown =
             parse_access(&tgtadm_output("", &["iqn.2026-01.example:c"]), &example_settings()).unwrap();
-        assert_eq!(unknown.reading(), DeviceReading::Unknown, "a mistyped one was never cut off");
+        assert_eq!(
+            unknown.reading(),
+            DeviceReading::Unknown,
+            "an initiator that the target does not know must not read as off"
+        );
         assert!(
             unknown.blocking_obstacle(&example_settings()).unwrap().contains("does not list the initiator")
         );

@@ -326,7 +326,11 @@ mod tests {
         let intact = intact_listing(&["10.0.0.2", "10.0.0.3"]);
         assert_eq!(reading(&intact, &["10.0.0.2"]), DeviceReading::Off);
         assert_eq!(reading(&intact, &["10.0.0.2", "10.0.0.3"]), DeviceReading::Off);
-        assert_eq!(reading(&intact, &["10.0.0.2", "fd00::2"]), DeviceReading::Unknown, "one of two");
+        assert_eq!(
+            reading(&intact, &["10.0.0.2", "fd00::2"]),
+            DeviceReading::Unknown,
+            "only one of the two addresses is blocked"
+        );
         assert_eq!(reading(&intact, &["10.0.0.4"]), DeviceReading::On);
         let list = intact["nftables"].as_array().unwrap();
         for index in 0..list.len() {

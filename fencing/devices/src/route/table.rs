@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(
             parse_routing(RULES, ROUTES, LOOKUPS, RP_FILTERS, "").unwrap().reading(&both),
             DeviceReading::Unknown,
-            "one of two"
+            "only one of the two addresses is blocked"
         );
         for (from, to) in [
             (r#"{"priority":10,"src":"all","table":"7700"},"#, ""),

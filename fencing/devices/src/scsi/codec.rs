@@ -384,7 +384,7 @@ mod tests {
         assert_eq!(
             parse_keys(&list(8, &[[1; 8], [0; 8]].concat())).unwrap(),
             [ReservationKey([1; 8])],
-            "padding is none"
+            "padding must not be parsed as a key"
         );
         for truncated in [list(16, &[1; 8]), list(12, &[1; 12]), list(8, &[]), vec![0; 7], Vec::new()] {
             assert!(
@@ -445,7 +445,7 @@ mod tests {
         }
         assert!(
             matches!(classify_fixed_sense(2, 0x3a, 0), CommandVerdict::Refused(_)),
-            "another path has the same missing medium"
+            "a missing medium affects all paths, so it is not a path failure"
         );
         assert!(describe(classify_fixed_sense(5, 0x20, 0)).contains("does not support this command"));
         assert!(describe(classify_fixed_sense(5, 0x24, 0)).contains("does not support this service action"));
@@ -474,7 +474,7 @@ mod tests {
         assert_eq!(
             parse_lun_names(&[0, 0x83, 0, 9, 1, 3, 0, 200, 1]).unwrap(),
             Vec::<String>::new(),
-            "cut short"
+            "a truncated descriptor must be ignored"
         );
     }
 

@@ -38,7 +38,7 @@ enum Protocol {
 impl StorageFabric for KernelFabric {
     #[expect(
         clippy::disallowed_methods,
-        reason = "this crate does not use palisade_os, and returns each failure"
+        reason = "every error is returned, so a failed listing is never mistaken for an empty one"
     )]
     fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError> {
         let unreadable = |error: io::Error| DeviceError::Unreachable {
@@ -161,7 +161,7 @@ mod tests {
             max_reply_len: 8,
             timeout: Duration::from_secs(1),
         };
-        let Some(IoPath::Scsi(mut path)) = paths.pop() else { panic!("a SCSI disk") };
+        let Some(IoPath::Scsi(mut path)) = paths.pop() else { panic!("expected a SCSI path") };
         let error = path.execute(&request).unwrap_err();
         assert!(matches!(error, DeviceError::Unreachable { error } if error.contains("sdd: SG_IO")));
     }
@@ -193,11 +193,11 @@ mod tests {
             "{}",
             open_error(separate_wwid)
         );
-        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
+        #[expect(clippy::disallowed_methods, reason = "the test created this directory")]
         fs::remove_dir_all(host.kernel.sysfs.join("nvme0n1")).unwrap();
         assert!(
             host.kernel.paths(multipath_wwid).unwrap().is_empty(),
-            "a single path without its head, or a SCSI disk"
+            "neither the hidden paths nor the SCSI disk may match"
         );
     }
 }

@@ -116,7 +116,11 @@ mod tests {
         let host_keys = |cluster, host| HostReservationKeys::new(cluster, HostId::new(host).unwrap());
         assert!(host_keys("edge-7", 2).contains(key));
         assert!(!host_keys("edge-7", 3).contains(key) && !host_keys("edge-8", 2).contains(key));
-        assert_ne!(key, ReservationKey::for_incarnation("edge-7", incarnation(2, 2)), "another life");
+        assert_ne!(
+            key,
+            ReservationKey::for_incarnation("edge-7", incarnation(2, 2)),
+            "each incarnation must have its own key"
+        );
         assert!(
             host_keys("edge-7", 2).contains(ReservationKey::for_incarnation("edge-7", incarnation(2, 2)))
         );

@@ -492,7 +492,7 @@ mod tests {
         without_holder[130] = 0;
         assert!(
             matches!(parse_report(&without_holder), Err(DeviceError::MalformedResponse { .. })),
-            "no entry says that it holds"
+            "a reservation without a holder must be rejected"
         );
     }
 
@@ -502,9 +502,9 @@ mod tests {
         assert_eq!(
             classify_status(0x4083),
             CommandVerdict::Conflict,
-            "with Do Not Retry, as Linux's target says it"
+            "the Do Not Retry flag, which Linux's target sets, must be ignored"
         );
-        assert_eq!(classify_status(0x2083), CommandVerdict::Conflict, "with More");
+        assert_eq!(classify_status(0x2083), CommandVerdict::Conflict, "the More flag must be ignored");
         assert_eq!(
             (classify_status(0x82), classify_status(0x21)),
             (CommandVerdict::Retry, CommandVerdict::Retry)
@@ -552,7 +552,11 @@ mod tests {
             parse_descriptor_names(&list).unwrap(),
             ["uuid.e63ad639-d398-4bb1-9cb4-8f7abb3e6910", "eui.0707070707070707"]
         );
-        assert_eq!(parse_descriptor_names(&[3, 200, 0, 0, 1]).unwrap(), Vec::<String>::new(), "cut short");
+        assert_eq!(
+            parse_descriptor_names(&[3, 200, 0, 0, 1]).unwrap(),
+            Vec::<String>::new(),
+            "a truncated descriptor must be ignored"
+        );
         assert!(parse_descriptor_names(&[]).is_err() && parse_namespace_names(&[0; 127]).is_err());
     }
 
@@ -597,8 +601,12 @@ mod tests {
             assert_eq!(parse_capabilities(&namespace).unwrap(), expected, "{rescap:02x}h");
         }
         assert!(parse_capabilities(&namespace[..31]).is_err());
-        assert_eq!(parse_host_identifier(&[0; 16]).unwrap(), None, "never set");
+        assert_eq!(
+            parse_host_identifier(&[0; 16]).unwrap(),
+            None,
+            "an identifier of zeros means that none is set"
+        );
         assert_eq!(parse_host_identifier(&[7; 16]).unwrap(), Some(HostIdentifier([7; 16])));
-        assert!(parse_host_identifier(&[7; 8]).is_err(), "one of 64 bits");
+        assert!(parse_host_identifier(&[7; 8]).is_err(), "a 64-bit identifier must be rejected");
     }
 }

@@ -119,11 +119,15 @@ mod tests {
         let failure = |stderr: &str| login_failure(stderr, "[10.0.0.1]:2222", "/k");
         let changed = "@@@@@\n@  WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!  @\n@@@@@\nThe fingerprint for the ED25519 key sent \
                        by the remote host is\nSHA256:abc.\nHost key verification failed.\n";
-        let DeviceError::WrongIdentity { expected, found } = failure(changed) else { panic!("SAFE-4") };
+        let DeviceError::WrongIdentity { expected, found } = failure(changed) else {
+            panic!("SAFE-4: a changed host key must be reported as a wrong identity")
+        };
         assert_eq!(expected.0, "the host key of [10.0.0.1]:2222 in /k");
         assert_eq!(found.0, "another host key, SHA256:abc");
         let unknown = "No RSA host key is known for x and you have requested strict checking.\r\nHost key verification failed.\r\n";
-        let DeviceError::WrongIdentity { found, .. } = failure(unknown) else { panic!("SAFE-4") };
+        let DeviceError::WrongIdentity { found, .. } = failure(unknown) else {
+            panic!("SAFE-4: an unknown host key must be reported as a wrong identity")
+        };
         assert!(found.0.contains("RSA"), "{found}");
         let denied = failure("x@10.0.0.1: Permission denied (publickey).\r\n");
         let DeviceError::LoginRefused { step } = denied else { panic!("{denied}") };

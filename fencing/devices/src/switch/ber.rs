@@ -209,7 +209,11 @@ mod tests {
         assert_eq!(encode_octets(&[7; 200])[..3], [4, 0x81, 200]);
         assert_eq!(encode_octets(&[7; 300])[..4], [4, 0x82, 1, 44]);
         let long = [2, 0x84, 0, 0, 0, 1, 5];
-        assert_eq!(BerReader::new(&long).read_integer(), Ok(5), "a length may be longer than it must");
+        assert_eq!(
+            BerReader::new(&long).read_integer(),
+            Ok(5),
+            "a length that is not minimally encoded must be accepted"
+        );
         for invalid in
             [&[][..], &[2], &[2, 2, 1], &[2, 0x80, 1], &[2, 0x85, 0, 0, 0, 0, 1, 1], &[2, 0], &[4, 1, 1]]
         {

@@ -281,12 +281,12 @@ mod tests {
         assert!(matches!(set_failure(10, 1), DeviceError::Refused { .. }));
         assert!(
             matches!(set_failure(17, 1), DeviceError::Refused { code } if code.contains("Junos")),
-            "not a missing right"
+            "this error must not be reported as a missing permission"
         );
         for (status, transmissions) in [(5, 1), (14, 1), (15, 1), (16, 2), (10, 2)] {
             assert!(
                 matches!(set_failure(status, transmissions), DeviceError::MalformedResponse { .. }),
-                "{status}, {transmissions} copies"
+                "status {status} after {transmissions} transmissions"
             );
         }
     }

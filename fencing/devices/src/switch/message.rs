@@ -219,9 +219,12 @@ mod tests {
             decode_v2c(b"private", &response_bytes),
             Err("the community in the switch's answer is not the one in the request")
         );
-        assert!(decode_v2c(b"public", &request_bytes).is_err(), "a question is no answer");
+        assert!(
+            decode_v2c(b"public", &request_bytes).is_err(),
+            "a request must not be accepted as a response"
+        );
         for len in 0..response_bytes.len() {
-            assert!(decode_v2c(b"public", &response_bytes[..len]).is_err(), "cut to {len}");
+            assert!(decode_v2c(b"public", &response_bytes[..len]).is_err(), "truncated to {len} bytes");
         }
     }
 }

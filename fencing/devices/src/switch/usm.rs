@@ -417,7 +417,7 @@ mod tests {
                 assert!(unseal(&changed, Some(credentials("b", &keys, &ENGINE_ID))).is_err(), "byte {index}");
                 assert!(
                     unseal(&bytes[..index], Some(credentials("b", &keys, &ENGINE_ID))).is_err(),
-                    "cut to {index}"
+                    "truncated to {index} bytes"
                 );
             }
         }

@@ -138,7 +138,7 @@ async fn path_is_checked_immediately_and_then_periodically_with_jitter() {
     let log = Log::default();
     let handle = spawn(ScriptedDriver::new(&log), check_every(10));
     let mut health = handle.health();
-    assert!(health.borrow().last_result.is_none(), "nothing is known before the first proof");
+    assert!(health.borrow().last_result.is_none(), "there must be no result before the first check");
     let mut check_times = Vec::new();
     for _ in 0..20 {
         health.changed().await.unwrap();
@@ -152,7 +152,7 @@ async fn path_is_checked_immediately_and_then_periodically_with_jitter() {
     // The intervals have jitter, so that hosts do not all contact a BMC at the same time.
     assert!(
         check_times.windows(3).any(|times| times[1] - times[0] != times[2] - times[1]),
-        "never the same rhythm"
+        "the interval between checks must vary"
     );
 }
 
@@ -164,7 +164,7 @@ async fn path_check_schedule_can_be_changed() {
     handle.set_schedule(check_every(10));
     let started = Instant::now();
     health.changed().await.unwrap();
-    assert!(started.elapsed() < Duration::from_secs(1), "at once");
+    assert!(started.elapsed() < Duration::from_secs(1), "the first check must run immediately");
     health.changed().await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(11));
     handle.set_schedule(None);
@@ -199,7 +199,10 @@ async fn path_checks_back_off_after_refused_logins() {
         assert!(health.borrow().verified_at.is_none());
     }
     let elapsed = started.elapsed();
-    assert!(elapsed > Duration::from_secs(150), "an account must not be locked by us: {elapsed:?}");
+    assert!(
+        elapsed > Duration::from_secs(150),
+        "retries must be slow enough to avoid an account lockout: {elapsed:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,12 +234,20 @@ async fn commands_pause_after_refused_logins_to_avoid_an_account_lockout() {
         assert_eq!(handle.run(DeviceCommand::Off, default_deadline()).await, Err(refused.clone()));
     }
     // After two refused logins, the task pauses and fails commands without calling the driver.
-    assert_eq!(*log.lock().unwrap(), ["off", "off"], "then it rests");
+    assert_eq!(
+        *log.lock().unwrap(),
+        ["off", "off"],
+        "only two commands may reach the driver before the pause"
+    );
     tokio::time::sleep(Duration::from_secs(31)).await; // Wait until the pause has ended.
     for _ in 0..2 {
         assert_eq!(handle.run(DeviceCommand::Read, default_deadline()).await, Err(refused.clone()));
     }
-    assert_eq!(*log.lock().unwrap(), ["off", "off", "read"], "one more");
+    assert_eq!(
+        *log.lock().unwrap(),
+        ["off", "off", "read"],
+        "only one command may reach the driver after the pause"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -297,13 +308,13 @@ async fn commands_with_injected_faults_end_by_the_deadline() {
     assert_eq!(handle.run(DeviceCommand::Off, default_deadline()).await, Ok(DeviceResponse::Acknowledged));
     // Only three commands reached the driver: the one with the short delay, the one whose response was lost,
     // and the one without a fault.
-    assert_eq!(*log.lock().unwrap(), ["off", "off", "off"], "late, its answer lost, and as told");
+    assert_eq!(*log.lock().unwrap(), ["off", "off", "off"], "exactly three commands must reach the driver");
     assert_eq!(handle.run(DeviceCommand::Off, default_deadline()).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(
         handle.run(DeviceCommand::Read, default_deadline()).await,
         Ok(DeviceResponse::Reading(DeviceReading::On))
     );
-    assert_eq!(log.lock().unwrap().len(), 3, "a lie orders nothing");
+    assert_eq!(log.lock().unwrap().len(), 3, "a faked acknowledgement must not reach the driver");
 }
 
 /// A power command is not started if the quorum is lost while the command is queued. A reading needs no
@@ -322,7 +333,11 @@ async fn safe_2_queued_command_is_cancelled_when_the_quorum_is_lost() {
         send_deadline.expire();
     };
     let (first, queued, ()) = tokio::join!(first, queued, lose_quorum);
-    assert_eq!(first, Ok(DeviceResponse::Acknowledged), "sent while it stood: its answer counts");
+    assert_eq!(
+        first,
+        Ok(DeviceResponse::Acknowledged),
+        "a command that was sent before the quorum was lost must succeed"
+    );
     assert_eq!(queued, Err(DeviceError::Cancelled));
     assert_eq!(
         handle.run(DeviceCommand::Read, default_deadline()).await,

@@ -112,7 +112,7 @@ async fn fence_dummy_is_switched_and_read() {
         agent_driver(&installed_agent("fence_dummy"), &[("status_file", state.to_str().unwrap())], "");
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!(
         (verified.identity.0.as_str(), verified.may_fence, verified.reading),
@@ -132,7 +132,7 @@ async fn fence_ipmilan_switches_an_emulated_bmc() {
         [("ip", "127.0.0.1"), ("ipport", &port), ("username", USER), ("lanplus", "1"), ("cipher", "3")];
     let mut device = agent_driver(&installed_agent("fence_ipmilan"), &options, PASSWORD);
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!(verified.identity.0, format!("fence_ipmilan ip=127.0.0.1 ipport={port}"));
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
@@ -160,7 +160,7 @@ async fn safe_6_password_is_passed_only_on_standard_input() {
     let mut names: Vec<_> =
         read("environment").lines().map(|line| line.split('=').next().unwrap().to_owned()).collect();
     names.sort();
-    assert_eq!(names, ["LANG", "PATH"], "nothing of ours is passed on");
+    assert_eq!(names, ["LANG", "PATH"], "no other environment variables may be passed to the fence agent");
     // A password that the fence agent prints must not appear in the error.
     let mut leaky_agent =
         agent_driver(&fake_agent(folder.path(), "echo \"bad password: $input\" >&2; exit 1"), &[], SECRET);
@@ -257,7 +257,7 @@ async fn hanging_agent_is_killed_with_its_children_at_the_deadline() {
     let mut output = Vec::new();
     tokio::time::timeout(DEADLINE, receiver.read_to_end(&mut output))
         .await
-        .expect("something outlives it")
+        .expect("a process of the fence agent is still running")
         .unwrap();
     let flood =
         fake_agent(folder.path(), "yes | head -c 3000000; yes no | head -c 3000000 >&2; echo 'Status: ON'");

@@ -35,7 +35,7 @@ async fn read_state(device: &mut HaProxyDriver) -> DeviceReading {
 async fn wait_for_reading(device: &mut HaProxyDriver, wanted: DeviceReading) {
     let deadline = Instant::now() + DEADLINE;
     while read_state(device).await != wanted {
-        assert!(Instant::now() < deadline, "it never reads {wanted:?}");
+        assert!(Instant::now() < deadline, "timed out waiting for the reading {wanted:?}");
     }
 }
 
@@ -58,9 +58,9 @@ async fn off_ends_the_servers_sessions_and_on_restores_the_server() {
     let (mut client, name) = balancer.client().await;
     assert_eq!(name, b'b');
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0, "an open session ends");
+    assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0, "the open session must be closed");
     wait_for_reading(&mut device, DeviceReading::Off).await;
-    assert_eq!(balancer.client().await.1, b'c', "new ones go elsewhere");
+    assert_eq!(balancer.client().await.1, b'c', "new connections must go to the other server");
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(read_state(&mut device).await, DeviceReading::On);
@@ -80,7 +80,7 @@ async fn safe_4_server_with_a_session_does_not_read_off() {
     balancer.execute("set server web/b state maint").await;
     assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
     client.write_u8(7).await.unwrap();
-    assert_eq!(client.read_u8().await.unwrap(), 7, "it lives");
+    assert_eq!(client.read_u8().await.unwrap(), 7, "the existing connection must still work");
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     wait_for_reading(&mut device, DeviceReading::Off).await;
     assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0);
@@ -96,7 +96,7 @@ async fn safe_4_server_does_not_read_off_until_its_queue_is_empty() {
     let mut second = TcpStream::connect(balancer.queue).await.unwrap();
     let deadline = Instant::now() + DEADLINE;
     while !balancer.query("show stat -1 4 -1").await.contains("\nstuck,b,1,1,1,1,") {
-        assert!(Instant::now() < deadline, "the second one does not wait");
+        assert!(Instant::now() < deadline, "the second connection was not queued");
     }
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     let reading = read_state(&mut device).await;
@@ -110,7 +110,7 @@ async fn safe_4_server_does_not_read_off_until_its_queue_is_empty() {
     assert_eq!(
         (served.unwrap(), reading),
         (b'b', DeviceReading::Unknown),
-        "the second one was on its way or there"
+        "the server must not read as off while the queued connection can reach it"
     );
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     wait_for_reading(&mut device, DeviceReading::Off).await;
@@ -177,7 +177,7 @@ async fn nothing_is_switched_for_a_wrong_server_or_without_a_quorum() {
     let mut device = balancer.device("b", HOST_B);
     for checks in [0, 1] {
         let response = device.run(DeviceCommand::Off, quorum_lost_after(checks)).await;
-        assert_eq!(response, Err(DeviceError::Cancelled), "{checks} looks");
+        assert_eq!(response, Err(DeviceError::Cancelled), "quorum lost after {checks} checks");
         assert_eq!(read_state(&mut device).await, DeviceReading::On);
     }
     assert_eq!(device.run(DeviceCommand::Off, quorum_lost_after(2)).await, Ok(DeviceResponse::Acknowledged));

@@ -65,7 +65,7 @@ async fn check_power_cycle(options: &[&str]) {
     let (_vm, socket) = start_qemu_with(&dir, options).await;
     let mut device = qmp_driver(&socket, UUID);
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!(
         (verified.identity.0.as_str(), verified.may_fence, verified.reading),
@@ -112,7 +112,7 @@ async fn nothing_is_switched_for_a_wrong_uuid_or_without_a_quorum() {
         assert_eq!(
             device.run(DeviceCommand::Off, quorum_lost_after(checks)).await,
             Err(DeviceError::Cancelled),
-            "{checks} looks"
+            "quorum lost after {checks} checks"
         );
         assert_eq!(read_state(&mut device).await, DeviceReading::On);
     }
@@ -206,7 +206,7 @@ async fn domain_is_switched_off_and_on_through_libvirt() {
     assert_eq!(read_state(&mut device).await, DeviceReading::Off);
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!(
         (verified.identity.0.as_str(), verified.may_fence, verified.reading),
@@ -215,7 +215,7 @@ async fn domain_is_switched_off_and_on_through_libvirt() {
     assert_eq!(
         device.run(DeviceCommand::Off, quorum_lost_after(1)).await,
         Err(DeviceError::Cancelled),
-        "SAFE-2"
+        "SAFE-2: a power command must not be sent without a quorum"
     );
     virsh(&uri, &["suspend", "b"]);
     assert_eq!(read_state(&mut device).await, DeviceReading::On);

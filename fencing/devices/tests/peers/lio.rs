@@ -48,7 +48,8 @@ impl LioTarget {
     /// Connects to the target and resets it. The initiators of hosts b and c each get an ACL with a writable
     /// LUN 0 and a read-only LUN 7.
     fn reset() -> Self {
-        let variable = std::env::var("PALISADE_LIO").expect("PALISADE_LIO=PORTAL,IQN,SSH,FOLDER names a LIO");
+        let variable = std::env::var("PALISADE_LIO")
+            .expect("set PALISADE_LIO=PORTAL,IQN,SSH,FOLDER to select a LIO target");
         let parts: Vec<&str> = variable.split(',').collect();
         let [portal, target, address, folder] = parts[..] else { panic!("PALISADE_LIO={variable}") };
         let unit = LogicalUnit {
@@ -65,7 +66,7 @@ impl LioTarget {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("no ssh: install the package openssh-client");
+            .expect("cannot run ssh: install the package openssh-client");
         let shell_output = BufReader::new(shell.stdout.take().unwrap());
         let ssh_settings = login_settings(address.parse().unwrap(), identity.as_ref(), known_hosts.as_ref());
         let mut lio = Self { unit, ssh_settings, shell, shell_output };
@@ -136,7 +137,7 @@ impl LioTarget {
         let LogicalUnit { portal, target, .. } = &self.unit;
         let url = format!("iscsi://{credentials}{portal}/{target}/0");
         let inquiry = Command::new("iscsi-inq").args(["-i", initiator, &url]).output();
-        let inquiry = inquiry.expect("no iscsi-inq: install the package libiscsi-bin");
+        let inquiry = inquiry.expect("cannot run iscsi-inq: install the package libiscsi-bin");
         String::from_utf8_lossy(&inquiry.stdout).contains("Peripheral Qualifier:CONNECTED")
     }
 
@@ -189,7 +190,7 @@ impl Writer {
     fn assert_progress(&self) {
         while self.rounds.try_recv().is_ok() {}
         for _ in 0..2 {
-            self.rounds.recv_timeout(DEADLINE).expect("it writes no more");
+            self.rounds.recv_timeout(DEADLINE).expect("the writer has stopped making progress");
         }
     }
 
@@ -237,7 +238,7 @@ async fn start_blocked_off_and_cancel(mut lio: LioTarget, initiator: &str) -> Li
     });
     tokio::select! {
         lio = blocked => lio.unwrap(),
-        result = run(&mut device, DeviceCommand::Off) => panic!("an order that waited for nothing: {result:?}"),
+        result = run(&mut device, DeviceCommand::Off) => panic!("the off command should have blocked, but returned {result:?}"),
     }
 }
 
@@ -251,7 +252,7 @@ async fn is_off(device: &mut LunDriver) -> bool {
 async fn wait_until_off(device: &mut LunDriver) {
     let deadline = Instant::now() + DEADLINE;
     while run(device, DeviceCommand::Read).await != Ok(DeviceResponse::Reading(DeviceReading::Off)) {
-        assert!(Instant::now() < deadline, "still not off");
+        assert!(Instant::now() < deadline, "timed out waiting for the device to read as off");
     }
 }
 
@@ -268,13 +269,13 @@ async fn lio_off_ends_only_the_victims_sessions_and_on_restores_access() {
     assert!(original_acl.contains("lun_7 1 /sys/kernel/config/target/iscsi/"), "{original_acl}");
     let mut device = lio.device(INITIATOR_B);
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!((verified.may_fence, verified.reading), (true, DeviceReading::On));
     assert_eq!(
         device.run(DeviceCommand::Off, quorum_lost_after(1)).await,
         Err(DeviceError::Cancelled),
-        "SAFE-2"
+        "SAFE-2: the command must not be sent without a quorum"
     );
     let neighbour = Writer::new(lio.session(INITIATOR_C, 1).unwrap(), 3, 0);
     let writers =
@@ -299,7 +300,7 @@ async fn lio_off_ends_only_the_victims_sessions_and_on_restores_access() {
         (String::new(), neighbour_acl.clone())
     );
     let blocks_later = lio.first_bytes_on_disk();
-    assert_eq!(blocks_later[4..12], blocks_at_fence[4..12], "what b wrote");
+    assert_eq!(blocks_later[4..12], blocks_at_fence[4..12], "b's blocks must not change after the fence");
     assert!(blocks_later[4..12].iter().all(|fill| *fill != 0), "{blocks_later:?}");
 
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
@@ -364,7 +365,8 @@ async fn lio_safe_4_target_does_not_read_off_while_the_initiator_may_have_access
 
     // LIO's demo mode accepts initiators without an ACL, and their sessions outlive the demo mode.
     lio.sh("echo 1 >attrib/generate_node_acls");
-    let mut session = lio.session(INITIATOR_B, 1).expect("this is why");
+    let mut session =
+        lio.session(INITIATOR_B, 1).expect("the initiator should be able to log in without an ACL");
     assert_eq!(session.fill_block(221, 1).unwrap(), 0);
     assert_off_refused(&mut device, "demo mode").await;
     lio.sh("echo 0 >attrib/generate_node_acls");
@@ -374,7 +376,8 @@ async fn lio_safe_4_target_does_not_read_off_while_the_initiator_may_have_access
     // therefore log in again, although it has no visible ACL.
     assert_eq!(lio.sh("cat attrib/generate_node_acls attrib/cache_dynamic_acls"), "0\n1");
     assert_off_refused(&mut device, "cache_dynamic_acls=0").await;
-    let mut session = lio.session(INITIATOR_B, 1).expect("this is why");
+    let mut session =
+        lio.session(INITIATOR_B, 1).expect("the initiator should be able to log in without an ACL");
     assert_eq!(session.fill_block(223, 1).unwrap(), 0);
     lio.sh("echo 0 >attrib/cache_dynamic_acls");
     assert_off_refused(&mut device, "end the sessions of these initiators").await;

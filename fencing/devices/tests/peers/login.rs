@@ -40,7 +40,7 @@ async fn expect_off_to_fail(bmc: &Bmc, config: IpmiConfig) -> DeviceError {
     let mut device = IpmiDriver::new(config);
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(bmc.power_is_on(), "the host lost power");
-    assert_eq!(bmc.calls("set power 0"), 0, "an order was sent");
+    assert_eq!(bmc.calls("set power 0"), 0, "a power-off command was sent");
     failure
 }
 
@@ -298,7 +298,7 @@ async fn frozen_bmc_is_reported_as_no_answer_at_the_deadline() {
         assert_eq!(
             run(&mut logged_in, DeviceCommand::Read).await,
             Ok(DeviceResponse::Reading(DeviceReading::On)),
-            "it recovers"
+            "the driver must recover"
         );
     }
 }

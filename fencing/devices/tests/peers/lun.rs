@@ -37,7 +37,7 @@ impl Session {
     fn open(lab: &Lab, initiator: &str, from: &'static str) -> Option<Self> {
         let stream =
             lab.victim.run_inside(move || connect(from.parse().unwrap(), "10.0.0.1:3260".parse().unwrap()));
-        let stream = stream.expect("the portal listens");
+        let stream = stream.expect("the portal should accept connections");
         stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
         let mut session = Self { stream, command_sn: 1, status_sn: 0 };
         let keys = format!(
@@ -142,7 +142,7 @@ async fn off_ends_only_the_victims_sessions_and_on_restores_access() {
     let _tgtd = start_tgtd(&lab);
     let mut device = lun_driver(&lab.ssh_settings(), "tgt", INITIATOR_B);
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!(verified.identity.0, format!("root@10.9.0.2:2222 for {INITIATOR_B} at {TARGET_IQN}"));
     assert_eq!((verified.may_fence, verified.reading), (true, DeviceReading::On));
@@ -150,7 +150,10 @@ async fn off_ends_only_the_victims_sessions_and_on_restores_access() {
     let mut neighbour = Session::open(&lab, INITIATOR_C, "10.0.0.3:0").unwrap();
     assert!(sessions[0].write(1, 11) && sessions[1].write(2, 12) && neighbour.write(3, 13));
     assert_eq!([1, 2, 3].map(|block| first_byte_on_disk(&lab, block)), [11, 12, 13]);
-    assert!(can_log_in(&lab, INITIATOR_B), "with iscsi-inq, of the package libiscsi-bin");
+    assert!(
+        can_log_in(&lab, INITIATOR_B),
+        "the login failed; this test needs iscsi-inq from the package libiscsi-bin"
+    );
 
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(read_state(&mut device).await, DeviceReading::Off);
@@ -203,7 +206,10 @@ async fn safe_4_target_does_not_read_off_while_the_initiator_may_have_access() {
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(read_state(&mut device).await, DeviceReading::Off);
     lab.gateway.sh(&format!("{TGTADM} --op bind --mode target --tid 1 -I 10.0.0.2"));
-    assert!(Session::open(&lab, INITIATOR_B, "10.0.0.2:0").is_some(), "this is why");
+    assert!(
+        Session::open(&lab, INITIATOR_B, "10.0.0.2:0").is_some(),
+        "binding the address should let the initiator log in again"
+    );
     assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
     lab.gateway.sh(&format!("{TGTADM} --op unbind --mode target --tid 1 -I 10.0.0.2"));
     lab.gateway.sh(&format!("{TGTADM} --op bind --mode target --tid 1 -Q {INITIATOR_B}"));
@@ -273,13 +279,16 @@ async fn safe_4_target_does_not_read_off_while_a_write_is_pending() {
     assert!(session.write(1, 11));
     let frozen = FreezeGuard::new(&lab, format!("{path}/mount"));
     session.start_write(1, 21).unwrap();
-    assert!(session.is_ready().unwrap(), "commands are taken in turn: the write is under way");
+    assert!(
+        session.is_ready().unwrap(),
+        "the target should answer, which shows that it has received the earlier write"
+    );
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
     drop(frozen);
     let deadline = Instant::now() + DEADLINE;
     while read_state(&mut device).await != DeviceReading::Off {
-        assert!(Instant::now() < deadline, "still a session");
+        assert!(Instant::now() < deadline, "timed out waiting for the session to end");
     }
 }
 
@@ -295,7 +304,7 @@ async fn safe_2_command_without_a_quorum_changes_nothing() {
         assert_eq!(
             device.run(DeviceCommand::Off, quorum_lost_after(checks)).await,
             Err(DeviceError::Cancelled),
-            "{checks} looks"
+            "quorum lost after {checks} checks"
         );
         assert_eq!(read_state(&mut device).await, DeviceReading::On);
     }
@@ -355,13 +364,13 @@ async fn acl_in_imitated_configfs_is_removed_and_restored() {
     assert!(original_acl.contains("secret-of-") && original_acl.lines().count() == 5, "{original_acl}");
     let mut device = lun_driver(&lab.ssh_settings(), "lio", INITIATOR_B);
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!(verified.reading, DeviceReading::On);
     assert_eq!(
         device.run(DeviceCommand::Off, quorum_lost_after(1)).await,
         Err(DeviceError::Cancelled),
-        "SAFE-2"
+        "SAFE-2: the command must not be sent without a quorum"
     );
     assert_eq!(read_acl(&lab, INITIATOR_B), original_acl);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));

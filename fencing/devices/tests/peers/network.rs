@@ -179,7 +179,7 @@ async fn corrupted_responses_are_reported_as_malformed() {
         assert_eq!(
             run(&mut logged_in, DeviceCommand::Read).await,
             Ok(DeviceResponse::Reading(DeviceReading::On)),
-            "it recovers"
+            "the driver must recover"
         );
     }
 }

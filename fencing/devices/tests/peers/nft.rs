@@ -25,7 +25,7 @@ async fn off_blocks_only_the_victim_and_on_unblocks_it() {
     let lab = Lab::new();
     let mut device = victim_driver(&lab);
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!(verified.identity.0, "root@10.9.0.2:2222 for 10.0.0.2, fd00::2");
     assert_eq!((verified.may_fence, verified.reading), (true, DeviceReading::On));
@@ -41,14 +41,26 @@ async fn off_blocks_only_the_victim_and_on_unblocks_it() {
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(read_state(&mut device).await, DeviceReading::Off);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
-    assert!(flows.iter_mut().all(TcpFlow::is_blocked), "an established flow is cut as well");
+    assert!(flows.iter_mut().all(TcpFlow::is_blocked), "established connections must be blocked too");
     assert!(neighbour.arrives());
     for (victim, host) in [("10.0.0.2:900", "10.0.0.1:900"), ("[fd00::2]:900", "[fd00::1]:900")] {
-        assert!(datagram_is_blocked(&lab.victim, victim, &lab.gateway, host), "in");
-        assert!(datagram_is_blocked(&lab.gateway, host, &lab.victim, victim), "out");
+        assert!(
+            datagram_is_blocked(&lab.victim, victim, &lab.gateway, host),
+            "traffic from the victim must be blocked"
+        );
+        assert!(
+            datagram_is_blocked(&lab.gateway, host, &lab.victim, victim),
+            "traffic to the victim must be blocked"
+        );
     }
-    assert!(datagram_is_blocked(&lab.victim, "10.0.0.2:900", &lab.remote, "10.1.0.2:900"), "through");
-    assert!(datagram_is_blocked(&lab.remote, "10.1.0.2:900", &lab.victim, "10.0.0.2:900"), "and back");
+    assert!(
+        datagram_is_blocked(&lab.victim, "10.0.0.2:900", &lab.remote, "10.1.0.2:900"),
+        "forwarded traffic from the victim must be blocked"
+    );
+    assert!(
+        datagram_is_blocked(&lab.remote, "10.1.0.2:900", &lab.victim, "10.0.0.2:900"),
+        "forwarded traffic to the victim must be blocked"
+    );
 
     // A second driver blocks and unblocks the neighbour in the same table, without affecting the first.
     let mut neighbour_device = nft_driver(&lab.ssh_settings(), &["10.0.0.3"]);
@@ -139,7 +151,7 @@ async fn safe_2_command_without_a_quorum_changes_nothing() {
         assert_eq!(
             device.run(command, quorum_lost_after(checks)).await,
             Err(DeviceError::Cancelled),
-            "{checks} looks"
+            "quorum lost after {checks} checks"
         );
         assert_eq!(read_state(&mut device).await, before);
     }
@@ -161,7 +173,7 @@ fn run_on_gateway(lab: &Lab, command: DeviceCommand) -> Result<DeviceResponse, D
 fn local_block_lets_only_heartbeats_through() {
     let lab = Lab::new();
     let Ok(DeviceResponse::PathVerified(verified)) = run_on_gateway(&lab, DeviceCommand::VerifyPath) else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!(
         (verified.identity.0.as_str(), verified.reading),
@@ -186,22 +198,25 @@ fn local_block_lets_only_heartbeats_through() {
         let with_port = |host: &str, port: u16| format!("{host}:{port}");
         assert!(
             datagram_arrives(&lab.victim, &with_port(victim, 7411), &lab.gateway, &with_port(host, 7411)),
-            "{victim} is heard"
+            "traffic from {victim} on the exempt port must pass"
         );
         assert!(
             datagram_arrives(&lab.gateway, &with_port(host, 7411), &lab.victim, &with_port(victim, 7411)),
-            "{victim} hears"
+            "traffic to {victim} on the exempt port must pass"
         );
         assert!(
             datagram_is_blocked(&lab.victim, &with_port(victim, 7411), &lab.gateway, &with_port(host, 7412)),
-            "another port"
+            "traffic to another port must be blocked"
         );
         assert!(
             datagram_is_blocked(&lab.gateway, &with_port(host, 7412), &lab.victim, &with_port(victim, 7411)),
-            "from another port"
+            "traffic from another port must be blocked"
         );
     }
-    assert!(datagram_is_blocked(&lab.victim, "10.0.0.2:7411", &lab.remote, "10.1.0.2:7411"), "through");
+    assert!(
+        datagram_is_blocked(&lab.victim, "10.0.0.2:7411", &lab.remote, "10.1.0.2:7411"),
+        "forwarded traffic from the victim must be blocked"
+    );
 
     // SAFE-4: the table does not count as "off" if it has an additional exception, or if rules are missing.
     for change in [

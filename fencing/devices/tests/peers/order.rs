@@ -120,7 +120,7 @@ async fn command_is_retried_three_times_while_the_bmc_is_busy() {
     bmc.knob("refuse", "c0");
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(matches!(&failure, DeviceError::Refused { code } if code.contains("NodeBusy")), "{failure:?}");
-    assert_eq!(bmc.calls("set power 0"), 4, "once, and three times more");
+    assert_eq!(bmc.calls("set power 0"), 4, "expected one attempt and three retries");
 }
 
 #[tokio::test]
@@ -167,7 +167,7 @@ async fn slow_off_is_executed_once_and_does_not_undo_a_later_on() {
         Ok(DeviceResponse::Acknowledged)
     );
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
-    assert_eq!(bmc.calls("set power 0"), 1, "executed once");
+    assert_eq!(bmc.calls("set power 0"), 1, "the command must be executed only once");
     assert!(bmc.power_is_on());
 }
 
@@ -296,8 +296,8 @@ async fn delayed_duplicate_of_an_off_cannot_undo_a_later_on() {
 
     *hold_next.lock().unwrap() = true;
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(held.lock().unwrap().len(), 1, "the first copy is held");
-    assert_eq!(bmc.calls("set power 0"), 1, "the second went through");
+    assert_eq!(held.lock().unwrap().len(), 1, "the proxy should be holding the first transmission");
+    assert_eq!(bmc.calls("set power 0"), 1, "the retransmission should have reached the BMC");
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
 
     *release.lock().unwrap() = true;
@@ -307,7 +307,7 @@ async fn delayed_duplicate_of_an_off_cannot_undo_a_later_on() {
             Ok(DeviceResponse::Reading(DeviceReading::On))
         );
     }
-    assert!(held.lock().unwrap().is_empty(), "the first copy has arrived");
+    assert!(held.lock().unwrap().is_empty(), "the delayed transmission should have been delivered");
     assert_eq!(bmc.calls("set power 0"), 1);
     assert!(bmc.power_is_on());
 }
@@ -354,7 +354,7 @@ async fn safe_2_off_is_not_retransmitted_after_the_quorum_is_lost() {
     assert_eq!(
         run(&mut device, DeviceCommand::Read).await,
         Ok(DeviceResponse::Reading(DeviceReading::On)),
-        "reading is free"
+        "a reading needs no quorum"
     );
     assert_eq!(bmc.calls("set power 0"), 0);
     assert!(bmc.power_is_on());

@@ -81,7 +81,7 @@ fn access(address: SocketAddr, settings: &str) -> DeviceAccess {
 
 async fn check_path(access: &DeviceAccess) -> Result<DeviceReading, DeviceError> {
     let DeviceResponse::PathVerified(verified) = access.check_path(Duration::from_secs(4)).await? else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     Ok(verified.reading)
 }
@@ -116,7 +116,11 @@ async fn tasmota_is_identified_by_its_mac_address_and_switched() {
     let device = access.spawn(sender, None);
     let deadline = Instant::now() + Duration::from_secs(4);
     let expired = Warrant { send_deadline: Some(SendDeadline::new(0, || 1)), ..deadline.into() };
-    assert_eq!(device.run(DeviceCommand::Off, expired).await, Err(DeviceError::Cancelled), "SAFE-2");
+    assert_eq!(
+        device.run(DeviceCommand::Off, expired).await,
+        Err(DeviceError::Cancelled),
+        "SAFE-2: the command must not be sent with an expired warrant"
+    );
     assert_eq!(*off_count.lock().unwrap(), 0);
     assert_eq!(device.run(DeviceCommand::Off, deadline).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(device.run(DeviceCommand::Off, deadline).await, Ok(DeviceResponse::AlreadyInState));

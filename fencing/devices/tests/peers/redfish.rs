@@ -40,7 +40,7 @@ async fn emulator_switches_only_the_configured_system_over_tls() {
     let mut system_b = device(sushy.address, tls(), "basic", "secret", OTHER_UUID);
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut system_a, DeviceCommand::VerifyPath).await
     else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert_eq!(
         (verified.identity.0, verified.may_fence, verified.reading),
@@ -56,7 +56,7 @@ async fn emulator_switches_only_the_configured_system_over_tls() {
     assert_eq!(
         run(&mut system_b, DeviceCommand::Read).await,
         Ok(DeviceResponse::Reading(DeviceReading::On)),
-        "the other one stays on"
+        "the other system must stay on"
     );
     // The certificate must match the configured host name.
     let mut named = device(sushy.address, Some(sushy.tls("bmc-a.example")), "basic", "secret", UUID);
@@ -79,7 +79,7 @@ async fn emulator_switches_only_the_configured_system_over_tls() {
         device(sushy.address, tls(), "basic", "secret", "4c4c4544-0051-3510-8052-00000000000c");
     assert!(
         matches!(run(&mut unknown_uuid, DeviceCommand::On).await, Err(DeviceError::WrongIdentity { .. })),
-        "SAFE-4"
+        "SAFE-4: the power command must be refused"
     );
     // The emulator does not support sessions, so the driver falls back to basic authentication.
     let mut session = device(sushy.address, tls(), "session", "secret", UUID);
@@ -112,7 +112,7 @@ async fn commands_share_one_session_which_is_deleted_on_close() {
     }
     assert_eq!(service.counts(), (1, 1, 6));
     device.close(Instant::now() + DEADLINE).await;
-    assert!(service.state().tokens.is_empty(), "the session is deleted");
+    assert!(service.state().tokens.is_empty(), "the session must be deleted");
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn sensor_reader_uses_one_session_and_reads_only_its_own_system() {
             local_host: None,
         };
         let Some(Ok(RemoteBmc::Redfish(sensor_reader))) = sensors::open(device, &context) else {
-            panic!("no reader")
+            panic!("failed to open the sensor reader")
         };
         sensor_reader
     };
@@ -153,7 +153,7 @@ async fn sensor_reader_uses_one_session_and_reads_only_its_own_system() {
         Ok(DeviceResponse::Acknowledged)
     );
     own_reader.close(DEADLINE).await;
-    assert!(service.state().tokens.is_empty(), "the session is deleted");
+    assert!(service.state().tokens.is_empty(), "the session must be deleted");
     assert!(matches!(
         open_reader(OTHER_UUID).find_system_path(DEADLINE).await,
         Err(DeviceError::WrongIdentity { .. })
@@ -222,7 +222,7 @@ async fn safe_4_service_uuid_is_checked_for_each_session_and_each_path_check() {
     assert_eq!(
         count_requests(DeviceCommand::Read).await,
         5,
-        "the rejected one, two to log in, the system, the service"
+        "expected the rejected request, two for the login, and one each for the system and the service root"
     );
 }
 
@@ -266,7 +266,7 @@ async fn slow_login_is_reused_by_the_next_command_or_closed() {
             Err(DeviceError::NoAnswer { .. })
         ));
     }
-    assert_eq!(service.counts(), (0, 1, 0), "one login is under way, not two");
+    assert_eq!(service.counts(), (0, 1, 0), "only one login may be in progress");
     release.notify_one();
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(service.counts(), (1, 1, 1));
@@ -290,7 +290,7 @@ async fn connection_is_kept_when_a_reading_times_out() {
     service.state().reading_gate = None;
     release.notify_one();
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(service.counts(), (1, 1, 1), "one login, one connection");
+    assert_eq!(service.counts(), (1, 1, 1), "the login and the connection must be reused");
     // If the service has silently dropped the connection, the driver reconnects within the same command.
     service.set_quirk(Quirk::IgnoresReusedConnections);
     assert!(run(&mut device, DeviceCommand::Read).await.is_ok());
@@ -405,7 +405,7 @@ async fn common_deviations_from_the_standard_are_tolerated() {
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert!(verified.may_fence && verified.reading == DeviceReading::Off);
     service.set_quirk(Quirk::NullActions);
@@ -515,7 +515,7 @@ async fn service_without_a_usable_force_off_action_cannot_fence() {
     let mut device = session_driver(&service);
     service.set_quirk(Quirk::OnlyGraceful);
     let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
-        panic!("not proven")
+        panic!("the path check did not succeed")
     };
     assert!(!verified.may_fence);
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
@@ -526,7 +526,10 @@ async fn service_without_a_usable_force_off_action_cannot_fence() {
     service.set_quirk(Quirk::ActionOnOtherServer);
     assert!(matches!(run(&mut device, DeviceCommand::Off).await, Err(DeviceError::MalformedResponse { .. })));
     service.set_quirk(Quirk::ActionOfOtherSystem);
-    assert!(matches!(run(&mut device, DeviceCommand::Off).await, Err(DeviceError::Refused { .. })), "SAFE-4");
+    assert!(
+        matches!(run(&mut device, DeviceCommand::Off).await, Err(DeviceError::Refused { .. })),
+        "SAFE-4: the power command must be refused"
+    );
     assert!(service.state().power_commands.is_empty());
 }
 
@@ -575,7 +578,10 @@ async fn each_fault_produces_the_matching_error_by_the_deadline() {
     let mut wrong_password = device(service.address, None, "session", "hunter2", UUID);
     let failure = run(&mut wrong_password, DeviceCommand::Off).await.unwrap_err();
     assert_eq!(error_name(&failure), "login refused");
-    assert!(!format!("{failure} {failure:?}").contains("hunter2"), "SAFE-6");
+    assert!(
+        !format!("{failure} {failure:?}").contains("hunter2"),
+        "SAFE-6: the error must not contain the password"
+    );
 }
 
 #[tokio::test]

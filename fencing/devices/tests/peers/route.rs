@@ -23,7 +23,7 @@ async fn off_blocks_only_the_victim_and_on_unblocks_it() {
         let mut device = route_driver(&lab.ssh_settings(), &["10.0.0.2"]);
         let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await
         else {
-            panic!("not proven")
+            panic!("the path check did not succeed")
         };
         assert_eq!(verified.identity.0, "root@10.9.0.2:2222 for 10.0.0.2");
         assert_eq!((verified.may_fence, verified.reading), (true, DeviceReading::On));
@@ -37,14 +37,20 @@ async fn off_blocks_only_the_victim_and_on_unblocks_it() {
         assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
         assert_eq!(read_state(&mut device).await, DeviceReading::Off);
         assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
-        assert!(flows.iter_mut().all(TcpFlow::is_blocked), "not even one segment of an established flow");
+        assert!(flows.iter_mut().all(TcpFlow::is_blocked), "established connections must be blocked too");
         assert!(neighbour.arrives());
         for (victim, peer, victim_address, peer_address) in [
             (&lab.victim, &lab.gateway, "10.0.0.2:900", "10.0.0.1:900"),
             (&lab.victim, &lab.remote, "10.0.0.2:900", "10.1.0.2:900"),
         ] {
-            assert!(datagram_is_blocked(victim, victim_address, peer, peer_address), "in");
-            assert!(datagram_is_blocked(peer, peer_address, victim, victim_address), "out");
+            assert!(
+                datagram_is_blocked(victim, victim_address, peer, peer_address),
+                "traffic from the victim must be blocked"
+            );
+            assert!(
+                datagram_is_blocked(peer, peer_address, victim, victim_address),
+                "traffic to the victim must be blocked"
+            );
         }
 
         // A second driver blocks and unblocks the neighbour in the same table, without affecting the first.
@@ -78,7 +84,10 @@ async fn safe_4_without_reverse_path_filtering_off_is_refused_and_never_read() {
     lab.gateway.sh(
         "echo 0 >/proc/sys/net/ipv4/conf/all/rp_filter; echo 0 >/proc/sys/net/ipv4/conf/victim/rp_filter",
     );
-    assert!(datagram_arrives(&lab.victim, "10.0.0.2:900", &lab.gateway, "10.0.0.1:900"), "this is why");
+    assert!(
+        datagram_arrives(&lab.victim, "10.0.0.2:900", &lab.gateway, "10.0.0.1:900"),
+        "without rp_filter, the victim's traffic should bypass the block"
+    );
     assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
     for command in [DeviceCommand::VerifyPath, DeviceCommand::Off] {
         let failure = run(&mut device, command).await.unwrap_err();
@@ -147,7 +156,7 @@ async fn safe_4_earlier_rule_for_one_type_of_service_does_not_read_off() {
              ip rule add priority 10 lookup 7700"
         ));
         assert!(datagram_is_blocked(&lab.victim, "10.0.0.2:900", &lab.gateway, "10.0.0.1:900"));
-        assert!(tos_arrives(DELIVERY_TIMEOUT), "this is why");
+        assert!(tos_arrives(DELIVERY_TIMEOUT), "traffic with this type of service should bypass the block");
         assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
         let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
         assert!(
@@ -180,7 +189,7 @@ async fn safe_4_route_for_only_one_type_of_service_does_not_read_off() {
          ip route add unreachable 10.0.0.2/32; ip route add 10.0.0.2/32 dev victim tos 0x08",
     );
     assert!(datagram_is_blocked(&lab.victim, "10.0.0.2:900", &lab.gateway, "10.0.0.1:900"));
-    assert!(tos_arrives(DELIVERY_TIMEOUT), "this is why");
+    assert!(tos_arrives(DELIVERY_TIMEOUT), "traffic with this type of service should bypass the block");
     assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert!(!tos_arrives(BLOCKED_TIMEOUT));
@@ -202,7 +211,7 @@ async fn safe_2_command_without_a_quorum_changes_nothing() {
         assert_eq!(
             device.run(DeviceCommand::Off, quorum_lost_after(checks)).await,
             Err(DeviceError::Cancelled),
-            "{checks} looks"
+            "quorum lost after {checks} checks"
         );
         assert_eq!(read_state(&mut device).await, DeviceReading::On);
     }

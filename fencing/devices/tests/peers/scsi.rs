@@ -66,12 +66,12 @@ async fn only_registered_hosts_can_write_after_the_first_registration() {
     assert_eq!(
         read_state(&mut driver_for_a).await,
         DeviceReading::Unknown,
-        "without a reservation everybody may write"
+        "any host can write to a disk without a reservation"
     );
     assert!(b.can_write(0));
     register(&a, &units, incarnation(0, 1)).await;
-    assert!((0..4).all(|path| a.can_write(path)), "by each path to each logical unit");
-    assert!(!b.can_write(0), "b is not registered");
+    assert!((0..4).all(|path| a.can_write(path)), "a must be able to write on every path to every disk");
+    assert!(!b.can_write(0), "b must not be able to write without registering");
     register(&b, &units, incarnation(1, 1)).await;
     assert!(b.can_write(0) && b.can_write(1) && a.can_write(0));
     // Registering again is harmless.
@@ -225,7 +225,7 @@ async fn off_must_name_an_incarnation_of_the_target_host_and_never_the_sender() 
     assert_eq!(
         read_state(&mut driver_for_a).await,
         DeviceReading::On,
-        "the life that is there is not off by that"
+        "fencing another incarnation must not affect the current one"
     );
     let on_for_another_host = run(&mut driver_for_a, DeviceCommand::On, Some(incarnation(0, 1))).await;
     assert!(matches!(on_for_another_host, Err(DeviceError::Refused { .. })));
@@ -361,7 +361,7 @@ async fn lio_off_blocks_every_path_of_the_named_incarnation_only() {
         Ok(DeviceResponse::Acknowledged)
     );
     assert_eq!(read_state(&mut driver_for_a).await, DeviceReading::Off);
-    assert!((0..units.len() * 2).all(|path| !a.can_write(path)), "a writes no more, by any path");
+    assert!((0..units.len() * 2).all(|path| !a.can_write(path)), "a must not be able to write on any path");
     assert!(b.can_write(0));
     assert_eq!(
         run(&mut driver_for_a, DeviceCommand::Off, Some(incarnation(0, 1))).await,
@@ -378,7 +378,7 @@ async fn lio_off_blocks_every_path_of_the_named_incarnation_only() {
     assert_eq!(
         read_state(&mut driver_for_a).await,
         DeviceReading::On,
-        "a late order for an old life is no proof about the new one"
+        "a delayed fence of an earlier incarnation must not affect the new one"
     );
     assert!(a.can_write(0));
 }
@@ -404,7 +404,11 @@ async fn lio_host_does_not_read_off_while_one_path_has_a_key() {
         run(&mut driver_for_a, DeviceCommand::Off, Some(incarnation(0, 1))).await,
         Ok(DeviceResponse::Acknowledged)
     );
-    assert_eq!(read_state(&mut driver_for_a).await, DeviceReading::On, "the other path is open");
+    assert_eq!(
+        read_state(&mut driver_for_a).await,
+        DeviceReading::On,
+        "the host can still write on its other path"
+    );
     assert!(!a.can_write(0) && second_adapter.can_write(0));
     // When a rebooted host registers, it removes the keys of its earlier incarnations.
     register(&a, &units, incarnation(0, 2)).await;

@@ -154,7 +154,7 @@ async fn safe_2_command_that_arrives_after_its_deadline_is_not_executed() {
         Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + Duration::from_secs(3)).into() };
     let failure = delayed_device.run(DeviceCommand::Off, warrant).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
-    assert!(*proxy.held.borrow(), "the order was on its way");
+    assert!(*proxy.held.borrow(), "the proxy should be holding the command");
     proxy.held.send_replace(false);
     proxy.closed.wait_for(|closed| *closed).await.unwrap();
     assert_eq!(read_state(&mut device(&lab.ssh_settings())).await, DeviceReading::On);

@@ -40,7 +40,7 @@ fn wait_for_link_loss(port: &str) {
         let output =
             run_tool("snmpget", &["-v2c", "-c", "reader", "-Oqve", SNMPD_ADDRESS, &admin, &oper], "snmp");
         match output.split_whitespace().collect::<Vec<_>>()[..] {
-            ["1", "1"] => assert!(Instant::now() < deadline, "it keeps its link"),
+            ["1", "1"] => assert!(Instant::now() < deadline, "timed out waiting for the link to go down"),
             ["1", _] => return,
             _ => panic!("{output}"),
         }
@@ -59,7 +59,9 @@ async fn wait_for_reading(device: &mut SwitchDriver, wanted: DeviceReading) {
     loop {
         match run(device, DeviceCommand::Read).await {
             Ok(DeviceResponse::Reading(reading)) if reading == wanted => return,
-            Ok(DeviceResponse::Reading(_)) => assert!(Instant::now() < deadline, "it never reads {wanted:?}"),
+            Ok(DeviceResponse::Reading(_)) => {
+                assert!(Instant::now() < deadline, "timed out waiting for the reading {wanted:?}")
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -85,13 +87,13 @@ async fn port_is_disabled_and_enabled_with_each_kind_of_login() {
         let mut device = port_driver(SNMPD_ADDRESS, "sw1", "host-b", &login);
         wait_for_reading(&mut device, DeviceReading::On).await;
         assert_eq!(check_path(&mut device).await, ("host-b".to_owned(), true));
-        assert!(is_enabled("sw1"), "a proof changes nothing");
+        assert!(is_enabled("sw1"), "a path check must not change the port's state");
         assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
         assert!(!is_enabled("sw1"));
         wait_for_reading(&mut device, DeviceReading::Off).await;
         assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
         assert_eq!(check_path(&mut device).await, ("host-b".to_owned(), true));
-        assert!(!is_enabled("sw1"), "a proof changes nothing");
+        assert!(!is_enabled("sw1"), "a path check must not change the port's state");
         assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
         assert!(is_enabled("sw1"));
         wait_for_reading(&mut device, DeviceReading::On).await;
@@ -190,7 +192,7 @@ async fn nothing_is_switched_for_a_wrong_port_or_without_a_quorum() {
     let mut device = writable_driver(SNMPD_ADDRESS);
     for checks in [0, 1] {
         let response = device.run(DeviceCommand::Off, quorum_lost_after(checks)).await;
-        assert_eq!(response, Err(DeviceError::Cancelled), "{checks} looks");
+        assert_eq!(response, Err(DeviceError::Cancelled), "quorum lost after {checks} checks");
         assert!(is_enabled("sw1"));
     }
     assert_eq!(device.run(DeviceCommand::Off, quorum_lost_after(2)).await, Ok(DeviceResponse::Acknowledged));
@@ -330,15 +332,18 @@ async fn lost_command_is_resent_but_one_with_a_lost_response_is_not() {
     assert!(!is_enabled("sw1"));
     let off_requests: Vec<(Instant, Vec<u8>)> = set_requests.try_iter().collect();
     assert_eq!(off_requests.len(), 2);
-    assert_eq!(off_requests[0].1, off_requests[1].1, "a copy, not another order");
+    assert_eq!(
+        off_requests[0].1, off_requests[1].1,
+        "the retransmission must be identical to the first request"
+    );
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     assert!(is_enabled("sw1"));
     let on_requests: Vec<(Instant, Vec<u8>)> = set_requests.try_iter().collect();
-    assert_eq!(on_requests.len(), 1, "the port said that it was done");
+    assert_eq!(on_requests.len(), 1, "the acknowledged request must not be repeated");
     let waited = on_requests[0].0 - off_requests[1].0;
     assert!(
         waited > Duration::from_millis(1900),
-        "a copy of the off may be late: the on came after {waited:?}"
+        "the on command must wait for delayed duplicates of the off command, but was sent after {waited:?}"
     );
 }
 

@@ -183,7 +183,7 @@ async fn check_lost_off_response<D: FenceDriver>(
     // if its client disconnects, which leaves the VM paused. Later commands must succeed nevertheless.
     for command in [DeviceCommand::Off, DeviceCommand::On] {
         let response = run(&mut device(&relay.endpoint), command).await;
-        assert!(response.is_ok(), "{kind}, {command:?} after it: {response:?}");
+        assert!(response.is_ok(), "{kind}, {command:?} after the fault: {response:?}");
     }
 }
 

@@ -37,12 +37,12 @@ pub fn ipmi_dialogue(bytes: &[u8]) {
     let setup = bytes.read_u8();
     let commands: [u8; COMMAND_COUNT] = bytes.read_array();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
-    runtime.expect("no runtime").block_on(async {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.expect("no socket");
+    runtime.expect("failed to create the runtime").block_on(async {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.expect("failed to create the socket");
         let suite = if setup & 1 == 0 { CipherSuite::Suite3 } else { CipherSuite::Suite17 };
         let guid = if setup & 0xf0 == 0xf0 { [0xb2; 16] } else { GUID };
         let bmc = RefCell::new(ScriptedBmc::new(suite, guid, bytes));
-        let address = socket.local_addr().expect("no address");
+        let address = socket.local_addr().expect("failed to get the socket's address");
         let hex = hex::encode(GUID);
         let settings = format!(
             "address = \"{address}\"\nuser = \"{USER}\"\npassword = {{ file = \"/p\" }}\nguid = \"{hex}\"\ncipher_suite = {}",
@@ -50,7 +50,7 @@ pub fn ipmi_dialogue(bytes: &[u8]) {
         );
         let DeviceKind::Ipmi(settings) = configured("ipmi", &settings) else { unreachable!() };
         let config = IpmiConfig::new(settings, Secret::new(PASSWORD.to_vec()), None);
-        let mut driver = IpmiDriver::new(config.expect("a sound configuration"));
+        let mut driver = IpmiDriver::new(config.expect("the configuration should be valid"));
         tokio::select! {
             // A fixed polling order makes each run reproducible.
             biased;

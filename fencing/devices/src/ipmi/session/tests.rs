@@ -29,7 +29,10 @@ fn status_response(sequence: u32, number: u8, power_state: u8) -> Vec<u8> {
 #[tokio::test]
 async fn safe_7_replayed_and_reordered_responses_are_rejected() {
     let mut session = session().await;
-    assert!(session.unseal_response(&status_response(5, 1, 0)).is_ok(), "the first may have any number");
+    assert!(
+        session.unseal_response(&status_response(5, 1, 0)).is_ok(),
+        "the first response may have any sequence number"
+    );
     assert_eq!(session.unseal_response(&status_response(5, 1, 0)), Err(DiscardReason::Replayed));
     assert_eq!(session.unseal_response(&status_response(4, 1, 0)), Err(DiscardReason::Replayed));
     assert!(session.unseal_response(&status_response(6, 2, 1)).is_ok());
@@ -37,7 +40,7 @@ async fn safe_7_replayed_and_reordered_responses_are_rejected() {
     assert_eq!(
         session.unseal_response(&status_response(0, 3, 0)),
         Err(DiscardReason::Replayed),
-        "no wrapping round"
+        "the sequence number must not wrap around"
     );
 }
 
@@ -57,7 +60,7 @@ async fn a_request_number_is_not_reused_while_a_response_may_still_arrive() {
     session.finish_request(number, 2);
     assert!(
         matches!(session.allocate_request_number(), Err(SessionLostError::Gone)),
-        "too many are open: log in again"
+        "running out of request numbers must end the session"
     );
 }
 
@@ -79,7 +82,10 @@ async fn safe_2_a_power_command_is_neither_sent_nor_counted_after_the_deadline()
     assert_eq!((transmissions.in_flight, transmissions.remaining), (0, MAX_TRANSMISSIONS));
     let valid_warrant = Warrant::from(Instant::now() + Duration::from_secs(60));
     session.transmit_power_command(&command, 0, &valid_warrant, &mut transmissions).await.unwrap();
-    assert!(bmc.recv(&mut buffer).is_ok(), "loopback delivers within the send");
+    assert!(
+        bmc.recv(&mut buffer).is_ok(),
+        "the command should have arrived, because loopback delivery is synchronous"
+    );
     assert_eq!((transmissions.in_flight, transmissions.remaining), (1, MAX_TRANSMISSIONS - 1));
 }
 
@@ -92,5 +98,5 @@ async fn every_transmission_gets_a_new_sequence_number() {
         assert_eq!(rmcp::unseal(&keys(), 7, &datagram).unwrap().0, expected);
     }
     session.next_sequence = u32::MAX;
-    assert!(session.seal_request(&request, 0).is_none(), "never round again");
+    assert!(session.seal_request(&request, 0).is_none(), "the sequence number must not wrap around");
 }

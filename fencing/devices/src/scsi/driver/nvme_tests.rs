@@ -245,7 +245,7 @@ async fn a_fence_removes_the_key_and_a_new_incarnation_replaces_a_stale_one() {
     assert_eq!(run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await, ON);
     assert_eq!(run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await, ACKNOWLEDGED);
     assert_eq!(run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await, OFF);
-    assert_eq!(disk.state().holder, Some([0xb; 16]), "the reservation stands, by another holder");
+    assert_eq!(disk.state().holder, Some([0xb; 16]), "the reservation must pass to host b");
     assert_eq!(
         run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
         Ok(DeviceResponse::AlreadyInState)
@@ -261,7 +261,7 @@ async fn a_fence_removes_the_key_and_a_new_incarnation_replaces_a_stale_one() {
     assert_eq!(
         run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 2)).await,
         Ok(DeviceResponse::AlreadyInState),
-        "a late order"
+        "a delayed fence of an earlier incarnation must have no effect"
     );
     assert_eq!(run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 2)).await, ON);
 }
@@ -291,7 +291,7 @@ async fn a_host_cannot_register_with_the_identifier_of_another_host() {
     let order_count = disk.state().order_count;
     let error = run(&mut clone, DeviceCommand::On, incarnation(1, 1)).await.unwrap_err().to_string();
     assert!(error.contains("0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a is also used by another host"), "{error}");
-    assert_eq!(disk.state().order_count, order_count, "nothing was sent");
+    assert_eq!(disk.state().order_count, order_count, "no order may be sent");
     assert_eq!(
         disk.state().registered[&[0xa; 16]],
         ReservationKey::for_incarnation("edge", incarnation(0, 1))

@@ -324,7 +324,7 @@ async fn no_order_is_sent_on_a_path_whose_disk_was_not_identified() {
     assert_eq!(
         storage.state().orders,
         ["b2"],
-        "b1 was silent when it was asked for its name, and answers since"
+        "b1 missed the identity check, so it must not be used even though it has recovered"
     );
 }
 
@@ -398,7 +398,7 @@ async fn a_stale_key_reads_as_on_until_the_next_incarnation_removes_it() {
     assert_eq!(
         run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await,
         Ok(DeviceResponse::Reading(DeviceReading::On)),
-        "by a0"
+        "the stale key on path a0 still allows writes"
     );
     let mut driver = driver(&storage, "a", &LUNS[..1], 0, incarnation(0, 2));
     assert_eq!(

@@ -52,9 +52,15 @@ impl Namespace {
                       mkdir /run/sshd; ip link set lo up; echo up; exec cat";
         holder.args(["--net", "--mount", "sh", "-ec", script]);
         let holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut holder = ChildGuard(holder.expect("no unshare program: install util-linux"));
+        let mut holder = ChildGuard(holder.expect("cannot run unshare: install util-linux"));
         let mut up = [0; 3];
-        holder.0.stdout.as_mut().unwrap().read_exact(&mut up).expect("no namespace: run this as root");
+        holder
+            .0
+            .stdout
+            .as_mut()
+            .unwrap()
+            .read_exact(&mut up)
+            .expect("cannot create a namespace: run this as root");
         Self(holder)
     }
 
@@ -199,9 +205,9 @@ fn wait_until_listening(address: SocketAddr, server: &mut ChildGuard) {
     let deadline = Instant::now() + DEADLINE;
     while TcpStream::connect(address).is_err() {
         if let Some(status) = server.0.try_wait().unwrap() {
-            panic!("it ends with {status}; this test needs the package openssh-server, and root");
+            panic!("the server exited with {status}; this test needs root and the package openssh-server");
         }
-        assert!(Instant::now() < deadline, "nobody at {address}");
+        assert!(Instant::now() < deadline, "nothing is listening at {address}");
         std::thread::yield_now();
     }
 }
@@ -232,7 +238,8 @@ impl TcpFlow {
         let from: SocketAddr = from.parse().unwrap();
         let to: SocketAddr = to.parse().unwrap();
         let listener = server_namespace.run_inside(move || TcpListener::bind(to).unwrap());
-        let client = lab.victim.run_inside(move || connect(from, to).expect("a connection that flows"));
+        let client =
+            lab.victim.run_inside(move || connect(from, to).expect("the victim should be able to connect"));
         let (server, _) = listener.accept().unwrap();
         Self { client, server }
     }

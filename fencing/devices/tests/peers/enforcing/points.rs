@@ -69,7 +69,7 @@ pub fn start_tgtd_with_disk(lab: &Lab, disk: &Path) -> ChildGuard {
         .sh(&format!("{TGTADM} --op show --mode target >/dev/null 2>&1 || echo not yet"))
         .is_empty()
     {
-        assert!(Instant::now() < deadline, "no tgtd: install the package tgt");
+        assert!(Instant::now() < deadline, "tgtd did not start: install the package tgt");
     }
     lab.gateway.sh(&format!(
         "{TGTADM} --op new --mode target --tid 1 -T {TARGET_IQN}

@@ -132,12 +132,12 @@ pub async fn start_balancer() -> Balancer {
         .arg(dir.path().join("haproxy.cfg"))
         .stdin(Stdio::null())
         .stderr(Stdio::null());
-    let child = haproxy.spawn().expect("no haproxy: install the package haproxy");
+    let child = haproxy.spawn().expect("cannot run haproxy: install the package haproxy");
     let mut balancer = Balancer { child, dir, operator, clients, queue };
     let deadline = Instant::now() + DEADLINE;
     while UnixStream::connect(balancer.socket()).await.is_err() {
-        assert_eq!(balancer.child.try_wait().unwrap(), None, "it ends at once");
-        assert!(Instant::now() < deadline, "haproxy does not start");
+        assert_eq!(balancer.child.try_wait().unwrap(), None, "haproxy exited during startup");
+        assert!(Instant::now() < deadline, "haproxy did not start in time");
         tokio::task::yield_now().await;
     }
     balancer

@@ -42,9 +42,9 @@ pub async fn wait_for_socket(path: &Path, process: &mut ChildGuard, requirements
     let deadline = Instant::now() + DEADLINE;
     while UnixStream::connect(path).await.is_err() {
         if let Some(status) = process.0.try_wait().unwrap() {
-            panic!("it ends with {status}; this test needs {requirements}");
+            panic!("the process exited with {status}; this test needs {requirements}");
         }
-        assert!(Instant::now() < deadline, "no {}", path.display());
+        assert!(Instant::now() < deadline, "timed out waiting for the socket {}", path.display());
         tokio::task::yield_now().await;
     }
 }
@@ -74,7 +74,7 @@ pub async fn start_qemu_with(dir: &TempDir, options: &[&str]) -> (ChildGuard, Pa
         HYPHENATED_UUID,
     ]);
     let vm = vm.args(["-qmp", &qmp]).args(options).stdin(Stdio::null()).spawn();
-    let mut vm = ChildGuard(vm.expect("no qemu-system-x86_64: install the package qemu-system-x86"));
+    let mut vm = ChildGuard(vm.expect("cannot run qemu-system-x86_64: install the package qemu-system-x86"));
     wait_for_socket(&socket, &mut vm, "qemu-system-x86").await;
     (vm, socket)
 }
@@ -104,16 +104,17 @@ pub async fn start_libvirt(dir: &TempDir) -> (ChildGuard, ChildGuard, String) {
                   exec libvirtd --config \"$0/libvirtd.conf\" --pid-file \"$0/pid\"";
     let mut daemon = Command::new("unshare");
     daemon.args(["--mount", "sh", "-c", script, &path]).stdin(Stdio::null()).stderr(Stdio::null());
-    let mut daemon = ChildGuard(daemon.spawn().expect("no unshare program"));
+    let mut daemon = ChildGuard(daemon.spawn().expect("cannot run unshare"));
     wait_for_socket(&dir.path().join("libvirt-sock"), &mut daemon, "libvirt-daemon-system and root").await;
     let uri = format!("test+unix:///default?socket={path}/libvirt-sock");
     let mut client = Command::new("virsh");
     client.args(["-q", "-c", &uri]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut client = ChildGuard(client.spawn().expect("no virsh: install the package libvirt-clients"));
+    let mut client =
+        ChildGuard(client.spawn().expect("cannot run virsh: install the package libvirt-clients"));
     // Wait for the first output of `virsh`, which shows that it is connected. A domain that was defined
     // earlier would be forgotten.
     client.0.stdin.as_mut().unwrap().write_all(b"uri\n").unwrap();
-    client.0.stdout.as_mut().unwrap().read_exact(&mut [0]).expect("virsh keeps no connection");
+    client.0.stdout.as_mut().unwrap().read_exact(&mut [0]).expect("virsh failed to connect");
     (daemon, client, uri)
 }
 

@@ -403,7 +403,7 @@ impl Tgt {
         let tgt = Self { process, control, portal, folder };
         let started = Instant::now();
         while !tgt.admin(&["--op", "show", "--mode", "target"]) {
-            assert!(started.elapsed() < Duration::from_secs(120), "tgtd does not come up");
+            assert!(started.elapsed() < Duration::from_secs(120), "tgtd did not start in time");
             std::thread::yield_now();
         }
         assert!(tgt.admin(&["--op", "new", "--mode", "target", "--tid", "1", "-T", Self::IQN]));

@@ -32,7 +32,7 @@ pub async fn run_with_warrant(
     let deadline = warrant.deadline;
     match timeout_at(deadline + DEADLINE_SLACK, device.run(command, warrant)).await {
         Ok(response) if Instant::now() < deadline + BLOCKING_SLACK => response,
-        Ok(_) | Err(_) => panic!("{context}, {command:?}: past its deadline by {:?}", deadline.elapsed()),
+        Ok(_) | Err(_) => panic!("{context}, {command:?}: exceeded its deadline by {:?}", deadline.elapsed()),
     }
 }
 

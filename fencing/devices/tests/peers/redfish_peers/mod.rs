@@ -176,7 +176,7 @@ impl OutdatedTlsServer {
         let server = Self { address, process, folder };
         let started = Instant::now();
         while StdStream::connect(address).is_err() {
-            assert!(started.elapsed() < START_TIMEOUT, "openssl s_server does not listen");
+            assert!(started.elapsed() < START_TIMEOUT, "openssl s_server did not start in time");
         }
         server
     }

@@ -66,7 +66,7 @@ pub fn interface_index(port: &str) -> u32 {
 /// Moves the calling thread into a new network namespace, creates the two ports, and starts `snmpd`. Programs
 /// that the thread starts afterwards share the namespace.
 pub async fn start_switch() -> Snmpd {
-    unshare(CloneFlags::CLONE_NEWNET).expect("this test makes a network namespace: run it as root");
+    unshare(CloneFlags::CLONE_NEWNET).expect("this test creates a network namespace: run it as root");
     for line in
         ["link set lo up", "link add sw1 type veth peer name far1", "link set sw1 up", "link set far1 up"]
     {
@@ -97,7 +97,7 @@ pub async fn start_snmpd_with(extra_config: &str) -> Snmpd {
     let mut snmpd = Command::new("/usr/sbin/snmpd");
     snmpd.args(["-f", "-Ln", "-C", "-c"]).arg(&config).arg("-p").arg(dir.path().join("pid"));
     snmpd.env("MIBS", "").env("SNMP_PERSISTENT_DIR", dir.path()).stdin(Stdio::null()).stderr(Stdio::null());
-    let child = snmpd.spawn().expect("no snmpd: install the package snmpd");
+    let child = snmpd.spawn().expect("cannot run snmpd: install the package snmpd");
     let agent = Snmpd { child, _dir: dir };
     // Poll until `snmpd` responds. Before that, each attempt fails quickly because the port is closed.
     let deadline = Instant::now() + DEADLINE;
