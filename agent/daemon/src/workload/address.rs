@@ -1,7 +1,11 @@
-//! Addresses of workloads: added to an interface of the host that runs the workload, and announced to its network.
+//! The driver for parts that are virtual IPs: addresses that move between hosts together with their workload.
 //!
-//! Before the address is taken, the network is asked whether another machine has it. Afterwards it is announced again and again, since a
-//! switch or a client may miss the first packets (`holder`).
+//! A start first probes the network to make sure that no other machine uses the address. It then adds the
+//! address to an interface, and `holder` announces it repeatedly, because a switch or client may miss the
+//! first packets.
+//!
+//! The agent never removes a *foreign* address, which is one that this host has but that no agent has added.
+//! It may be the host's own address, entered in the configuration by mistake.
 
 mod holder;
 mod interfaces;
@@ -37,21 +41,22 @@ use packet_socket::PacketSocket;
 use problems::AddressProblems;
 use traffic::TrafficMonitor;
 
-/// How long another machine may take to say that it has the address.
+/// How long to wait for another machine to answer a probe for the address.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
-/// Somebody may just have added the address to another host. Within this time, that host has said so: it tells others at its next
-/// heartbeat.
-const WORD_WAIT: Duration = Duration::from_secs(1);
-/// How long it counts that no other machine has said so, in ms: the parts before the address start meanwhile.
-const ANSWER_COUNTS_MS: u64 = 1000;
+/// How long to wait for the next heartbeat of a cluster host that has answered a probe. If an administrator
+/// has just added the address to that host, the heartbeat says so.
+const HEARTBEAT_WAIT: Duration = Duration::from_secs(1);
+/// How long an unanswered probe remains valid. The probe runs while the earlier parts of the workload start.
+const PROBE_VALID_MS: u64 = 1000;
 
-/// The state that the run loop and the addresses of all workloads share.
+/// The state that the agent's main loop shares with the drivers of all virtual IPs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedAddressState {
     pub(crate) problems: AddressProblems,
     pub(crate) neighbours: Neighbours,
     pub(crate) traffic: TrafficMonitor,
-    /// Work on the network is announced, so the interface of an address may be away for any time.
+    /// Whether an operator has disarmed the cluster, as is done for network maintenance. The interface of an
+    /// address may then be down for any length of time.
     is_disarmed: Arc<AtomicBool>,
 }
 
@@ -61,28 +66,28 @@ impl SharedAddressState {
     }
 }
 
-pub(super) struct Address {
+pub(super) struct AddressDriver {
     host: Arc<SharedDriverState>,
     configured: part::Address,
     conflict_probe: Mutex<Option<AddressProbe>>,
     holder: Mutex<Option<AddressHolder>>,
 }
 
-/// The network is asked for the address, and may have answered.
+/// A probe that was started in the background, and may have finished.
 struct AddressProbe(JoinHandle<Result<UnclaimedAddress, String>>);
 
-/// Where the address belongs. No other machine had it when the network was asked.
+/// The result of a probe that no other machine has answered.
 struct UnclaimedAddress {
+    /// The interface to which the address should be added.
     interface: NetworkInterface,
     probed_at_ms: u64,
 }
 
 impl PartSettings for part::Address {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
-        let (host, configured) = (of.host.clone(), self.clone());
-        PartDriver::from(Address {
-            host,
-            configured,
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
+        PartDriver::from(AddressDriver {
+            host: context.host.clone(),
+            configured: self.clone(),
             conflict_probe: Mutex::default(),
             holder: Mutex::default(),
         })
@@ -90,32 +95,33 @@ impl PartSettings for part::Address {
 }
 
 #[async_trait]
-impl PartBackend for Address {
-    fn prepare(&self) {
-        let (configured, neighbours) =
-            (self.configured.clone(), self.host.options.addresses.neighbours.clone());
-        let answer = tokio::spawn(async move { free_place(&configured, &neighbours).await });
-        *lock(&self.conflict_probe) = Some(AddressProbe(answer));
+impl PartBackend for AddressDriver {
+    fn prepare_start(&self) {
+        let configured = self.configured.clone();
+        let neighbours = self.host.options.addresses.neighbours.clone();
+        let probe = tokio::spawn(async move { probe_address(&configured, &neighbours).await });
+        *lock(&self.conflict_probe) = Some(AddressProbe(probe));
     }
 
     async fn start(&self) -> Result<(), StartError> {
-        let (ip, prefix) = (self.configured.ip, self.configured.prefix_len);
-        let found = self.free_place().await.map_err(StartError::NotBegun)?;
-        if let Some(why) = self.foreign()? {
-            return Err(StartError::NotBegun(why));
+        let part::Address { ip, prefix_len, .. } = self.configured;
+        let interface = self.find_unclaimed_interface().await.map_err(StartError::NotBegun)?;
+        if let Some(reason) = self.foreign_reason()? {
+            return Err(StartError::NotBegun(reason));
         }
-        // SAFE-1: the host may have hung since it was told to start the workload, and another host may have the address by now.
+        // SAFE-1: this host may have been frozen since it got the order to start, and another host may have
+        // the address by now.
         if !self.host.options.quorum_deadline.is_valid() {
             return Err(StartError::NotBegun(format!(
                 "this host lost its quorum before it added the address {ip}"
             )));
         }
-        // Before the address is there: what the agent has not added, it never removes.
+        // The marker is written first, because the agent never removes an address that has no marker.
         AddressMarker::note_added(&self.host.options.run_dir, ip)?;
-        netlink::add_address(ip, prefix, found.index).map_err(|error| {
-            format!("cannot add the address {ip}/{prefix} to the interface {}: {error}", found.name)
+        netlink::add_address(ip, prefix_len, interface.index).map_err(|error| {
+            format!("cannot add the address {ip}/{prefix_len} to the interface {}: {error}", interface.name)
         })?;
-        self.hold(&found);
+        self.ensure_holder(&interface);
         Ok(())
     }
 
@@ -128,210 +134,219 @@ impl PartBackend for Address {
     }
 
     async fn status(&self) -> ObservedState {
-        let observed = self.look();
-        self.tell_place();
-        observed
+        let state = self.read_state();
+        self.publish_local_state();
+        state
     }
 
-    /// An address that the agent has not added does not belong to the workload, and the host may join the cluster. Others see it in the
-    /// network, and do not take it.
+    /// A foreign address does not belong to the workload, so it must not keep this host from joining the
+    /// cluster. Other hosts detect it by their probes, and do not add it themselves.
     async fn state_after_kill(&self) -> ObservedState {
-        if matches!(self.foreign(), Ok(Some(_))) { ObservedState::Stopped } else { self.status().await }
+        if matches!(self.foreign_reason(), Ok(Some(_))) { ObservedState::Stopped } else { self.status().await }
     }
 
     async fn autostart(&self) -> Autostart {
-        // Asked also on hosts that never run the workload: they may have its address, too.
-        self.tell_place();
+        // This method also runs on hosts that never run the workload, and those may have its address too.
+        self.publish_local_state();
         self.host.options.addresses.traffic.start_periodic_tests();
-        // Whether something else adds the address cannot be found out here. The probe on the network finds it.
+        // There is no way to tell here whether a network manager would add the address. The probe before a
+        // start detects that case.
         Autostart::Off
     }
 
-    /// A carrier may be back in the next moment.
+    /// A missing interface rules this host out. A missing carrier is only a doubt, because it may return at
+    /// any moment.
     fn can_start(&self) -> CanStart {
-        match (
-            interfaces::candidate_interfaces(&self.configured),
-            interfaces::choose_interface(&self.configured),
-        ) {
-            (Err(why), _) => CanStart::No(why),
-            (Ok(_), Err(why)) => CanStart::Doubtful(why),
-            (Ok(_), Ok(_)) => CanStart::Yes,
+        if let Err(reason) = interfaces::candidate_interfaces(&self.configured) {
+            return CanStart::No(reason);
+        }
+        match interfaces::choose_interface(&self.configured) {
+            Ok(_) => CanStart::Yes,
+            Err(reason) => CanStart::Doubtful(reason),
         }
     }
 }
 
-impl Address {
-    fn look(&self) -> ObservedState {
-        match self.foreign() {
+impl AddressDriver {
+    fn read_state(&self) -> ObservedState {
+        match self.foreign_reason() {
             Ok(None) => {}
-            Ok(Some(why)) | Err(why) => return ObservedState::Unknown { reason: why },
+            Ok(Some(reason)) | Err(reason) => return ObservedState::Unknown { reason },
         }
         match interfaces::find_by_address(self.configured.ip) {
-            Ok(Some(found)) => {
-                // The agent that added the address may have been restarted since.
-                self.hold(&found);
-                self.host.options.addresses.problems.set_interface(self.configured.ip, &found);
+            Ok(Some(interface)) => {
+                // The agent may have restarted since it added the address, in which case there is no holder
+                // yet.
+                self.ensure_holder(&interface);
+                self.host.options.addresses.problems.set_interface(self.configured.ip, &interface);
                 ObservedState::Running
             }
             Ok(None) => {
                 let mut holder = lock(&self.holder);
-                // Another program has removed it, and it is about to be back.
+                // Another program has removed the address, and the holder is about to add it again.
                 if holder.as_ref().is_some_and(|holder| !holder.has_ended()) {
                     return ObservedState::Running;
                 }
                 holder.take();
                 ObservedState::Stopped
             }
-            Err(why) => ObservedState::Unknown { reason: why },
+            Err(reason) => ObservedState::Unknown { reason },
         }
     }
 
-    /// Others learn by which MAC addresses this host shows in the network, and whether it has the address for another reason.
-    fn tell_place(&self) {
-        let (ip, is_held) = (self.configured.ip, lock(&self.holder).is_some());
-        let held = interfaces::find_by_address(ip).ok().flatten();
-        let is_there = held.is_some();
-        let places =
-            interfaces::candidate_interfaces(&self.configured).unwrap_or_default().into_iter().chain(held);
-        let macs = places.filter_map(|place| Some(place.hardware?.mac)).collect();
-        self.host
-            .options
-            .addresses
-            .neighbours
-            .set_local(ip, LocalAddressState { macs, is_present: is_there, is_held_for_workload: is_held });
+    /// Records, for the next heartbeat, this host's MAC addresses in the network of the virtual IP, and
+    /// whether the host has the address without running the workload.
+    fn publish_local_state(&self) {
+        let ip = self.configured.ip;
+        let is_held_for_workload = lock(&self.holder).is_some();
+        let current_interface = interfaces::find_by_address(ip).ok().flatten();
+        let is_present = current_interface.is_some();
+        let candidates = interfaces::candidate_interfaces(&self.configured).unwrap_or_default();
+        let macs = candidates.into_iter().chain(current_interface).filter_map(|interface| Some(interface.hardware?.mac)).collect();
+        let state = LocalAddressState { macs, is_present, is_held_for_workload };
+        self.host.options.addresses.neighbours.set_local(ip, state);
     }
 
-    /// As [`free_place`], which may have been asked already.
-    async fn free_place(&self) -> Result<NetworkInterface, String> {
-        let asked = lock(&self.conflict_probe).take();
-        if let Some(AddressProbe(answer)) = asked
-            && let Ok(Ok(UnclaimedAddress { interface: place, probed_at_ms: asked_ms })) = answer.await
-            // This host may have hung since.
-            && boottime_ms().saturating_sub(asked_ms) <= ANSWER_COUNTS_MS
+    /// Returns the interface for the address if no other machine uses it. Reuses the result of the background
+    /// probe if that is recent.
+    async fn find_unclaimed_interface(&self) -> Result<NetworkInterface, String> {
+        let background_probe = lock(&self.conflict_probe).take();
+        if let Some(AddressProbe(probe)) = background_probe
+            && let Ok(Ok(UnclaimedAddress { interface, probed_at_ms })) = probe.await
+            // This host may have been frozen since the probe.
+            && boottime_ms().saturating_sub(probed_at_ms) <= PROBE_VALID_MS
         {
-            return Ok(place);
+            return Ok(interface);
         }
-        let free = free_place(&self.configured, &self.host.options.addresses.neighbours).await?;
-        Ok(free.interface)
+        let unclaimed = probe_address(&self.configured, &self.host.options.addresses.neighbours).await?;
+        Ok(unclaimed.interface)
     }
 
     async fn remove(&self) -> Result<(), String> {
-        // Before anything else: it must not add the address again.
+        // The holder is dropped first, so that it cannot add the address again.
         lock(&self.holder).take();
-        if self.foreign()?.is_some() {
+        if self.foreign_reason()?.is_some() {
             return Ok(());
         }
-        while let Some(found) = interfaces::find_by_address(self.configured.ip)? {
-            let _ = interfaces::enable_promote_secondaries(&found);
-            netlink::remove_address(self.configured.ip, found.prefix_len, found.index).map_err(|error| {
+        while let Some(interface) = interfaces::find_by_address(self.configured.ip)? {
+            let _ = interfaces::enable_promote_secondaries(&interface);
+            netlink::remove_address(self.configured.ip, interface.prefix_len, interface.index).map_err(|error| {
                 format!(
                     "cannot remove the address {} from the interface {}: {error}",
-                    self.configured.ip, found.name
+                    self.configured.ip, interface.name
                 )
             })?;
         }
-        self.tell_place();
+        self.publish_local_state();
         Ok(())
     }
 
-    fn foreign(&self) -> Result<Option<String>, String> {
+    fn foreign_reason(&self) -> Result<Option<String>, String> {
         foreign_address_reason(&self.configured, &self.host.options.run_dir)
     }
 
-    /// Announces the address for as long as this host has it.
-    fn hold(&self, at: &NetworkInterface) {
+    /// Starts the task that announces the address, unless it is already running.
+    fn ensure_holder(&self, interface: &NetworkInterface) {
         let mut holder = lock(&self.holder);
         if holder.as_ref().is_none_or(AddressHolder::has_ended) {
             *holder =
-                Some(AddressHolder::new(self.configured.clone(), self.host.options.clone(), at.clone()));
+                Some(AddressHolder::new(self.configured.clone(), self.host.options.clone(), interface.clone()));
         }
     }
 }
 
-/// Where the address belongs, if no other machine says within [`PROBE_TIMEOUT`] that it has it.
-async fn free_place(address: &part::Address, neighbours: &Neighbours) -> Result<UnclaimedAddress, String> {
+/// Chooses the interface for the address, and fails if another machine answers a probe for it within
+/// [`PROBE_TIMEOUT`].
+async fn probe_address(address: &part::Address, neighbours: &Neighbours) -> Result<UnclaimedAddress, String> {
     let ip = address.ip;
-    let found = interfaces::choose_interface(address)?;
-    let mut asked_ms = boottime_ms();
-    let asked = async {
-        let Some(wire) = open_packet_socket(&found, ip, neighbours.macs_of_off_hosts())? else {
+    let interface = interfaces::choose_interface(address)?;
+    let mut probed_at_ms = boottime_ms();
+    let find_holder = async {
+        let Some(socket) = open_packet_socket(&interface, ip, neighbours.macs_of_off_hosts())? else {
             return Ok(None);
         };
-        let holder = wire.find_other_holder(PROBE_TIMEOUT).await?;
-        let Some(_) =
-            holder.as_ref().filter(|holder| neighbours.macs_of_hosts_without_ip(ip).contains(holder))
-        else {
+        let holder = socket.find_other_holder(PROBE_TIMEOUT).await?;
+        let is_unconfirmed_cluster_host =
+            holder.as_ref().is_some_and(|mac| neighbours.macs_of_hosts_without_ip(ip).contains(mac));
+        if !is_unconfirmed_cluster_host {
             return Ok(holder);
-        };
-        tokio::time::sleep(WORD_WAIT).await;
-        asked_ms = boottime_ms();
-        let Some(wire) = open_packet_socket(&found, ip, neighbours.macs_of_hosts_without_ip(ip))? else {
+        }
+        // The answer names a cluster host that has not reported having the address, so a switch may have
+        // answered from its cache. Wait for that host's next heartbeat, and probe again.
+        tokio::time::sleep(HEARTBEAT_WAIT).await;
+        probed_at_ms = boottime_ms();
+        let Some(socket) = open_packet_socket(&interface, ip, neighbours.macs_of_hosts_without_ip(ip))? else {
             return Ok(None);
         };
-        wire.find_other_holder(PROBE_TIMEOUT).await
+        socket.find_other_holder(PROBE_TIMEOUT).await
     };
-    match asked.await {
-        Ok(None) => Ok(UnclaimedAddress { interface: found, probed_at_ms: asked_ms }),
+    match find_holder.await {
+        Ok(None) => Ok(UnclaimedAddress { interface, probed_at_ms }),
         Ok(Some(mac)) => Err(format!(
             "{}, already uses the address {ip}. Remove the address from that machine",
             neighbours.describe_mac(&mac)
         )),
         Err(error) => Err(format!(
             "cannot ask on {} whether another machine uses the address {ip}: {error}",
-            found.name
+            interface.name
         )),
     }
 }
 
-/// Adds what only this host knows of its own addresses.
+/// Adds to `status` how long this host has had each virtual IP, and when it last announced it.
 pub(crate) fn add_address_status(status: &mut Status, run_dir: &Path) {
     let now_ms = boottime_ms();
     for address in status.workloads.iter_mut().flat_map(|workload| &mut workload.addresses) {
-        // An interface that cannot be read has nothing to tell.
-        let is_here = interfaces::find_by_address(address.ip).is_ok_and(|found| found.is_some());
-        if let Some(mark) = AddressMarker::read(run_dir, address.ip).filter(|_| is_here) {
-            address.held_for_ms = Some(now_ms.saturating_sub(mark.added_at_ms));
-            address.announced_ago_ms = mark.last_announced_at_ms.map(|at| now_ms.saturating_sub(at));
+        // If the interfaces cannot be read, the times are left out.
+        let is_present = interfaces::find_by_address(address.ip).is_ok_and(|interface| interface.is_some());
+        if is_present && let Some(marker) = AddressMarker::read(run_dir, address.ip) {
+            address.held_for_ms = Some(now_ms.saturating_sub(marker.added_at_ms));
+            address.announced_ago_ms = marker.last_announced_at_ms.map(|time_ms| now_ms.saturating_sub(time_ms));
         }
     }
 }
 
-/// Why clients may not reach the address on its interface.
+/// Returns a warning if the address lies outside the networks of its interface, where clients may not reach
+/// it.
 pub fn wrong_interface_reason(address: &part::Address) -> Option<String> {
-    let found = interfaces::choose_interface(address).ok()?;
-    let networks = interfaces::describe_network_mismatch(address, &found)?;
+    let interface = interfaces::choose_interface(address).ok()?;
+    let networks = interfaces::describe_network_mismatch(address, &interface)?;
     Some(format!(
         "has the address {}/{}, which is outside the network of its interface {} ({networks}). If this is wrong, correct the address or \
          `interface` in cluster.toml",
-        address.ip, address.prefix_len, found.name
+        address.ip, address.prefix_len, interface.name
     ))
 }
 
-/// Why the agent must leave the address alone: this host has it, and no agent has added it. It may be the host's own.
+/// Returns an explanation if the address is foreign, which means that this host has it although no agent has
+/// added it. The agent must not touch such an address, because it may be the host's own.
 pub fn foreign_address_reason(address: &part::Address, run_dir: &Path) -> Result<Option<String>, String> {
     let ip = address.ip;
-    let found = interfaces::find_by_address(ip)?.filter(|_| AddressMarker::read(run_dir, ip).is_none());
-    Ok(found.map(|found| {
-        format!(
-            "this host already has the address {ip}, and the agent did not add it. If it is the host's own address, write another one into \
-             cluster.toml. Otherwise, run `ip address delete {ip}/{} dev {}`",
-            found.prefix_len, found.name
-        )
-    }))
+    let Some(interface) = interfaces::find_by_address(ip)? else { return Ok(None) };
+    if AddressMarker::read(run_dir, ip).is_some() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "this host already has the address {ip}, and the agent did not add it. If it is the host's own address, write another one into \
+         cluster.toml. Otherwise, run `ip address delete {ip}/{} dev {}`",
+        interface.prefix_len, interface.name
+    )))
 }
 
-/// `None`: the interface has no MAC addresses, so nobody is asked or told.
-/// Opens the network of an interface. Answers about the `others` do not count.
+/// Opens a socket for probing and announcing `ip` on an interface. Answers that name one of the
+/// `ignored_macs` are disregarded. Returns `None` if the link has no MAC addresses, and thus needs neither
+/// probes nor announcements.
 fn open_packet_socket(
-    at: &NetworkInterface,
+    interface: &NetworkInterface,
     ip: IpAddr,
-    others: Vec<MacAddress>,
+    ignored_macs: Vec<MacAddress>,
 ) -> std::io::Result<Option<PacketSocket>> {
-    let Some(hardware) = at.hardware.clone() else { return Ok(None) };
-    // Two interfaces of this host may be on one network, where each answers for all of its addresses.
-    let own = netlink::list_links()?.into_iter().map(|link| link.mac);
-    let others = own.chain(others).collect();
-    PacketSocket::open(at.index, hardware, others, ip).map(Some)
+    let Some(hardware) = interface.hardware.clone() else { return Ok(None) };
+    // This host's own answers are ignored too. If two of its interfaces are on one network, each answers for
+    // the addresses of both.
+    let local_macs = netlink::list_links()?.into_iter().map(|link| link.mac);
+    let ignored_macs = local_macs.chain(ignored_macs).collect();
+    PacketSocket::open(interface.index, hardware, ignored_macs, ip).map(Some)
 }
 
 #[cfg(test)]

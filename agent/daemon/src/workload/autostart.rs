@@ -1,5 +1,8 @@
-//! SAFE-9: whether this host would start a workload by itself, for example at boot. The host then refuses that workload, which could
-//! otherwise run on two hosts at the same time.
+//! Checks whether this host would start a workload without the agent, for example because its unit is enabled
+//! at boot. This is called *autostart*.
+//!
+//! SAFE-9: a host with autostart refuses to run that workload, because after a reboot the workload could
+//! otherwise run on two hosts at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,40 +32,40 @@ pub enum Autostart {
     },
     /// Nothing can start the workload on this host, not even the agent.
     StartBlocked {
-        /// The setting that bars it, and how to change it.
+        /// The setting that prevents the start, and how to change it.
         reason: String,
     },
     /// The setting cannot be read.
     Unknown {
-        /// The reason.
+        /// Why the setting cannot be read.
         reason: String,
     },
 }
 
-/// A workload cannot be used on this host as configured.
+/// A reason why a workload cannot be used on this host as configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum AutostartObstacle {
     /// The host must not start the workload, for this reason.
     MustNotStart(String),
-    /// An alarm: the workload may run on this host, but is not installed there.
+    /// The workload is allowed on this host, but is not installed. The string is the text of the alarm.
     NotInstalled(String),
 }
 
-/// The obstacle that the autostart setting of a workload causes.
-pub(crate) fn obstacle(name: &str, may_run_here: bool, autostart: &Autostart) -> Option<AutostartObstacle> {
+/// Returns the obstacle, if any, that results from the autostart setting of the workload `name`.
+pub(crate) fn autostart_obstacle(name: &str, may_run_here: bool, autostart: &Autostart) -> Option<AutostartObstacle> {
     match autostart {
         Autostart::Off | Autostart::StartBlocked { .. } => None,
-        // SAFE-9: a guarded workload starts through the agent alone, also on hosts where it may not run.
-        Autostart::On { description: what } => {
-            Some(AutostartObstacle::MustNotStart(format!("workload {name} would start by itself: {what}")))
+        // SAFE-9: only the agent may start a workload. This also applies to hosts on which the workload is
+        // not allowed to run.
+        Autostart::On { description } => {
+            Some(AutostartObstacle::MustNotStart(format!("workload {name} would start by itself: {description}")))
         }
-        Autostart::NotInstalled { missing: what } => may_run_here.then(|| {
-            AutostartObstacle::NotInstalled(format!(
-                "workload {name} cannot run here: {what} does not exist on this host. Install or create it, or remove this host from the workload's `hosts`"
-            ))
-        }),
-        Autostart::Unknown { reason: why } => Some(AutostartObstacle::MustNotStart(format!(
-            "cannot determine whether workload {name} starts by itself at boot: {why}"
+        Autostart::NotInstalled { .. } if !may_run_here => None,
+        Autostart::NotInstalled { missing } => Some(AutostartObstacle::NotInstalled(format!(
+            "workload {name} cannot run here: {missing} does not exist on this host. Install or create it, or remove this host from the workload's `hosts`"
+        ))),
+        Autostart::Unknown { reason } => Some(AutostartObstacle::MustNotStart(format!(
+            "cannot determine whether workload {name} starts by itself at boot: {reason}"
         ))),
     }
 }
@@ -70,92 +73,97 @@ pub(crate) fn obstacle(name: &str, may_run_here: bool, autostart: &Autostart) ->
 /// The autostart settings of all workloads, as far as they are known.
 #[derive(Default)]
 pub(super) struct AutostartSettings {
-    known: BTreeMap<WorkloadId, Option<AutostartObstacle>>,
-    /// The workloads whose settings were to be read while another task was under way with them.
+    /// Has an entry for each workload whose setting has been read. `None` means that there is no obstacle.
+    obstacles: BTreeMap<WorkloadId, Option<AutostartObstacle>>,
+    /// The workloads that were busy with another task when their settings were due to be read.
     postponed: BTreeSet<WorkloadId>,
-    /// The workloads that may start by themselves, with the reason that the engine has.
-    reported_unfit: BTreeMap<WorkloadId, String>,
-    reported_absent: Vec<String>,
+    /// The workloads that may start by themselves, each with the reason that was reported to the engine.
+    reported_reasons: BTreeMap<WorkloadId, String>,
+    /// The alarms about missing workloads that were reported last.
+    reported_alarms: Vec<String>,
 }
 
 impl AutostartSettings {
-    /// Drops the workloads that are no longer configured. Of the others, the earlier settings count until they are read again.
+    /// Forgets the workloads that are no longer configured. The others keep their settings until these are
+    /// read again.
     pub(super) fn reload(&mut self, cluster: &Cluster) {
-        self.known.retain(|id, _| cluster.workload(*id).is_some());
-        self.reported_unfit.retain(|id, _| cluster.workload(*id).is_some());
+        self.obstacles.retain(|id, _| cluster.workload(*id).is_some());
+        self.reported_reasons.retain(|id, _| cluster.workload(*id).is_some());
     }
 
-    /// Whether the host may start this workload by itself. A setting that has not been read yet counts, too.
+    /// Whether the host may start this workload by itself. This is assumed until the setting has been read.
     pub(super) fn may_autostart(&self, id: WorkloadId) -> bool {
-        self.reported_unfit.contains_key(&id) || !self.known.contains_key(&id)
+        self.reported_reasons.contains_key(&id) || !self.obstacles.contains_key(&id)
     }
 
-    /// The question was interrupted, so it must be asked again.
+    /// Marks the setting as unknown after a read was interrupted, so that it is read again.
     pub(super) fn note_read_interrupted(&mut self, id: WorkloadId) {
-        self.known.remove(&id);
+        self.obstacles.remove(&id);
     }
 
-    /// Another task is under way with the workload, so its setting is read afterwards.
+    /// Schedules a read for when the workload's current task has finished.
     pub(super) fn postpone_read(&mut self, id: WorkloadId) {
         self.postponed.insert(id);
     }
 
-    /// Whether to read the setting now instead of in the next round. If the workload `has_stopped`, then whatever could start it, such as a
-    /// socket, may have ended as well.
+    /// Whether to read the setting now instead of in the next round. If the workload `has_stopped`, a unit
+    /// that could start it, such as a socket, may have stopped too.
     pub(super) fn is_outdated(&self, id: WorkloadId, has_stopped: bool) -> bool {
-        match self.known.get(&id) {
-            _ if self.postponed.contains(&id) => true,
-            None => true,
-            Some(Some(AutostartObstacle::MustNotStart(_))) => has_stopped,
-            Some(Some(AutostartObstacle::NotInstalled(_)) | None) => false,
+        if self.postponed.contains(&id) {
+            return true;
         }
+        let Some(obstacle) = self.obstacles.get(&id) else { return true };
+        has_stopped && matches!(obstacle, Some(AutostartObstacle::MustNotStart(_)))
     }
 
     pub(super) fn are_all_known(&self, cluster: &Cluster) -> bool {
-        cluster.workloads.iter().all(|workload| self.known.contains_key(&workload.id))
+        cluster.workloads.iter().all(|workload| self.obstacles.contains_key(&workload.id))
     }
 
-    /// Takes the setting of one workload, and reports what has changed.
+    /// Stores the setting of one workload, and reports what has changed.
     pub(super) fn update(
         &mut self,
         cluster: &Cluster,
         me: HostId,
         id: WorkloadId,
-        found: &Autostart,
+        autostart: &Autostart,
     ) -> Vec<ExecutorReport> {
         self.postponed.remove(&id);
         let Some(workload) = cluster.workload(id) else { return Vec::new() };
-        let obstacle = obstacle(&workload.name, workload.hosts.contains(&me), found);
+        let obstacle = autostart_obstacle(&workload.name, workload.hosts.contains(&me), autostart);
         let reason = match &obstacle {
             Some(AutostartObstacle::MustNotStart(reason)) => Some(reason.clone()),
             Some(AutostartObstacle::NotInstalled(_)) | None => None,
         };
-        self.known.insert(id, obstacle);
+        self.obstacles.insert(id, obstacle);
         let mut reports = Vec::new();
-        if self.reported_unfit.get(&id) != reason.as_ref() {
-            self.reported_unfit.remove(&id);
-            self.reported_unfit.extend(reason.clone().map(|reason| (id, reason)));
+        if self.reported_reasons.get(&id) != reason.as_ref() {
+            match &reason {
+                Some(reason) => self.reported_reasons.insert(id, reason.clone()),
+                None => self.reported_reasons.remove(&id),
+            };
             reports.push(ExecutorReport::Workload(id, WorkloadReport::AutostartReason(reason)));
         }
-        let absent = self.absent();
-        if self.are_all_known(cluster) && self.reported_absent != absent {
-            reports.push(ExecutorReport::NotInstalledAlarms(absent.clone()));
-            self.reported_absent = absent;
+        let alarms = self.not_installed_alarms();
+        if self.are_all_known(cluster) && self.reported_alarms != alarms {
+            reports.push(ExecutorReport::NotInstalledAlarms(alarms.clone()));
+            self.reported_alarms = alarms;
         }
         reports
     }
 
     /// The alarms about workloads that are not installed.
-    fn absent(&self) -> Vec<String> {
+    fn not_installed_alarms(&self) -> Vec<String> {
         let alarm = |obstacle: &AutostartObstacle| match obstacle {
             AutostartObstacle::NotInstalled(alarm) => Some(alarm.clone()),
             AutostartObstacle::MustNotStart(_) => None,
         };
-        self.known.values().flatten().filter_map(alarm).collect()
+        self.obstacles.values().flatten().filter_map(alarm).collect()
     }
 }
 
-/// Whether the boot may still start workloads. A systemd that does not answer may be booting.
+/// Whether the host may still be booting, and could therefore still start workloads. This is assumed if
+/// systemd does not answer.
 pub(super) async fn may_be_booting(host: &SharedDriverState) -> bool {
     if !matches!(host.process_tracking, ProcessTracking::SystemdUnits) {
         return false;
@@ -164,40 +172,42 @@ pub(super) async fn may_be_booting(host: &SharedDriverState) -> bool {
     host.run_on_bus(STATUS_TIMEOUT, work).await.unwrap_or(true)
 }
 
-/// What the agent of a host reads about one workload.
+/// The results of the checks that a host runs on one workload.
 #[derive(Clone, Debug)]
 pub struct WorkloadReadiness {
-    /// Its name.
+    /// The name of the workload.
     pub workload: String,
-    /// Why the host must not start it (SAFE-9).
+    /// Why the host must not start the workload: it has autostart, or that cannot be ruled out (SAFE-9).
     pub must_not_start_reason: Option<String>,
-    /// Whether a unit, a program or a container of it does not exist, although no part mounts a file system before it.
+    /// Whether one of the workload's units, programs or containers is missing, and no earlier part could
+    /// mount it.
     pub is_not_installed: bool,
-    /// Whether the host could start it. `Yes` if the host is not one of its `hosts`.
+    /// Whether the host could start the workload. This is `Yes` if the host is not among the workload's
+    /// `hosts`.
     pub can_start: CanStart,
 }
 
-/// Takes the readings that the agent of this host would take with this configuration.
+/// Runs the checks that the agent of this host would run with this configuration.
 pub async fn read_readiness(
     cluster: &Cluster,
     me: HostId,
     options: WorkloadOptions,
 ) -> Vec<WorkloadReadiness> {
-    let (cluster, host) =
-        (Arc::new(cluster.clone()).with_parts_at_site_of(me), Arc::new(SharedDriverState::new(options)));
+    let cluster = Arc::new(cluster.clone()).with_parts_at_site_of(me);
+    let host = Arc::new(SharedDriverState::new(options));
     let mut readings = Vec::new();
     for workload in &cluster.workloads {
         let (autostart, can_start) =
             WorkloadParts::new(&WorkloadSpec::from(workload), &host).readiness(&cluster, workload.id).await;
-        let (unfit, is_absent) = match obstacle(&workload.name, workload.hosts.contains(&me), &autostart) {
-            Some(AutostartObstacle::MustNotStart(why)) => (Some(why), false),
+        let (must_not_start_reason, is_not_installed) = match autostart_obstacle(&workload.name, workload.hosts.contains(&me), &autostart) {
+            Some(AutostartObstacle::MustNotStart(reason)) => (Some(reason), false),
             Some(AutostartObstacle::NotInstalled(_)) => (None, true),
             None => (None, false),
         };
         readings.push(WorkloadReadiness {
             workload: workload.name.clone(),
-            must_not_start_reason: unfit,
-            is_not_installed: is_absent,
+            must_not_start_reason,
+            is_not_installed,
             can_start: can_start.for_workload(workload, me),
         });
     }

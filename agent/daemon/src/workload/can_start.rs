@@ -1,6 +1,9 @@
-//! Whether this host could start a workload now. The agent reads that regularly, and commands ask the same question.
+//! Determines whether this host could start a workload right now. The agent checks this periodically, and CLI
+//! commands run the same checks.
 //!
-//! Decides: what this host certainly lacks, and what is only in doubt. Never: keeps a start from being tried because of a doubt.
+//! The checks distinguish what is certainly missing from a *doubt*, which is something that is missing now
+//! but might be there when it is needed. A doubt is shown to operators, but never prevents an attempt to
+//! start.
 
 mod device;
 mod port;
@@ -18,20 +21,21 @@ use super::ExecutorReport;
 use super::driver::SharedDriverState;
 use super::parts::may_provide_resources;
 
-/// The answer.
+/// Whether this host could start a workload or one of its parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum CanStart {
     /// Nothing is known to be missing.
     #[default]
     Yes,
-    /// This is missing, or does not work, and the start may still succeed: an earlier part or workload may provide it.
+    /// Something is missing or broken, but the start may still succeed, for example because an earlier part
+    /// or workload provides it.
     Doubtful(String),
-    /// This is missing.
+    /// Something that the start needs is missing.
     No(String),
 }
 
 impl CanStart {
-    /// The answer for two parts together.
+    /// Combines the results for two parts. The worse result wins, and doubts are concatenated.
     pub(super) fn and(self, next: Self) -> Self {
         match (self, next) {
             (no @ Self::No(_), _) | (_, no @ Self::No(_)) => no,
@@ -40,34 +44,39 @@ impl CanStart {
         }
     }
 
-    /// The answer if something that runs before may provide what is missing.
+    /// Turns `No` into a doubt, for cases where something that starts earlier may provide what is missing.
     pub(super) fn soften_to_doubt(self) -> Self {
         match self {
-            Self::No(why) => Self::Doubtful(why),
+            Self::No(reason) => Self::Doubtful(reason),
             Self::Yes | Self::Doubtful(_) => self,
         }
     }
 
-    /// The answer for a workload, by that for its parts.
+    /// Derives the result for a whole workload from the result for its parts. A workload that is not allowed
+    /// on this host needs nothing here, and one with `start_after` may get what it lacks from those
+    /// workloads.
     pub(super) fn for_workload(self, workload: &Workload, me: HostId) -> Self {
-        match () {
-            () if !workload.hosts.contains(&me) => Self::Yes,
-            () if workload.start_after.is_empty() => self,
-            () => self.soften_to_doubt(),
+        if !workload.hosts.contains(&me) {
+            Self::Yes
+        } else if workload.start_after.is_empty() {
+            self
+        } else {
+            self.soften_to_doubt()
         }
     }
 
-    fn lack(&self) -> Option<&String> {
-        if let Self::No(why) = self { Some(why) } else { None }
+    fn missing_reason(&self) -> Option<&String> {
+        if let Self::No(reason) = self { Some(reason) } else { None }
     }
 
     fn doubt(&self) -> Option<&String> {
-        if let Self::Doubtful(why) = self { Some(why) } else { None }
+        if let Self::Doubtful(reason) = self { Some(reason) } else { None }
     }
 }
 
-/// The cheap checks that are the same for all kinds of parts. They yield only doubts, so they never exclude a host. `is_stopped`: whether
-/// the workload is known to be stopped on this host, so that a program on its port must be another one.
+/// Runs the cheap checks that apply to all kinds of parts. They yield only doubts, so they never exclude a
+/// host. Ports are checked only if the workload `is_stopped` on this host, because only then must a listener
+/// belong to another program.
 pub(super) async fn check_environment(
     workload: &Workload,
     host: &SharedDriverState,
@@ -77,95 +86,120 @@ pub(super) async fn check_environment(
     device::check(workload, host).await.and(program::check(workload, host).await).and(ports)
 }
 
-/// The doubts about one workload, for the status.
+/// The doubts about one workload, for `palisade status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StartDoubts {
-    /// By the last reading.
+    /// The doubt that the latest check has found.
     pub(crate) current: Option<String>,
-    /// When the workload was last stopped on this host.
+    /// The doubt that existed when the workload was last stopped on this host. If the workload has started
+    /// since, this doubt has proved harmless.
     pub(crate) before_start: Option<String>,
 }
 
-/// The last answer for each workload.
+/// Whether a workload, or one of those in its `start_after`, is running on this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LocalActivity {
+    Running,
+    Stopped,
+    /// The state of at least one of these workloads has not been read yet.
+    Unknown,
+}
+
+/// The latest result for each workload, which is kept so that only changes are reported.
 pub(super) struct CanStartCache {
     run_dir: PathBuf,
-    each: BTreeMap<WorkloadId, (CanStart, StartDoubts)>,
-    /// These replace the readings, by the names of the workloads.
+    results_by_workload: BTreeMap<WorkloadId, (CanStart, StartDoubts)>,
+    /// The workloads whose files another host has just restored, by name. Each reason overrides the result of
+    /// the checks.
     pub(super) restored_elsewhere: BTreeMap<String, String>,
 }
 
 impl CanStartCache {
     pub(super) fn new(run_dir: &Path) -> Self {
-        Self { run_dir: run_dir.to_owned(), each: BTreeMap::new(), restored_elsewhere: BTreeMap::new() }
+        Self { run_dir: run_dir.to_owned(), results_by_workload: BTreeMap::new(), restored_elsewhere: BTreeMap::new() }
     }
 
     pub(super) fn reload(&mut self, cluster: &Cluster) {
-        self.each.retain(|id, _| cluster.workload(*id).is_some());
+        self.results_by_workload.retain(|id, _| cluster.workload(*id).is_some());
     }
 
-    /// The workloads that this host cannot start. They are read more often, so that a repair counts soon.
+    /// The workloads that this host cannot start. They are checked more often, so that a repair is noticed
+    /// soon.
     pub(super) fn unstartable_workloads(&self) -> Vec<WorkloadId> {
-        self.each.iter().filter(|(_, (answer, _))| answer.lack().is_some()).map(|(id, _)| *id).collect()
+        self.results_by_workload.iter().filter(|(_, (can_start, _))| can_start.missing_reason().is_some()).map(|(id, _)| *id).collect()
     }
 
-    /// The workloads that this host may be unable to start. A doubt that has ended must not count as disproved by the next start.
+    /// The workloads with a doubt. They are checked regularly, because a doubt that has been resolved must
+    /// not count as disproved by the next start.
     pub(super) fn doubted_workloads(&self) -> Vec<WorkloadId> {
-        self.each.iter().filter(|(_, (answer, _))| answer.doubt().is_some()).map(|(id, _)| *id).collect()
+        self.results_by_workload.iter().filter(|(_, (can_start, _))| can_start.doubt().is_some()).map(|(id, _)| *id).collect()
     }
 
-    /// Whether a start would disprove a doubt. An earlier workload may have provided what is in doubt, so no later reading says anything.
+    /// Whether a successful start would show a doubt to be harmless. With `start_after` it would not, because
+    /// an earlier workload may have provided what was in doubt.
     pub(super) fn would_start_disprove_doubt(&self, workload: &Workload) -> bool {
-        let doubts = self.each.get(&workload.id).map(|(_, doubts)| doubts);
+        let doubts = self.results_by_workload.get(&workload.id).map(|(_, doubts)| doubts);
         let has_doubt = doubts.is_some_and(|doubts| doubts.before_start.is_some());
-        // The first start may follow a reading that could not check the ports, because the workload's state was not known yet.
+        // The ports are checked again here, because the previous check skips them if the workload's state was
+        // not known yet.
         workload.start_after.is_empty() && (has_doubt || port::check(workload) != CanStart::Yes)
     }
 
-    /// Takes a reading, and reports what has changed. `runs`: whether the workload or one of its `start_after` runs on this host, if that is
-    /// known.
-    pub(super) fn update(
-        &mut self,
-        workload: &Workload,
-        answer: CanStart,
-        runs: Option<bool>,
-    ) -> Vec<ExecutorReport> {
-        let answer = self.restored_elsewhere.get(&workload.name).cloned().map_or(answer, CanStart::No);
-        // The agent may restart while the workload runs.
-        let (id, path) = (workload.id, self.run_dir.join(format!("doubt-{}", workload.name)));
-        let known = self.each.remove(&id);
-        let is_new = known.is_none();
-        // A file that cannot be read only brings an alarm about the doubts of other hosts.
-        let stored = || StartDoubts {
-            current: None,
-            before_start: std::fs::read_to_string(&path).ok().filter(|text| !text.is_empty()),
+    /// Stores the result of a check, and reports what has changed.
+    pub(super) fn update(&mut self, workload: &Workload, can_start: CanStart, activity: LocalActivity) -> Vec<ExecutorReport> {
+        let id = workload.id;
+        let can_start = match self.restored_elsewhere.get(&workload.name) {
+            Some(reason) => CanStart::No(reason.clone()),
+            None => can_start,
         };
-        let (before, told) = known.unwrap_or_else(|| (CanStart::Yes, stored()));
-        let now = answer.doubt().cloned();
-        // A check may go through a proxy that listens on all hosts, so a doubt about its port can be wrong for any kind of part.
-        let may_be_wrong = !workload.start_after.is_empty()
-            || workload.parts.iter().any(|part| may_provide_resources(&part.kind))
-            || workload.checks().next().is_some();
-        let replaces = if now.is_some() { may_be_wrong && runs != Some(true) } else { runs == Some(false) };
-        let doubts = StartDoubts {
-            before_start: if replaces { now.clone() } else { told.before_start.clone() },
-            current: now,
+        // The doubt from before the start is kept in a file, because the agent may restart while the workload
+        // runs.
+        let path = self.run_dir.join(format!("doubt-{}", workload.name));
+        let previous = self.results_by_workload.remove(&id);
+        let is_first_result = previous.is_none();
+        let (old_can_start, old_doubts) = previous.unwrap_or_else(|| (CanStart::Yes, load_doubts(&path)));
+
+        let current = can_start.doubt().cloned();
+        let replaces_before_start = if current.is_some() {
+            may_start_despite_doubt(workload) && activity != LocalActivity::Running
+        } else {
+            activity == LocalActivity::Stopped
         };
-        if doubts.before_start != told.before_start {
+        let before_start = if replaces_before_start { current.clone() } else { old_doubts.before_start.clone() };
+        let doubts = StartDoubts { current, before_start };
+        if doubts.before_start != old_doubts.before_start {
             let text = doubts.before_start.as_deref().unwrap_or_default();
-            file::replace(&path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
-                .unwrap_or_else(|error| tracing::warn!("{}: {error}", path.display()));
+            if let Err(error) = file::replace(&path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash) {
+                tracing::warn!("{}: {error}", path.display());
+            }
         }
+
         let mut reports = Vec::new();
-        if answer.lack() != before.lack() {
-            reports
-                .push(ExecutorReport::Workload(id, WorkloadReport::PartNotInstalled(answer.lack().cloned())));
+        if can_start.missing_reason() != old_can_start.missing_reason() {
+            let report = WorkloadReport::PartNotInstalled(can_start.missing_reason().cloned());
+            reports.push(ExecutorReport::Workload(id, report));
         }
-        if doubts != told || is_new {
+        if doubts != old_doubts || is_first_result {
             reports.push(ExecutorReport::StartDoubts(id, doubts.clone()));
         }
-        self.each.insert(id, (answer, doubts));
+        self.results_by_workload.insert(id, (can_start, doubts));
         reports
     }
+}
+
+/// Loads the doubt that an earlier agent process has saved. An unreadable file is treated as empty, which at
+/// worst raises an alarm about the doubts of other hosts.
+fn load_doubts(path: &Path) -> StartDoubts {
+    let before_start = std::fs::read_to_string(path).ok().filter(|text| !text.is_empty());
+    StartDoubts { current: None, before_start }
+}
+
+/// Whether a doubt about this workload can be a false alarm. An earlier workload or part may provide what is
+/// missing, and a health check may go through a proxy that listens on its port on all hosts.
+fn may_start_despite_doubt(workload: &Workload) -> bool {
+    !workload.start_after.is_empty()
+        || workload.parts.iter().any(|part| may_provide_resources(&part.kind))
+        || workload.checks().next().is_some()
 }
 
 #[cfg(test)]
@@ -175,7 +209,7 @@ mod tests {
     use crate::workload::WorkloadOptions;
     use crate::workload::driver::ProcessTracking;
 
-    /// A workload with these settings.
+    /// Parses a workload with these TOML settings.
     pub(super) fn workload(settings: &str) -> Workload {
         let text = format!(
             "[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n[[host]]\nid = 0\nname = \"a\"\n\
@@ -192,26 +226,26 @@ mod tests {
             WorkloadOptions::new(dir.path().to_owned()),
             ProcessTracking::Sessions,
         );
-        let answer = |settings: &str| run_async(check_environment(&workload(settings), &host, true));
-        let doubt = |why: &str| CanStart::Doubtful(why.to_owned());
+        let can_start = |settings: &str| run_async(check_environment(&workload(settings), &host, true));
+        let doubt = |reason: &str| CanStart::Doubtful(reason.to_owned());
         let mount = |device: &str| {
             format!(
                 "{{ ocf = \"heartbeat:Filesystem\", options = {{ device = \"{device}\", directory = \"/srv\", fstype = \"ext4\" }} }}"
             )
         };
-        assert_eq!(answer(&format!("parts = [{}]", mount("/dev/null"))), CanStart::Yes);
+        assert_eq!(can_start(&format!("parts = [{}]", mount("/dev/null"))), CanStart::Yes);
         assert_eq!(
-            answer(&format!("parts = [{}]", mount("/dev/gone"))),
+            can_start(&format!("parts = [{}]", mount("/dev/gone"))),
             doubt("the device /dev/gone does not exist")
         );
         let login = "{ systemd = \"login.service\" }";
-        assert_eq!(answer(&format!("parts = [{login}, {}]", mount("/dev/gone"))), CanStart::Yes);
+        assert_eq!(can_start(&format!("parts = [{login}, {}]", mount("/dev/gone"))), CanStart::Yes);
 
-        let checked =
-            |program: &str| answer(&format!("parts = [{login}]\ncheck = {{ exec = [\"{program}\"] }}"));
-        assert_eq!(checked("/bin/sh"), CanStart::Yes);
-        assert_eq!(checked("/bin/gone"), doubt("the program /bin/gone of its check does not exist"));
-        assert_eq!(checked("/etc/passwd"), doubt("the program /etc/passwd of its check is not executable"));
+        let with_check_program =
+            |program: &str| can_start(&format!("parts = [{login}]\ncheck = {{ exec = [\"{program}\"] }}"));
+        assert_eq!(with_check_program("/bin/sh"), CanStart::Yes);
+        assert_eq!(with_check_program("/bin/gone"), doubt("the program /bin/gone of its check does not exist"));
+        assert_eq!(with_check_program("/etc/passwd"), doubt("the program /etc/passwd of its check is not executable"));
     }
 
     fn doubts_of(reports: Vec<ExecutorReport>) -> Option<StartDoubts> {
@@ -221,21 +255,22 @@ mod tests {
     }
 
     #[test]
-    fn the_doubt_from_before_a_start_outlasts_the_agent_and_ends_when_a_stopped_workload_lacks_nothing() {
+    fn the_doubt_from_before_a_start_survives_an_agent_restart_until_a_check_of_the_stopped_workload_passes() {
         let db = &workload("systemd = \"db.service\"");
-        let (dir, why) = (TempDir::new(), "no interface".to_owned());
-        let mut answers = CanStartCache::new(dir.path());
-        let stopped = answers.update(db, CanStart::Doubtful(why.clone()), Some(false));
+        let dir = TempDir::new();
+        let reason = "no interface".to_owned();
+        let mut cache = CanStartCache::new(dir.path());
+        let stopped = cache.update(db, CanStart::Doubtful(reason.clone()), LocalActivity::Stopped);
         assert_eq!(stopped.len(), 1, "a doubt must not be reported as a missing part: {stopped:?}");
-        assert_eq!(doubts_of(stopped).unwrap().current, Some(why.clone()));
-        let mut answers = CanStartCache::new(dir.path());
+        assert_eq!(doubts_of(stopped).unwrap().current, Some(reason.clone()));
+        let mut cache = CanStartCache::new(dir.path());
         assert_eq!(
-            doubts_of(answers.update(db, CanStart::Yes, None)),
-            Some(StartDoubts { current: None, before_start: Some(why) })
+            doubts_of(cache.update(db, CanStart::Yes, LocalActivity::Unknown)),
+            Some(StartDoubts { current: None, before_start: Some(reason) })
         );
-        assert_eq!(doubts_of(answers.update(db, CanStart::Yes, Some(true))), None);
-        assert_eq!(doubts_of(answers.update(db, CanStart::Yes, Some(false))), Some(StartDoubts::default()));
-        let runs = answers.update(db, CanStart::Doubtful("it went away".to_owned()), Some(true));
-        assert_eq!(doubts_of(runs).unwrap().before_start, None);
+        assert_eq!(doubts_of(cache.update(db, CanStart::Yes, LocalActivity::Running)), None);
+        assert_eq!(doubts_of(cache.update(db, CanStart::Yes, LocalActivity::Stopped)), Some(StartDoubts::default()));
+        let running = cache.update(db, CanStart::Doubtful("it went away".to_owned()), LocalActivity::Running);
+        assert_eq!(doubts_of(running).unwrap().before_start, None);
     }
 }

@@ -1,4 +1,8 @@
-//! The cgroup2 of a workload whose processes the agent has started: its path, whether it has processes, and how to kill all of them.
+//! Tracks and kills the processes of a workload through its cgroup (version 2).
+//!
+//! A cgroup contains every descendant of a workload's processes, so an empty cgroup proves that none is left.
+//! On a host without a writable cgroup hierarchy, the agent falls back to finding the processes by an
+//! environment variable.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -14,31 +18,33 @@ use palisade_os::{file, host};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The time between two checks whether a killed cgroup is empty. It usually is after some milliseconds.
+/// How often a killed cgroup is checked for remaining processes. It is usually empty within milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// SIGKILL is sent again after this many checks, to catch processes that were forked meanwhile.
+const POLLS_PER_KILL: u32 = 50;
 
-/// Where cgroup2 is mounted: alone (unified), or beside the old hierarchies (hybrid).
+/// Returns the mount point of cgroup2, which differs between the unified and the hybrid layout.
 pub(super) fn mount_point() -> Option<PathBuf> {
     let is_cgroup2 =
-        |path: &&str| statfs(*path).is_ok_and(|found| found.filesystem_type() == CGROUP2_SUPER_MAGIC);
+        |path: &&str| statfs(*path).is_ok_and(|stats| stats.filesystem_type() == CGROUP2_SUPER_MAGIC);
     ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].iter().copied().find(is_cgroup2).map(PathBuf::from)
 }
 
-/// The parent of the agent's cgroup. Workloads get cgroups beside the agent's, so that they do not end with it. If the agent runs in the
-/// root cgroup, the cgroups of workloads are directly below the root.
+/// Returns the parent of the agent's cgroup, if it is writable. Workloads get cgroups next to the agent's, so
+/// that they are not killed with it. If the agent runs in the root cgroup, this returns the root.
 pub(super) fn agent_parent_dir() -> Option<PathBuf> {
-    let own = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let path = own.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    let agent_cgroup = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let path = agent_cgroup.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let parent = parent_in(&mount_point()?, path)?;
-    access(&parent, AccessFlags::W_OK).is_ok().then_some(parent)
+    if access(&parent, AccessFlags::W_OK).is_ok() { Some(parent) } else { None }
 }
 
-fn parent_in(mount: &Path, own: &str) -> Option<PathBuf> {
+fn parent_in(mount: &Path, agent_cgroup: &str) -> Option<PathBuf> {
     // The path is outside the agent's cgroup namespace, so the agent cannot write there.
-    if own.split('/').any(|part| part == "..") {
+    if agent_cgroup.split('/').any(|part| part == "..") {
         return None;
     }
-    match own.rsplit_once('/') {
+    match agent_cgroup.rsplit_once('/') {
         Some((parent, _)) => Some(mount.join(parent)),
         None => Some(mount.to_owned()),
     }
@@ -56,27 +62,27 @@ impl Cgroup {
     /// Creates the cgroup, and opens the file to which a process writes `0` to enter it.
     pub(super) fn open_procs_file(&self) -> io::Result<File> {
         match fs::create_dir(&self.0) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(self.named(error)),
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(self.with_path(error)),
             Ok(()) | Err(_) => {}
         }
-        OpenOptions::new().write(true).open(self.0.join("cgroup.procs")).map_err(|error| self.named(error))
+        OpenOptions::new().write(true).open(self.0.join("cgroup.procs")).map_err(|error| self.with_path(error))
     }
 
     /// Whether a process is in this cgroup or below. A cgroup that does not exist has none.
     pub(super) fn is_populated(&self) -> io::Result<bool> {
         match fs::read_to_string(self.0.join("cgroup.events")) {
             Ok(events) => Ok(events.lines().any(|line| line == "populated 1")),
-            Err(error) if gone(&error) => Ok(false),
-            Err(error) => Err(self.named(error)),
+            Err(error) if is_gone(&error) => Ok(false),
+            Err(error) => Err(self.with_path(error)),
         }
     }
 
     /// Sends SIGKILL to all processes, and waits until they are gone. Returns `Ok(true)` if they are gone within `limit`.
     pub(super) async fn kill(&self, limit: Duration) -> io::Result<bool> {
-        let emptied = async {
+        let kill_until_empty = async {
             loop {
-                self.signal()?;
-                for _ in 0..50 {
+                self.send_sigkill()?;
+                for _ in 0..POLLS_PER_KILL {
                     if !self.is_populated()? {
                         return Ok(());
                     }
@@ -84,33 +90,35 @@ impl Cgroup {
                 }
             }
         };
-        match tokio::time::timeout(limit, emptied).await {
+        match tokio::time::timeout(limit, kill_until_empty).await {
             Ok(Ok(())) => Ok(true),
             Ok(Err(error)) => Err(error),
             Err(_) => Ok(false),
         }
     }
 
-    /// Lets stopped processes go on. Otherwise they would ignore the signal of a stop program.
+    /// Sends SIGCONT to all processes. A process that was suspended with SIGSTOP would otherwise not react to
+    /// its stop program.
     pub(super) fn continue_processes(&self) {
-        // The stop goes on in any case.
+        // An error is ignored, because the stop proceeds anyway.
         drop(self.signal_each(Signal::SIGCONT));
     }
 
-    /// Calls `ended` whenever the last process has ended. Returns only with an error. The kernel announces a change of `cgroup.events` by
-    /// POLLPRI ("Core Interface Files" in its cgroup-v2.rst).
-    pub(super) async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) -> io::Result<()> {
+    /// Calls `on_exit` whenever the last process has exited. Returns only on an error. The kernel signals a
+    /// change of `cgroup.events` with POLLPRI (see "Core Interface Files" in its cgroup-v2.rst).
+    pub(super) async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) -> io::Result<()> {
         let events = File::open(self.0.join("cgroup.events"))?;
         // SAFETY: the file owns its descriptor, and is never replaced.
         let events = unsafe { AsyncFd::register_with_interest(events, Interest::PRIORITY) }?;
         let mut had_processes = false;
         loop {
-            // Only a read of this descriptor lets the next change be announced.
+            // The kernel signals the next change only after this descriptor has been read.
             let read = events.get_ref().read_at(&mut [0; 64], 0);
             let has_processes = self.is_populated()?;
-            if std::mem::replace(&mut had_processes, has_processes) && !has_processes {
-                ended();
+            if had_processes && !has_processes {
+                on_exit();
             }
+            had_processes = has_processes;
             read?;
             events.ready(Interest::PRIORITY).await?.clear_ready();
         }
@@ -121,12 +129,12 @@ impl Cgroup {
     pub(super) fn remove(&self) {
         match remove_empty_folder(&self.0) {
             Ok(()) => {}
-            Err(error) if gone(&error) => {}
+            Err(error) if is_gone(&error) => {}
             Err(error) => tracing::debug!(path = %self.0.display(), %error, "cannot remove an empty cgroup"),
         }
     }
 
-    fn signal(&self) -> io::Result<()> {
+    fn send_sigkill(&self) -> io::Result<()> {
         match fs::write(self.0.join("cgroup.kill"), "1") {
             Ok(()) => Ok(()),
             Err(_) if !self.0.exists() => Ok(()),
@@ -138,12 +146,13 @@ impl Cgroup {
         }
     }
 
-    /// Signals each process by itself, also in the cgroups below. It misses processes that are started meanwhile.
+    /// Sends the signal to each process individually, including those in child cgroups. Processes that are
+    /// forked meanwhile are missed.
     pub(super) fn signal_each(&self, signal: Signal) -> io::Result<()> {
         let procs = match fs::read_to_string(self.0.join("cgroup.procs")) {
             Ok(procs) => procs,
-            Err(error) if gone(&error) => return Ok(()),
-            Err(error) => return Err(self.named(error)),
+            Err(error) if is_gone(&error) => return Ok(()),
+            Err(error) => return Err(self.with_path(error)),
         };
         for pid in procs.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0) {
             // An error means that the process is already gone.
@@ -154,38 +163,39 @@ impl Cgroup {
                 .into_iter()
                 .filter(|path| path.is_dir())
                 .try_for_each(|path| Self(path).signal_each(signal)),
-            Err(failed) if gone(&failed.error) => Ok(()),
+            Err(failed) if is_gone(&failed.error) => Ok(()),
             Err(failed) => Err(failed.into()),
         }
     }
 
-    fn named(&self, error: io::Error) -> io::Error {
+    fn with_path(&self, error: io::Error) -> io::Error {
         io::Error::new(error.kind(), format!("{}: {error}", self.0.display()))
     }
 }
 
-/// A cgroup that is removed under an open or half-done access answers ENODEV.
-fn gone(error: &io::Error) -> bool {
+/// Whether the error means that the cgroup does not exist. The kernel returns ENODEV if it is removed during
+/// an access.
+fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(nix::libc::ENODEV)
 }
 
-/// Sends SIGKILL to every process whose environment contains `mark`, for hosts without a writable cgroup2. Returns `Ok(true)` when no such
+/// Sends SIGKILL to every process whose environment contains `marker`, for hosts without a writable cgroup2. Returns `Ok(true)` when no such
 /// process is left.
-pub(super) async fn kill_by_env_marker(mark: &str, limit: Duration) -> io::Result<bool> {
-    let emptied = async {
-        while signal_marked(mark)? > 0 {
+pub(super) async fn kill_by_env_marker(marker: &str, limit: Duration) -> io::Result<bool> {
+    let kill_until_empty = async {
+        while kill_marked_processes(marker)? > 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };
-    match tokio::time::timeout(limit, emptied).await {
+    match tokio::time::timeout(limit, kill_until_empty).await {
         Ok(result) => result.map(|()| true),
         Err(_) => Ok(false),
     }
 }
 
-fn signal_marked(mark: &str) -> io::Result<usize> {
-    let processes = processes_with_env_marker(mark)?;
+fn kill_marked_processes(marker: &str) -> io::Result<usize> {
+    let processes = processes_with_env_marker(marker)?;
     for pid in &processes {
         // An error means that the process is already gone.
         let _ = kill(*pid, Signal::SIGKILL);
@@ -193,13 +203,13 @@ fn signal_marked(mark: &str) -> io::Result<usize> {
     Ok(processes.len())
 }
 
-/// The processes whose environment contains `mark`.
-pub(super) fn processes_with_env_marker(mark: &str) -> io::Result<Vec<Pid>> {
+/// The processes whose environment contains `marker`.
+pub(super) fn processes_with_env_marker(marker: &str) -> io::Result<Vec<Pid>> {
     let mut marked = Vec::new();
     for pid in host::process_ids()? {
-        // A process that ends while it is looked at has no environment to read; nor has a zombie.
+        // The environment of a zombie, or of a process that has just exited, cannot be read.
         let Ok(environment) = fs::read(format!("/proc/{pid}/environ")) else { continue };
-        if environment.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes()) {
+        if environment.split(|byte| *byte == 0).any(|variable| variable == marker.as_bytes()) {
             marked.push(Pid::from_raw(pid));
         }
     }
@@ -211,8 +221,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn workloads_live_beside_the_agent() {
-        let parent = |own| parent_in(Path::new("/sys/fs/cgroup"), own);
+    fn workload_cgroups_are_siblings_of_the_agents_cgroup() {
+        let parent = |agent_cgroup| parent_in(Path::new("/sys/fs/cgroup"), agent_cgroup);
         assert_eq!(parent(""), Some("/sys/fs/cgroup".into()));
         assert_eq!(parent("agent"), Some("/sys/fs/cgroup".into()));
         assert_eq!(parent("hosts/a/agent"), Some("/sys/fs/cgroup/hosts/a".into()));

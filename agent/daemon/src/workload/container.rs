@@ -161,10 +161,10 @@ impl PartBackend for ContainerDriver {
             Err(error) => return self.state_without_engine(&error),
         };
         if self.host.options.owner == DriverOwner::Agent
-            && let Err(why) = self.remove_restart_policies(&containers).await
+            && let Err(reason) = self.remove_restart_policies(&containers).await
         {
             // The next reading of the autostart raises the alarm.
-            tracing::debug!(why, "cannot remove a restart policy");
+            tracing::debug!(why = reason, "cannot remove a restart policy");
         }
         let state = self.combined_state(&containers).await;
         if state == ObservedState::Running {
@@ -363,8 +363,8 @@ impl ContainerDriver {
     async fn save_restart_policies(&self, containers: &[Container]) {
         let (set, containers) = (self.container_set.clone(), containers.to_vec());
         let save = move || OriginalSettings::update(&set, |settings| settings.note_policies(&containers));
-        if let Err(why) = self.host.system_files.run(save).await {
-            tracing::warn!(why, "cannot save the restart policies of {}", self.container_set);
+        if let Err(reason) = self.host.system_files.run(save).await {
+            tracing::warn!(why = reason, "cannot save the restart policies of {}", self.container_set);
         }
     }
 
@@ -414,9 +414,9 @@ impl ContainerDriver {
     }
 }
 
-fn cannot_remove_policy(container: &Container, policy: &str, why: &str) -> String {
+fn cannot_remove_policy(container: &Container, policy: &str, reason: &str) -> String {
     format!(
-        "container {} has the restart policy {policy}, which cannot be removed: {why}. Create the container again without a restart policy, so that only the agent starts it",
+        "container {} has the restart policy {policy}, which cannot be removed: {reason}. Create the container again without a restart policy, so that only the agent starts it",
         container.name
     )
 }

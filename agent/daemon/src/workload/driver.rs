@@ -1,5 +1,9 @@
-//! The drivers of all kinds of parts have the same interface ([`PartBackend`]), and share the connection to systemd and the place of their
-//! processes ([`SharedDriverState`]).
+//! The interface between a workload and its parts.
+//!
+//! A *part* is one component of a workload, such as a systemd unit, a virtual machine or a virtual IP. Each
+//! kind of part implements [`PartBackend`]. [`PartDriver`] wraps a backend and adds the rules that hold for
+//! every kind: the state is read back after each operation, and a part that fails to start or stop is killed.
+//! [`SharedDriverState`] holds what all drivers of a host share, such as the connection to systemd.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -25,45 +29,49 @@ use super::{
 };
 use crate::bus::{BusError, SystemdJobResult, SystemdManager};
 
-/// The part of [`KILL_BUDGET`] in which the processes must be gone after SIGKILL.
+/// The share of [`KILL_BUDGET`] within which processes must have exited after SIGKILL.
 pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a started part may take until it reads as running. Some start programs return before their service has written its pid file.
-const SETTLE: Duration = Duration::from_secs(2);
-/// The time between two looks in this phase.
-const SETTLE_LOOK: Duration = Duration::from_millis(50);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the state of a started part is read during [`SETTLE_TIMEOUT`].
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The time-out of parts for which the configuration has none, and which have none of their own, as units have.
-const OTHERWISE: Duration = Duration::from_secs(60);
+/// The start and stop time-out of a part that has none in the configuration and, unlike a systemd unit, none
+/// of its own.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where the processes of `command` parts run.
+/// The execute permissions of owner, group and others. Root may run a file if any of them is set.
+const ANY_EXECUTE_BITS: u32 = 0o111;
+
+/// How the agent keeps track of the processes of `command` parts.
 #[derive(Clone, Debug)]
 pub(super) enum ProcessTracking {
-    /// In transient units of systemd.
+    /// Each part runs in a transient systemd unit.
     SystemdUnits,
-    /// In cgroups below this one.
+    /// Each part runs in its own cgroup below this directory.
     Cgroups(PathBuf),
-    /// In sessions of their own. The agent finds the processes by their environment.
+    /// Each part runs in its own session. The agent finds its processes by an environment variable.
     Sessions,
 }
 
 /// A start has failed.
 pub(super) enum StartError {
-    /// Nothing was started, because the program does not exist or cannot be run.
+    /// Nothing was started, for example because the program does not exist.
     NotBegun(String),
-    /// Something may have been left behind.
+    /// The start has begun, so it may have left processes or other resources behind.
     Failed(String),
 }
 
 impl From<String> for StartError {
-    fn from(why: String) -> Self {
-        Self::Failed(why)
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
     }
 }
 
 /// A live migration has failed.
 pub(super) enum MigrateError {
-    /// libvirt was not asked for it, so the workload is as it was.
+    /// The migration was never requested from libvirt, so the workload is unchanged.
     NotBegun(String),
     /// The workload still runs on this host, and on no other.
     StillRunsOnSource(String),
@@ -71,15 +79,17 @@ pub(super) enum MigrateError {
     MayRunOnTarget(String),
 }
 
-/// Takes the bytes of a guest's memory during its migration: all of them, and those that are still to be sent.
+/// Receives the progress of a migration: the total size of the guest's memory, and the amount that remains to
+/// be sent, both in bytes.
 pub(super) type ProgressCallback<'a> = &'a (dyn Fn(u64, u64) + Sync);
 
-/// An error if systemd has not completed the `job` that was to start or stop the unit.
-pub(super) fn check_job_result(what: &str, unit: &str, job: &SystemdJobResult) -> Result<(), String> {
+/// Returns an error unless systemd has completed `job`. `action` is the verb for the message, such as
+/// "start".
+pub(super) fn check_job_result(action: &str, unit: &str, job: &SystemdJobResult) -> Result<(), String> {
     if *job == SystemdJobResult::Done {
         return Ok(());
     }
-    Err(format!("systemd could not {what} {unit}: {:?}. `journalctl -u {unit}` may show why", job.name()))
+    Err(format!("systemd could not {action} {unit}: {:?}. `journalctl -u {unit}` may show why", job.name()))
 }
 
 /// The state that all drivers of a host share.
@@ -87,34 +97,36 @@ pub(super) struct SharedDriverState {
     pub(super) options: WorkloadOptions,
     pub(super) process_tracking: ProcessTracking,
     bus: Mutex<Option<SystemdManager>>,
-    /// By a domain's name. Here, because a start that libvirt has yet to answer outlives a reload that changes its workload.
-    creations: std::sync::Mutex<BTreeMap<String, Arc<PendingDomainCreation>>>,
+    /// The unanswered `virsh create` of each domain, by domain name. This is kept outside the drivers,
+    /// because a reload may replace a driver while libvirt is still working on its request.
+    pending_creations: std::sync::Mutex<BTreeMap<String, Arc<PendingDomainCreation>>>,
     pub(super) domain_states: SharedDomainQueries,
     pub(super) guest_keeper: GuestKeeperClient,
-    /// The programs that keep copies of workloads' data. They outlive a reload, too.
+    /// The connections to the processes that manage replicas. These also outlive a reload.
     pub(super) replica_keepers: ReplicaKeepers,
-    /// SAFE-12: the last look for a program. One on a storage that hangs holds one of the few threads for such work.
+    /// SAFE-12: the most recent file lookup. A lookup on hung storage occupies one of the few blocking
+    /// threads, so only one lookup may run at a time.
     pub(super) program_lookup: Mutex<Option<JoinHandle<bool>>>,
     pub(super) system_files: SystemDiskWorker,
 }
 
 impl SharedDriverState {
     pub(super) fn new(options: WorkloadOptions) -> Self {
-        // An error here means that /run cannot be looked at; then systemd is not there to ask either.
-        let place = if sd_notify::booted().unwrap_or(false) {
+        // An error means that /run is not accessible, in which case systemd cannot be reached either.
+        let process_tracking = if sd_notify::booted().unwrap_or(false) {
             ProcessTracking::SystemdUnits
         } else {
             cgroup::agent_parent_dir().map_or(ProcessTracking::Sessions, ProcessTracking::Cgroups)
         };
-        Self::with_process_tracking(options, place)
+        Self::with_process_tracking(options, process_tracking)
     }
 
-    pub(super) fn with_process_tracking(options: WorkloadOptions, place: ProcessTracking) -> Self {
+    pub(super) fn with_process_tracking(options: WorkloadOptions, process_tracking: ProcessTracking) -> Self {
         Self {
             options,
-            process_tracking: place,
+            process_tracking,
             bus: Mutex::new(None),
-            creations: std::sync::Mutex::default(),
+            pending_creations: std::sync::Mutex::default(),
             domain_states: SharedDomainQueries::default(),
             guest_keeper: GuestKeeperClient::default(),
             replica_keepers: ReplicaKeepers::default(),
@@ -123,36 +135,38 @@ impl SharedDriverState {
         }
     }
 
-    /// The state that all drivers of a domain share.
+    /// Returns the slot for the unanswered `virsh create` of `domain`, which all drivers of that domain
+    /// share.
     pub(super) fn pending_domain_creation(&self, domain: &str) -> Arc<PendingDomainCreation> {
-        let mut creations = lock(&self.creations);
-        creations.entry(domain.to_owned()).or_default().clone()
+        let mut pending_creations = lock(&self.pending_creations);
+        pending_creations.entry(domain.to_owned()).or_default().clone()
     }
 
     /// Whether this program is known not to exist.
     pub(super) async fn is_program_missing(&self, program: PathBuf) -> bool {
-        self.is_known(program, |found| found.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound))
+        self.check_metadata(program, |metadata| metadata.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound))
             .await
     }
 
-    /// Whether this program exists, and not even root may execute it.
+    /// Whether this program is known to exist, but not to be executable, even by root.
     pub(super) async fn cannot_execute(&self, program: PathBuf) -> bool {
-        self.is_known(program, |found| found.is_ok_and(|file| !file.is_file() || file.mode() & 0o111 == 0))
+        self.check_metadata(program, |metadata| metadata.is_ok_and(|file| !file.is_file() || file.mode() & ANY_EXECUTE_BITS == 0))
             .await
     }
 
-    /// While a look hangs, no second one is begun, and nothing is known.
-    async fn is_known(&self, program: PathBuf, holds: fn(std::io::Result<Metadata>) -> bool) -> bool {
-        let mut looking = self.program_lookup.lock().await;
-        if looking.as_ref().is_some_and(|before| !before.is_finished()) {
+    /// Applies `predicate` to the metadata of `path` on a blocking thread. Returns false if the lookup times
+    /// out, or if an earlier lookup still hangs.
+    async fn check_metadata(&self, path: PathBuf, predicate: fn(std::io::Result<Metadata>) -> bool) -> bool {
+        let mut last_lookup = self.program_lookup.lock().await;
+        if last_lookup.as_ref().is_some_and(|lookup| !lookup.is_finished()) {
             return false;
         }
-        let look = tokio::task::spawn_blocking(move || holds(std::fs::metadata(program)));
-        let look = looking.insert(look);
-        tokio::time::timeout(EXIT_TIMEOUT, look).await.is_ok_and(|looked| looked.unwrap_or(false))
+        let lookup = tokio::task::spawn_blocking(move || predicate(std::fs::metadata(path)));
+        let lookup = last_lookup.insert(lookup);
+        matches!(tokio::time::timeout(EXIT_TIMEOUT, lookup).await, Ok(Ok(true)))
     }
 
-    /// systemd, connected on first use.
+    /// Returns the connection to systemd, which is opened on first use.
     pub(super) async fn systemd(&self) -> Result<SystemdManager, BusError> {
         let mut bus = self.bus.lock().await;
         if let Some(systemd) = bus.as_ref() {
@@ -163,64 +177,72 @@ impl SharedDriverState {
         Ok(systemd)
     }
 
-    /// A call failed: connect anew next time, whatever the reason was.
+    /// Drops the connection, so that the next call reconnects. Callers do this after any failure, whatever
+    /// its cause.
     pub(super) async fn disconnect_systemd(&self) {
         *self.bus.lock().await = None;
     }
 
-    /// Waits at most `limit` for work over D-Bus.
+    /// Runs D-Bus calls with a time limit, and drops the connection if they fail or time out.
     pub(super) async fn run_on_bus<T>(
         &self,
         limit: Duration,
         work: impl Future<Output = Result<T, BusError>>,
     ) -> Result<T, String> {
-        let why = match tokio::time::timeout(limit, work).await {
+        let reason = match tokio::time::timeout(limit, work).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("systemd did not complete the operation within {} ms", limit.as_millis()),
         };
         self.disconnect_systemd().await;
-        Err(why)
+        Err(reason)
     }
 }
 
-/// The actions that each kind of part does in its own way. Each kind has its own file. [`PartDriver`] adds what is the same for all kinds.
+/// The operations that each kind of part implements in its own way. [`PartDriver`] adds the logic that is
+/// common to all kinds.
 #[async_trait]
 pub(super) trait PartBackend: Any + Send + Sync {
-    /// Begins preparations that change nothing, while the parts before this one start.
-    fn prepare(&self) {}
+    /// Begins preparations that have no side effects, while the earlier parts of the workload are starting.
+    fn prepare_start(&self) {}
     async fn start(&self) -> Result<(), StartError>;
-    /// Starts the part, and returns whether a reading that was taken afterwards shows it running. Most kinds leave that to `status`.
+    /// Starts the part, and returns true if the backend has already seen it running. Most kinds return false,
+    /// and the driver then polls `status`.
     async fn start_and_confirm(&self) -> Result<bool, StartError> {
         self.start().await.map(|()| false)
     }
-    /// Whether a stop may interrupt a start. The start programs of other kinds run to their end, because they would leave their work half
-    /// done.
+    /// Whether a stop may interrupt a start. By default a start runs to completion, because an interrupted
+    /// start program would leave its work half done.
     fn can_interrupt_start(&self) -> bool {
         false
     }
-    /// Does work of the next stop while clients still use the workload.
+    /// Does as much of the coming stop as is possible while clients still use the workload.
     async fn prepare_stop(&self) {}
     /// Stops the part gracefully.
     async fn stop(&self) -> Result<(), String>;
-    /// Whether a kill ends all of the part, and nothing says that its stop needs long.
+    /// Whether a hung part may be killed before its normal stop time-out. This requires that a kill ends the
+    /// whole part, and that the part is not known to need a long time to stop.
     async fn may_be_killed_early(&self) -> bool {
         false
     }
-    /// Stops a part that may never end by itself.
+    /// Stops a part that appears to hang. Gives up after `limit` if the part may be killed early.
     async fn stop_within(&self, limit: Duration) -> Result<(), String> {
         let limit = if self.may_be_killed_early().await { limit } else { Duration::MAX };
-        let late = |_| format!("it hangs, and has not stopped within {} s", limit.as_secs());
-        tokio::time::timeout(limit, self.stop()).await.map_err(late)?
+        let timed_out = |_| format!("it hangs, and has not stopped within {} s", limit.as_secs());
+        tokio::time::timeout(limit, self.stop()).await.map_err(timed_out)?
     }
+    /// Ends the part immediately, without a graceful shutdown.
     async fn kill(&self) -> Result<(), String>;
+    /// Reads the current state of the part.
     async fn status(&self) -> ObservedState;
-    /// Calls `ended` whenever the running part may have ended. If this returns, only the regular looks notice that.
-    async fn watch_for_exit(&self, _ended: &(dyn Fn() + Sync)) {}
-    /// The state after a kill.
+    /// Calls `on_exit` whenever the running part may have exited. Once this returns, only regular polling
+    /// detects an exit.
+    async fn watch_for_exit(&self, _on_exit: &(dyn Fn() + Sync)) {}
+    /// Reads the state after a kill.
     async fn state_after_kill(&self) -> ObservedState {
         self.status().await
     }
+    /// Reads whether the host would start the part without the agent, for example at boot.
     async fn autostart(&self) -> Autostart;
 
     /// Whether this host could start the part, if it is installed.
@@ -228,43 +250,45 @@ pub(super) trait PartBackend: Any + Send + Sync {
         CanStart::Yes
     }
 
-    async fn migrate(&self, _to: &str, _progress: ProgressCallback<'_>) -> Result<(), MigrateError> {
+    async fn migrate(&self, _destination: &str, _progress: ProgressCallback<'_>) -> Result<(), MigrateError> {
         Err(MigrateError::StillRunsOnSource("only a libvirt domain can be live-migrated".to_owned()))
     }
-    /// Of a copy: whether it accepts writes only because a guest may arrive.
-    fn is_open_for_guest(&self) -> bool {
+    /// For a replica: whether it accepts writes only because a guest is about to migrate to this host.
+    fn is_writable_for_migration(&self) -> bool {
         false
     }
-    /// Of a guest: the reason for the state that was read last.
-    fn condition(&self) -> Option<GuestCondition> {
+    /// For a guest: the cause of the state that was read last, such as the reason for a pause.
+    fn guest_condition(&self) -> Option<GuestCondition> {
         None
     }
-    /// Lets a guest go on that its storage has paused.
+    /// Resumes a guest that was paused by a storage error.
     async fn resume_guest(&self) {}
 }
 
-/// Makes the driver from the settings of a part. Each kind of settings implements it.
+/// Creates the driver of a part from its settings. The settings type of each kind implements this trait.
 pub(super) trait PartSettings {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver;
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver;
 }
 
-/// The part that a driver is made for.
+/// The information about a part that is needed to create its driver.
 pub(super) struct PartContext<'a> {
     pub(super) host: &'a Arc<SharedDriverState>,
     /// Identifies the part in the names of units, cgroups and files.
     pub(super) part_tag: String,
     /// The workload's name.
     pub(super) workload_name: &'a str,
-    /// The position in the workload, from 0.
+    /// The zero-based position of the part in the workload.
     pub(super) index: usize,
     pub(super) part: &'a PartSpec,
 }
 
 impl PartContext<'_> {
     pub(super) fn timeouts(&self) -> PartTimeouts {
-        let limit = |written: Option<Duration>| written.unwrap_or(OTHERWISE);
-        let (start, stop) = (limit(self.part.start_timeout), limit(self.part.stop_timeout));
-        PartTimeouts { start, stop, status: STATUS_TIMEOUT }
+        PartTimeouts {
+            start: self.part.start_timeout.unwrap_or(DEFAULT_TIMEOUT),
+            stop: self.part.stop_timeout.unwrap_or(DEFAULT_TIMEOUT),
+            status: STATUS_TIMEOUT,
+        }
     }
 }
 
@@ -279,30 +303,30 @@ impl<T: PartBackend> From<T> for PartDriver {
 }
 
 impl PartDriver {
-    /// The driver of the part at this position.
-    pub(super) fn new(spec: &WorkloadSpec, at: usize, host: &Arc<SharedDriverState>) -> Option<Self> {
-        let part = spec.parts.get(at)?;
-        // The first one is called as the workload is.
-        let tag = if at == 0 { spec.id.to_string() } else { format!("{}-{at}", spec.id) };
-        let of = PartContext { host, part_tag: tag, workload_name: &spec.name, index: at, part };
-        Some(with_part!(&part.kind, kind => kind.create_driver(of)))
+    /// Creates the driver of the part at `index`. Returns `None` if the workload has no such part.
+    pub(super) fn new(spec: &WorkloadSpec, index: usize, host: &Arc<SharedDriverState>) -> Option<Self> {
+        let part = spec.parts.get(index)?;
+        // The tag of the first part is the plain workload id.
+        let part_tag = if index == 0 { spec.id.to_string() } else { format!("{}-{index}", spec.id) };
+        let context = PartContext { host, part_tag, workload_name: &spec.name, index, part };
+        Some(with_part!(&part.kind, kind => kind.create_driver(context)))
     }
 
     pub(super) fn prepare_start(&self) {
-        self.0.prepare();
+        self.0.prepare_start();
     }
 
-    /// Starts the part. If a stop comes meanwhile, and the kind of part allows it, the start ends early.
+    /// Starts the part. If the backend allows it, the start is abandoned as soon as a stop is requested.
     pub(super) async fn start_interruptible(
         &self,
-        awaits: &mut StopSignal,
+        stop_signal: &mut StopSignal,
     ) -> Result<ObservedState, TaskError> {
         if !self.0.can_interrupt_start() {
             return self.start().await;
         }
         tokio::select! {
             biased;
-            () = awaits.one() => Err(StopSignal::interrupted_error()),
+            () = stop_signal.wait_until_requested() => Err(StopSignal::interrupted_error()),
             started = self.start() => started,
         }
     }
@@ -310,24 +334,24 @@ impl PartDriver {
     pub(super) async fn start(&self) -> Result<ObservedState, TaskError> {
         match self.0.start_and_confirm().await {
             Ok(true) => Ok(ObservedState::Running),
-            Ok(false) => Ok(self.settled().await),
-            // The part was stopped before, and nothing has happened since.
-            Err(StartError::NotBegun(why)) => {
-                Err(TaskError { reason: why, state_after: ObservedState::Stopped })
+            Ok(false) => Ok(self.wait_until_running().await),
+            // The part was stopped before the attempt, and the attempt has changed nothing.
+            Err(StartError::NotBegun(reason)) => {
+                Err(TaskError { reason, state_after: ObservedState::Stopped })
             }
-            // Processes of a start that has failed must not go on unnoticed.
-            Err(StartError::Failed(why)) => Err(self.after_kill(why).await),
+            // A failed start must not leave processes running unnoticed.
+            Err(StartError::Failed(reason)) => Err(self.kill_after_failure(reason).await),
         }
     }
 
-    /// Waits until the part reads as running, and otherwise returns the last state.
-    async fn settled(&self) -> ObservedState {
-        let runs = async {
+    /// Polls until the part is running. After [`SETTLE_TIMEOUT`], returns whatever state the part then has.
+    async fn wait_until_running(&self) -> ObservedState {
+        let poll_until_running = async {
             while self.status().await != ObservedState::Running {
-                tokio::time::sleep(SETTLE_LOOK).await;
+                tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
             }
         };
-        match tokio::time::timeout(SETTLE, runs).await {
+        match tokio::time::timeout(SETTLE_TIMEOUT, poll_until_running).await {
             Ok(()) => ObservedState::Running,
             Err(_) => self.status().await,
         }
@@ -336,7 +360,7 @@ impl PartDriver {
     pub(super) async fn stop(&self) -> Result<ObservedState, TaskError> {
         match self.0.stop().await {
             Ok(()) => Ok(self.status().await),
-            Err(why) => Err(self.after_kill(why).await),
+            Err(reason) => Err(self.kill_after_failure(reason).await),
         }
     }
 
@@ -344,67 +368,69 @@ impl PartDriver {
         self.0.prepare_stop().await;
     }
 
-    /// Like [`Self::stop`], for a part that may never end by itself.
+    /// Like [`Self::stop`], but for a part that appears to hang and may be killed after `limit`.
     pub(super) async fn stop_within(&self, limit: Duration) -> Result<ObservedState, TaskError> {
         match self.0.stop_within(limit).await {
             Ok(()) => Ok(self.status().await),
-            Err(why) => Err(self.after_kill(why).await),
+            Err(reason) => Err(self.kill_after_failure(reason).await),
         }
     }
 
-    pub(super) async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) {
-        self.0.watch_for_exit(ended).await;
+    pub(super) async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) {
+        self.0.watch_for_exit(on_exit).await;
     }
 
-    /// A failed migration is not followed by a kill. The workload runs only on this host if it reads as running afterwards.
+    /// Live-migrates the part. Unlike a failed start or stop, a failed migration is not followed by a kill.
+    /// If the destination may be running the workload, the resulting state is unknown.
     pub(super) async fn migrate(
         &self,
-        to: &str,
+        destination: &str,
         progress: ProgressCallback<'_>,
     ) -> Result<ObservedState, TaskError> {
-        let result = self.0.migrate(to, progress).await;
-        let after = self.status().await;
-        let why = match result {
-            Err(MigrateError::NotBegun(why)) => {
-                return Err(TaskError { reason: why, state_after: ObservedState::Running });
+        let result = self.0.migrate(destination, progress).await;
+        let state_after = self.status().await;
+        let reason = match result {
+            Err(MigrateError::NotBegun(reason)) => {
+                return Err(TaskError { reason, state_after: ObservedState::Running });
             }
-            // The workload has ended on this host, so it has arrived on the other one, whatever the result was.
-            Ok(()) | Err(_) if after == ObservedState::Stopped => return Ok(after),
-            Err(MigrateError::StillRunsOnSource(why)) => {
-                return Err(TaskError { reason: why, state_after: after });
+            // The workload no longer runs on this host, so it has moved, even if an error was returned.
+            Ok(()) | Err(_) if state_after == ObservedState::Stopped => return Ok(state_after),
+            Err(MigrateError::StillRunsOnSource(reason)) => {
+                return Err(TaskError { reason, state_after });
             }
-            Ok(()) => format!("after the migration, it was {after} on this host"),
-            Err(MigrateError::MayRunOnTarget(why)) => why,
+            Ok(()) => format!("after the migration, it was {state_after} on this host"),
+            Err(MigrateError::MayRunOnTarget(reason)) => reason,
         };
-        let unknown = ObservedState::Unknown { reason: format!("{to} may run it") };
-        Err(TaskError { reason: why, state_after: unknown })
+        let unknown = ObservedState::Unknown { reason: format!("{destination} may run it") };
+        Err(TaskError { reason, state_after: unknown })
     }
 
-    async fn after_kill(&self, why: String) -> TaskError {
+    async fn kill_after_failure(&self, reason: String) -> TaskError {
         match self.kill().await {
-            Ok(after) => TaskError { reason: why, state_after: after },
+            Ok(state_after) => TaskError { reason, state_after },
             Err(kill) => TaskError {
-                reason: format!("{why}. Killing the workload failed too: {}", kill.reason),
+                reason: format!("{reason}. Killing the workload failed too: {}", kill.reason),
                 state_after: kill.state_after,
             },
         }
     }
 
-    /// SAFE-3: a kill, not a shutdown, and within [`KILL_BUDGET`].
+    /// SAFE-3: ends the part by force rather than by a graceful shutdown, and returns within [`KILL_BUDGET`].
+    /// Another host may start the workload soon afterwards.
     pub(super) async fn kill(&self) -> Result<ObservedState, TaskError> {
         let killed = async {
             self.0.kill().await?;
             Ok(self.0.state_after_kill().await)
         };
-        let unread = |why: String| TaskError {
-            state_after: ObservedState::Unknown { reason: why.clone() },
-            reason: why,
+        let error_with_unknown_state = |reason: String| TaskError {
+            state_after: ObservedState::Unknown { reason: reason.clone() },
+            reason,
         };
         match tokio::time::timeout(KILL_BUDGET, killed).await {
             Ok(Ok(observed)) => Ok(observed),
-            Ok(Err(why)) => Err(unread(why)),
+            Ok(Err(reason)) => Err(error_with_unknown_state(reason)),
             Err(_) => {
-                Err(unread(format!("killing the workload took longer than {} ms", KILL_BUDGET.as_millis())))
+                Err(error_with_unknown_state(format!("killing the workload took longer than {} ms", KILL_BUDGET.as_millis())))
             }
         }
     }
@@ -422,11 +448,11 @@ impl PartDriver {
     }
 
     pub(super) fn is_writable_for_migration(&self) -> bool {
-        self.0.is_open_for_guest()
+        self.0.is_writable_for_migration()
     }
 
     pub(super) fn guest_condition(&self) -> Option<GuestCondition> {
-        self.0.condition()
+        self.0.guest_condition()
     }
 
     pub(super) async fn resume_guest(&self) {
@@ -436,14 +462,14 @@ impl PartDriver {
 
 #[cfg(test)]
 impl PartDriver {
-    /// The driver of this kind.
+    /// Returns the backend as its concrete type.
     pub(super) fn downcast<T: 'static>(&self) -> &T {
         let any: &dyn Any = &*self.0;
         any.downcast_ref().expect("the driver of this workload does not have the type that the test expects")
     }
 }
 
-/// Tells a start that a stop waits for its end.
+/// Signals to a running start that a stop is waiting for it to finish.
 #[derive(Clone, Debug)]
 pub(super) struct StopSignal(watch::Receiver<bool>);
 
@@ -457,17 +483,19 @@ impl StopSignal {
         *self.0.borrow()
     }
 
-    async fn one(&mut self) {
-        // The sender is gone if the workload is no longer configured. The start then goes on to its end.
-        if self.0.wait_for(|stops| *stops).await.is_err() {
+    async fn wait_until_requested(&mut self) {
+        // The sender is dropped if the workload is removed from the configuration. The start then runs to
+        // completion.
+        if self.0.wait_for(|is_requested| *is_requested).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// The result of a start that has ended for a stop. The stop reads the state.
+    /// The error of a start that was abandoned for a stop. The state is left unknown, because the stop reads
+    /// it afterwards.
     pub(super) fn interrupted_error() -> TaskError {
-        let why = "the workload is to stop, so the agent does not complete its start".to_owned();
-        TaskError { state_after: ObservedState::Unknown { reason: why.clone() }, reason: why }
+        let reason = "the workload is to stop, so the agent does not complete its start".to_owned();
+        TaskError { state_after: ObservedState::Unknown { reason: reason.clone() }, reason }
     }
 }
 

@@ -1,17 +1,22 @@
-//! The executor of workloads. It takes the engine's orders for the workloads of this host, carries them out, and reports what it has read
-//! afterwards. It never decides which workload runs on which host, nor whether a start is safe.
+//! Carries out the engine's orders for the workloads of this host, and reports the resulting states.
 //!
-//! At most one [`WorkloadTask`] is under way with each workload. [`WorkloadExecutor::handle_order`] and [`OrderPrecedence::for_order`] say what happens to a second one.
-//! An order may take hours, so the executor runs beside the run loop.
+//! The *engine* (`palisade_core`) decides which workload runs on which host and whether a start is safe. The
+//! executor makes no such decisions. An order may take hours, so the executor runs as an async task beside
+//! the agent's main loop, and spawns one [`WorkloadTask`] for each operation.
+//!
+//! A workload has at most one task at a time. [`WorkloadExecutor::handle_order`] and
+//! [`OrderPrecedence::for_order`] decide what happens to an order that arrives meanwhile. The module
+//! `polling` schedules the periodic checks, and `outcomes` turns finished tasks into reports.
 
 mod outcomes;
+mod polling;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palisade_client::guests::{GuestKeeperMessage, has_arrived_by_migration};
-use palisade_config::{Cluster, PartKind};
+use palisade_client::guests::GuestKeeperMessage;
+use palisade_config::{Cluster, Workload};
 use palisade_core::action::{ReplicaOrder, WorkloadAction};
 use palisade_core::guest::GuestCondition;
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
@@ -26,122 +31,101 @@ use super::guest_readings::GuestReadings;
 use super::packages::PackageManagerWatch;
 use super::parts::WorkloadParts;
 use super::report::{ExecutorReport, not_begun_report};
-use super::task::{OrderPrecedence, RunningTask, TaskOutcome, WorkloadTask, run_task};
-use super::{PartSpec, WorkloadOptions, WorkloadSpec};
+use super::task::{OrderPrecedence, RunningTask, TaskOutcome, TaskRequest, WorkloadTask, run_task};
+use super::{WorkloadOptions, WorkloadSpec};
 use crate::service_checks::ServiceChecks;
 
-/// Orders that may wait: a kill of every workload while each has another order queued, twice over.
+/// The capacity of the order queue: two orders for each workload, such as a pending order and a kill, doubled
+/// for headroom.
 pub(crate) const QUEUED_WORK_MAX: usize = 4 * MAX_WORKLOADS;
-/// Reports that may wait for the run loop.
+/// The capacity of the queue of reports to the main loop.
 pub(crate) const QUEUED_REPORTS_MAX: usize = 2 * MAX_WORKLOADS;
-/// Results that may wait for the executor: each workload has at most one task under way and one that was just interrupted.
+/// The capacity of the queue of finished tasks. Each workload has at most one running task and one that was
+/// just interrupted.
 const OUTCOMES_MAX: usize = 2 * MAX_WORKLOADS;
-/// How often the executor looks at each workload that may run on this host (L1).
-const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the executor looks right after a start, and after a kill or look that failed.
-const LOOK_SOON: Duration = Duration::from_secs(2);
-/// For how long after a start of the agent or of a workload the looks come sooner. A workload that ends soon after its start is then soon
-/// started again.
-const EARLY: Duration = Duration::from_secs(20);
-/// How often the executor reads whether workloads would start by themselves (L2).
-const AUTOSTART: Duration = Duration::from_secs(30);
-/// For how long after the start of the agent the first look at a workload with an autostart waits for the end of the boot.
-const BOOT_MAX: Duration = Duration::from_secs(30);
-/// Looks at the same time. Each may start a process, and 256 processes at once would slow down the host.
-const LOOKS_AT_ONCE: usize = 8;
-/// A reading of what is in doubt delays a start by no more than this.
-const READING_BEFORE_START: Duration = Duration::from_secs(1);
+/// The interval of the poll timer. Workloads are polled this often only while a change is expected.
+const FAST_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the executor checks whether the host would start workloads by itself.
+const AUTOSTART_INTERVAL: Duration = Duration::from_secs(30);
+/// For this long after agent startup, a workload that the host may start by itself is not reported as stopped
+/// while the host is still booting.
+const BOOT_WAIT_MAX: Duration = Duration::from_secs(30);
+/// The limit on concurrent polls. Each poll may spawn a process, and 256 processes at once would slow down
+/// the host.
+const CONCURRENT_POLLS_MAX: usize = 8;
+/// The longest time by which the readiness check before a start may delay that start.
+const READINESS_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A message of the run loop to the executor.
+/// A message from the agent's main loop to the executor.
 #[derive(Debug)]
 pub(crate) enum ExecutorMessage {
-    /// An order of the engine.
+    /// An order from the engine for a workload.
     WorkloadOrder(WorkloadId, WorkloadAction),
-    /// An order of the engine about the copies of a workload's data.
+    /// An order from the engine for the replica of a workload's data.
     ReplicaOrder(WorkloadId, ReplicaOrder),
-    /// Another configuration, and the workloads that run on this host.
+    /// A new configuration, and the workloads that currently run on this host.
     Reload(Arc<Cluster>, WorkloadSet),
-    /// What operators want left alone.
+    /// The workloads that an operator has marked as unmanaged, and whether fencing is disarmed.
     SetUnmanaged { unmanaged: WorkloadSet, is_disarmed: bool },
-    /// Why this host must not start these workloads, by their names.
+    /// The workloads whose files another host has just restored. Maps each name to the reason why this host
+    /// must not start that workload.
     RestoredElsewhere(BTreeMap<String, String>),
 }
 
-/// Runs until `work` closes. It looks at every configured workload first, because a host that has just started sends no heartbeat before
-/// the engine knows the state of all workloads.
+/// Runs the executor until `messages` is closed. Every configured workload is polled first, because a host
+/// that has just started sends no heartbeat until the engine knows the state of all workloads.
 pub(crate) async fn run(
     cluster: Arc<Cluster>,
     me: HostId,
     options: WorkloadOptions,
-    mut work: mpsc::Receiver<ExecutorMessage>,
+    mut messages: mpsc::Receiver<ExecutorMessage>,
     reports: mpsc::Sender<ExecutorReport>,
 ) {
-    let (mut executor, mut ended) =
+    let (mut executor, mut finished_tasks) =
         WorkloadExecutor::new(Arc::new(SharedDriverState::new(options)), cluster, me, reports.clone());
-    let mut look = interval_at(executor.last_start + LOOK_SOON, LOOK_SOON);
-    let mut autostart = interval(AUTOSTART);
-    for timer in [&mut look, &mut autostart] {
+    let mut poll_timer = interval_at(executor.last_start + FAST_POLL_INTERVAL, FAST_POLL_INTERVAL);
+    let mut autostart_timer = interval(AUTOSTART_INTERVAL);
+    for timer in [&mut poll_timer, &mut autostart_timer] {
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     }
-    let mut looked = executor.last_start;
-    let copies_ended = executor.host.replica_keepers.workload_ended.clone();
-    let mut news = Vec::new();
+    let mut last_poll = executor.last_start;
+    let replica_stopped = executor.host.replica_keepers.workload_ended.clone();
+    let mut new_reports = Vec::new();
     loop {
-        for report in std::mem::take(&mut executor.unread).into_iter().chain(news) {
+        for report in std::mem::take(&mut executor.unread_guest_reports).into_iter().chain(new_reports) {
             for report in executor.last_healthy_report(&report).into_iter().chain([report]) {
-                // The channel is closed only when the agent ends.
+                // The channel is closed only when the agent shuts down.
                 if reports.send(report).await.is_err() {
                     return;
                 }
             }
         }
-        news = tokio::select! {
+        new_reports = tokio::select! {
             biased;
-            work = work.recv() => match work {
-                Some(ExecutorMessage::WorkloadOrder(id, act)) => executor.handle_order(id, act).into_iter().collect(),
-                Some(ExecutorMessage::ReplicaOrder(id, order)) => {
-                    executor.copy(id, order);
-                    Vec::new()
-                }
-                Some(ExecutorMessage::SetUnmanaged { unmanaged, is_disarmed }) => {
-                    executor.service_checks.suspend(unmanaged);
-                    executor.host.options.addresses.set_disarmed(is_disarmed);
-                    Vec::new()
-                }
-                Some(ExecutorMessage::RestoredElsewhere(obstacles)) => {
-                    executor.can_start.restored_elsewhere = obstacles;
-                    executor.read_autostart();
-                    Vec::new()
-                }
-                Some(ExecutorMessage::Reload(cluster, running)) => {
-                    executor.reload(cluster, &running);
-                    Vec::new()
-                }
+            message = messages.recv() => match message {
+                Some(message) => Vec::from_iter(executor.handle_message(message)),
                 None => return,
             },
-            Some(ended) = ended.recv() => executor.handle_finished_task(ended),
-            Some(checked) = executor.service_checks.next_result() => executor.handle_check_result(&checked).into_iter().collect(),
-            Some(message) = executor.from_keeper.1.recv() => executor.take_from_keeper(message).into_iter().collect(),
-            Some(id) = executor.changed.1.recv() => {
-                if !(executor.has_unit(id) && executor.packages.may_have_stopped_unit()) {
-                    executor.look_again(id);
-                }
+            Some(task) = finished_tasks.recv() => executor.handle_finished_task(task),
+            Some(result) = executor.service_checks.next_result() => {
+                Vec::from_iter(executor.handle_check_result(&result))
+            }
+            Some(message) = executor.keeper_messages.receiver.recv() => {
+                Vec::from_iter(executor.handle_keeper_message(message))
+            }
+            Some(id) = executor.part_exits.receiver.recv() => {
+                executor.handle_part_exit(id);
                 Vec::new()
             }
-            _ = look.tick() => {
-                if executor.expects_changes() || looked.elapsed() >= POLL_INTERVAL {
-                    looked = Instant::now();
-                    executor.look_regularly();
-                    executor.can_start.doubted_workloads().into_iter().for_each(|id| executor.read_autostart_of(id));
-                }
-                executor.can_start.unstartable_workloads().into_iter().for_each(|id| executor.read_autostart_of(id));
+            _ = poll_timer.tick() => {
+                executor.handle_poll_timer(&mut last_poll);
                 Vec::new()
             }
-            () = copies_ended.notified() => {
+            () = replica_stopped.notified() => {
                 executor.poll_workloads();
                 Vec::new()
             }
-            _ = autostart.tick() => {
+            _ = autostart_timer.tick() => {
                 executor.read_autostart();
                 Vec::new()
             }
@@ -149,34 +133,49 @@ pub(crate) async fn run(
     }
 }
 
-/// A workload of the configuration, and what the executor does with it.
-struct Entry {
+/// Both ends of a channel. The executor receives from it, and hands out clones of the sender.
+struct Channel<T> {
+    sender: mpsc::Sender<T>,
+    receiver: mpsc::Receiver<T>,
+}
+
+impl<T> Channel<T> {
+    fn new(capacity: usize) -> Self {
+        let (sender, receiver) = mpsc::channel(capacity);
+        Self { sender, receiver }
+    }
+}
+
+/// The executor's state for one configured workload.
+struct WorkloadEntry {
     spec: WorkloadSpec,
     parts: Arc<WorkloadParts>,
     task: Option<RunningTask>,
-    /// The task that was interrupted last. The next task begins when this one has ended.
+    /// The most recently interrupted task. The next task waits until this one has terminated.
     interrupted: Option<JoinHandle<()>>,
-    /// The order that begins when the task has ended.
+    /// The order that begins when the running task has finished.
     queued_action: Option<WorkloadAction>,
-    /// Why a start failed that may have left something running. It is killed until it reads as stopped, and only then has the start failed.
+    /// The error of a failed start that may have left something running. The workload is killed until it is
+    /// stopped, and only then is the failure reported.
     failed_start_reason: Option<String>,
-    /// Whether the last stop or kill has failed, and the workload has not read as stopped since.
+    /// Whether the last stop or kill has failed, and the workload has not been seen stopped since.
     is_stop_unconfirmed: bool,
-    /// Whether the state of the workload was read since the agent has started or has taken this configuration.
+    /// Whether the state has been read since agent startup or the last reload.
     was_state_read: bool,
-    /// Until when it is known to have been well, since the last order.
+    /// The last time, since the last order, at which the workload was known to be healthy.
     last_healthy_at: Option<palisade_proto::Time>,
-    /// The position of the part that hangs, by the last verdict of the checks.
+    /// The index of the part that the health checks have declared unresponsive.
     hung_part_index: Option<u8>,
-    /// Whether the last look has found any of it.
+    /// Whether the last poll returned any state other than stopped.
     was_found_at_last_poll: bool,
-    /// The condition of its guest, as the engine knows it.
+    /// The condition of the workload's guest, as last reported to the engine.
     guest_condition: GuestCondition,
-    /// While it runs: the task that learns of the end of a part. It ends when this is dropped.
+    /// While the workload runs, this holds the task that watches for a part to exit. Replacing the set
+    /// cancels that task.
     exit_watcher: JoinSet<()>,
 }
 
-impl Entry {
+impl WorkloadEntry {
     fn new(spec: WorkloadSpec, host: &Arc<SharedDriverState>) -> Self {
         Self {
             parts: Arc::new(WorkloadParts::new(&spec, host)),
@@ -203,14 +202,15 @@ impl Entry {
     }
 }
 
-/// A task has ended by itself.
+/// The result of a task that ran to completion.
 struct FinishedTask {
     id: WorkloadId,
     task_number: u64,
     outcome: TaskOutcome,
-    /// The reading right before a start. Only a doubt that has lasted until then is disproved by it.
+    /// The result of the readiness check just before a start. A successful start disproves a doubt only if
+    /// the doubt still existed at that moment.
     can_start_before_task: Option<CanStart>,
-    /// Whether the boot could still start the workload after this look.
+    /// Whether the host was still booting, and so might start the workload after this poll.
     boot_may_still_autostart: bool,
 }
 
@@ -218,27 +218,28 @@ struct WorkloadExecutor {
     me: HostId,
     cluster: Arc<Cluster>,
     host: Arc<SharedDriverState>,
-    entries: BTreeMap<WorkloadId, Entry>,
+    entries: BTreeMap<WorkloadId, WorkloadEntry>,
     autostart: AutostartSettings,
     /// Whether this host could start each workload.
     can_start: CanStartCache,
-    /// Of the workloads that run on this host.
+    /// The health checks of the workloads that run on this host.
     service_checks: ServiceChecks,
     guest_readings: GuestReadings,
-    /// The reports about the new guests of a configuration. The engine gets them before any look at these guests.
-    unread: Vec<ExecutorReport>,
-    from_keeper: (mpsc::Sender<GuestKeeperMessage>, mpsc::Receiver<GuestKeeperMessage>),
-    /// The workloads of which a part may have ended.
-    changed: (mpsc::Sender<WorkloadId>, mpsc::Receiver<WorkloadId>),
+    /// The reports that announce new guests as not read yet. They are sent before the result of any poll of
+    /// those guests.
+    unread_guest_reports: Vec<ExecutorReport>,
+    /// The messages from `palisade keep-guests`, the process that monitors guests.
+    keeper_messages: Channel<GuestKeeperMessage>,
+    /// The workloads in which a part may have exited.
+    part_exits: Channel<WorkloadId>,
     packages: PackageManagerWatch,
-    looks: Arc<Semaphore>,
-    /// Tasks that were begun.
-    tasks: u64,
-    /// When the agent was started.
-    started: Instant,
+    poll_permits: Arc<Semaphore>,
+    /// The number of tasks begun so far, which gives each task a unique number.
+    task_count: u64,
+    agent_started_at: Instant,
     /// When the agent or a workload was last started.
     last_start: Instant,
-    ended: mpsc::Sender<FinishedTask>,
+    finished_tasks: mpsc::Sender<FinishedTask>,
     reports: mpsc::Sender<ExecutorReport>,
 }
 
@@ -249,7 +250,7 @@ impl WorkloadExecutor {
         me: HostId,
         reports: mpsc::Sender<ExecutorReport>,
     ) -> (Self, mpsc::Receiver<FinishedTask>) {
-        let (ended, receiver) = mpsc::channel(OUTCOMES_MAX);
+        let (finished_tasks, receiver) = mpsc::channel(OUTCOMES_MAX);
         let mut executor = Self {
             me,
             cluster: cluster.clone(),
@@ -259,24 +260,44 @@ impl WorkloadExecutor {
             autostart: AutostartSettings::default(),
             service_checks: ServiceChecks::new(),
             guest_readings: GuestReadings::default(),
-            unread: Vec::new(),
-            from_keeper: mpsc::channel(QUEUED_REPORTS_MAX),
-            changed: mpsc::channel(MAX_WORKLOADS),
+            unread_guest_reports: Vec::new(),
+            keeper_messages: Channel::new(QUEUED_REPORTS_MAX),
+            part_exits: Channel::new(MAX_WORKLOADS),
             packages: PackageManagerWatch::default(),
-            looks: Arc::new(Semaphore::new(LOOKS_AT_ONCE)),
-            tasks: 0,
-            started: Instant::now(),
+            poll_permits: Arc::new(Semaphore::new(CONCURRENT_POLLS_MAX)),
+            task_count: 0,
+            agent_started_at: Instant::now(),
             last_start: Instant::now(),
-            ended,
+            finished_tasks,
             reports,
         };
         executor.reload(cluster, &WorkloadSet::EMPTY);
         (executor, receiver)
     }
 
-    /// Takes another configuration. The engine accepts none that removes a workload which runs on this host, and only added or removed parts
-    /// for those that are `running`. So only a look can be under way with any other workload that has changed, and the look has not seen
-    /// what the new configuration names (SAFE-1).
+    fn handle_message(&mut self, message: ExecutorMessage) -> Option<ExecutorReport> {
+        match message {
+            ExecutorMessage::WorkloadOrder(id, action) => return self.handle_order(id, action),
+            ExecutorMessage::ReplicaOrder(id, order) => self.send_replica_order(id, order),
+            ExecutorMessage::SetUnmanaged { unmanaged, is_disarmed } => {
+                self.service_checks.suspend(unmanaged);
+                self.host.options.addresses.set_disarmed(is_disarmed);
+            }
+            ExecutorMessage::RestoredElsewhere(obstacles) => {
+                self.can_start.restored_elsewhere = obstacles;
+                self.read_autostart();
+            }
+            ExecutorMessage::Reload(cluster, running) => self.reload(cluster, &running),
+        }
+        None
+    }
+
+    /// Switches to a new configuration.
+    ///
+    /// The engine rejects a configuration that removes a workload which runs on this host, and allows a
+    /// `running` workload to change only by added or removed parts. Any other changed workload can therefore
+    /// have only a read-only task. That task is interrupted, because it has read the old parts, and could
+    /// wrongly report the new ones as stopped (SAFE-1).
     fn reload(&mut self, cluster: Arc<Cluster>, running: &WorkloadSet) {
         let mut old = std::mem::take(&mut self.entries);
         for workload in &cluster.workloads {
@@ -287,20 +308,21 @@ impl WorkloadExecutor {
                     if entry.task.as_ref().is_some_and(|running| running.task.is_read_only()) {
                         entry.interrupt();
                     }
-                    let parts = match running.contains(workload.id) || entry.parts.has_removed_parts() {
-                        true => entry.parts.with_changed_spec(&entry.spec, &spec, &self.host),
-                        false => WorkloadParts::new(&spec, &self.host),
+                    let parts = if running.contains(workload.id) || entry.parts.has_removed_parts() {
+                        entry.parts.with_changed_spec(&entry.spec, &spec, &self.host)
+                    } else {
+                        WorkloadParts::new(&spec, &self.host)
                     };
-                    Entry { parts: Arc::new(parts), spec, exit_watcher: JoinSet::new(), ..entry }
+                    WorkloadEntry { parts: Arc::new(parts), spec, exit_watcher: JoinSet::new(), ..entry }
                 }
-                None => Entry::new(spec, &self.host),
+                None => WorkloadEntry::new(spec, &self.host),
             };
             entry.was_state_read = false;
             self.entries.insert(workload.id, entry);
         }
         self.host.replica_keepers.configure(&cluster, self.me, &self.host.options.run_dir, &self.reports);
-        let guests = self.host.guest_keeper.configure(&cluster, self.me, &self.host, &self.from_keeper.0);
-        self.unread.extend(self.guest_readings.reload(&cluster, guests));
+        let guests = self.host.guest_keeper.configure(&cluster, self.me, &self.host, &self.keeper_messages.sender);
+        self.unread_guest_reports.extend(self.guest_readings.reload(&cluster, guests));
         self.guest_readings.mark_new_guests_pending(&self.cluster, running);
         self.service_checks.reload(&cluster);
         self.autostart.reload(&cluster);
@@ -311,23 +333,25 @@ impl WorkloadExecutor {
                 self.begin_if_idle(id, WorkloadTask::StopRemovedParts);
             }
         }
-        // SAFE-9: whether a workload would start by itself is known before the last look ends, so before a new life may send heartbeats.
+        // SAFE-9: the autostart settings are read before the first polls finish. A restarted agent thus knows
+        // them before it sends its first heartbeat.
         self.read_autostart();
     }
 
-    /// Takes an order of the engine. The newest order replaces one that still waits. The rules are these and those of [`OrderPrecedence::for_order`].
-    fn handle_order(&mut self, id: WorkloadId, act: WorkloadAction) -> Option<ExecutorReport> {
+    /// Handles an order from the engine. A new order replaces one that is still queued.
+    /// [`OrderPrecedence::for_order`] decides how it treats a running task.
+    fn handle_order(&mut self, id: WorkloadId, action: WorkloadAction) -> Option<ExecutorReport> {
         let Some(entry) = self.entries.get_mut(&id) else {
-            return Some(ExecutorReport::Workload(id, not_begun_report(act, "no such workload".to_owned())));
+            return Some(ExecutorReport::Workload(id, not_begun_report(action, "no such workload".to_owned())));
         };
         entry.queued_action = None;
-        match act {
-            // SAFE-1: what a failed start has left is killed first. The kill then reports that this start has failed, too, and another host
-            // may start the workload.
+        match action {
+            // SAFE-1: the leftovers of a failed start must be killed first. That kill ends with a report of a
+            // failed start, which also answers this order and lets another host start the workload.
             WorkloadAction::Start | WorkloadAction::Restart { .. } if entry.failed_start_reason.is_some() => {
                 return None;
             }
-            // The engine no longer waits for a start, but for this order.
+            // The engine has given up on the start, and now waits for the result of this order.
             WorkloadAction::Stop | WorkloadAction::Kill => entry.failed_start_reason = None,
             WorkloadAction::Start
             | WorkloadAction::Restart { .. }
@@ -335,16 +359,16 @@ impl WorkloadExecutor {
             | WorkloadAction::Resume
             | WorkloadAction::Migrate { .. } => {}
         }
-        self.begin_or_queue(id, act);
+        self.begin_or_queue(id, action);
         None
     }
 
-    fn copy(&self, id: WorkloadId, order: ReplicaOrder) {
+    fn send_replica_order(&self, id: WorkloadId, order: ReplicaOrder) {
         let Some(workload) = self.cluster.workload(id) else { return };
         self.host.replica_keepers.send_order(workload, &self.host.options.run_dir, order);
     }
 
-    fn take_from_keeper(&mut self, message: GuestKeeperMessage) -> Option<ExecutorReport> {
+    fn handle_keeper_message(&mut self, message: GuestKeeperMessage) -> Option<ExecutorReport> {
         match message {
             GuestKeeperMessage::NewReading(domain, reading) => {
                 let report = self.guest_readings.update(&domain, *reading);
@@ -355,71 +379,56 @@ impl WorkloadExecutor {
             }
             GuestKeeperMessage::MemoryForGuests(bytes) => Some(ExecutorReport::GuestMemoryLimit(bytes)),
             GuestKeeperMessage::StateChanged(domain) => {
-                self.look_again(self.guest_readings.workload_of(&domain)?);
+                self.poll_after_change(self.guest_readings.workload_of(&domain)?);
                 None
             }
             GuestKeeperMessage::StepResult(..) => None,
         }
     }
 
-    /// Looks at a workload whose state may have changed. A task that does more than read takes a reading at its own end.
-    fn look_again(&mut self, id: WorkloadId) {
-        let only_reads =
-            |entry: &Entry| entry.task.as_ref().is_none_or(|running| running.task.is_read_only());
-        if self.entries.get(&id).is_some_and(|entry| entry.queued_action.is_none() && only_reads(entry)) {
-            self.begin_or_queue(id, WorkloadAction::PollState);
-        }
-    }
 
-    /// Learns of the end of a running workload's parts without a look. A watcher that has failed begins anew here.
-    fn watch_for_exit(&mut self, id: WorkloadId) {
-        let Some(entry) = self.entries.get_mut(&id) else { return };
-        entry.exit_watcher.try_join_next();
-        if entry.exit_watcher.is_empty() {
-            let (parts, changed) = (entry.parts.clone(), self.changed.0.clone());
-            // Without room, the next regular look comes instead.
-            entry
-                .exit_watcher
-                .spawn(async move { parts.watch_for_exit(&|| changed.try_send(id).unwrap_or(())).await });
-        }
-    }
 
-    fn begin_or_queue(&mut self, id: WorkloadId, act: WorkloadAction) {
+    fn begin_or_queue(&mut self, id: WorkloadId, action: WorkloadAction) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        if !WorkloadTask::Order(act).is_read_only() {
-            // The driver says this until the guest has run here again, and the engine would take it for a new migration.
+        if !WorkloadTask::Order(action).is_read_only() {
+            // The driver reports `MigratedAway` until the guest has run here again. Resetting that condition
+            // would report it twice, and the engine would assume a second migration.
             if entry.guest_condition != GuestCondition::MigratedAway {
                 entry.guest_condition = GuestCondition::Ordinary;
             }
             self.service_checks.end(id);
-            (entry.last_healthy_at, entry.exit_watcher) = (None, JoinSet::new());
+            entry.last_healthy_at = None;
+            entry.exit_watcher = JoinSet::new();
         }
-        // libvirt reports the end of a guest by itself.
-        if act == WorkloadAction::Start
-            && !self.cluster.workload(id).is_some_and(|one| one.parts.len() == 1 && one.has_guest())
-        {
+        // A start begins a period of fast polling. A lone guest needs none, because libvirt reports its exit.
+        let is_lone_guest = |workload: &Workload| workload.parts.len() == 1 && workload.has_guest();
+        if action == WorkloadAction::Start && !self.cluster.workload(id).is_some_and(is_lone_guest) {
             self.last_start = Instant::now();
         }
-        let Some(running) = &entry.task else { return self.begin(id, WorkloadTask::Order(act)) };
-        match OrderPrecedence::for_order(act, running.task) {
+        let Some(running) = &entry.task else {
+            self.begin(id, WorkloadTask::Order(action));
+            return;
+        };
+        match OrderPrecedence::for_order(action, running.task) {
             OrderPrecedence::Interrupts => {
-                if (act, running.task) == (WorkloadAction::Kill, WorkloadTask::ReadAutostart) {
+                if action == WorkloadAction::Kill && running.task == WorkloadTask::ReadAutostart {
                     self.autostart.note_read_interrupted(id);
                 }
                 entry.interrupt();
-                self.begin(id, WorkloadTask::Order(act));
+                self.begin(id, WorkloadTask::Order(action));
             }
             OrderPrecedence::Waits => {
-                if act == WorkloadAction::Stop {
+                if action == WorkloadAction::Stop {
                     running.stop_sender.send_replace(true);
                 }
-                entry.queued_action = Some(act);
+                entry.queued_action = Some(action);
             }
             OrderPrecedence::Joins => {}
         }
     }
 
-    /// Begins a task of the executor itself, unless another one is under way. It then comes in the next round.
+    /// Begins one of the executor's own tasks, unless the workload is busy. A skipped task is repeated in a
+    /// later round.
     fn begin_if_idle(&mut self, id: WorkloadId, task: WorkloadTask) {
         if self.entries.get(&id).is_some_and(|entry| entry.task.is_none()) {
             self.begin(id, task);
@@ -428,128 +437,56 @@ impl WorkloadExecutor {
 
     fn begin(&mut self, id: WorkloadId, task: WorkloadTask) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        let is_look = task == WorkloadTask::Order(WorkloadAction::PollState);
-        let task =
-            if is_look && entry.parts.has_removed_parts() { WorkloadTask::StopRemovedParts } else { task };
-        self.tasks += 1;
-        let number = self.tasks;
-        let hangs = if task.is_read_only() { None } else { entry.hung_part_index.take() };
-        let (stops, awaits) = StopSignal::new();
-        let (parts, interrupted) = (entry.parts.clone(), entry.interrupted.take());
-        let (cluster, looks) = (self.cluster.clone(), self.looks.clone());
-        let (ended, reports) = (self.ended.clone(), self.reports.clone());
-        let tests_doubt = task == WorkloadTask::Order(WorkloadAction::Start)
-            && cluster
-                .workload(id)
-                .is_some_and(|workload| self.can_start.would_start_disprove_doubt(workload));
-        let awaits_boot = is_look
+        let is_poll = task == WorkloadTask::Order(WorkloadAction::PollState);
+        // The state is unknown while removed parts may be running, so a poll tries to stop them instead.
+        let task = if is_poll && entry.parts.has_removed_parts() { WorkloadTask::StopRemovedParts } else { task };
+        self.task_count += 1;
+        let number = self.task_count;
+        let hung_part_index = if task.is_read_only() { None } else { entry.hung_part_index.take() };
+        let checks_readiness_first = task == WorkloadTask::Order(WorkloadAction::Start)
+            && self.cluster.workload(id).is_some_and(|workload| self.can_start.would_start_disprove_doubt(workload));
+        let may_race_with_boot = is_poll
             && !entry.was_state_read
             && self.autostart.may_autostart(id)
-            && self.started.elapsed() < BOOT_MAX;
+            && self.agent_started_at.elapsed() < BOOT_WAIT_MAX;
+
+        let (stop_sender, stop_signal) = StopSignal::new();
+        let interrupted = entry.interrupted.take();
+        let parts = entry.parts.clone();
+        let cluster = self.cluster.clone();
         let host = self.host.clone();
+        let poll_permits = self.poll_permits.clone();
+        let finished_tasks = self.finished_tasks.clone();
+        let reports = self.reports.clone();
         let handle = tokio::spawn(async move {
             if let Some(interrupted) = interrupted {
-                // A start that was interrupted must not start a process after the kill has ended all processes.
+                // Otherwise an interrupted start could spawn a process after this task has killed all
+                // processes.
                 drop(interrupted.await);
             }
-            let mut before_start = None;
-            if tests_doubt {
-                let reading = tokio::time::timeout(READING_BEFORE_START, parts.readiness(&cluster, id)).await;
-                before_start = Some(reading.map_or(CanStart::Yes, |(_, can_start)| can_start));
+            let mut can_start_before_task = None;
+            if checks_readiness_first {
+                let readiness = tokio::time::timeout(READINESS_CHECK_TIMEOUT, parts.readiness(&cluster, id)).await;
+                can_start_before_task = Some(readiness.map_or(CanStart::Yes, |(_, can_start)| can_start));
             }
-            let is_before_autostart = awaits_boot && may_be_booting(&host).await;
-            // Only operators read this, so nothing waits until there is room for it.
-            let tell = |report| drop(reports.try_send(ExecutorReport::Workload(id, report)));
-            let outcome = run_task((id, task, hangs), &parts, &cluster, &looks, &tell, awaits).await;
-            // The executor is gone only when the agent ends.
-            drop(
-                ended
-                    .send(FinishedTask {
-                        id,
-                        task_number: number,
-                        outcome,
-                        can_start_before_task: before_start,
-                        boot_may_still_autostart: is_before_autostart,
-                    })
-                    .await,
-            );
+            let boot_may_still_autostart = may_race_with_boot && may_be_booting(&host).await;
+            // Progress reports are only for operators, so they are dropped if the queue is full.
+            let send_report = |report| drop(reports.try_send(ExecutorReport::Workload(id, report)));
+            let request = TaskRequest { id, task, hung_part_index };
+            let outcome = run_task(request, &parts, &cluster, &poll_permits, &send_report, stop_signal).await;
+            let finished = FinishedTask { id, task_number: number, outcome, can_start_before_task, boot_may_still_autostart };
+            // The receiver is dropped only when the agent shuts down.
+            drop(finished_tasks.send(finished).await);
         });
-        entry.task = Some(RunningTask { number, task, stop_sender: stops, handle });
+        entry.task = Some(RunningTask { number, task, stop_sender, handle });
     }
 
-    /// Whether the state of a workload is likely to change soon, or is not known yet.
-    fn expects_changes(&self) -> bool {
-        self.last_start.elapsed() < EARLY
-            || self.entries.values().any(|entry| {
-                entry.failed_start_reason.is_some()
-                    || entry.is_stop_unconfirmed
-                    || !entry.was_state_read
-                    || entry.parts.first_added_index_if_due().is_some()
-            })
-    }
 
-    /// Looks at each workload that may run here. On hosts where a workload may not run, one look has to show that it does not. But a
-    /// person can migrate a guest there.
-    fn poll_workloads(&mut self) {
-        self.look_except(|_, _| false);
-    }
 
-    fn look_regularly(&mut self) {
-        let spares_units = self.packages.is_busy();
-        self.look_except(|executor, id| spares_units && executor.has_unit(id));
-    }
 
-    /// Whether this workload runs here, and a package may stop a part of it.
-    fn has_unit(&self, id: WorkloadId) -> bool {
-        let is_unit = |part: &PartSpec| matches!(part.kind, PartKind::Systemd(_));
-        self.entries
-            .get(&id)
-            .is_some_and(|entry| !entry.exit_watcher.is_empty() && entry.spec.parts.iter().any(is_unit))
-    }
 
-    fn look_except(&mut self, is_spared: impl Fn(&Self, WorkloadId) -> bool) {
-        let may_run_here =
-            |id: &WorkloadId| self.cluster.workload(*id).is_some_and(|one| one.hosts.contains(&self.me));
-        let is_visited = |id: &WorkloadId| match self.cluster.workload(*id).map(|one| one.parts.as_slice()) {
-            Some([part]) => {
-                matches!(&part.kind, PartKind::Libvirt(guest) if has_arrived_by_migration(&guest.domain))
-            }
-            Some(_) | None => false,
-        };
-        let here = self.entries.iter().filter(|(id, entry)| {
-            may_run_here(id)
-                || !entry.was_state_read
-                || entry.is_stop_unconfirmed
-                || entry.was_found_at_last_poll
-                || is_visited(id)
-        });
-        let here = here.filter(|(id, _)| !is_spared(self, **id));
-        let here: Vec<_> = here.map(|(id, entry)| (*id, entry.failed_start_reason.is_some())).collect();
-        for (id, has_leftover) in here {
-            if has_leftover {
-                self.begin_or_queue(id, WorkloadAction::Kill);
-            } else {
-                self.begin_if_idle(id, WorkloadTask::Order(WorkloadAction::PollState));
-            }
-        }
-    }
 
-    /// Reads the setting of all workloads: they must not start by themselves on hosts where they may not run, either.
-    fn read_autostart(&mut self) {
-        self.entries
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|id| self.read_autostart_of(id));
-    }
 
-    fn read_autostart_of(&mut self, id: WorkloadId) {
-        if self.entries.get(&id).is_some_and(|entry| entry.task.is_some()) {
-            self.autostart.postpone_read(id);
-        }
-        self.begin_if_idle(id, WorkloadTask::ReadAutostart);
-    }
 }
 
 #[cfg(test)]

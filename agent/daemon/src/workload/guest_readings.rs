@@ -1,4 +1,8 @@
-//! The readings of guests, by workload. A workload may have several guests, and the engine gets one reading for them all.
+//! Collects the readings of guests (virtual machines), and merges them by workload.
+//!
+//! A *reading* is what the process `palisade keep-guests` has found out about a guest, such as its memory
+//! size and anything that would prevent its start. A workload may have several guests, but the engine expects
+//! one reading for each workload.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,83 +15,88 @@ use palisade_proto::{WorkloadId, WorkloadSet};
 
 use super::ExecutorReport;
 
-/// For how long the readings of new guests are awaited. `palisade keep-guests` reports a storage that hangs before that.
-const AWAITED_MAX: Duration = Duration::from_secs(20);
+/// How long to wait for the first reading of a new guest. `palisade keep-guests` reports hung storage sooner
+/// than this.
+const FIRST_READING_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 pub(super) struct GuestReadings {
-    /// By the name of the guest.
-    each: BTreeMap<String, (WorkloadId, Option<GuestReading>)>,
-    /// The workloads that a reload has added, and until when they wait for the readings.
-    awaited: BTreeMap<WorkloadId, Instant>,
+    /// The workload of each guest, and its latest reading.
+    guests_by_domain: BTreeMap<String, (WorkloadId, Option<GuestReading>)>,
+    /// The workloads that a reload has added, each with the time until which it waits for its readings.
+    first_reading_deadlines: BTreeMap<WorkloadId, Instant>,
 }
 
 impl GuestReadings {
-    /// Takes the guests of a configuration, and reports the new ones as unread.
+    /// Replaces the set of guests, and reports each new one as not read yet.
     pub(super) fn reload(&mut self, cluster: &Cluster, guests: Vec<GuestSpec>) -> Vec<ExecutorReport> {
-        let (mut old, mut reports) = (std::mem::take(&mut self.each), Vec::new());
+        let mut old = std::mem::take(&mut self.guests_by_domain);
+        let mut reports = Vec::new();
         for GuestSpec { domain, workload, .. } in guests {
             let Some(id) = cluster.workload_named(&workload).map(|workload| workload.id) else { continue };
-            let known = old.remove(&domain).filter(|(before, _)| *before == id);
-            reports.extend(
-                known
-                    .is_none()
-                    .then_some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::NotReadYet))),
-            );
-            self.each.insert(domain, known.unwrap_or((id, None)));
+            let known = old.remove(&domain).filter(|(old_id, _)| *old_id == id);
+            if known.is_none() {
+                reports.push(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::NotReadYet)));
+            }
+            self.guests_by_domain.insert(domain, known.unwrap_or((id, None)));
         }
         reports
     }
 
     pub(super) fn workload_of(&self, domain: &str) -> Option<WorkloadId> {
-        self.each.get(domain).map(|(id, _)| *id)
+        self.guests_by_domain.get(domain).map(|(id, _)| *id)
     }
 
-    /// Notes the guests that the configuration `before` did not have. There are none at the start of the agent, whose first heartbeat must
-    /// not wait for a storage.
-    pub(super) fn mark_new_guests_pending(&mut self, before: &Cluster, running: &WorkloadSet) {
+    /// Begins to wait for the readings of the guests that `old_cluster` did not have. At agent startup no
+    /// guest counts as new, because the first heartbeat must not wait for storage.
+    pub(super) fn mark_new_guests_pending(&mut self, old_cluster: &Cluster, running: &WorkloadSet) {
         let is_new = |id: &WorkloadId| {
-            !running.contains(*id) && !before.workload(*id).is_some_and(Workload::has_guest)
+            !running.contains(*id) && !old_cluster.workload(*id).is_some_and(Workload::has_guest)
         };
-        let new = self.each.values().map(|(id, _)| *id).filter(is_new);
-        self.awaited.extend(new.map(|id| (id, Instant::now() + AWAITED_MAX)));
+        let new = self.guests_by_domain.values().map(|(id, _)| *id).filter(is_new);
+        self.first_reading_deadlines.extend(new.map(|id| (id, Instant::now() + FIRST_READING_TIMEOUT)));
     }
 
-    /// Whether a new guest must not be reported as stopped yet. No host starts it before that report, and this host refuses it while a
-    /// reading is missing. So an earlier report would send the guest to the host that reads fastest, instead of its first host.
+    /// Whether a new guest must not be reported as stopped yet. No host starts the guest before that report,
+    /// and this host refuses to start it while a reading is missing. An early report would therefore send the
+    /// guest to the host that reads fastest instead of its preferred host.
     pub(super) fn is_first_reading_pending(&self, id: WorkloadId) -> bool {
-        self.awaited.get(&id).is_some_and(|until| Instant::now() < *until) && !self.are_complete()
+        self.first_reading_deadlines.get(&id).is_some_and(|deadline| Instant::now() < *deadline) && !self.are_complete()
     }
 
-    /// Returns the new guests once, when the last reading has come.
+    /// Returns the workloads that were waiting, once all readings have arrived. Each is returned only once.
     pub(super) fn take_ready_workloads(&mut self) -> Vec<WorkloadId> {
-        if self.are_complete() { std::mem::take(&mut self.awaited).into_keys().collect() } else { Vec::new() }
+        if self.are_complete() { std::mem::take(&mut self.first_reading_deadlines).into_keys().collect() } else { Vec::new() }
     }
 
     fn are_complete(&self) -> bool {
-        self.each.values().all(|(_, reading)| reading.is_some())
+        self.guests_by_domain.values().all(|(_, reading)| reading.is_some())
     }
 
-    /// Reports the reading of a workload when all its guests have one.
+    /// Stores the reading of a guest. Returns a report if the reading has changed and all guests of its
+    /// workload have one.
     pub(super) fn update(&mut self, domain: &str, reading: GuestReading) -> Option<ExecutorReport> {
-        let (id, last) = self.each.get_mut(domain)?;
-        let (id, mut all) = (*id, GuestReading::default());
-        last.replace(reading.clone()).is_none_or(|before| before != reading).then_some(())?;
-        for (_, one) in self.each.values().filter(|(of, _)| *of == id) {
-            let one = one.clone()?;
-            all.memory_bytes = all.memory_bytes.saturating_add(one.memory_bytes);
-            (all.start_obstacle, all.difference_from_xml, all.not_saved_reason) = (
-                all.start_obstacle.or(one.start_obstacle),
-                all.difference_from_xml.or(one.difference_from_xml),
-                all.not_saved_reason.or(one.not_saved_reason),
-            );
-            all.missing_medium = all.missing_medium.or(one.missing_medium);
-            all.new_name = all.new_name.or(one.new_name);
-            all.state_locations.extend(one.state_locations);
-            all.is_disk_locked_elsewhere |= one.is_disk_locked_elsewhere;
-            all.storage_fault =
-                all.storage_fault.into_iter().chain(one.storage_fault).max_by_key(|fault| fault.impact);
+        let (id, latest) = self.guests_by_domain.get_mut(domain)?;
+        let id = *id;
+        if latest.as_ref() == Some(&reading) {
+            return None;
         }
-        Some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Reading(Box::new(all)))))
+        *latest = Some(reading);
+
+        let mut merged = GuestReading::default();
+        for (_, guest) in self.guests_by_domain.values().filter(|(owner, _)| *owner == id) {
+            let guest = guest.clone()?;
+            merged.memory_bytes = merged.memory_bytes.saturating_add(guest.memory_bytes);
+            merged.start_obstacle = merged.start_obstacle.or(guest.start_obstacle);
+            merged.difference_from_xml = merged.difference_from_xml.or(guest.difference_from_xml);
+            merged.not_saved_reason = merged.not_saved_reason.or(guest.not_saved_reason);
+            merged.missing_medium = merged.missing_medium.or(guest.missing_medium);
+            merged.new_name = merged.new_name.or(guest.new_name);
+            merged.state_locations.extend(guest.state_locations);
+            merged.is_disk_locked_elsewhere |= guest.is_disk_locked_elsewhere;
+            merged.storage_fault =
+                merged.storage_fault.into_iter().chain(guest.storage_fault).max_by_key(|fault| fault.impact);
+        }
+        Some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Reading(Box::new(merged)))))
     }
 }

@@ -1,5 +1,7 @@
-//! Runs the status and stop programs of a workload, one at a time. Where systemd runs, each program is a transient unit outside the agent's
-//! sandbox. Otherwise it is a child process.
+//! Runs short-lived programs for a workload, such as its status and stop programs, one at a time.
+//!
+//! On a host with systemd, each program runs as a transient unit, so that the agent's sandbox does not
+//! restrict it. Otherwise it runs as a child process.
 
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
@@ -16,12 +18,22 @@ use crate::bus::TransientUnit;
 /// systemd's exit status for a program that could not be run (`man systemd.exec`, "Process Exit Codes").
 pub(super) const EXIT_EXEC_FAILED: i32 = 203;
 
-/// A program has not ended with an exit status of its own.
+/// A program did not return an exit status.
 pub(super) enum HelperError {
     /// The program is not on this host, or cannot be run.
     Missing(String),
-    /// The program did not end by itself.
+    /// The program timed out or was killed, or its result could not be read.
     Failed(String),
+}
+
+/// Determines what happens to a program's output and child processes when it runs as a unit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HelperKind {
+    /// The output goes to the system journal, and child processes are killed when the program exits.
+    Script,
+    /// A client of a service, such as `virsh`. The agent captures the output, and leaves child processes
+    /// running.
+    ServiceClient,
 }
 
 /// Runs one program at a time.
@@ -30,22 +42,19 @@ pub(super) struct HelperProgram {
     /// The name of the unit, with its suffix. A new program ends the previous one.
     unit: String,
     description: String,
-    /// Whether the program is a client of a service, such as `virsh`. The agent reads the output of a client, and does not end the
-    /// processes that it leaves behind. The output of other programs goes to the system's journal, and their processes end with them.
-    client: bool,
-    /// A program that SIGKILL has not ended. While it exists, no other program is started.
-    hanging: Mutex<Option<Child>>,
+    kind: HelperKind,
+    /// A program that has survived SIGKILL. No other program is started while it exists.
+    unkillable_child: Mutex<Option<Child>>,
 }
 
 impl HelperProgram {
-    /// `client`: whether the program asks a service that runs the workload.
-    pub(super) fn new(host: Arc<SharedDriverState>, unit: String, description: String, client: bool) -> Self {
-        // With the agent's name for the unit, a command and the agent would end each other's programs.
+    pub(super) fn new(host: Arc<SharedDriverState>, unit: String, description: String, kind: HelperKind) -> Self {
+        // A CLI command needs its own unit name, or it and the agent would kill each other's programs.
         let unit = match host.options.owner {
             DriverOwner::Agent => unit,
             DriverOwner::CliCommand => format!("command-{}-{unit}", std::process::id()),
         };
-        Self { host, unit, description, client, hanging: Mutex::new(None) }
+        Self { host, unit, description, kind, unkillable_child: Mutex::new(None) }
     }
 
     /// Returns the program's exit status and the beginning of its output.
@@ -56,36 +65,37 @@ impl HelperProgram {
         timeout: Duration,
     ) -> Result<(i32, String), HelperError> {
         match self.host.process_tracking {
-            ProcessTracking::SystemdUnits => self.as_unit(argv, environment, timeout).await,
+            ProcessTracking::SystemdUnits => self.run_as_unit(argv, environment, timeout).await,
             ProcessTracking::Cgroups(_) | ProcessTracking::Sessions => {
-                self.as_child(argv, environment, timeout).await
+                self.run_as_child(argv, environment, timeout).await
             }
         }
     }
 
-    /// Kills a program whose run was interrupted, with the processes that it has started. Without systemd, the interruption itself does that.
+    /// Kills a program whose run was interrupted, together with its child processes. Without systemd,
+    /// dropping the future of the run already does that.
     pub(super) async fn abort(&self) {
         if !matches!(self.host.process_tracking, ProcessTracking::SystemdUnits) {
             return;
         }
         let work = async {
             let systemd = self.host.systemd().await?;
-            for unit in [self.unit.clone(), self.second_unit()] {
+            for unit in [self.unit.clone(), self.fallback_unit()] {
                 // The unit does not exist if its program has ended.
                 drop(systemd.kill(&unit).await);
             }
             Ok(())
         };
-        if let Err(why) = self.host.run_on_bus(EXIT_TIMEOUT, work).await {
-            tracing::warn!(why, unit = self.unit, "cannot kill an interrupted program");
+        if let Err(reason) = self.host.run_on_bus(EXIT_TIMEOUT, work).await {
+            tracing::warn!(why = reason, unit = self.unit, "cannot kill an interrupted program");
         }
     }
 
-    fn second_unit(&self) -> String {
+    fn fallback_unit(&self) -> String {
         format!("second-{}", self.unit)
     }
 
-    async fn as_unit(
+    async fn run_as_unit(
         &self,
         argv: &[String],
         environment: &[EnvVar],
@@ -96,15 +106,16 @@ impl HelperProgram {
             OutputSink::pipe().map_err(|error| HelperError::Failed(error.to_string()))?;
         let environment: Vec<String> =
             environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let second = self.second_unit();
+        let fallback = self.fallback_unit();
+        let is_client = self.kind == HelperKind::ServiceClient;
         let unit = TransientUnit {
             name: &self.unit,
             description: &self.description,
             start_command: argv,
             stop_command: None,
             environment: &environment,
-            output: self.client.then_some(output.as_fd()),
-            keeps_leftover_processes: self.client,
+            output: if is_client { Some(output.as_fd()) } else { None },
+            keeps_leftover_processes: is_client,
             start_timeout: timeout,
             stop_timeout: EXIT_TIMEOUT,
             is_quiet: true,
@@ -113,12 +124,12 @@ impl HelperProgram {
             let systemd = self.host.systemd().await?;
             let mut name = self.unit.as_str();
             match systemd.run_oneshot(&unit).await {
-                // The processes that an earlier client has left behind keep the name.
-                Err(error) if self.client && error.is_unit_exists_error() => {
-                    name = &second;
+                // Processes left behind by an earlier client keep its unit alive, so the name is taken.
+                Err(error) if is_client && error.is_unit_exists_error() => {
+                    name = &fallback;
                     systemd.run_oneshot(&TransientUnit { name, ..unit }).await?;
                 }
-                ran => drop(ran?),
+                result => drop(result?),
             }
             let status = systemd.exit_status(name).await?;
             // The unit is removed, so that the name is free for the next program.
@@ -133,53 +144,42 @@ impl HelperProgram {
                 "{program}: did not exit within {} ms, or was killed",
                 timeout.as_millis()
             ))),
-            Err(why) => Err(HelperError::Failed(why)),
+            Err(reason) => Err(HelperError::Failed(reason)),
         }
     }
 
-    async fn as_child(
+    async fn run_as_child(
         &self,
         argv: &[String],
         environment: &[EnvVar],
         timeout: Duration,
     ) -> Result<(i32, String), HelperError> {
-        let mut hanging = self.hanging.lock().await;
-        if let Some(child) = hanging.as_mut() {
+        let mut unkillable_child = self.unkillable_child.lock().await;
+        let program = argv.first().map_or("", String::as_str);
+        if let Some(child) = unkillable_child.as_mut() {
             match child.try_wait() {
                 Ok(None) => {
-                    let program = argv.first().map_or("", String::as_str);
                     let pid = child.id().unwrap_or_default();
                     return Err(HelperError::Failed(format!(
                         "{program}: the previous run (process {pid}) hangs and cannot be killed"
                     )));
                 }
-                Ok(Some(_)) | Err(_) => *hanging = None,
+                Ok(Some(_)) | Err(_) => *unkillable_child = None,
             }
         }
-        match run(ProgramSpec {
-            argv,
-            environment,
-            cgroup: None,
-            output: OutputTarget::CaptureBeginning,
-            timeout,
-        })
-        .await
-        {
-            Ok(ended) => match ended.status.code() {
-                Some(status) => Ok((status, ended.output)),
-                None => Err(HelperError::Failed(format!(
-                    "{}: {}",
-                    argv.first().map_or("", String::as_str),
-                    ended.describe()
-                ))),
+        let spec = ProgramSpec { argv, environment, cgroup: None, output: OutputTarget::CaptureBeginning, timeout };
+        match run(spec).await {
+            Ok(exit) => match exit.status.code() {
+                Some(status) => Ok((status, exit.output)),
+                None => Err(HelperError::Failed(format!("{}: {}", program, exit.describe()))),
             },
             Err(RunError::Spawn { program, .. }) => Err(HelperError::Missing(program)),
             Err(error) => {
-                let why = error.to_string();
+                let reason = error.to_string();
                 if let RunError::TimedOut { unkillable_child: Some(child), .. } = error {
-                    *hanging = Some(child);
+                    *unkillable_child = Some(child);
                 }
-                Err(HelperError::Failed(why))
+                Err(HelperError::Failed(reason))
             }
         }
     }

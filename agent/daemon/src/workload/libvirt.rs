@@ -1,5 +1,8 @@
-//! Workloads that are libvirt domains. This driver starts, stops and kills a guest. Its definition, UEFI variables and TPM come from
-//! `palisade keep-guests` (`keeper`).
+//! The driver for parts that are virtual machines, which libvirt calls *domains* and Palisade calls *guests*.
+//!
+//! This driver starts, stops and kills a guest by running `virsh`. The guest's definition, UEFI variables and
+//! TPM state are kept on shared storage, which may hang. A separate process, the *keeper* (`palisade
+//! keep-guests`), therefore reads and writes them on the driver's behalf.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -23,7 +26,7 @@ use super::driver::{
     MigrateError, PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, ProgressCallback,
     SharedDriverState, StartError,
 };
-use super::helper_program::HelperProgram;
+use super::helper_program::{HelperKind, HelperProgram};
 use super::process::{RunError, RunToCompletionProcess};
 use super::{Autostart, ObservedState, STATUS_TIMEOUT};
 use migration_state::MigrationState;
@@ -40,21 +43,25 @@ mod state_cache;
 mod states;
 mod virsh;
 
-/// The time for libvirt's part of a kill.
-const DESTROY: Duration = Duration::from_millis(2500);
-/// Between two looks at a guest that shuts down.
-const SHUTDOWN_LOOK: Duration = Duration::from_millis(500);
-/// The request to shut down is repeated after this time. A system that boots misses the power button, and libvirt may have been away.
-const SHUTDOWN_REPEAT: Duration = Duration::from_secs(10);
-/// The time in which a guest's state is saved.
+/// The time-out of `virsh destroy`.
+const DESTROY_TIMEOUT: Duration = Duration::from_millis(2500);
+/// How often a guest is polled while it shuts down.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the shutdown request is repeated. A guest that is still booting misses the power button event.
+const SHUTDOWN_REQUEST_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay before a shutdown request is repeated that libvirt has not accepted.
+const SHUTDOWN_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The time-out for saving a guest's definition, UEFI variables and TPM state.
 const GUEST_STATE_SAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// QEMU pauses a resumed guest again within this time if its storage still fails.
-const RESUMED: Duration = Duration::from_secs(1);
-/// The time for a creation to end that a kill has cut short. It is part of the budget.
-const LAST_WORD: Duration = Duration::from_millis(500);
-
-/// The time in which the keeper sees that a guest without its storage has left no writes behind. It is part of the budget, too.
-const WRITTEN_WITHIN: Duration = Duration::from_millis(1500);
+const RESUME_SETTLE_TIME: Duration = Duration::from_secs(1);
+/// How long a kill waits for a pending `virsh create` to finish. This counts towards the time budget of the
+/// kill.
+const CREATION_TIMEOUT_DURING_KILL: Duration = Duration::from_millis(500);
+/// How long to wait for the keeper to confirm that a guest which lost its storage has left no writes behind.
+/// This also counts towards the time budget of a kill.
+const PENDING_WRITES_TIMEOUT: Duration = Duration::from_millis(1500);
+const PENDING_WRITES_POLL_INTERVAL: Duration = Duration::from_millis(75);
 
 /// The `virsh create` that libvirt has not answered, if there is one.
 pub(super) type PendingDomainCreation = Mutex<Option<RunToCompletionProcess>>;
@@ -63,31 +70,32 @@ pub(super) struct DomainDriver {
     virsh: Virsh,
     settings: part::Libvirt,
     host: Arc<SharedDriverState>,
-    limits: PartTimeouts,
-    /// The reason for the state that was read last.
+    timeouts: PartTimeouts,
+    /// The cause of the state that was read last, such as the reason for a pause.
     condition: std::sync::Mutex<GuestCondition>,
-    last_state: state_cache::DomainStateCache,
-    journey: Mutex<MigrationState>,
+    cached_state: state_cache::DomainStateCache,
+    migration_state: Mutex<MigrationState>,
     creation: Arc<PendingDomainCreation>,
-    /// Outside the agent's sandbox, which hides the SSH keys of root.
+    /// Runs `virsh` outside the agent's sandbox, which hides root's SSH keys.
     unsandboxed_helper: HelperProgram,
 }
 
 impl PartSettings for part::Libvirt {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
-        let (host, name) = (of.host.clone(), self.domain.clone());
-        let unit = format!("palisade-workload-{}-libvirt.service", of.part_tag);
-        let description = format!("libvirt for Palisade workload {}", of.workload_name);
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
+        let host = context.host.clone();
+        let name = self.domain.clone();
+        let unit = format!("palisade-workload-{}-libvirt.service", context.part_tag);
+        let description = format!("libvirt for Palisade workload {}", context.workload_name);
         PartDriver::from(DomainDriver {
             virsh: Virsh { uri: host.options.libvirt_uri.clone(), domain: name.clone() },
             settings: self.clone(),
             host: host.clone(),
-            limits: of.timeouts(),
+            timeouts: context.timeouts(),
             condition: std::sync::Mutex::new(GuestCondition::Ordinary),
-            last_state: state_cache::DomainStateCache::default(),
-            journey: Mutex::default(),
+            cached_state: state_cache::DomainStateCache::default(),
+            migration_state: Mutex::default(),
             creation: host.pending_domain_creation(&name),
-            unsandboxed_helper: HelperProgram::new(host, unit, description, true),
+            unsandboxed_helper: HelperProgram::new(host, unit, description, HelperKind::ServiceClient),
         })
     }
 }
@@ -98,13 +106,15 @@ impl PartBackend for DomainDriver {
         self.start_and_confirm().await.map(drop)
     }
 
-    /// One `virsh` does both. Each further one would delay the other guests of a lost host.
+    /// A single `virsh` process both starts the guest and confirms that it runs. After a host failure, every
+    /// extra process would delay the other guests that have to start.
     async fn start_and_confirm(&self) -> Result<bool, StartError> {
-        match if self.has_no_process() { DomainState::Off } else { self.query_state().await? } {
-            // It arrived from the host that was lost a moment ago.
+        let state = if self.has_no_process() { DomainState::Off } else { self.query_state().await? };
+        match state {
+            // The guest may have migrated here just before its previous host failed.
             DomainState::Active | DomainState::SuspendedToMemory => return Ok(false),
             // A crashed guest keeps its name until it is destroyed.
-            DomainState::Crashed => drop(self.virsh.run_on_domain("destroy", &[], DESTROY).await?),
+            DomainState::Crashed => drop(self.virsh.run_on_domain("destroy", &[], DESTROY_TIMEOUT).await?),
             DomainState::Off
             | DomainState::ShutDownByGuest
             | DomainState::Saved
@@ -112,26 +122,24 @@ impl PartBackend for DomainDriver {
             | DomainState::Paused(_)
             | DomainState::Other => {}
         }
-        let start = self
-            .host
-            .guest_keeper
-            .run_step(self.domain(), GuestStep::PrepareStart, self.limits.start)
-            .await?;
-        *self.journey.lock().await = MigrationState::after_start(false);
-        let runs = self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?;
-        *self.journey.lock().await = MigrationState::after_start(true);
+        let method = self.host.guest_keeper.run_step(self.domain(), GuestStep::PrepareStart, self.timeouts.start).await?;
+        *self.migration_state.lock().await = MigrationState::before_start();
+        let method = method.ok_or_else(|| format!("{} has no definition", self.name()))?;
+        let is_running = self.create(&method).await?;
+        *self.migration_state.lock().await = MigrationState::after_start();
         *lock(&self.condition) = GuestCondition::Ordinary;
-        Ok(runs)
+        Ok(is_running)
     }
 
-    /// Neither an error of libvirt nor a `virsh shutdown` that waits for the guest agent shortens the time that the guest has.
+    /// The guest gets its full time-out to shut down, even if libvirt returns errors or `virsh shutdown`
+    /// blocks on the guest agent.
     async fn stop(&self) -> Result<(), String> {
-        self.stop_within(self.limits.stop).await
+        self.stop_within(self.timeouts.stop).await
     }
 
     async fn stop_within(&self, limit: Duration) -> Result<(), String> {
-        self.wake_saved().await?;
-        let ended = async {
+        self.restore_saved_guest().await?;
+        let wait_until_off = async {
             loop {
                 match self.query_state().await {
                     Ok(
@@ -140,7 +148,7 @@ impl PartBackend for DomainDriver {
                         | DomainState::Saved
                         | DomainState::MigratedAway,
                     ) => return Ok(()),
-                    // None of these can shut down.
+                    // A guest in one of these states cannot shut down by itself.
                     Ok(
                         DomainState::Crashed
                         | DomainState::Paused(PauseReason::StorageFailed | PauseReason::WatchdogOrPanic),
@@ -160,57 +168,57 @@ impl PartBackend for DomainDriver {
                     )
                     | Err(_) => {}
                 }
-                sleep(SHUTDOWN_LOOK).await;
+                sleep(SHUTDOWN_POLL_INTERVAL).await;
             }
         };
-        let asked = async {
+        let request_shutdown = async {
             loop {
                 let result = self.virsh.run_on_domain("shutdown", &[], limit).await;
-                sleep(if result.is_ok() { SHUTDOWN_REPEAT } else { 4 * SHUTDOWN_LOOK }).await;
+                sleep(if result.is_ok() { SHUTDOWN_REQUEST_INTERVAL } else { SHUTDOWN_RETRY_DELAY }).await;
             }
         };
         let result = tokio::select! {
-            result = ended => result,
-            never = asked => never,
+            result = wait_until_off => result,
+            never = request_shutdown => never,
             () = sleep(limit) => {
                 Err(format!("the guest {} has not shut down within {} s", self.name(), limit.as_secs_f32()))
             }
         };
         if result.is_err() {
-            // The driver kills it anyway. Here that comes before its state is saved.
+            // `PartDriver` would kill the guest anyway, but that has to happen before its state is saved.
             drop(self.destroy().await);
         }
-        // The next host needs the last state, and the parts before this one may unmount its folder.
+        // The state is saved now, because the next host needs it, and the earlier parts may unmount its
+        // folder when they stop.
         self.save_guest_state().await;
         result
     }
 
     async fn kill(&self) -> Result<(), String> {
-        let killed = self.destroy().await;
-        self.journey.lock().await.note_stop();
-        let ended = async {
+        let result = self.destroy().await;
+        self.migration_state.lock().await.note_stop();
+        let creation_finished = async {
             match self.creation.lock().await.as_mut() {
                 Some(creation) => creation.wait().await.is_ok(),
                 None => false,
             }
         };
-        match tokio::time::timeout(LAST_WORD, ended).await {
-            // It may have come up since.
+        match tokio::time::timeout(CREATION_TIMEOUT_DURING_KILL, creation_finished).await {
+            // The pending creation may have started the guest after the first `destroy`.
             Ok(true) => self.destroy().await,
-            Ok(false) | Err(_) => killed,
+            Ok(false) | Err(_) => result,
         }
     }
 
     async fn status(&self) -> ObservedState {
-        // Asked before the look: what ends after it may have left a domain that the look did not see.
-        let creating = self.creating().await;
+        // This is checked first, because a creation that finishes after the poll may start a domain that the
+        // poll has missed.
+        let pending_creation_pid = self.pending_creation_pid().await;
         let state = self.poll_state().await;
         if let Ok(state) = state {
-            let migration = self.journey.lock().await.update(&self.virsh, state).await;
-            let condition = Some(self.condition_of(state).await)
-                .filter(|own| *own != GuestCondition::Ordinary)
-                .unwrap_or(migration);
-            *lock(&self.condition) = condition;
+            let migration_condition = self.migration_state.lock().await.update(&self.virsh, state).await;
+            let condition = self.condition_of(state).await;
+            *lock(&self.condition) = if condition == GuestCondition::Ordinary { migration_condition } else { condition };
         }
         match state {
             Ok(DomainState::Active) => ObservedState::Running,
@@ -222,14 +230,7 @@ impl PartBackend for DomainDriver {
             }
             // A crashed guest executes nothing and is destroyed before the next start.
             Ok(DomainState::Off | DomainState::ShutDownByGuest | DomainState::Saved | DomainState::MigratedAway | DomainState::Crashed) => {
-                match creating {
-                    None if self.journey.lock().await.is_memory_saved => ObservedState::Paused,
-                    None if self.leaves_writes().await => ObservedState::Unknown {
-                        reason: "its process has ended while its storage was away, and this host may still hold its last writes".to_owned(),
-                    },
-                    None => ObservedState::Stopped,
-                    Some(process) => ObservedState::Unknown { reason: self.unanswered(process) },
-                }
+                self.state_of_inactive_domain(pending_creation_pid).await
             }
             Ok(DomainState::Other) => ObservedState::Unknown {
                 reason: format!(
@@ -237,20 +238,21 @@ impl PartBackend for DomainDriver {
                     self.name()
                 ),
             },
-            Err(why) => ObservedState::Unknown { reason: why },
+            Err(reason) => ObservedState::Unknown { reason },
         }
     }
 
     async fn autostart(&self) -> Autostart {
-        let (definitions, name) = (Path::new(palisade_libvirt::DEFINITIONS_FOLDER), &self.name());
+        let definitions = Path::new(palisade_libvirt::DEFINITIONS_FOLDER);
+        let name = &self.name();
         if self.virsh.uri == SYSTEM_URI && state_cache::starts_at_next_boot(definitions, name) {
-            let what = format!(
+            let description = format!(
                 "libvirt starts domain {name} at the next boot. Run `virsh autostart --once --disable` for it, so that only the agent starts it"
             );
-            return Autostart::On { description: what };
+            return Autostart::On { description };
         }
         if self.virsh.uri == SYSTEM_URI
-            && self.last_state.is_confirmed()
+            && self.cached_state.is_confirmed()
             && state_cache::lacks_autostart(definitions, name)
         {
             return Autostart::Off;
@@ -259,54 +261,72 @@ impl PartBackend for DomainDriver {
             Ok(None) => Autostart::Off,
             Ok(Some(uuid)) => {
                 let domain = DomainRef::by_plain_name(name).unwrap_or(uuid);
-                let what = format!(
+                let description = format!(
                     "libvirt starts domain {name} at boot. Run `virsh autostart --disable {domain}`, so that only the agent starts it"
                 );
-                Autostart::On { description: what }
+                Autostart::On { description }
             }
-            Err(why) => Autostart::Unknown { reason: why },
+            Err(reason) => Autostart::Unknown { reason },
         }
     }
 
-    async fn migrate(&self, to: &str, progress: ProgressCallback<'_>) -> Result<(), MigrateError> {
-        self.migrate_to(to, progress).await
+    async fn migrate(&self, destination: &str, progress: ProgressCallback<'_>) -> Result<(), MigrateError> {
+        self.migrate_to(destination, progress).await
     }
 
-    fn condition(&self) -> Option<GuestCondition> {
+    fn guest_condition(&self) -> Option<GuestCondition> {
         Some(lock(&self.condition).clone())
     }
 
     async fn resume_guest(&self) {
         if self.query_state().await == Ok(DomainState::Paused(PauseReason::StorageFailed)) {
             drop(self.virsh.run_on_domain("resume", &[], STATUS_TIMEOUT).await);
-            sleep(RESUMED).await;
+            sleep(RESUME_SETTLE_TIME).await;
         }
     }
 }
 
 impl DomainDriver {
-    /// The state, without a question to libvirt where its files tell.
+    /// A domain that is not running counts as stopped only if nothing can bring it back or write on its
+    /// behalf.
+    async fn state_of_inactive_domain(&self, pending_creation_pid: Option<u32>) -> ObservedState {
+        if let Some(pid) = pending_creation_pid {
+            return ObservedState::Unknown { reason: self.describe_pending_creation(pid) };
+        }
+        if self.migration_state.lock().await.is_memory_saved {
+            return ObservedState::Paused;
+        }
+        if self.may_have_pending_writes().await {
+            return ObservedState::Unknown {
+                reason: "its process has ended while its storage was away, and this host may still hold its last writes".to_owned(),
+            };
+        }
+        ObservedState::Stopped
+    }
+
+    /// Reads the state from libvirt's files if they are conclusive, and asks libvirt otherwise.
     async fn poll_state(&self) -> Result<DomainState, String> {
         if self.virsh.uri == SYSTEM_URI && is_waiting_in_migration(self.domain()) {
             return Ok(DomainState::Paused(PauseReason::Transient));
         }
-        let answers = async {
+        let is_libvirt_responsive = async {
             self.virsh.uri == SYSTEM_URI
                 && self.host.domain_states.is_libvirt_responsive(STATUS_TIMEOUT).await
         };
-        let has_left =
+        let has_migrated_away =
             || migration_state::final_state_from_log(&self.virsh) == Some(DomainState::MigratedAway);
-        let ask = |age| {
+        let query = |max_age| {
             self.host.domain_states.read_state(
                 &self.virsh,
                 self.settings.stays_off_after_shutdown,
-                age,
+                max_age,
                 STATUS_TIMEOUT,
             )
         };
-        self.last_state.cached_or_query(Path::new(STATUS_FOLDER), &self.name(), answers, has_left, ask).await
+        self.cached_state.cached_or_query(Path::new(STATUS_FOLDER), &self.name(), is_libvirt_responsive, has_migrated_away, query).await
     }
 
+    /// Asks libvirt for the current state, bypassing all caches.
     async fn query_state(&self) -> Result<DomainState, String> {
         self.host
             .domain_states
@@ -314,14 +334,15 @@ impl DomainDriver {
             .await
     }
 
-    /// SAFE-1: whether writes of a guest that has ended may still reach its storage. The keeper needs a moment to rule that out.
-    async fn leaves_writes(&self) -> bool {
-        let written = async {
+    /// SAFE-1: whether writes of a guest that has exited may still reach its storage, where they would
+    /// corrupt the data of the guest's next host. The keeper needs a moment to rule that out.
+    async fn may_have_pending_writes(&self) -> bool {
+        let wait_until_flushed = async {
             while pending_writes_file(self.domain()).exists() {
-                sleep(WRITTEN_WITHIN / 20).await;
+                sleep(PENDING_WRITES_POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(WRITTEN_WITHIN, written).await.is_err()
+        tokio::time::timeout(PENDING_WRITES_TIMEOUT, wait_until_flushed).await.is_err()
     }
 
     /// Whether this host's libvirt is known to have no process for the domain.
@@ -335,7 +356,7 @@ impl DomainDriver {
     async fn condition_of(&self, state: DomainState) -> GuestCondition {
         match state {
             DomainState::Paused(PauseReason::StorageFailed) => {
-                // Such as `vda: no space`.
+                // Each error is a line such as `vda: no space`.
                 let errors =
                     self.virsh.run_on_domain("domblkerror", &[], STATUS_TIMEOUT).await.unwrap_or_default();
                 let errors: Vec<&str> = errors.lines().filter(|line| line.contains(": ")).collect();
@@ -358,10 +379,11 @@ impl DomainDriver {
         }
     }
 
-    /// A saved guest goes on for its shutdown. Otherwise a start on another host would be like one after a power failure.
-    async fn wake_saved(&self) -> Result<(), String> {
-        let was_saved = self.journey.lock().await.is_memory_saved;
-        self.journey.lock().await.note_stop();
+    /// Restores a guest whose memory was saved to a file, so that it can shut down cleanly. Otherwise its
+    /// next start on another host would be like one after a power failure.
+    async fn restore_saved_guest(&self) -> Result<(), String> {
+        let was_saved = self.migration_state.lock().await.is_memory_saved;
+        self.migration_state.lock().await.note_stop();
         if was_saved && migration_state::saved_memory_path(&self.virsh).exists() {
             let list = self.virsh.run(&LIST_ALL_ARGS, STATUS_TIMEOUT).await?;
             if let Some(uuid) = DomainRef::find_in_list(&list, &self.name()) {
@@ -371,67 +393,72 @@ impl DomainDriver {
         Ok(())
     }
 
-    /// A failure has an alarm of its own, and does not keep the guest from stopping.
+    /// Asks the keeper to save the guest's state. A failure raises its own alarm, and does not keep the guest
+    /// from stopping.
     async fn save_guest_state(&self) {
-        if let Err(why) = self
+        if let Err(reason) = self
             .host
             .guest_keeper
             .run_step(self.domain(), GuestStep::SaveState, GUEST_STATE_SAVE_TIMEOUT)
             .await
         {
-            tracing::warn!("the state of guest {} is not saved: {why}", self.name());
+            tracing::warn!("the state of guest {} is not saved: {reason}", self.name());
         }
     }
 
-    /// SAFE-1: `virsh create` is waited for and never killed. libvirt does what it was asked whether or not somebody waits, and a
-    /// domain that reads as absent meanwhile comes up later. Returns whether libvirt lists the domain as running afterwards.
-    async fn create(&self, start: &GuestStartMethod) -> Result<bool, String> {
+    /// Starts the domain, and returns whether libvirt lists it as running afterwards.
+    ///
+    /// SAFE-1: `virsh create` is never killed. libvirt completes a request even if its client is gone, so a
+    /// domain that seems absent could start later. The process is kept as evidence until it exits.
+    async fn create(&self, method: &GuestStartMethod) -> Result<bool, String> {
         let mut creation = self.creation.lock().await;
-        if let Some(process) = creation.as_mut().and_then(RunToCompletionProcess::running_pid) {
-            return Err(self.unanswered(process));
+        if let Some(pid) = creation.as_mut().and_then(RunToCompletionProcess::running_pid) {
+            return Err(self.describe_pending_creation(pid));
         }
-        let (commands, xml) = match start {
+        let (commands, xml) = match method {
             GuestStartMethod::AlreadyDefined(uuid) => {
                 let domain = DomainRef::by_uuid(uuid).ok_or_else(|| format!("{uuid} is not a valid UUID"))?;
                 (domain.command_args(&["start"]).join(" "), "")
             }
-            // `virsh` goes on after a command that fails. Unlike `start`, `create` can then not use an earlier definition.
+            // `virsh` continues after a failed command. If `define` fails, `start` would use an outdated
+            // definition, but `create` cannot.
             GuestStartMethod::DefineAndStart(xml) => {
                 ("define /dev/stdin; create /dev/stdin".to_owned(), xml.as_str())
             }
             GuestStartMethod::CreateTransient(xml) => ("create /dev/stdin".to_owned(), xml.as_str()),
         };
-        // The guest is created from the XML that was checked, and virsh cannot hang on the storage of the file.
-        let input = in_memory(xml)
+        // Passing the XML from memory ensures that virsh uses exactly what was checked, and cannot hang on
+        // the storage of a file.
+        let xml_file = memory_file(xml)
             .map_err(|error| format!("cannot pass the XML of {} to virsh: {error}", self.name()))?;
-        // A libvirt that is silent for long is no reason to end either.
+        // `-k 0` disables keepalives, so that virsh does not give up on a slow libvirt.
         let argv = self.virsh.argv(&["-k", "0", &append_list_command(&commands)]);
-        let failed = |source| describe_run_error(&RunError::Spawn { program: "virsh".to_owned(), source });
-        let begun = creation.insert(RunToCompletionProcess::spawn(&argv, input).map_err(failed)?);
-        let Ok(ended) = tokio::time::timeout(self.limits.start, begun.wait()).await else {
-            let limit = self.limits.start.as_millis();
+        let spawn_error = |source| describe_run_error(&RunError::Spawn { program: "virsh".to_owned(), source });
+        let child = creation.insert(RunToCompletionProcess::spawn(&argv, xml_file).map_err(spawn_error)?);
+        let Ok(exit) = tokio::time::timeout(self.timeouts.start, child.wait()).await else {
+            let limit = self.timeouts.start.as_millis();
             return Err(format!(
                 "libvirt has not answered `virsh create` of {} within {limit} ms",
                 self.name()
             ));
         };
         *creation = None;
-        self.virsh.is_running_after("create", ended)
+        self.virsh.is_running_after("create", exit)
     }
 
-    /// The process that waits for libvirt to create the domain.
-    async fn creating(&self) -> Option<u32> {
+    /// Returns the pid of the `virsh create` that is still waiting for libvirt, if there is one.
+    async fn pending_creation_pid(&self) -> Option<u32> {
         let mut creation = self.creation.lock().await;
-        let process = creation.as_mut().and_then(RunToCompletionProcess::running_pid);
-        if process.is_none() {
+        let pid = creation.as_mut().and_then(RunToCompletionProcess::running_pid);
+        if pid.is_none() {
             *creation = None;
         }
-        process
+        pid
     }
 
-    fn unanswered(&self, process: u32) -> String {
+    fn describe_pending_creation(&self, pid: u32) -> String {
         format!(
-            "libvirt has not answered an earlier `virsh create` of {} (process {process}), and may still start it. If this persists, restart \
+            "libvirt has not answered an earlier `virsh create` of {} (process {pid}), and may still start it. If this persists, restart \
              libvirt's daemon",
             self.name()
         )
@@ -442,53 +469,54 @@ impl DomainDriver {
         &self.virsh.domain
     }
 
-    /// The guest's present name in libvirt.
+    /// The guest's current name in libvirt, which differs from the setting if the guest has been renamed.
     fn name(&self) -> String {
         self.virsh.name()
     }
 
     async fn destroy(&self) -> Result<(), String> {
-        // The process first: a libvirt daemon that hangs must not keep a guest alive.
-        let process = kill_process(Path::new(STATUS_FOLDER), &self.name());
-        match self.virsh.run_on_domain("destroy", &[], DESTROY).await {
+        // QEMU is killed first, because a hung libvirt daemon must not keep a guest alive.
+        let killed_pid = kill_process(Path::new(STATUS_FOLDER), &self.name());
+        match self.virsh.run_on_domain("destroy", &[], DESTROY_TIMEOUT).await {
             Ok(_) => Ok(()),
-            Err(why) => match (process, self.query_state().await) {
+            Err(reason) => match (killed_pid, self.query_state().await) {
                 (_, Ok(state)) if state.is_off() => Ok(()),
                 (Some(pid), _) => {
                     let domain = self.name();
                     tracing::warn!(
-                        why,
+                        why = reason,
                         pid,
                         domain,
                         "libvirt did not destroy the domain, but the agent has killed the domain's process"
                     );
                     Ok(())
                 }
-                (None, _) => Err(why),
+                (None, _) => Err(reason),
             },
         }
     }
 }
 
-/// A file without a place, from its beginning.
-fn in_memory(text: &str) -> std::io::Result<File> {
+/// Creates an anonymous in-memory file that contains `text`.
+fn memory_file(text: &str) -> std::io::Result<File> {
     let mut file = File::from(memfd_create(c"domain.xml", MFdFlags::MFD_CLOEXEC)?);
     file.write_all(text.as_bytes())?;
     Ok(file)
 }
 
-/// SIGKILL to the process that libvirt noted for a domain, if that process still is this domain's.
+/// Sends SIGKILL to the process in the domain's pid file, provided that its command line still names the
+/// domain. Returns the pid if the signal was sent.
 fn kill_process(pid_dir: &Path, domain: &str) -> Option<i32> {
     let pid: i32 = fs::read_to_string(pid_dir.join(format!("{domain}.pid"))).ok()?.trim().parse().ok()?;
     let arguments = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    // QEMU's options have each comma of a value twice.
+    // QEMU's option syntax escapes a comma by doubling it.
     let guest = format!("guest={}", domain.replace(',', ",,"));
-    let of_domain = |argument: &[u8]| {
+    let names_domain = |argument: &[u8]| {
         argument
             .strip_prefix(guest.as_bytes())
             .is_some_and(|rest| matches!(rest, [] | [b',', b'a'..=b'z', ..]))
     };
-    if pid > 1 && arguments.split(|byte| *byte == 0).any(of_domain) {
+    if pid > 1 && arguments.split(|byte| *byte == 0).any(names_domain) {
         kill(Pid::from_raw(pid), Signal::SIGKILL).ok()?;
         return Some(pid);
     }

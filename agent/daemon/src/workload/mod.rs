@@ -1,13 +1,20 @@
-//! The workloads of this host. An order of the engine ([`WorkloadAction`](palisade_core::action::WorkloadAction)) takes this way, and its result comes back on
-//! the same way:
+//! Starts, stops and monitors the workloads of this host.
 //!
-//! - The `executor` takes the order. If several things are to be done with one workload, it decides what goes first. From the result it
-//!   makes the report for the engine (`report`).
-//! - `parts` starts and stops the parts of a workload in their order.
-//! - `driver` does what is the same for every kind of part. A kind has one file, such as `unit.rs`, which implements `PartBackend`.
-//! - For guests, the program `palisade keep-guests` does all work with files (`libvirt/keeper.rs`).
+//! A *workload* is a service that the cluster keeps running on one host at a time. It consists of one or more
+//! *parts*, such as a mount, a systemd unit and a virtual IP. The *engine* (`palisade_core`) decides which
+//! workload runs on which host, and this module carries out its orders. An order
+//! ([`WorkloadAction`](palisade_core::action::WorkloadAction)) passes through these layers:
 //!
-//! Every result is a state that was read after the work (`ObservedState`). Nothing here decides which workload runs on which host.
+//! - `executor` receives the order, decides which task goes first if a workload has several, and turns the
+//!   result into a report for the engine (`report`).
+//! - `parts` starts the parts of a workload in order, and stops them in reverse.
+//! - `driver` holds the logic that is common to all kinds of parts. Each kind implements `PartBackend` in a
+//!   module of its own, such as `unit`.
+//! - For virtual machines, a separate process, `palisade keep-guests`, does all file I/O on shared storage
+//!   (`libvirt/keeper.rs`).
+//!
+//! No operation is assumed to have succeeded. Its result is the state that is read afterwards
+//! (`ObservedState`).
 
 pub mod address;
 mod autostart;
@@ -44,83 +51,87 @@ pub(crate) use can_start::StartDoubts;
 pub(crate) use executor::{ExecutorMessage, QUEUED_REPORTS_MAX, QUEUED_WORK_MAX, run};
 pub(crate) use report::{ExecutorReport, not_begun_report};
 
-/// A look that takes longer says nothing, unless a part has a time of its own for it. Shorter than the L1 interval.
+/// The default time-out for reading the state of a part, after which the state counts as unknown. It is
+/// shorter than the interval at which the executor polls.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Within this every kill has ended or failed: `grace` plus this must stay below the watchdog's time-out (SAFE-10).
+/// Every kill succeeds or fails within this time. SAFE-10: the setting `grace` plus this budget must stay
+/// below the watchdog's time-out, so that the kill ends before the watchdog resets the host.
 pub(crate) const KILL_BUDGET: Duration = Duration::from_secs(5);
 
 /// The settings of a workload that its drivers need. If they change, the workload gets new drivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WorkloadSpec {
-    /// Its permanent id.
+    /// The permanent id of the workload.
     pub(crate) id: WorkloadId,
-    /// Its name, for operators.
+    /// The name that operators see.
     pub(crate) name: String,
-    /// Its parts, in the order of their start.
+    /// The parts, in start order.
     pub(crate) parts: Vec<PartSpec>,
 }
 
 /// What the executor needs to know about one part of a workload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PartSpec {
-    /// Its kind, with the settings of that kind.
+    /// The kind of the part, with the settings of that kind.
     pub(crate) kind: PartKind,
-    /// A start that takes longer has failed. Without a value, the part's unit or resource agent has its own time-out.
+    /// The time after which a start fails. With `None`, the time-out of the part's unit or resource agent
+    /// applies.
     pub(crate) start_timeout: Option<Duration>,
-    /// After this time a stop becomes a kill. Without a value, the part's unit or resource agent has its own time-out.
+    /// The time after which a stop turns into a kill. With `None`, the time-out of the part's unit or
+    /// resource agent applies.
     pub(crate) stop_timeout: Option<Duration>,
 }
 
 impl From<&Workload> for WorkloadSpec {
     fn from(workload: &Workload) -> Self {
-        let length = |length: palisade_proto::Duration| Duration::from_millis(length.0);
-        let part = |part: &Part| PartSpec {
+        let to_duration = |timeout: palisade_proto::Duration| Duration::from_millis(timeout.0);
+        let to_spec = |part: &Part| PartSpec {
             kind: part.kind.clone(),
-            start_timeout: part.start_timeout.map(length),
-            stop_timeout: part.stop_timeout.map(length),
+            start_timeout: part.start_timeout.map(to_duration),
+            stop_timeout: part.stop_timeout.map(to_duration),
         };
-        let parts = workload.parts.iter().map(part).collect();
+        let parts = workload.parts.iter().map(to_spec).collect();
         Self { id: workload.id, name: workload.name.clone(), parts }
     }
 }
 
 #[cfg(test)]
 impl WorkloadSpec {
-    /// Of one part, with the same limit for its start and its stop.
-    fn with_single_part(id: WorkloadId, name: &str, kind: PartKind, limit: Duration) -> Self {
-        let (start_timeout, stop_timeout) = (Some(limit), Some(limit));
-        Self { id, name: name.to_owned(), parts: vec![PartSpec { kind, start_timeout, stop_timeout }] }
+    /// Creates a workload with one part, which has the same time-out for its start and its stop.
+    fn with_single_part(id: WorkloadId, name: &str, kind: PartKind, timeout: Duration) -> Self {
+        let part = PartSpec { kind, start_timeout: Some(timeout), stop_timeout: Some(timeout) };
+        Self { id, name: name.to_owned(), parts: vec![part] }
     }
 }
 
 /// The state of a workload or part, as it was read on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ObservedState {
-    /// It runs here.
+    /// The workload runs on this host.
     Running,
-    /// It does not run here.
+    /// The workload does not run on this host.
     Stopped,
-    /// It exists on this host and is paused, so it could go on at any time.
+    /// The workload is paused on this host. It could resume at any time, so it does not count as stopped.
     Paused,
-    /// It has ended, and has left something behind that keeps other hosts from its data.
+    /// The workload has stopped, but has left something behind that keeps other hosts from using its data.
     StoppedWithLeftovers {
-        /// For example, a file system that is still mounted.
+        /// What is left, such as a file system that is still mounted.
         description: String,
     },
-    /// Some of its parts run and others do not, or it runs and does not work. The part that does not work has to be stopped and started
+    /// Only some parts run, or a part runs but does not work. The faulty part has to be stopped and started
     /// again.
     PartlyRunning {
-        /// The first part that does not run, or why it does not work.
+        /// The first part that does not run, or the reason why it does not work.
         description: String,
     },
-    /// The state cannot be read. It may run here.
+    /// The state cannot be read, so the workload may be running on this host.
     Unknown {
-        /// The reason.
+        /// Why the state cannot be read.
         reason: String,
     },
     /// The state cannot be read, because the status program is not on this host.
     StatusProgramMissing {
-        /// The program.
+        /// The path of the missing program.
         program: String,
     },
 }
@@ -128,7 +139,7 @@ pub(crate) enum ObservedState {
 /// A start, stop, kill or migration has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TaskError {
-    /// The reason, in the words of the program or of the service manager.
+    /// The error message of the program or of the service manager.
     pub(crate) reason: String,
     /// The state that was read afterwards.
     pub(crate) state_after: ObservedState,
@@ -137,9 +148,12 @@ pub(crate) struct TaskError {
 impl fmt::Display for TaskError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.reason)?;
-        let is_repeated =
-            matches!(&self.state_after, ObservedState::Unknown { reason: why } if *why == self.reason);
-        if is_repeated { Ok(()) } else { write!(f, " (now {})", self.state_after) }
+        let state_repeats_reason =
+            matches!(&self.state_after, ObservedState::Unknown { reason } if *reason == self.reason);
+        if !state_repeats_reason {
+            write!(f, " (now {})", self.state_after)?;
+        }
+        Ok(())
     }
 }
 
@@ -151,26 +165,28 @@ impl fmt::Display for ObservedState {
             Self::Running => f.write_str("running"),
             Self::Stopped => f.write_str("stopped"),
             Self::Paused => f.write_str("paused"),
-            Self::StoppedWithLeftovers { description: what } => write!(f, "stopped, but {what}"),
-            Self::PartlyRunning { description: what } => write!(f, "running only partly: {what}"),
-            Self::Unknown { reason: why } => write!(f, "unknown: {why}"),
-            Self::StatusProgramMissing { program: what } => {
-                write!(f, "unknown, because the status program {what} cannot be run")
+            Self::StoppedWithLeftovers { description } => write!(f, "stopped, but {description}"),
+            Self::PartlyRunning { description } => write!(f, "running only partly: {description}"),
+            Self::Unknown { reason } => write!(f, "unknown: {reason}"),
+            Self::StatusProgramMissing { program } => {
+                write!(f, "unknown, because the status program {program} cannot be run")
             }
         }
     }
 }
 
-/// How this host runs its workloads.
+/// The host-wide settings and shared state that the drivers need.
 #[derive(Clone, Debug)]
 pub struct WorkloadOptions {
-    /// A directory that is emptied at each boot (`/run/palisade`). It keeps the output of start programs while the workloads run.
+    /// A directory that is emptied at each boot (`/run/palisade`). It holds marker files and the output of
+    /// running workloads.
     pub(crate) run_dir: PathBuf,
-    /// The libvirt to connect to, such as `qemu:///system`.
+    /// The URI of the libvirt daemon, such as `qemu:///system`.
     pub(crate) libvirt_uri: String,
-    /// While this host has a quorum, it announces the addresses of its workloads.
+    /// The time until which this host has a quorum. Virtual IPs are added and announced only before this
+    /// deadline.
     pub(crate) quorum_deadline: SendDeadline,
-    /// The alarms about addresses, and the other hosts' use of them.
+    /// The alarms about virtual IPs, and what is known about their use by other hosts.
     pub(crate) addresses: address::SharedAddressState,
     /// Whether the drivers belong to the agent or to a command.
     pub(crate) owner: DriverOwner,
@@ -186,15 +202,15 @@ pub(crate) enum DriverOwner {
 }
 
 impl WorkloadOptions {
-    /// The options of an installed agent, on a host without a quorum.
+    /// Returns the options for the agent. The host starts without a quorum.
     pub fn new(run_dir: PathBuf) -> Self {
-        let quorum = SendDeadline::new(0, || 0);
+        let quorum_deadline = SendDeadline::new(0, || 0);
         let addresses = address::SharedAddressState::default();
         let libvirt_uri = palisade_libvirt::SYSTEM_URI.to_owned();
-        Self { run_dir, libvirt_uri, quorum_deadline: quorum, addresses, owner: DriverOwner::Agent }
+        Self { run_dir, libvirt_uri, quorum_deadline, addresses, owner: DriverOwner::Agent }
     }
 
-    /// The options of a command that takes the same readings as the agent.
+    /// Returns the options for a CLI command that performs the same checks as the agent.
     pub fn for_command(run_dir: PathBuf) -> Self {
         Self { owner: DriverOwner::CliCommand, ..Self::new(run_dir) }
     }

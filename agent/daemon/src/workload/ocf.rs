@@ -1,5 +1,9 @@
-//! Parts that are resource agents (OCF Resource Agent API 1.1). These programs get the action as their argument, and their options in the
-//! environment.
+//! The driver for parts that are OCF resource agents, the scripts that Pacemaker uses (OCF Resource Agent API
+//! 1.1).
+//!
+//! A resource agent gets the action (`start`, `stop` or `monitor`) as its argument, and its options as
+//! environment variables. This driver wraps [`CommandDriver`], and adds the OCF conventions and the time-outs
+//! from the resource agent's metadata.
 
 mod check;
 
@@ -16,66 +20,75 @@ use super::{Autostart, ObservedState, PartSpec};
 
 pub use check::{OcfCheckError, check};
 
-/// API 1.1, "Return codes": OCF_SUCCESS and OCF_DEGRADED, OCF_NOT_RUNNING, OCF_ERR_GENERIC, then those from OCF_ERR_ARGS to
-/// OCF_ERR_CONFIGURED, which agents give before they do anything. After any other one, only a person can tell. Pacemaker tells agents
-/// the interval of its checks, and 0 where it only looks whether a resource is there. It tells them how long each action may take, too:
-/// some agents divide their own patience by it, and others fail without it.
+/// The conventions of the OCF API. An exit status that is not listed here leaves the state unknown.
 pub(super) const OCF: &ProgramConventions = &ProgramConventions {
+    // OCF_SUCCESS and OCF_DEGRADED.
     running_codes: &[0, 190],
+    // OCF_NOT_RUNNING.
     stopped_code: 7,
+    // OCF_ERR_GENERIC.
     failed_code: Some(1),
+    // OCF_ERR_ARGS to OCF_ERR_CONFIGURED, which resource agents return before they change anything.
     cannot_run_codes: &[2, 3, 4, 5, 6],
+    // Pacemaker passes the interval of a recurring monitor, and 0 when it only probes whether a resource
+    // exists.
     started_variable: Some(("OCF_RESKEY_CRM_meta_interval", "10000")),
+    // Some resource agents derive their internal time-outs from this variable, and others fail without it.
     timeout_variable: Some("OCF_RESKEY_CRM_meta_timeout"),
 };
-const ROOT: &str = "/usr/lib/ocf";
-/// The time-out for reading the metadata, as in Pacemaker. Agents only print it, but a host that boots may be very busy.
-const METADATA_LIMIT: Duration = Duration::from_secs(30);
+const OCF_ROOT: &str = "/usr/lib/ocf";
+/// The time-out for reading the metadata, as in Pacemaker. The action is trivial, but a booting host may be
+/// very busy.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time-out that is taken from metadata. Agents that start databases ask for some minutes.
-const LIMIT_MAX: Duration = Duration::from_hours(1);
+const ACTION_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 
-/// Options that have another default here: agent, option and value. To unmount a file system, `Filesystem` ends every process that `fuser
-/// -m` names. Below a bind mount these are all processes on the file system that is mounted there, such as the agent and the operator's
-/// shell. With `safe`, they are those that use the mounted folder.
-const DEFAULTS: [(&str, &str, &str); 1] = [("Filesystem", "force_unmount", "safe")];
+/// The options whose defaults Palisade overrides, as (resource agent, option, value).
+///
+/// By default, `Filesystem` kills every process that `fuser -m` lists before it unmounts. For a bind mount,
+/// that includes every process on the underlying file system, such as Palisade's agent and the operator's
+/// shell. With `safe`, it kills only the processes that use the mounted folder.
+const OVERRIDDEN_DEFAULTS: [(&str, &str, &str); 1] = [("Filesystem", "force_unmount", "safe")];
 
-struct Resource {
+struct OcfDriver {
     command: CommandDriver,
-    /// Prints the agent's metadata.
-    metadata: [String; 2],
-    /// The environment for this command.
-    environment: Vec<EnvVar>,
+    /// The command that prints the resource agent's metadata.
+    metadata_argv: [String; 2],
+    metadata_environment: Vec<EnvVar>,
     part: PartSpec,
-    /// The time limits if the metadata has none.
-    otherwise: PartTimeouts,
-    /// Whether the status was asked for yet.
-    was_looked_at: AtomicBool,
+    /// The time-outs to use if the metadata has none.
+    fallback_timeouts: PartTimeouts,
+    was_polled: AtomicBool,
 }
 
 impl PartSettings for part::Ocf {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
         let program = self.program().display().to_string();
         let argv = ["start", "stop", "monitor"].map(|action| vec![program.clone(), action.to_owned()]);
-        let (otherwise, part) = (of.timeouts(), of.part.clone());
-        let name = instance(of.workload_name, of.index);
-        let options = environment(self, &name);
-        let command =
-            CommandDriver::new(of.host.clone(), of.part_tag, of.workload_name, argv, otherwise, OCF, options);
-        let metadata = [program, "meta-data".to_owned()];
-        let environment = base_environment(self, &name);
-        PartDriver::from(Resource {
+        let fallback_timeouts = context.timeouts();
+        let name = instance_name(context.workload_name, context.index);
+        let command = CommandDriver::new(
+            context.host.clone(),
+            context.part_tag,
+            context.workload_name,
+            argv,
+            fallback_timeouts,
+            OCF,
+            environment(self, &name),
+        );
+        PartDriver::from(OcfDriver {
             command,
-            metadata,
-            environment,
-            part,
-            otherwise,
-            was_looked_at: false.into(),
+            metadata_argv: [program, "meta-data".to_owned()],
+            metadata_environment: base_environment(self, &name),
+            part: context.part.clone(),
+            fallback_timeouts,
+            was_polled: false.into(),
         })
     }
 }
 
 #[async_trait]
-impl PartBackend for Resource {
+impl PartBackend for OcfDriver {
     async fn start(&self) -> Result<(), StartError> {
         self.command.start().await
     }
@@ -89,72 +102,79 @@ impl PartBackend for Resource {
     }
 
     async fn status(&self) -> ObservedState {
-        // The first look needs the agent's time-outs too: if it is late, the workload's state is unknown.
-        if !self.was_looked_at.swap(true, Ordering::Relaxed) {
+        // Load the time-outs from the metadata before the first poll, which could otherwise time out too
+        // early and leave the state unknown.
+        if !self.was_polled.swap(true, Ordering::Relaxed) {
             self.autostart().await;
         }
         self.command.status().await
     }
 
-    async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) {
-        self.command.watch_for_exit(ended).await;
+    async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) {
+        self.command.watch_for_exit(on_exit).await;
     }
 
-    /// Also reads the time-outs from the agent's metadata, once. The autostart setting is read long before the first start, which must be
-    /// quick.
+    /// Also loads the time-outs from the metadata, once. That happens here because the autostart setting is
+    /// read long before the first start, which must be quick.
     async fn autostart(&self) -> Autostart {
-        let found = self.command.autostart().await;
-        if found == Autostart::Off && self.command.metadata_timeouts.get().is_none() {
-            match self.metadata().await {
-                Ok(metadata) => drop(self.command.metadata_timeouts.set(self.limits(&metadata))),
+        let autostart = self.command.autostart().await;
+        if autostart == Autostart::Off && self.command.metadata_timeouts.get().is_none() {
+            match self.read_metadata().await {
+                Ok(metadata) => drop(self.command.metadata_timeouts.set(self.resolve_timeouts(&metadata))),
                 // The host may be busy. The metadata is read again the next time.
-                Err(why) => tracing::warn!(
-                    "cannot read the time-outs of a resource agent, which are in its metadata: {why}"
+                Err(reason) => tracing::warn!(
+                    "cannot read the time-outs of a resource agent, which are in its metadata: {reason}"
                 ),
             }
         }
-        found
+        autostart
     }
 }
 
-impl Resource {
-    async fn metadata(&self) -> Result<String, String> {
-        let (argv, environment) = (&self.metadata, &self.environment);
-        let output = process::OutputTarget::CaptureStdoutOnly;
-        let program = ProgramSpec { argv, environment, cgroup: None, output, timeout: METADATA_LIMIT };
-        process::run(program).await.map(|ended| ended.output).map_err(|error| error.to_string())
+impl OcfDriver {
+    async fn read_metadata(&self) -> Result<String, String> {
+        let program = ProgramSpec {
+            argv: &self.metadata_argv,
+            environment: &self.metadata_environment,
+            cgroup: None,
+            output: process::OutputTarget::CaptureStdoutOnly,
+            timeout: METADATA_TIMEOUT,
+        };
+        process::run(program).await.map(|exit| exit.output).map_err(|error| error.to_string())
     }
 
-    /// From the configuration, and otherwise from the agent's metadata.
-    fn limits(&self, metadata: &str) -> PartTimeouts {
-        let or = |action: &str, otherwise: Duration| {
-            time_out(metadata, action).unwrap_or_else(|why| {
-                let agent = self.metadata.first().map_or("", String::as_str);
+    /// Takes each time-out from the configuration if it is set there, and otherwise from the metadata.
+    fn resolve_timeouts(&self, metadata: &str) -> PartTimeouts {
+        let from_metadata = |action: &str, fallback: Duration| {
+            action_timeout(metadata, action).unwrap_or_else(|reason| {
+                let agent = self.metadata_argv.first().map_or("", String::as_str);
                 tracing::warn!(
-                    "cannot read the time-out of `{action}` from the metadata of {agent}, so {} s are used: {why}",
-                    otherwise.as_secs()
+                    "cannot read the time-out of `{action}` from the metadata of {agent}, so {} s are used: {reason}",
+                    fallback.as_secs()
                 );
-                otherwise
+                fallback
             })
         };
         let PartSpec { start_timeout, stop_timeout, .. } = &self.part;
         PartTimeouts {
-            start: start_timeout.unwrap_or_else(|| or("start", self.otherwise.start)),
-            stop: stop_timeout.unwrap_or_else(|| or("stop", self.otherwise.stop)),
-            status: or("monitor", self.otherwise.status),
+            start: start_timeout.unwrap_or_else(|| from_metadata("start", self.fallback_timeouts.start)),
+            stop: stop_timeout.unwrap_or_else(|| from_metadata("stop", self.fallback_timeouts.stop)),
+            status: from_metadata("monitor", self.fallback_timeouts.status),
         }
     }
 }
 
-/// The time-out of an action in the agent's metadata.
-fn time_out(metadata: &str, action: &str) -> Result<Duration, String> {
+/// Extracts the time-out of an action from a resource agent's metadata.
+fn action_timeout(metadata: &str, action: &str) -> Result<Duration, String> {
     let document = parse_metadata(metadata)?;
     let mut actions = document.descendants().filter(|node| node.has_tag_name("action"));
-    // Deeper checks have other time-outs, and come after the plain one.
-    let found = actions.find(|node| node.attribute("name") == Some(action));
-    let text = found.and_then(|node| node.attribute("timeout")).ok_or("the metadata has none")?;
-    let length = parse_duration_ms(text).map(Duration::from_millis).filter(|length| !length.is_zero());
-    length.map(|length| length.min(LIMIT_MAX)).ok_or_else(|| format!("`{text}` is not a valid time"))
+    // `monitor` may be listed several times. The basic check comes first, followed by deeper ones.
+    let node = actions.find(|node| node.attribute("name") == Some(action));
+    let text = node.and_then(|node| node.attribute("timeout")).ok_or("the metadata has none")?;
+    match parse_duration_ms(text) {
+        None | Some(0) => Err(format!("`{text}` is not a valid time")),
+        Some(timeout_ms) => Ok(Duration::from_millis(timeout_ms).min(ACTION_TIMEOUT_MAX)),
+    }
 }
 
 fn parse_metadata(metadata: &str) -> Result<roxmltree::Document<'_>, String> {
@@ -163,14 +183,14 @@ fn parse_metadata(metadata: &str) -> Result<roxmltree::Document<'_>, String> {
         .map_err(|error| format!("its metadata is not valid XML: {error}"))
 }
 
-/// A time as agents and Pacemaker write it: a whole number of seconds, or one with its unit. What follows a decimal point is ignored, as
-/// Pacemaker does.
+/// Parses a duration in the syntax of resource agents and Pacemaker: a whole number with an optional unit,
+/// which defaults to seconds. A fractional part is ignored, as in Pacemaker.
 pub fn parse_duration_ms(text: &str) -> Option<u64> {
     let text = text.trim();
-    let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
+    let digits = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
     let (number, rest) = text.split_at_checked(digits)?;
     let number: u64 = number.parse().ok()?;
-    let unit = rest.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == '.').trim_start();
+    let unit = rest.trim_start_matches(|character: char| character.is_ascii_digit() || character == '.').trim_start();
     let unit = unit.to_ascii_lowercase();
     match unit.as_str() {
         "" => number.checked_mul(1000),
@@ -183,14 +203,15 @@ pub fn parse_duration_ms(text: &str) -> Option<u64> {
     }
 }
 
-/// The name of a resource, which agents put into the names of files and containers: each part has one of its own.
-fn instance(workload: &str, at: usize) -> String {
-    if at == 0 { workload.to_owned() } else { format!("{workload}.part{}", at + 1) }
+/// Returns a resource name that is unique to the part. Resource agents use it in the names of files and
+/// containers.
+fn instance_name(workload: &str, index: usize) -> String {
+    if index == 0 { workload.to_owned() } else { format!("{workload}.part{}", index + 1) }
 }
 
-/// API 1.1, "Environment variables". `name` is the resource's.
+/// Builds the environment of the resource `name`, including its options (API 1.1, "Environment variables").
 fn environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
-    let defaults = DEFAULTS.iter().filter(|(agent, option, _)| {
+    let defaults = OVERRIDDEN_DEFAULTS.iter().filter(|(agent, option, _)| {
         ocf.provider == "heartbeat" && ocf.agent == *agent && !ocf.options.contains_key(*option)
     });
     let defaults = defaults.map(|(_, option, value)| (*option, (*value).to_owned()));
@@ -199,10 +220,11 @@ fn environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
     base_environment(ocf, name).into_iter().chain(options).collect()
 }
 
-/// The variables that an agent needs to print its metadata. `exportfs` prints none if the directory in its options does not exist.
+/// Builds the environment without the resource's options. The metadata is read with this, because `exportfs`
+/// prints none if the directory in its options does not exist.
 fn base_environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
     let fixed = [
-        ("OCF_ROOT", ROOT),
+        ("OCF_ROOT", OCF_ROOT),
         ("OCF_RA_VERSION_MAJOR", "1"),
         ("OCF_RA_VERSION_MINOR", "1"),
         ("OCF_RESOURCE_INSTANCE", name),
@@ -230,25 +252,26 @@ mod tests {
     }
 
     #[test]
-    fn time_outs_are_those_of_the_plain_action() {
+    fn the_time_out_of_an_action_comes_from_its_first_entry_in_the_metadata() {
         let metadata = "<!DOCTYPE resource-agent SYSTEM \"ra-api-1.dtd\"><resource-agent name=\"x\"><actions>\
             <action name=\"start\" timeout=\"90\"/><action name=\"stop\" timeout=\"2 min\"/>\
             <action name=\"monitor\" depth=\"0\" timeout=\"30s\"/><action name=\"monitor\" depth=\"10\" timeout=\"60s\"/>\
             <action name=\"a\" timeout=\"9999h\"/><action name=\"b\" timeout=\"0\"/><action name=\"c\" timeout=\"soon\"/><action name=\"d\"/>\
             </actions></resource-agent>";
-        let read = |action| time_out(metadata, action);
+        let read = |action| action_timeout(metadata, action);
         for (action, seconds) in [("start", 90), ("stop", 120), ("monitor", 30), ("a", 3600)] {
             assert_eq!(read(action), Ok(Duration::from_secs(seconds)), "{action}");
         }
-        for (action, why) in
+        for (action, reason) in
             [("b", "`0` is not a valid time"), ("c", "`soon`"), ("d", "has none"), ("e", "has none")]
         {
-            assert!(read(action).unwrap_err().contains(why), "{action}");
+            assert!(read(action).unwrap_err().contains(reason), "{action}");
         }
-        assert!(time_out("sh: not found", "start").unwrap_err().contains("is not valid XML"));
+        assert!(action_timeout("sh: not found", "start").unwrap_err().contains("is not valid XML"));
     }
 
-    /// Configured time-outs come first, then those of the agent. They hold from the first look on.
+    /// Configured time-outs take precedence over those in the metadata. Both apply from the first poll
+    /// onwards.
     #[test]
     #[ignore = "needs root"]
     fn a_resource_has_the_time_outs_of_its_agent() {
@@ -257,20 +280,20 @@ mod tests {
             WorkloadOptions::new(dir.path().to_owned()),
             ProcessTracking::Sessions,
         ));
-        let limits = |agent: &str, stop_timeout| {
+        let timeouts = |agent: &str, stop_timeout| {
             let kind = PartKind::Ocf(ocf(agent, &[("directory", "/nowhere")]));
             let parts = vec![PartSpec { kind, start_timeout: None, stop_timeout }];
             let driver =
                 PartDriver::new(&WorkloadSpec { id: WorkloadId(1), name: "x".to_owned(), parts }, 0, &host)
                     .unwrap();
-            let resource = driver.downcast::<Resource>();
+            let resource = driver.downcast::<OcfDriver>();
             run_async(resource.status());
-            let limits = resource.command.timeouts();
-            [limits.start, limits.stop, limits.status].map(|limit| limit.as_secs())
+            let timeouts = resource.command.timeouts();
+            [timeouts.start, timeouts.stop, timeouts.status].map(|timeout| timeout.as_secs())
         };
-        assert_eq!(limits("LVM-activate", None), [90, 90, 90]);
-        assert_eq!(limits("Filesystem", Some(Duration::from_secs(7))), [60, 7, 40]);
-        assert_eq!(limits("exportfs", Some(Duration::from_secs(7))), [40, 7, 20]);
-        assert_eq!(limits("NoSuchAgent", None), [60, 60, 5]);
+        assert_eq!(timeouts("LVM-activate", None), [90, 90, 90]);
+        assert_eq!(timeouts("Filesystem", Some(Duration::from_secs(7))), [60, 7, 40]);
+        assert_eq!(timeouts("exportfs", Some(Duration::from_secs(7))), [40, 7, 20]);
+        assert_eq!(timeouts("NoSuchAgent", None), [60, 60, 5]);
     }
 }

@@ -432,7 +432,7 @@ fn on_systemd_programs_that_fail_or_hang_are_told_as_they_are() {
         let workload = WorkloadParts::new(&spec(odd), &driver_host(&dir));
         let result = workload.status().await;
         assert!(
-            matches!(&result, ObservedState::Unknown { reason: why } if why.contains("exit status 4")),
+            matches!(&result, ObservedState::Unknown { reason } if reason.contains("exit status 4")),
             "{result:?}"
         );
         let hanging = programs(&dir, "#!/bin/sh\nexec sleep 1000\n");
@@ -505,23 +505,23 @@ fn on_systemd_a_resource_runs_from_its_start_to_its_stop() {
         // systemd calls the stop done, and the agent does not.
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
         fs::write(file("stubborn"), "").unwrap();
-        let TaskError { reason: why, state_after: after } = resource.stop().await.unwrap_err();
-        assert!(why.contains("/service: failed") && after != ObservedState::Stopped, "{why}: {after:?}");
+        let TaskError { reason, state_after: after } = resource.stop().await.unwrap_err();
+        assert!(reason.contains("/service: failed") && after != ObservedState::Stopped, "{reason}: {after:?}");
         palisade_testing::remove_file(file("stubborn")).unwrap();
         assert_eq!(resource.kill().await, Ok(ObservedState::Stopped));
         // A file that it needs is missing on this host.
         fs::write(file("unable"), "").unwrap();
         palisade_testing::remove_file(file("record")).unwrap();
-        let TaskError { reason: why, state_after: after } = resource.start().await.unwrap_err();
+        let TaskError { reason, state_after: after } = resource.start().await.unwrap_err();
         assert!(
-            why.contains("/service: exit status 5") && after == ObservedState::Stopped,
-            "{why}: {after:?}"
+            reason.contains("/service: exit status 5") && after == ObservedState::Stopped,
+            "{reason}: {after:?}"
         );
         assert_eq!(resource.status().await, ObservedState::Stopped);
         // It is not installed on this host itself.
         palisade_testing::remove_file(file("service")).unwrap();
-        let TaskError { reason: why, state_after: after } = resource.start().await.unwrap_err();
-        assert!(why.contains("/service. Check") && after == ObservedState::Stopped, "{why}: {after:?}");
+        let TaskError { reason, state_after: after } = resource.start().await.unwrap_err();
+        assert!(reason.contains("/service. Check") && after == ObservedState::Stopped, "{reason}: {after:?}");
         assert_eq!(resource.status().await, ObservedState::Stopped);
     });
 }

@@ -1,33 +1,38 @@
-//! Whether a package manager is at work. The scripts of a package stop its service and start it again, which is not a failure.
+//! Detects whether a package manager is running. During an upgrade, a package's scripts stop its service and
+//! start it again, and the agent must not treat that as a failure.
 
 use std::fs::File;
 use std::time::{Duration, Instant};
 
-/// Each has a lock of fcntl(2) while apt, dpkg or rpm changes packages.
-const LOCKS: [&str; 3] = ["/var/lib/dpkg/lock-frontend", "/var/lib/dpkg/lock", "/var/lib/rpm/.rpm.lock"];
+/// apt, dpkg and rpm hold an fcntl(2) lock on one of these files while they change packages.
+const LOCK_FILES: [&str; 3] = ["/var/lib/dpkg/lock-frontend", "/var/lib/dpkg/lock", "/var/lib/rpm/.rpm.lock"];
 
-/// A package manager may wait for an answer for days, so a unit that has ended is noticed after this time.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The longest time for which a stopped unit is ignored. There has to be a limit, because a package manager
+/// can sit at a prompt for days.
+const BUSY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct PackageManagerWatch {
-    /// Since when each call has said yes.
+    /// The beginning of the current period in which the package manager counts as busy.
     busy_since: Option<Instant>,
 }
 
 impl PackageManagerWatch {
-    /// For a unit that has just ended. It gets all of [`PATIENCE`], however long the package manager has been at work.
+    /// Whether a package manager may be the reason why a unit has just stopped. This restarts the
+    /// [`BUSY_MAX`] period, however long the package manager has been running.
     pub(super) fn may_have_stopped_unit(&mut self) -> bool {
         self.busy_since = None;
         self.is_busy()
     }
 
-    /// It says no at least once in [`PATIENCE`] after the last end of a unit.
+    /// Whether a package manager is running. Returns false once every [`BUSY_MAX`], so that the caller still
+    /// polls its units occasionally.
     pub(super) fn is_busy(&mut self) -> bool {
         let is_locked =
-            LOCKS.iter().flat_map(File::open).any(|file| crate::record_lock::holder(&file).is_some());
+            LOCK_FILES.iter().flat_map(File::open).any(|file| crate::record_lock::holder(&file).is_some());
         let since = self.busy_since.unwrap_or_else(Instant::now);
-        self.busy_since = Some(since).filter(|since| is_locked && since.elapsed() < PATIENCE);
-        self.busy_since.is_some()
+        let is_busy = is_locked && since.elapsed() < BUSY_MAX;
+        self.busy_since = if is_busy { Some(since) } else { None };
+        is_busy
     }
 }

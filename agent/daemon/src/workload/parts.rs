@@ -1,7 +1,11 @@
-//! The parts of one workload on this host. They start in their order and stop in reverse. The workload runs if all of its parts run.
-//! Results name the part that they are about, unless the workload has only one.
+//! Starts, stops and monitors all parts of one workload on this host.
 //!
-//! If one part has ended, a start stops the parts after it, and then starts from this part on. The parts before it keep running.
+//! A *part* is one component of a workload, such as a mount, a service or a virtual IP. Later parts may
+//! depend on earlier ones, so parts start in order and stop in reverse. The workload runs only if all of its
+//! parts run. Error messages name the part concerned, unless the workload has only one.
+//!
+//! If a part has exited, the next start stops the parts after it, and then starts all parts from that one
+//! onwards. The parts before it keep running.
 
 mod changes;
 mod readiness;
@@ -17,7 +21,7 @@ use palisade_core::guest::GuestCondition;
 
 use super::autostart::Autostart;
 use super::driver::{PartDriver, ProgressCallback, SharedDriverState, StopSignal};
-use super::{CanStart, ObservedState, PartSpec, TaskError, WorkloadSpec};
+use super::{CanStart, ObservedState, TaskError, WorkloadSpec};
 use crate::health::HangGuard;
 pub(super) use changes::AddPartsError;
 use changes::PartChanges;
@@ -25,139 +29,146 @@ use changes::PartChanges;
 pub(super) struct WorkloadParts {
     parts: Vec<Arc<WorkloadPart>>,
     host: Arc<SharedDriverState>,
-    /// Keeps the readings of a storage that hangs from piling up.
+    /// Prevents mount checks on hung storage from piling up.
     mount_hang_guard: HangGuard,
     changes: Mutex<PartChanges>,
-    /// Whether no part ran at the last look. A start, which may be urgent, then begins without another look.
+    /// Whether all parts were stopped at the last poll. If so, a start, which may be urgent, skips polling
+    /// them again.
     is_all_stopped: AtomicBool,
-    /// The position of the first part that did not run while others did, or [`UNREAD`] if that is not known. So a start does not have to
-    /// look at a part again that may take a minute to answer.
-    down: AtomicUsize,
+    /// The index of the first part that was down while others were running, or [`UNKNOWN_INDEX`]. This saves
+    /// a start from polling a part that may take a minute to answer.
+    first_down_index: AtomicUsize,
 }
 
-const UNREAD: usize = usize::MAX;
+/// Stands for `None` in the atomic `first_down_index`. It is larger than any valid index.
+const UNKNOWN_INDEX: usize = usize::MAX;
+
+/// A part that has failed its health checks, and that gets only a short time to stop.
+#[derive(Clone, Copy)]
+pub(super) struct HungPart {
+    pub(super) index: usize,
+    /// The time after which the part is killed.
+    pub(super) stop_limit: Duration,
+}
 
 struct WorkloadPart {
     driver: PartDriver,
-    /// For operators. Empty if the workload has no other part.
+    /// The name for messages. It is empty if the workload has only one part.
     name: String,
-    /// Whether an earlier part is a resource agent, which may mount the file system that this part is on.
-    may_be_mounted: bool,
-    /// Whether an earlier part may mount it in another way, or may make its network interface.
-    may_come_later: bool,
-    /// A likely reason if this part does not start. Empty if there is none.
-    hint: String,
+    /// Whether an earlier part is an OCF resource agent, which may mount the file system that this part is
+    /// installed on.
+    follows_resource_agent: bool,
+    /// Whether an earlier part of any kind may provide a file system or network interface that this part
+    /// needs.
+    follows_resource_provider: bool,
+    /// A likely cause that is appended to the error if the part fails to start. It may be empty.
+    start_failure_hint: String,
 }
 
 impl WorkloadParts {
     pub(super) fn new(spec: &WorkloadSpec, host: &Arc<SharedDriverState>) -> Self {
-        let one = |at: usize| {
-            let title = spec.parts.get(at)?.kind.title();
-            let name =
-                if spec.parts.len() == 1 { String::new() } else { format!("part {} ({title})", at + 1) };
-            let before = spec.parts.iter().take(at);
-            let may_be_mounted = before.into_iter().any(|part| matches!(part.kind, PartKind::Ocf(_)));
-            let may_come_later = spec.parts.iter().take(at).any(|part| may_provide_resources(&part.kind));
-            Some(WorkloadPart {
-                driver: PartDriver::new(spec, at, host)?,
-                name,
-                may_be_mounted,
-                may_come_later,
-                hint: hint(spec, at),
-            })
-        };
-        let parts = (0..spec.parts.len()).filter_map(one).map(Arc::new).collect();
+        let parts = (0..spec.parts.len())
+            .filter_map(|index| WorkloadPart::new(spec, index, host))
+            .map(Arc::new)
+            .collect();
         Self {
             parts,
             host: host.clone(),
             mount_hang_guard: HangGuard::default(),
             changes: Mutex::default(),
             is_all_stopped: AtomicBool::new(false),
-            down: AtomicUsize::new(UNREAD),
+            first_down_index: AtomicUsize::new(UNKNOWN_INDEX),
         }
     }
 
-    /// Starts all parts that do not run. If a part does not start, the earlier ones are stopped again, because they are of no use without
-    /// it. If a stop comes meanwhile, the start ends after the current part, and that stop ends the parts that have started.
+    /// Starts all parts that are not running. If a part fails to start, the earlier parts are stopped again,
+    /// because they are useless without it. If a stop is requested meanwhile, the start returns after the
+    /// current part, and leaves the parts that have started to that stop.
     pub(super) async fn start(
         &self,
-        begins: &(impl Fn(&str) + Sync),
-        stops: StopSignal,
+        on_part_start: &(impl Fn(&str) + Sync),
+        stop_signal: StopSignal,
     ) -> Result<ObservedState, TaskError> {
         self.stop_removed().await?;
-        self.start_from(self.cleared(None).await?, begins, stops).await
+        self.start_from(self.stop_from_first_down(None).await?, on_part_start, stop_signal).await
     }
 
     async fn start_from(
         &self,
         from: usize,
-        begins: &(impl Fn(&str) + Sync),
-        mut stops: StopSignal,
+        on_part_start: &(impl Fn(&str) + Sync),
+        mut stop_signal: StopSignal,
     ) -> Result<ObservedState, TaskError> {
         self.is_all_stopped.store(false, Ordering::Relaxed);
-        self.active_parts().iter().skip(from + 1).for_each(|part| part.driver.prepare_start());
-        for (at, part) in self.active_parts().iter().enumerate().skip(from) {
+        for part in self.active_parts().iter().skip(from + 1) {
+            part.driver.prepare_start();
+        }
+        for (index, part) in self.active_parts().iter().enumerate().skip(from) {
             if !part.name.is_empty() {
-                begins(&part.name);
+                on_part_start(&part.name);
             }
-            let started = part.driver.start_interruptible(&mut stops).await;
-            if stops.is_requested() {
+            let started = part.driver.start_interruptible(&mut stop_signal).await;
+            if stop_signal.is_requested() {
                 return Err(StopSignal::interrupted_error());
             }
-            // If even a kill has not ended this part, the executor kills all parts next.
-            let is_left = started.as_ref().is_err_and(|error| error.state_after != ObservedState::Stopped);
+            // If the part has survived even a kill, nothing is rolled back here. The executor kills all parts
+            // next.
+            let survived_kill = started.as_ref().is_err_and(|error| error.state_after != ObservedState::Stopped);
             let started = part.add_part_name_to_result(started, &ObservedState::Running);
-            let started = started.map_err(|error| TaskError { reason: error.reason + &part.hint, ..error });
+            let started = started.map_err(|error| TaskError { reason: error.reason + &part.start_failure_hint, ..error });
             if started != Ok(ObservedState::Running) {
-                if self.active_parts().len() == 1 || is_left {
-                    return self.noted(started);
+                if self.active_parts().len() == 1 || survived_kill {
+                    return self.record_result(started);
                 }
-                // A part that may still run needs the parts before it until it has ended.
+                // If the failed part may still be running, it is stopped first, because it needs the earlier
+                // parts until then.
                 let may_run = *resulting_state(&started) != ObservedState::Stopped;
-                let ended =
-                    stop_in_reverse(self.active_parts().get(..at + usize::from(may_run)).unwrap_or_default())
-                        .await;
-                return self.noted(both(started, ended));
+                let started_parts = self.active_parts().get(..index + usize::from(may_run)).unwrap_or_default();
+                let rollback = stop_in_reverse(started_parts).await;
+                return self.record_result(combine_failed_start(started, rollback));
             }
         }
         Ok(ObservedState::Running)
     }
 
-    /// Stops the part at this position, which hangs, and the parts after it, and starts them again. The first of them is killed after `limit`.
+    /// Restarts the hung part at index `from` and all parts after it. If `limit` is set, the hung part is
+    /// killed after that time.
     pub(super) async fn restart(
         &self,
         from: usize,
         limit: Option<Duration>,
-        begins: &(impl Fn(&str) + Sync),
-        stops: StopSignal,
+        on_part_start: &(impl Fn(&str) + Sync),
+        stop_signal: StopSignal,
     ) -> Result<ObservedState, TaskError> {
         self.stop_removed().await?;
-        self.down.store(from, Ordering::Relaxed);
-        self.start_from(self.cleared(limit).await?, begins, stops).await
+        self.first_down_index.store(from, Ordering::Relaxed);
+        self.start_from(self.stop_from_first_down(limit).await?, on_part_start, stop_signal).await
     }
 
-    /// Stops the rest of the first part that does not run, and the parts after it. Returns the position of that part.
-    async fn cleared(&self, limit: Option<Duration>) -> Result<usize, TaskError> {
-        let down = self.down.swap(UNREAD, Ordering::Relaxed);
-        let from = if down < self.active_parts().len() {
-            down
+    /// Prepares a start by stopping the first part that is down and all parts after it. Returns the index of
+    /// that part, which is where the start begins.
+    async fn stop_from_first_down(&self, limit: Option<Duration>) -> Result<usize, TaskError> {
+        let known_index = self.first_down_index.swap(UNKNOWN_INDEX, Ordering::Relaxed);
+        let from = if known_index < self.active_parts().len() {
+            known_index
         } else if self.active_parts().len() == 1 || self.is_all_stopped.load(Ordering::Relaxed) {
             return Ok(0);
         } else {
-            let seen = self.look().await;
-            if seen.iter().all(|one| *one == ObservedState::Stopped) {
+            let states = self.read_states().await;
+            if states.iter().all(|state| *state == ObservedState::Stopped) {
                 return Ok(0);
             }
-            first_down(&seen)
-        };
+                find_first_down(&states)
+            };
+            let parts_to_stop = self.active_parts().get(from..).unwrap_or_default();
+            let hung = limit.map(|stop_limit| HungPart { index: 0, stop_limit });
         let stopped =
-            stop_within(self.active_parts().get(from..).unwrap_or_default(), limit.map(|limit| (0, limit)))
-                .await;
-        // A part that had to be killed has ended, too.
-        match stopped.err().filter(|error| error.state_after != ObservedState::Stopped) {
-            Some(left) => Err(left),
-            None => Ok(from),
-        }
+            stop_in_reverse_with_hung(parts_to_stop, hung).await;
+            // A stop that had to kill a part returns an error, but the part has still stopped.
+            match stopped {
+                Err(error) if error.state_after != ObservedState::Stopped => Err(error),
+                Ok(_) | Err(_) => Ok(from),
+            }
     }
 
     pub(super) async fn stop(&self) -> Result<ObservedState, TaskError> {
@@ -165,30 +176,23 @@ impl WorkloadParts {
         self.stop_hung(None).await
     }
 
-    /// `hung` is the position of a part that hangs, and the time after which it is killed.
-    pub(super) async fn stop_hung(
-        &self,
-        hung: Option<(usize, Duration)>,
-    ) -> Result<ObservedState, TaskError> {
+    /// Stops all parts in reverse order. The `hung` part, if there is one, gets only a short time to stop.
+    pub(super) async fn stop_hung(&self, hung: Option<HungPart>) -> Result<ObservedState, TaskError> {
         self.stop_removed().await?;
-        self.noted(stop_within(self.active_parts(), hung).await)
+        self.record_result(stop_in_reverse_with_hung(self.active_parts(), hung).await)
     }
 
-    /// Kills all parts at the same time, because SAFE-3 leaves one `KILL_BUDGET` for all of them. The last part, which clients use, comes
-    /// first.
+    /// Kills all parts concurrently, because SAFE-3 allows a single `KILL_BUDGET` for the whole workload. The
+    /// kill of the last part, which is the one that clients use, begins first.
     pub(super) async fn kill(&self) -> Result<ObservedState, TaskError> {
         let kill = async |part: &Arc<WorkloadPart>| {
             part.add_part_name_to_result(part.driver.kill().await, &ObservedState::Stopped)
         };
         let removed = self.changes().removed.clone();
         let kills = self.active_parts().iter().chain(&removed).rev().map(kill);
-        let killed = join_all(kills).await;
-        self.noted(
-            killed
-                .into_iter()
-                .find(|one| *one != Ok(ObservedState::Stopped))
-                .unwrap_or(Ok(ObservedState::Stopped)),
-        )
+        let results = join_all(kills).await;
+        let first_failure = results.into_iter().find(|result| *result != Ok(ObservedState::Stopped));
+        self.record_result(first_failure.unwrap_or(Ok(ObservedState::Stopped)))
     }
 
     pub(super) async fn status(&self) -> ObservedState {
@@ -198,41 +202,44 @@ impl WorkloadParts {
             };
         }
         let names = self.active_parts().iter().map(|part| part.name.as_str());
-        let mut each = self.look().await;
-        // Asked after the look, because a copy is marked before it is opened.
-        if let [disks @ ObservedState::Running, ObservedState::Stopped] = each.as_mut_slice()
+        let mut states = self.read_states().await;
+        // A replica that is writable only for an incoming guest does not count as running. The marker is
+        // checked after the states are read, because it is set before the replica becomes writable.
+        if let [replica @ ObservedState::Running, ObservedState::Stopped] = states.as_mut_slice()
             && self.active_parts().first().is_some_and(|part| part.driver.is_writable_for_migration())
         {
-            *disks = ObservedState::Stopped;
+            *replica = ObservedState::Stopped;
         }
-        let down = first_down(&each);
-        let seen = together(names.zip(each).collect());
-        let down = if matches!(seen, ObservedState::PartlyRunning { .. }) { down } else { UNREAD };
-        self.note_stopped(seen == ObservedState::Stopped);
-        self.down.store(down, Ordering::Relaxed);
-        seen
+        let first_down = find_first_down(&states);
+        let state = combine_states(names.zip(states).collect());
+        let is_partly_running = matches!(state, ObservedState::PartlyRunning { .. });
+        self.note_stopped(state == ObservedState::Stopped);
+        self.first_down_index.store(if is_partly_running { first_down } else { UNKNOWN_INDEX }, Ordering::Relaxed);
+        state
     }
 
-    /// Calls `ended` whenever a part may have ended.
-    pub(super) async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) {
-        join_all(self.active_parts().iter().map(|part| part.driver.watch_for_exit(ended))).await;
+    /// Calls `on_exit` whenever a part may have exited.
+    pub(super) async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) {
+        join_all(self.active_parts().iter().map(|part| part.driver.watch_for_exit(on_exit))).await;
     }
 
-    async fn look(&self) -> Vec<ObservedState> {
-        let mut seen = Vec::with_capacity(self.active_parts().len());
+    async fn read_states(&self) -> Vec<ObservedState> {
+        let mut states = Vec::with_capacity(self.active_parts().len());
         for part in self.active_parts() {
-            seen.push(part.driver.status().await);
+            states.push(part.driver.status().await);
         }
-        seen
+        states
     }
 
-    fn noted(&self, result: Result<ObservedState, TaskError>) -> Result<ObservedState, TaskError> {
+    /// Updates the cached states from the result of an operation, and passes the result through.
+    fn record_result(&self, result: Result<ObservedState, TaskError>) -> Result<ObservedState, TaskError> {
         self.note_stopped(*resulting_state(&result) == ObservedState::Stopped);
-        self.down.store(UNREAD, Ordering::Relaxed);
+        self.first_down_index.store(UNKNOWN_INDEX, Ordering::Relaxed);
         result
     }
 
-    /// After its end, a workload starts with the parts that the configuration has then.
+    /// Once the workload has stopped, pending part changes are dropped, because the next start uses the
+    /// current configuration anyway.
     fn note_stopped(&self, is_stopped: bool) {
         self.is_all_stopped.store(is_stopped, Ordering::Relaxed);
         if is_stopped {
@@ -240,29 +247,32 @@ impl WorkloadParts {
         }
     }
 
-    /// The first setting that keeps this host from being armed. Otherwise the last part that is not installed. Also whether all parts could
-    /// start here.
+    /// Reads whether the host would start a part by itself, and whether all parts could start on this host.
+    ///
+    /// The first part whose autostart is on or unknown determines the result. Otherwise the result names the
+    /// last part that is not installed, if there is one.
     pub(crate) async fn autostart(&self) -> (Autostart, CanStart) {
-        let (mut absent, mut all) = (Autostart::Off, CanStart::Yes);
+        let mut autostart = Autostart::Off;
+        let mut can_start_all = CanStart::Yes;
         for part in &self.parts {
             let mut can_start = part.driver.can_start();
             match part.driver.autostart().await {
                 Autostart::Off => {}
-                Autostart::StartBlocked { reason: why } => can_start = CanStart::No(why),
-                Autostart::NotInstalled { missing: what } => {
-                    can_start = CanStart::No(format!("{what} does not exist"));
-                    if !part.may_be_mounted {
-                        absent = Autostart::NotInstalled { missing: what };
+                Autostart::StartBlocked { reason } => can_start = CanStart::No(reason),
+                Autostart::NotInstalled { missing } => {
+                    can_start = CanStart::No(format!("{missing} does not exist"));
+                    if !part.follows_resource_agent {
+                        autostart = Autostart::NotInstalled { missing };
                     }
                 }
-                found @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return (found, all),
+                found @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return (found, can_start_all),
             }
-            all = all.and(if part.may_come_later { can_start.soften_to_doubt() } else { can_start });
+            can_start_all = can_start_all.and(if part.follows_resource_provider { can_start.soften_to_doubt() } else { can_start });
         }
-        (absent, all)
+        (autostart, can_start_all)
     }
 
-    /// The reason for the state of its guests, as it was read last.
+    /// The condition of the workload's guests at the last poll. An unusual condition takes precedence.
     pub(super) fn guest_condition(&self) -> Option<GuestCondition> {
         let conditions = self.active_parts().iter().filter_map(|part| part.driver.guest_condition());
         conditions.max_by_key(|condition| *condition != GuestCondition::Ordinary)
@@ -274,28 +284,44 @@ impl WorkloadParts {
         }
     }
 
+    /// Live-migrates the guest, which is the last part, and then stops the parts that provide its disks.
     pub(super) async fn migrate(
         &self,
-        to: &str,
+        destination: &str,
         progress: ProgressCallback<'_>,
     ) -> Result<ObservedState, TaskError> {
-        let is_settled = !self.has_removed_parts() && self.first_added_index().is_none();
-        let Some((guest, disks)) = self.parts.split_last().filter(|_| is_settled) else {
+        let has_pending_changes = self.has_removed_parts() || self.first_added_index().is_some();
+        let movable_parts = if has_pending_changes { None } else { self.parts.split_last() };
+        let Some((guest, disks)) = movable_parts else {
             return Err(TaskError {
                 reason: "the parts of the workload are being changed".to_owned(),
                 state_after: self.status().await,
             });
         };
-        let sent = guest.driver.migrate(to, progress).await;
-        if *resulting_state(&sent) != ObservedState::Stopped {
-            return sent;
+        let result = guest.driver.migrate(destination, progress).await;
+        if *resulting_state(&result) != ObservedState::Stopped {
+            return result;
         }
-        self.noted(stop_in_reverse(disks).await)
+        self.record_result(stop_in_reverse(disks).await)
     }
 }
 
 impl WorkloadPart {
-    /// Adds the name of the part to a result that is not the `wanted` one.
+    fn new(spec: &WorkloadSpec, index: usize, host: &Arc<SharedDriverState>) -> Option<Self> {
+        let title = spec.parts.get(index)?.kind.title();
+        let name = if spec.parts.len() == 1 { String::new() } else { format!("part {} ({title})", index + 1) };
+        let earlier_parts = spec.parts.get(..index)?;
+        Some(Self {
+            driver: PartDriver::new(spec, index, host)?,
+            name,
+            follows_resource_agent: earlier_parts.iter().any(|part| matches!(part.kind, PartKind::Ocf(_))),
+            follows_resource_provider: earlier_parts.iter().any(|part| may_provide_resources(&part.kind)),
+            start_failure_hint: address_order_hint(spec, index),
+        })
+    }
+
+    /// Turns any result other than the `wanted` state into an error that names this part. In a workload with
+    /// only one part, the result is returned unchanged.
     fn add_part_name_to_result(
         &self,
         result: Result<ObservedState, TaskError>,
@@ -304,14 +330,14 @@ impl WorkloadPart {
         if self.name.is_empty() || result.as_ref() == Ok(wanted) {
             return result;
         }
-        let (why, after) = match result {
-            Ok(after) => {
-                let act = if *wanted == ObservedState::Running { "start" } else { "stop" };
-                (format!("after the {act}, it was {after}"), after)
+        let (reason, state_after) = match result {
+            Ok(state_after) => {
+                let action = if *wanted == ObservedState::Running { "start" } else { "stop" };
+                (format!("after the {action}, it was {state_after}"), state_after)
             }
-            Err(TaskError { reason: why, state_after: after }) => (why, after),
+            Err(TaskError { reason, state_after }) => (reason, state_after),
         };
-        Err(TaskError { reason: format!("{}: {why}", self.name), state_after: after })
+        Err(TaskError { reason: format!("{}: {reason}", self.name), state_after })
     }
 }
 
@@ -329,54 +355,58 @@ pub(super) fn may_provide_resources(kind: &PartKind) -> bool {
     }
 }
 
-/// A program cannot listen on an address that the host gets only after the start of the program.
-fn hint(spec: &WorkloadSpec, at: usize) -> String {
-    let ip = |part: &PartSpec| {
-        let PartKind::Address(address) = &part.kind else { return None };
-        Some(address.ip)
-    };
-    // A copied PostgreSQL listens on all addresses.
-    let is_exempt = |part: &PartSpec| matches!(part.kind, PartKind::Address(_) | PartKind::Postgres(_));
-    let later =
-        spec.parts.iter().skip(at).find_map(ip).filter(|_| !spec.parts.get(at).is_some_and(is_exempt));
-    later.map_or_else(String::new, |ip| {
-        format!(". If this part listens on the address {ip} only, write the address before this part in cluster.toml")
-    })
+/// Returns a hint if the part at `index` starts before a virtual IP of its workload, because a program cannot
+/// bind to an address that the host does not have yet. Otherwise returns an empty string.
+fn address_order_hint(spec: &WorkloadSpec, index: usize) -> String {
+    let Some([part, later_parts @ ..]) = spec.parts.get(index..) else { return String::new() };
+    // A replicated PostgreSQL listens on all addresses.
+    if matches!(part.kind, PartKind::Address(_) | PartKind::Postgres(_)) {
+        return String::new();
+    }
+    for later_part in later_parts {
+        if let PartKind::Address(address) = &later_part.kind {
+            let ip = address.ip;
+            return format!(
+                ". If this part listens on the address {ip} only, write the address before this part in cluster.toml"
+            );
+        }
+    }
+    String::new()
 }
 
 /// Runs all futures at the same time, and returns their results in the same order.
-pub(super) async fn join_all<T>(work: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
-    let mut work: Vec<_> = work.map(|one| (Box::pin(one), None)).collect();
+pub(super) async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
+    let mut futures: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
     poll_fn(|context| {
         let mut is_done = true;
-        for (one, ended) in work.iter_mut().filter(|(_, ended)| ended.is_none()) {
-            match one.as_mut().poll(context) {
-                Poll::Ready(end) => *ended = Some(end),
+        for (future, output) in futures.iter_mut().filter(|(_, output)| output.is_none()) {
+            match future.as_mut().poll(context) {
+                Poll::Ready(value) => *output = Some(value),
                 Poll::Pending => is_done = false,
             }
         }
         if is_done { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    work.into_iter().filter_map(|(_, ended)| ended).collect()
+    futures.into_iter().filter_map(|(_, output)| output).collect()
 }
 
-/// Stops the parts in reverse, up to one that does not end. SAFE-1: a part that had to be killed has ended, so the parts before it are
-/// stopped, too.
+/// Stops the parts in reverse order, and gives up at the first one that cannot be stopped. SAFE-1: a part
+/// that had to be killed counts as stopped, so its error must not leave the earlier parts running.
 async fn stop_in_reverse(parts: &[Arc<WorkloadPart>]) -> Result<ObservedState, TaskError> {
-    stop_within(parts, None).await
+    stop_in_reverse_with_hung(parts, None).await
 }
 
-/// The part at the position in `hung` has that limit instead of its own time-out.
-async fn stop_within(
+/// Like [`stop_in_reverse`], but the `hung` part gets its stop limit instead of its normal time-out.
+async fn stop_in_reverse_with_hung(
     parts: &[Arc<WorkloadPart>],
-    hung: Option<(usize, Duration)>,
+    hung: Option<HungPart>,
 ) -> Result<ObservedState, TaskError> {
     let mut result = Ok(ObservedState::Stopped);
-    for (at, part) in parts.iter().enumerate().rev() {
-        let stopped = match hung.filter(|(hangs, _)| *hangs == at) {
-            Some((_, limit)) => part.driver.stop_within(limit).await,
-            None => part.driver.stop().await,
+    for (index, part) in parts.iter().enumerate().rev() {
+        let stopped = match hung {
+            Some(hung) if hung.index == index => part.driver.stop_within(hung.stop_limit).await,
+            Some(_) | None => part.driver.stop().await,
         };
         let stopped = part.add_part_name_to_result(stopped, &ObservedState::Stopped);
         if *resulting_state(&stopped) != ObservedState::Stopped {
@@ -390,69 +420,70 @@ async fn stop_within(
     result
 }
 
-/// The result of a failed start after its other parts were stopped. SAFE-1: the workload counts as stopped only if the parts read as
-/// stopped.
-fn both(
+/// Combines the result of a failed start with that of the rollback, which stops the parts that had started.
+/// SAFE-1: the state is taken from the rollback, so the workload counts as stopped only if all of those parts
+/// were seen to stop.
+fn combine_failed_start(
     started: Result<ObservedState, TaskError>,
-    ended: Result<ObservedState, TaskError>,
+    rollback: Result<ObservedState, TaskError>,
 ) -> Result<ObservedState, TaskError> {
-    let left = resulting_state(&ended).clone();
-    let ended = ended.err().filter(|_| left != ObservedState::Stopped);
-    let why: Vec<String> = started.err().into_iter().chain(ended).map(|error| error.reason).collect();
-    Err(TaskError { reason: why.join(". Then "), state_after: left })
+    let state_after = resulting_state(&rollback).clone();
+    let rollback_error = if state_after == ObservedState::Stopped { None } else { rollback.err() };
+    let reasons: Vec<String> = started.err().into_iter().chain(rollback_error).map(|error| error.reason).collect();
+    Err(TaskError { reason: reasons.join(". Then "), state_after })
 }
 
 fn resulting_state(result: &Result<ObservedState, TaskError>) -> &ObservedState {
     match result {
-        Ok(after) | Err(TaskError { state_after: after, .. }) => after,
+        Ok(state_after) | Err(TaskError { state_after, .. }) => state_after,
     }
 }
 
-/// Whether the part needs no start.
+/// Whether the part is running or paused, and therefore needs no start.
 fn is_up(observed: &ObservedState) -> bool {
     matches!(observed, ObservedState::Running | ObservedState::Paused)
 }
 
-fn first_down(seen: &[ObservedState]) -> usize {
-    seen.iter().position(|one| !is_up(one)).unwrap_or(seen.len())
+/// Returns the index of the first part that needs a start, or the number of parts if there is none.
+fn find_first_down(states: &[ObservedState]) -> usize {
+    states.iter().position(|state| !is_up(state)).unwrap_or(states.len())
 }
 
-/// The state of the workload, from the states of its parts and their names.
-fn together(seen: Vec<(&str, ObservedState)>) -> ObservedState {
-    if let [(_, alone)] = seen.as_slice() {
-        return alone.clone();
+/// Derives the state of the workload from the name and state of each part.
+fn combine_states(parts: Vec<(&str, ObservedState)>) -> ObservedState {
+    if let [(_, state)] = parts.as_slice() {
+        return state.clone();
     }
-    let first = |is: fn(&ObservedState) -> bool| seen.iter().find(|(_, one)| is(one));
-    let untold = seen.iter().find_map(|(name, one)| match one {
-        ObservedState::Unknown { reason: why } => {
-            Some(ObservedState::Unknown { reason: format!("{name}: {why}") })
+    // One unreadable part makes the state of the whole workload unknown.
+    for (name, state) in &parts {
+        match state {
+            ObservedState::Unknown { reason } => {
+                return ObservedState::Unknown { reason: format!("{name}: {reason}") };
+            }
+            ObservedState::StatusProgramMissing { .. } => return state.clone(),
+            ObservedState::Running
+            | ObservedState::Stopped
+            | ObservedState::Paused
+            | ObservedState::StoppedWithLeftovers { .. }
+            | ObservedState::PartlyRunning { .. } => {}
         }
-        ObservedState::StatusProgramMissing { .. } => Some(one.clone()),
-        ObservedState::Running
-        | ObservedState::Stopped
-        | ObservedState::Paused
-        | ObservedState::StoppedWithLeftovers { .. }
-        | ObservedState::PartlyRunning { .. } => None,
-    });
-    if let Some(untold) = untold {
-        return untold;
     }
-    if seen.iter().all(|(_, one)| *one == ObservedState::Stopped) {
+    if parts.iter().all(|(_, state)| *state == ObservedState::Stopped) {
         return ObservedState::Stopped;
     }
-    match first(|one| !is_up(one)) {
-        Some((name, ObservedState::PartlyRunning { description: what })) => {
-            ObservedState::PartlyRunning { description: format!("{name}: {what}") }
+    match parts.iter().find(|(_, state)| !is_up(state)) {
+        Some((name, ObservedState::PartlyRunning { description })) => {
+            ObservedState::PartlyRunning { description: format!("{name}: {description}") }
         }
-        Some((name, down)) => ObservedState::PartlyRunning { description: format!("{name} has {down}") },
-        None => first(|one| *one == ObservedState::Paused)
-            .map_or(ObservedState::Running, |_| ObservedState::Paused),
+        Some((name, state)) => ObservedState::PartlyRunning { description: format!("{name} has {state}") },
+        None if parts.iter().any(|(_, state)| *state == ObservedState::Paused) => ObservedState::Paused,
+        None => ObservedState::Running,
     }
 }
 
 #[cfg(test)]
 impl WorkloadParts {
-    /// Gives the first part another driver.
+    /// Replaces the driver of the first part.
     pub(super) fn with_first_driver(mut self, driver: PartDriver) -> Self {
         Arc::get_mut(&mut self.parts[0]).unwrap().driver = driver;
         self
@@ -464,37 +495,39 @@ mod tests {
     use palisade_config::part;
 
     use super::*;
+    use crate::workload::PartSpec;
 
     #[test]
-    fn a_program_before_the_address_of_its_workload_may_need_it() {
+    fn only_a_program_that_starts_before_a_virtual_ip_gets_the_order_hint() {
         let ip = "10.0.0.50".parse().unwrap();
         let address = PartKind::Address(part::Address { ip, prefix_len: 24, interface: None });
         let program = PartKind::Command(part::Command { start: vec![], stop: vec![], status: vec![] });
         let part = |kind| PartSpec { kind, start_timeout: None, stop_timeout: None };
         let parts = [program.clone(), address, program].map(part).to_vec();
         let spec = WorkloadSpec { id: palisade_proto::WorkloadId(1), name: "web".to_owned(), parts };
-        assert!(hint(&spec, 0).contains("listens on the address 10.0.0.50 only"));
-        assert_eq!([hint(&spec, 1), hint(&spec, 2)], ["", ""]);
+        assert!(address_order_hint(&spec, 0).contains("listens on the address 10.0.0.50 only"));
+        assert_eq!([address_order_hint(&spec, 1), address_order_hint(&spec, 2)], ["", ""]);
     }
 
     #[test]
-    fn a_workload_runs_when_all_of_it_runs() {
-        let (running, stopped) = (ObservedState::Running, ObservedState::Stopped);
+    fn a_workload_runs_only_if_all_parts_run() {
+        let running = ObservedState::Running;
+        let stopped = ObservedState::Stopped;
         let unknown = ObservedState::Unknown { reason: "x".to_owned() };
-        let of = |seen: &[&ObservedState]| {
-            together(["one", "two"].into_iter().zip(seen.iter().map(|one| (*one).clone())).collect())
+        let combine = |states: &[&ObservedState]| {
+            combine_states(["one", "two"].into_iter().zip(states.iter().map(|state| (*state).clone())).collect())
         };
-        for alone in [&running, &stopped, &unknown, &ObservedState::Paused] {
-            assert_eq!(&of(&[alone]), alone);
+        for state in [&running, &stopped, &unknown, &ObservedState::Paused] {
+            assert_eq!(&combine(&[state]), state);
         }
-        assert_eq!(of(&[&running, &running]), running);
-        assert_eq!(of(&[&running, &ObservedState::Paused]), ObservedState::Paused);
-        assert_eq!(of(&[&stopped, &stopped]), stopped);
-        assert_eq!(of(&[&stopped, &unknown]), ObservedState::Unknown { reason: "two: x".to_owned() });
-        let partly = |what: &str| ObservedState::PartlyRunning { description: what.to_owned() };
-        assert_eq!(of(&[&running, &stopped]), partly("two has stopped"));
-        let left = ObservedState::StoppedWithLeftovers { description: "/srv is still mounted".to_owned() };
-        assert_eq!(of(&[&left, &running]), partly("one has stopped, but /srv is still mounted"));
-        assert_eq!(of(&[&stopped, &left]), partly("one has stopped"), "what is left is ended first");
+        assert_eq!(combine(&[&running, &running]), running);
+        assert_eq!(combine(&[&running, &ObservedState::Paused]), ObservedState::Paused);
+        assert_eq!(combine(&[&stopped, &stopped]), stopped);
+        assert_eq!(combine(&[&stopped, &unknown]), ObservedState::Unknown { reason: "two: x".to_owned() });
+        let partly = |description: &str| ObservedState::PartlyRunning { description: description.to_owned() };
+        assert_eq!(combine(&[&running, &stopped]), partly("two has stopped"));
+        let leftovers = ObservedState::StoppedWithLeftovers { description: "/srv is still mounted".to_owned() };
+        assert_eq!(combine(&[&leftovers, &running]), partly("one has stopped, but /srv is still mounted"));
+        assert_eq!(combine(&[&stopped, &leftovers]), partly("one has stopped"), "what is left is ended first");
     }
 }

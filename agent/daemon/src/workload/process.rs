@@ -1,11 +1,14 @@
-//! Runs a program for a workload. The program gets a clean environment, no open file of the agent except its output, and none of the
-//! agent's scheduling privileges. Its time and the size of its output are limited. A workload that the program starts does not end with the
-//! agent.
+//! Runs external programs on behalf of workloads.
+//!
+//! A program gets a clean environment and its own session. It inherits neither the agent's open files nor its
+//! scheduling privileges. Its run time and the size of its captured output are limited. Processes that it
+//! leaves behind keep running when the agent exits, because they may be the workload itself.
 
 use std::borrow::Cow;
 use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::ControlFlow;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
@@ -19,38 +22,41 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 
 /// The agent keeps this much of a program's output, and drops the rest.
-const OUTPUT_BYTES: usize = 16 * 1024;
-/// The agent keeps this much of a document. This is ten times the longest metadata of a resource agent.
-const DOCUMENT_BYTES: usize = 512 * 1024;
+const OUTPUT_BYTES_MAX: usize = 16 * 1024;
+/// The limit for output that is needed in full. It is ten times the size of the longest metadata of a
+/// resource agent.
+const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 /// How long a SIGKILLed program may take to be gone before it counts as hanging.
-const REAP: Duration = Duration::from_millis(200);
+const REAP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A variable of a program's environment: its name and value.
 pub(crate) type EnvVar = (Cow<'static, str>, String);
 
-/// One run of a program.
+/// Describes one run of a program.
 pub(crate) struct ProgramSpec<'a> {
     /// Program and arguments.
     pub(crate) argv: &'a [String],
-    /// The environment beside PATH and LANG.
+    /// The environment variables to set in addition to PATH and LANG.
     pub(crate) environment: &'a [EnvVar],
     /// `cgroup.procs` of the cgroup for the program. With `None`, the program runs in the agent's cgroup.
     pub(crate) cgroup: Option<File>,
-    /// Where its output goes.
+    /// Where the program's output goes.
     pub(crate) output: OutputTarget<'a>,
-    /// It is killed after this.
+    /// The time after which the program is killed.
     pub(crate) timeout: Duration,
 }
 
 /// Where a program's output goes.
 pub(crate) enum OutputTarget<'a> {
-    /// To the agent, which keeps the first part. For programs that leave no process behind.
+    /// Capture the first [`OUTPUT_BYTES_MAX`] of both streams. Use this only for programs that leave no
+    /// process behind.
     CaptureBeginning,
-    /// To the agent, for a long list, which is needed as a whole.
+    /// Capture up to [`DOCUMENT_BYTES_MAX`] of both streams, for a list that is needed in full.
     CaptureAll,
-    /// To the agent, for a document, without the standard error.
+    /// Capture up to [`DOCUMENT_BYTES_MAX`] of standard output, and discard standard error.
     CaptureStdoutOnly,
-    /// To a file. For programs that start a workload, because SIGPIPE would end the workload if its output ended with the agent.
+    /// Write both streams to a file. Programs that start a workload need this, because with a pipe the
+    /// workload would get SIGPIPE when the agent exits.
     File(&'a Path),
 }
 
@@ -58,12 +64,12 @@ pub(crate) enum OutputTarget<'a> {
 #[derive(Debug)]
 pub(crate) struct ProgramExit {
     pub(crate) status: ExitStatus,
-    /// The beginning of its output (both streams).
+    /// The captured output.
     pub(crate) output: String,
 }
 
 impl ProgramExit {
-    /// `exit status 3`, `killed by signal 9`.
+    /// Describes the exit for messages, such as `exit status 3` or `killed by signal 9`.
     pub(crate) fn describe(&self) -> String {
         match (self.status.code(), self.status.signal()) {
             (Some(code), _) => format!("exit status {code}"),
@@ -73,23 +79,24 @@ impl ProgramExit {
     }
 }
 
-/// A program did not end by itself.
+/// A program could not be run to completion.
 #[derive(Debug)]
 pub(crate) enum RunError {
-    /// It could not be started.
+    /// The program could not be started.
     Spawn {
-        /// Its path.
+        /// The path of the program.
         program: String,
-        /// The kernel's answer.
+        /// The error from the operating system.
         source: io::Error,
     },
-    /// It was killed after its time.
+    /// The program exceeded its time limit and was killed.
     TimedOut {
-        /// Its path.
+        /// The path of the program.
         program: String,
-        /// Its time.
+        /// The time limit.
         limit: Duration,
-        /// The process, if even SIGKILL has not ended it. It must be gone before the program may run again.
+        /// The process, if it has survived SIGKILL. The program must not run again until this process is
+        /// gone.
         unkillable_child: Option<Child>,
     },
 }
@@ -108,20 +115,20 @@ impl fmt::Display for RunError {
     }
 }
 
-/// Runs a program to its end. Dropping the future kills it.
+/// Runs a program until it exits. Dropping the future kills the program.
 pub(crate) async fn run(program: ProgramSpec<'_>) -> Result<ProgramExit, RunError> {
     let path = program.argv.first().cloned().unwrap_or_default();
     let timeout = program.timeout;
-    let (mut child, mut sink) = spawn(&program, Stdio::null(), true)
+    let (mut child, mut sink) = spawn(&program, Stdio::null(), OnDrop::Kill)
         .map_err(|source| RunError::Spawn { program: path.clone(), source })?;
     drop(program);
     // setsid made the child the leader of its group. The guard is declared after the child, so that it is
     // dropped before the child is reaped.
-    let mut cut_short = ProcessGroupGuard::new(child.id());
-    let waited = tokio::time::timeout(timeout, sink.read_until(child.wait())).await;
+    let mut kill_guard = ProcessGroupGuard::new(child.id());
+    let result = tokio::time::timeout(timeout, sink.read_until(child.wait())).await;
     // Processes that remain after the program has ended by itself may be the workload, so only an unfinished program is killed.
-    cut_short.disarm();
-    match waited {
+    kill_guard.disarm();
+    match result {
         Ok(Ok(status)) => {
             let output = sink.text();
             tracing::debug!(program = path, %status, output, "a workload's program ended");
@@ -135,18 +142,19 @@ pub(crate) async fn run(program: ProgramSpec<'_>) -> Result<ProgramExit, RunErro
                 "a workload's program timed out and is killed"
             );
             ProcessGroupGuard::new(child.id()).kill();
-            let gone = tokio::time::timeout(REAP, child.wait()).await.is_ok();
+            let has_exited = tokio::time::timeout(REAP_TIMEOUT, child.wait()).await.is_ok();
             Err(RunError::TimedOut {
                 program: path,
                 limit: timeout,
-                unkillable_child: (!gone).then_some(child),
+                unkillable_child: if has_exited { None } else { Some(child) },
             })
         }
     }
 }
 
-/// A program that is never killed, neither after a time limit nor when the agent no longer waits for it. It has asked a service to do
-/// something. The service would go on without the program, and the agent would not learn when it is done.
+/// A process that is never killed, neither after a time limit nor when the agent stops waiting for it. This
+/// is for clients that have sent a request to a service. The service would carry out the request even without
+/// its client, and the agent could then not tell when it has finished.
 pub(super) struct RunToCompletionProcess {
     path: String,
     child: Child,
@@ -154,7 +162,7 @@ pub(super) struct RunToCompletionProcess {
 }
 
 impl RunToCompletionProcess {
-    /// Starts it, with `input` to read.
+    /// Starts the program with `input` as its standard input.
     pub(super) fn spawn(argv: &[String], input: File) -> io::Result<Self> {
         let path = argv.first().cloned().unwrap_or_default();
         let program = ProgramSpec {
@@ -164,11 +172,11 @@ impl RunToCompletionProcess {
             output: OutputTarget::CaptureBeginning,
             timeout: Duration::MAX,
         };
-        let (child, sink) = spawn(&program, input.into(), false)?;
+        let (child, sink) = spawn(&program, input.into(), OnDrop::KeepRunning)?;
         Ok(Self { path, child, sink })
     }
 
-    /// Waits for the end of the program. The future may be dropped, and this may then be called again.
+    /// Waits for the program to exit. This is cancel safe, and may be called again.
     pub(super) async fn wait(&mut self) -> Result<ProgramExit, RunError> {
         let status = self.sink.read_until(self.child.wait()).await;
         let status = status.map_err(|source| RunError::Spawn { program: self.path.clone(), source })?;
@@ -184,7 +192,8 @@ impl RunToCompletionProcess {
     }
 }
 
-/// Starts a command of Palisade that has `stream` as its standard input and output. It ends when its handle is dropped.
+/// Starts a Palisade subcommand with `stream` as its standard input and output. The process is killed when
+/// its handle is dropped.
 pub(crate) fn spawn_companion(
     program: &str,
     command: &str,
@@ -193,40 +202,48 @@ pub(crate) fn spawn_companion(
     let mut companion = Command::new(program);
     reset_environment(companion.arg(command).as_std_mut());
     companion.stdin(stream.try_clone()?).stdout(stream).kill_on_drop(true);
-    // SAFETY: as in `spawn`.
-    unsafe { companion.pre_exec(|| leave_the_agent(None)) };
+    // SAFETY: the closure makes only async-signal-safe system calls, and neither allocates nor locks.
+    unsafe { companion.pre_exec(|| detach_from_agent(None)) };
     companion.spawn()
 }
 
-fn spawn(program: &ProgramSpec<'_>, input: Stdio, kill_on_drop: bool) -> io::Result<(Child, OutputSink)> {
+/// What happens to a child process when its handle is dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDrop {
+    Kill,
+    KeepRunning,
+}
+
+fn spawn(program: &ProgramSpec<'_>, input: Stdio, on_drop: OnDrop) -> io::Result<(Child, OutputSink)> {
     let ProgramSpec { argv, environment, cgroup, output, timeout: _ } = program;
     let mut command = Command::new(argv.first().map_or("", String::as_str));
     reset_environment(command.args(argv.iter().skip(1)).as_std_mut());
     command
         .envs(environment.iter().map(|(name, value)| (&**name, value)))
         .stdin(input)
-        .kill_on_drop(kill_on_drop);
+        .kill_on_drop(on_drop == OnDrop::Kill);
     let sink = OutputSink::open(output, &mut command)?;
     let cgroup_fd = cgroup.as_ref().map(AsRawFd::as_raw_fd);
-    // SAFETY: between fork and exec the closure makes four system calls (setsid, write, open, write), all async-signal-safe; it
-    // neither allocates nor locks. `cgroup` outlives the spawn.
-    unsafe { command.pre_exec(move || leave_the_agent(cgroup_fd)) };
-    // The write end of the pipe lives on in `command`, which ends here.
+    // SAFETY: the closure makes only async-signal-safe system calls (setsid, open, write and close), and
+    // neither allocates nor locks. `cgroup` keeps its descriptor open until after the spawn.
+    unsafe { command.pre_exec(move || detach_from_agent(cgroup_fd)) };
+    // Returning drops `command`, which closes this process's copy of the pipe's write end.
     Ok((command.spawn()?, sink))
 }
 
-/// In the child: a session of its own, the workload's cgroup, and an ordinary place before the out-of-memory killer. (The
-/// real-time priority is left behind by SCHED_RESET_ON_FORK.)
-fn leave_the_agent(cgroup_procs: Option<i32>) -> io::Result<()> {
+/// Runs in the child between fork and exec. Moves it into a new session and into the workload's cgroup, and
+/// removes the agent's protection from the out-of-memory killer. SCHED_RESET_ON_FORK has already removed the
+/// agent's real-time priority.
+fn detach_from_agent(cgroup_procs: Option<i32>) -> io::Result<()> {
     nix::unistd::setsid()?;
     if let Some(fd) = cgroup_procs {
-        // SAFETY: writes one byte from a static; a closed descriptor is an error and no more.
+        // SAFETY: the call reads one byte of a static string. An invalid descriptor only causes an error.
         if unsafe { libc::write(fd, c"0".as_ptr().cast(), 1) } != 1 {
             return Err(io::Error::last_os_error());
         }
     }
-    // SAFETY: open, write and close with static arguments. A failure leaves the inherited value, which is no reason not to
-    // start.
+    // SAFETY: all pointers refer to static strings, and the descriptor is closed exactly once. Errors are
+    // ignored, because an inherited score is no reason to fail the start.
     unsafe {
         let fd = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
         if fd >= 0 {
@@ -239,20 +256,21 @@ fn leave_the_agent(cgroup_procs: Option<i32>) -> io::Result<()> {
 
 /// The agent's end of a program's output.
 pub(super) enum OutputSink {
-    Kept { pipe: pipe::Receiver, bytes: Vec<u8>, most: usize },
+    Pipe { pipe: pipe::Receiver, bytes: Vec<u8>, max_bytes: usize },
     File(File),
 }
 
 impl OutputSink {
-    /// One that keeps the first part, and where the program writes to.
+    /// Creates a sink that captures the beginning of the output. Also returns the pipe end for the program to
+    /// write to.
     pub(super) fn pipe() -> io::Result<(Self, io::PipeWriter)> {
-        Self::pipe_of(OUTPUT_BYTES)
+        Self::pipe_with_limit(OUTPUT_BYTES_MAX)
     }
 
-    fn pipe_of(most: usize) -> io::Result<(Self, io::PipeWriter)> {
+    fn pipe_with_limit(max_bytes: usize) -> io::Result<(Self, io::PipeWriter)> {
         let (reader, writer) = io::pipe()?;
         let pipe = pipe::Receiver::from_owned_fd(reader.into())?;
-        Ok((Self::Kept { pipe, bytes: Vec::new(), most }, writer))
+        Ok((Self::Pipe { pipe, bytes: Vec::new(), max_bytes }, writer))
     }
 
     fn open(output: &OutputTarget<'_>, command: &mut Command) -> io::Result<Self> {
@@ -263,12 +281,12 @@ impl OutputSink {
                 Ok(sink)
             }
             OutputTarget::CaptureAll => {
-                let (sink, writer) = Self::pipe_of(DOCUMENT_BYTES)?;
+                let (sink, writer) = Self::pipe_with_limit(DOCUMENT_BYTES_MAX)?;
                 command.stdout(writer.try_clone()?).stderr(writer);
                 Ok(sink)
             }
             OutputTarget::CaptureStdoutOnly => {
-                let (sink, writer) = Self::pipe_of(DOCUMENT_BYTES)?;
+                let (sink, writer) = Self::pipe_with_limit(DOCUMENT_BYTES_MAX)?;
                 command.stdout(writer).stderr(Stdio::null());
                 Ok(sink)
             }
@@ -282,22 +300,23 @@ impl OutputSink {
         }
     }
 
-    /// Reads output until `end` completes. It does not wait for processes that outlive the program.
-    pub(super) async fn read_until<T>(&mut self, end: impl Future<Output = T>) -> T {
+    /// Captures output until `done` completes. This does not wait for the end of the pipe, which processes
+    /// that outlive the program may keep open.
+    pub(super) async fn read_until<T>(&mut self, done: impl Future<Output = T>) -> T {
         match self {
-            Self::File(_) => end.await,
-            Self::Kept { pipe, bytes, most } => {
-                tokio::pin!(end);
+            Self::File(_) => done.await,
+            Self::Pipe { pipe, bytes, max_bytes } => {
+                tokio::pin!(done);
                 loop {
                     tokio::select! {
                         biased;
-                        ended = &mut end => {
-                            let _ = drain(pipe, bytes, *most);
-                            return ended;
+                        output = &mut done => {
+                            let _ = drain(pipe, bytes, *max_bytes);
+                            return output;
                         }
                         ready = pipe.readable() => {
-                            if ready.is_err() || drain(pipe, bytes, *most).is_break() {
-                                return end.await;
+                            if ready.is_err() || drain(pipe, bytes, *max_bytes).is_break() {
+                                return done.await;
                             }
                         }
                     }
@@ -308,12 +327,12 @@ impl OutputSink {
 
     pub(super) fn text(&mut self) -> String {
         let bytes = match self {
-            Self::Kept { bytes, .. } => std::mem::take(bytes),
+            Self::Pipe { bytes, .. } => std::mem::take(bytes),
             Self::File(file) => {
                 let mut bytes = Vec::new();
                 let read = file
                     .seek(SeekFrom::Start(0))
-                    .and_then(|_| file.take(OUTPUT_BYTES as u64).read_to_end(&mut bytes));
+                    .and_then(|_| file.take(OUTPUT_BYTES_MAX as u64).read_to_end(&mut bytes));
                 if let Err(error) = read {
                     tracing::debug!(%error, "cannot read the output of a workload's program");
                 }
@@ -324,21 +343,25 @@ impl OutputSink {
     }
 }
 
-/// Takes what is in the pipe now (at most a pipe's fill a call); breaks at its end.
-fn drain(pipe: &pipe::Receiver, bytes: &mut Vec<u8>, most: usize) -> std::ops::ControlFlow<()> {
-    let mut chunk = [0; 4096];
-    for _ in 0..16 {
+/// Reads what is currently in the pipe, and keeps it up to a total of `max_bytes`. Returns `Break` if the
+/// pipe is closed or fails.
+fn drain(pipe: &pipe::Receiver, bytes: &mut Vec<u8>, max_bytes: usize) -> ControlFlow<()> {
+    // One call reads at most the 64 KiB that a pipe holds, so that a program with endless output cannot
+    // starve other tasks.
+    const CHUNK_BYTES: usize = 4096;
+    const CHUNKS_MAX: usize = 16;
+
+    let mut chunk = [0; CHUNK_BYTES];
+    for _ in 0..CHUNKS_MAX {
         match pipe.try_read(&mut chunk) {
-            Ok(0) => return std::ops::ControlFlow::Break(()),
+            Ok(0) => return ControlFlow::Break(()),
             Ok(count) => {
-                let room = most.saturating_sub(bytes.len());
+                let room = max_bytes.saturating_sub(bytes.len());
                 bytes.extend(chunk.iter().take(count.min(room)));
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                return std::ops::ControlFlow::Continue(());
-            }
-            Err(_) => return std::ops::ControlFlow::Break(()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return ControlFlow::Continue(()),
+            Err(_) => return ControlFlow::Break(()),
         }
     }
-    std::ops::ControlFlow::Continue(())
+    ControlFlow::Continue(())
 }

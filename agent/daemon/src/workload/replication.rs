@@ -1,7 +1,10 @@
-//! Parts of whose data each host keeps a copy. The program `palisade keep-copy` keeps the copy, and goes on when the agent restarts. The agent
-//! starts that program, passes the engine's orders on to it, and brings its reports back.
+//! The driver for parts with replicated data, such as PostgreSQL or DRBD.
 //!
-//! The part runs while its data accepts writes on this host. A standby counts as stopped.
+//! Each host has a *replica* of the data. A separate process, the *keeper* (`palisade keep-copy`), manages
+//! that replica and keeps running when the agent restarts. The agent starts the keeper, forwards the engine's
+//! orders to it, and passes its reports back.
+//!
+//! The part counts as running while the replica on this host accepts writes. A standby counts as stopped.
 
 mod drbd;
 mod keeper_link;
@@ -31,10 +34,10 @@ use super::driver::{PartBackend, PartContext, PartDriver, PartSettings, PartTime
 use super::report::ExecutorReport;
 use super::{Autostart, ObservedState};
 
-const PROGRAM: &str = "palisade";
+const CLI_PROGRAM_NAME: &str = "palisade";
 
 struct ReplicaDriver {
-    /// Starts the program that keeps the copy, and kills it together with the data program.
+    /// Starts the keeper, and kills it together with the database or other service that it runs.
     keeper: Arc<CommandDriver>,
     link: Arc<KeeperLink>,
     timeouts: PartTimeouts,
@@ -44,44 +47,45 @@ struct ReplicaDriver {
 }
 
 impl PartSettings for part::Postgres {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
         let start_conf = format!("/etc/postgresql/{}/{}/start.conf", self.version, self.name);
-        ReplicaDriver::new(&of, Some(start_conf.into())).with_own_keeper()
+        ReplicaDriver::new(&context, Some(start_conf.into())).with_dedicated_keeper()
     }
 }
 
 impl PartSettings for part::CustomReplica {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
-        ReplicaDriver::new(&of, None).with_own_keeper()
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
+        ReplicaDriver::new(&context, None).with_dedicated_keeper()
     }
 }
 
 impl ReplicaDriver {
-    fn new(of: &PartContext<'_>, start_conf: Option<PathBuf>) -> Self {
-        let (kind, data) = (of.part.kind.name(), data_locator(&of.part.kind));
-        let socket = keeper_socket(&of.host.options.run_dir, kind, &of.part.kind.instance_name());
+    fn new(context: &PartContext<'_>, start_conf: Option<PathBuf>) -> Self {
+        let kind = context.part.kind.name();
+        let data = data_locator(&context.part.kind);
+        let socket = keeper_socket(&context.host.options.run_dir, kind, &context.part.kind.instance_name());
         let argv = ["start", "stop", "status"].map(|verb| {
             let words = [&cli_program(), "keep-copy", verb, kind, &data, &socket.display().to_string()];
             words.map(str::to_owned).to_vec()
         });
-        let limits = of.timeouts();
+        let timeouts = context.timeouts();
         let keeper = CommandDriver::new(
-            of.host.clone(),
-            of.part_tag.clone(),
-            of.workload_name,
+            context.host.clone(),
+            context.part_tag.clone(),
+            context.workload_name,
             argv,
-            limits,
+            timeouts,
             LSB,
             Vec::new(),
         );
         let keeper = Arc::new(keeper);
-        let link = of.host.replica_keepers.link(&socket);
-        Self { keeper, link, timeouts: limits, start_conf, socket }
+        let link = context.host.replica_keepers.link(&socket);
+        Self { keeper, link, timeouts, start_conf, socket }
     }
 
-    fn with_own_keeper(self) -> PartDriver {
-        let configuration = self.start_conf.as_ref().map(|path| path.with_file_name("postgresql.conf"));
-        self.link.set_launcher(KeeperLauncher::Dedicated(self.keeper.clone(), configuration));
+    fn with_dedicated_keeper(self) -> PartDriver {
+        let required_file = self.start_conf.as_ref().map(|path| path.with_file_name("postgresql.conf"));
+        self.link.set_launcher(KeeperLauncher::Dedicated { driver: self.keeper.clone(), required_file });
         PartDriver::from(self)
     }
 }
@@ -89,15 +93,13 @@ impl ReplicaDriver {
 #[async_trait]
 impl PartBackend for ReplicaDriver {
     async fn start(&self) -> Result<(), StartError> {
-        Ok(self
-            .link
-            .run_command(ReplicaKeeperCommand::Promote, COMMAND_BEGIN_TIMEOUT, self.timeouts.start)
-            .await
-            .map_err(String::from)??)
+        let promotion = self.link.run_command(ReplicaKeeperCommand::Promote, COMMAND_BEGIN_TIMEOUT, self.timeouts.start);
+        let result = promotion.await.map_err(String::from)?;
+        result.map_err(StartError::Failed)
     }
 
     async fn prepare_stop(&self) {
-        // The stop goes on in any case.
+        // A checkpoint only speeds up the stop, so a time-out is ignored.
         drop(tokio::time::timeout(self.timeouts.stop, self.link.make_checkpoint()).await);
     }
 
@@ -124,7 +126,7 @@ impl PartBackend for ReplicaDriver {
         };
         let mut lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
         match lines.find(|line| !line.is_empty()) {
-            // Without a word, Debian starts the cluster (`man pg_createcluster`).
+            // Debian also starts the cluster if the file has no setting (`man pg_createcluster`).
             None | Some("auto") => Autostart::On {
                 description: format!("{} says `auto`. Write `manual` there instead", path.display()),
             },
@@ -133,32 +135,32 @@ impl PartBackend for ReplicaDriver {
     }
 }
 
-/// The command line lies beside the agent.
+/// Returns the path of the `palisade` CLI, which is installed in the same folder as the agent.
 pub(crate) fn cli_program() -> String {
-    let own = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/usr/bin/palisade-agent"));
-    own.with_file_name(PROGRAM).display().to_string()
+    let agent_path = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/usr/bin/palisade-agent"));
+    agent_path.with_file_name(CLI_PROGRAM_NAME).display().to_string()
 }
 
-/// The socket for the part of this workload whose data is copied, if it has one.
+/// Returns the socket of the keeper for this workload's replicated part, if it has one.
 fn socket_of(workload: &Workload, run_dir: &Path) -> Option<PathBuf> {
     let part = workload.parts.iter().find(|part| part.kind.is_replicated())?;
     Some(keeper_socket(run_dir, part.kind.name(), &part.kind.instance_name()))
 }
 
-/// The sockets of all programs that keep a copy on this host.
-fn sockets(run_dir: &Path) -> impl Iterator<Item = PathBuf> {
-    let is_one = |name: &str| name.starts_with("copy-") && name.ends_with(".sock");
-    // A keeper that is missed gets no orders, and is ended with the next configuration.
+/// Lists the sockets of all keepers on this host.
+fn keeper_sockets(run_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let is_keeper_socket = |name: &str| name.starts_with("copy-") && name.ends_with(".sock");
+    // Errors are ignored. A keeper that is overlooked gets no orders, and is shut down at the next reload.
     let entries = file::entries(run_dir).flatten();
-    entries.filter(move |entry| entry.file_name().to_str().is_some_and(is_one)).map(|entry| entry.path())
+    entries.filter(move |entry| entry.file_name().to_str().is_some_and(is_keeper_socket)).map(|entry| entry.path())
 }
 
-/// The links to all programs that keep copies, by their sockets.
+/// The connections to all keepers on this host, by socket path.
 #[derive(Default)]
 pub(super) struct ReplicaKeepers {
     links: Mutex<BTreeMap<PathBuf, Arc<KeeperLink>>>,
     drbd: OnceLock<Arc<drbd::DrbdKeeper>>,
-    /// A workload may have ended by itself.
+    /// Notified when a keeper reports that its service has stopped unexpectedly.
     pub(super) workload_ended: Arc<Notify>,
 }
 
@@ -171,7 +173,8 @@ impl ReplicaKeepers {
         link.clone()
     }
 
-    /// Begins to keep the copies of this configuration that belong on this host, and ends those of parts that it no longer has.
+    /// Starts or reconfigures the keepers that this configuration needs on this host, and shuts down those of
+    /// parts that it no longer contains.
     pub(super) fn configure(
         &self,
         cluster: &Cluster,
@@ -180,68 +183,67 @@ impl ReplicaKeepers {
         reports: &mpsc::Sender<ExecutorReport>,
     ) {
         let configured: Vec<PathBuf> =
-            cluster.workloads.iter().filter_map(|one| socket_of(one, run_dir)).collect();
-        // An earlier process of the agent may have started the program.
-        for socket in sockets(run_dir).filter(|socket| !configured.contains(socket)) {
+            cluster.workloads.iter().filter_map(|workload| socket_of(workload, run_dir)).collect();
+        // The sockets are listed from disk, because an earlier agent process may have started a keeper.
+        for socket in keeper_sockets(run_dir).filter(|socket| !configured.contains(socket)) {
             self.link(&socket).shut_down_keeper();
         }
         for workload in &cluster.workloads {
-            // On a host that was removed from `hosts`, the engine says when the copy ends.
-            let is_kept = |socket: &PathBuf| workload.hosts.contains(&me) || socket.exists();
-            let Some(socket) = socket_of(workload, run_dir).filter(is_kept) else { continue };
+            let Some(socket) = socket_of(workload, run_dir) else { continue };
+            // On a host that was removed from `hosts`, an existing keeper runs until the engine orders it to
+            // stop.
+            if !workload.hosts.contains(&me) && !socket.exists() {
+                continue;
+            }
             let link = self.link(&socket);
-            match settings(cluster, workload, me) {
+            match keeper_settings(cluster, workload, me) {
                 Ok(settings) => link.start_or_reconfigure(workload.id, settings, reports.clone()),
-                Err(why) => tracing::error!("the data of {} is not replicated: {why}", workload.name),
+                Err(reason) => tracing::error!("the data of {} is not replicated: {reason}", workload.name),
             }
         }
     }
 
-    /// Passes an order of the engine on.
+    /// Forwards an order from the engine to the workload's keeper.
     pub(super) fn send_order(&self, workload: &Workload, run_dir: &Path, order: ReplicaOrder) {
         let Some(link) = socket_of(workload, run_dir).map(|socket| self.link(&socket)) else { return };
         if order == ReplicaOrder::StopReplicating { link.shut_down_keeper() } else { link.send_order(order) }
     }
 }
 
-fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<ReplicaSettings, String> {
-    let host = |host: &HostId| {
-        let there = cluster.host(*host)?;
-        Some((*host, ReplicaHost { name: there.name.clone(), address: there.link_addresses.first()?.ip() }))
+fn keeper_settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<ReplicaSettings, String> {
+    let replica_host = |id: &HostId| {
+        let host = cluster.host(*id)?;
+        Some((*id, ReplicaHost { name: host.name.clone(), address: host.link_addresses.first()?.ip() }))
     };
     let key = cluster.keys.first().ok_or("the configuration has no key")?;
     let key = secret::load_key(&key.secret).map_err(|error| error.to_string())?;
-    let hosts = workload.hosts.iter().filter_map(host).collect();
-    let part = workload.parts.iter().find(|part| part.kind.is_replicated());
-    let data = part.map(|part| data_locator(&part.kind)).unwrap_or_default();
-    let reports_age = workload.max_data_loss != palisade_proto::Duration::default()
+    let kind = workload.parts.iter().map(|part| &part.kind).find(|kind| kind.is_replicated());
+    let postgres = if let Some(PartKind::Postgres(postgres)) = kind { Some(postgres) } else { None };
+    let reports_data_age = workload.max_data_loss != palisade_proto::Duration::default()
         || workload.recovery_target.max_loss.is_some()
         || cluster.workloads.iter().any(|reader| reader.reads_from_database == Some(workload.id));
-    let backup =
-        cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives_wal());
-    let archive = backup.map(|backup| backup.name.clone());
-    let postgres =
-        part.and_then(|part| if let PartKind::Postgres(own) = &part.kind { Some(own) } else { None });
+    let wal_backup = cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives_wal());
     Ok(ReplicaSettings {
         local_host: me,
-        hosts,
-        data_locator: data,
-        password: password(key.expose(), &cluster.name),
-        reports_data_age: reports_age,
-        wal_archive_backup: archive,
+        hosts: workload.hosts.iter().filter_map(replica_host).collect(),
+        data_locator: kind.map(data_locator).unwrap_or_default(),
+        password: derive_password(key.expose(), &cluster.name),
+        reports_data_age,
+        wal_archive_backup: wal_backup.map(|backup| backup.name.clone()),
         supports_ask_others: true,
         machine: cluster.host(me).map(|host| host.machine_id.to_string()),
-        is_synchronous_strict: postgres.is_some_and(|own| own.synchronous_strict),
-        hang_timeout_ms: postgres.map(|own| own.hang_timeout.0),
+        is_synchronous_strict: postgres.is_some_and(|postgres| postgres.synchronous_strict),
+        hang_timeout_ms: postgres.map(|postgres| postgres.hang_timeout.0),
     })
 }
 
-/// All hosts make the same password of the cluster's key, so nobody has to copy one.
-fn password(key: &[u8], cluster: &str) -> String {
+/// Derives the replication password from the cluster key. All hosts get the same result, so no password has
+/// to be distributed.
+fn derive_password(key: &[u8], cluster: &str) -> String {
     let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"palisade copies v1");
     let mut password = [0; 32];
     let info = [cluster.as_bytes()];
-    // 32 bytes are the length of one hash, which is always possible.
+    // This cannot fail, because the output is exactly as long as one SHA-256 hash.
     let _ = salt.extract(key).expand(&info, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut password));
     hex::encode(password)
 }

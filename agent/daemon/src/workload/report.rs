@@ -1,4 +1,5 @@
-//! The reports about workloads, and how they follow from the state that was read after a task.
+//! Defines the reports that the executor sends to the agent's main loop, and derives them from the state that
+//! was read after an operation.
 
 use palisade_client::replication::ReplicaDetails;
 use palisade_core::action::{ReplicaReport, WorkloadAction, WorkloadReport, WorkloadRunState};
@@ -9,64 +10,66 @@ use super::{ObservedState, StartDoubts, TaskError};
 /// A report of the executor to the run loop.
 #[derive(Debug)]
 pub(crate) enum ExecutorReport {
-    /// Until when the workload of the next report is known to have been well.
+    /// The last time at which a workload was known to be healthy. It is sent just before the report of a
+    /// failure.
     LastHealthyAt(WorkloadId, palisade_proto::Time),
-    /// About one workload, for the engine.
+    /// A report for the engine about one workload.
     Workload(WorkloadId, WorkloadReport),
-    /// About the copies of a workload's data, for the engine.
+    /// A report for the engine about the replicas of a workload's data.
     Replica(WorkloadId, ReplicaReport),
-    /// About this host's copy of a workload's data, for people.
+    /// Details for operators about this host's replica of a workload's data.
     ReplicaDetails(WorkloadId, Box<ReplicaDetails>),
-    /// The bytes of memory that the guests of this host may use together, for the engine.
+    /// The total memory, in bytes, that the guests of this host may use.
     GuestMemoryLimit(u64),
-    /// Why a start of a workload may fail on this host, for the status.
+    /// The reasons why a start of a workload may fail on this host, for `palisade status`.
     StartDoubts(WorkloadId, StartDoubts),
     /// Alarms about workloads that may run on this host and are not installed.
     NotInstalledAlarms(Vec<String>),
 }
 
-/// The report about an order that was not begun.
-pub(crate) fn not_begun_report(act: WorkloadAction, why: String) -> WorkloadReport {
-    match act {
-        WorkloadAction::Start | WorkloadAction::Restart { .. } => WorkloadReport::StartFailed(why),
-        WorkloadAction::Stop | WorkloadAction::Kill => WorkloadReport::StopFailed(why),
-        WorkloadAction::Migrate { .. } => WorkloadReport::MigrationFailed(why),
+/// Returns the report for an order that was rejected before it began.
+pub(crate) fn not_begun_report(action: WorkloadAction, reason: String) -> WorkloadReport {
+    match action {
+        WorkloadAction::Start | WorkloadAction::Restart { .. } => WorkloadReport::StartFailed(reason),
+        WorkloadAction::Stop | WorkloadAction::Kill => WorkloadReport::StopFailed(reason),
+        WorkloadAction::Migrate { .. } => WorkloadReport::MigrationFailed(reason),
         WorkloadAction::PollState | WorkloadAction::Resume => {
-            WorkloadReport::StateObserved(WorkloadRunState::Unknown(why))
+            WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))
         }
     }
 }
 
-/// The report about a stop or kill.
+/// Returns the report for a finished stop or kill.
 pub(super) fn stop_report(result: Result<ObservedState, TaskError>) -> WorkloadReport {
     match result {
         Ok(ObservedState::Stopped) => WorkloadReport::Stopped,
-        Err(TaskError { reason: why, state_after: ObservedState::Stopped }) => {
-            WorkloadReport::KilledAfterFailedStop(why)
+        Err(TaskError { reason, state_after: ObservedState::Stopped }) => {
+            WorkloadReport::KilledAfterFailedStop(reason)
         }
         Ok(
-            after @ (ObservedState::Running
+            state_after @ (ObservedState::Running
             | ObservedState::Paused
             | ObservedState::StoppedWithLeftovers { .. }
             | ObservedState::PartlyRunning { .. }
             | ObservedState::Unknown { .. }
             | ObservedState::StatusProgramMissing { .. }),
-        ) => WorkloadReport::StopFailed(format!("after the stop, the workload was {after}")),
+        ) => WorkloadReport::StopFailed(format!("after the stop, the workload was {state_after}")),
         Err(error) => WorkloadReport::StopFailed(error.to_string()),
     }
 }
 
-/// The report about a migration to another host.
+/// Returns the report for a finished migration to another host.
 pub(super) fn migration_report(result: Result<ObservedState, TaskError>) -> WorkloadReport {
     match result {
         Ok(ObservedState::Stopped) | Err(TaskError { state_after: ObservedState::Stopped, .. }) => {
             WorkloadReport::Stopped
         }
-        Err(TaskError { reason: why, state_after: ObservedState::Running | ObservedState::Paused }) => {
-            WorkloadReport::MigrationFailed(why)
+        Err(TaskError { reason, state_after: ObservedState::Running | ObservedState::Paused }) => {
+            WorkloadReport::MigrationFailed(reason)
         }
-        // SAFE-1: the other host may run it.
-        Ok(after) => WorkloadReport::MayHaveMigrated(format!("after the migration, it was {after}")),
+        // SAFE-1: the destination may be running the workload, so this must not be reported as a plain
+        // failure.
+        Ok(state_after) => WorkloadReport::MayHaveMigrated(format!("after the migration, it was {state_after}")),
         Err(error) => WorkloadReport::MayHaveMigrated(error.reason),
     }
 }

@@ -1,12 +1,14 @@
-//! Work with files on the host's system disk, such as units and the agent's own state. The disk may hang, so the work runs on another
-//! thread, and only one such thread exists at a time (SAFE-12).
+//! Runs file I/O on the host's system disk, such as reading unit files or writing the agent's own state.
+//!
+//! The disk may hang, so the I/O runs on a blocking thread with a time-out. Only one job runs at a time, so
+//! that a hung disk cannot use up all threads (SAFE-12).
 
 use std::time::Duration;
 
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
 
-/// A small file is written and synchronised within this time, even on a busy disk.
+/// Enough time to write and sync a small file, even on a busy disk.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
@@ -15,7 +17,7 @@ pub(super) struct SystemDiskWorker {
 }
 
 impl SystemDiskWorker {
-    /// Waits for earlier work to end, and then does this work.
+    /// Waits for the previous job to finish, and then runs `work`. The time-out covers both.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, String> + Send + 'static,

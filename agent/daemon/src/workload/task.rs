@@ -1,6 +1,8 @@
-//! The tasks of one workload, one at a time. This file decides which of two tasks goes first.
+//! Runs one task, such as a start or a poll, on a workload. A workload has at most one task at a time, so
+//! this module also decides what happens when an order arrives while another task is running.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use palisade_config::Cluster;
 use palisade_core::action::{WorkloadAction, WorkloadReport};
@@ -11,13 +13,13 @@ use tokio::task::JoinHandle;
 
 use super::autostart::Autostart;
 use super::driver::StopSignal;
-use super::parts::{AddPartsError, WorkloadParts};
+use super::parts::{AddPartsError, HungPart, WorkloadParts};
 use super::{CanStart, ObservedState, STATUS_TIMEOUT, TaskError};
 
-/// Something to do with a workload.
+/// An operation on a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WorkloadTask {
-    /// An order of the engine, or a look or kill that the executor itself needs.
+    /// An order from the engine, or a poll or kill that the executor has initiated itself.
     Order(WorkloadAction),
     /// Read whether the host would start the workload by itself (SAFE-9).
     ReadAutostart,
@@ -26,20 +28,20 @@ pub(super) enum WorkloadTask {
 }
 
 impl WorkloadTask {
-    /// Whether it starts and stops nothing, so that it may be interrupted at any time.
+    /// Whether the task neither starts nor stops anything, so that it can be interrupted at any time.
     pub(super) fn is_read_only(self) -> bool {
         matches!(self, Self::Order(WorkloadAction::PollState | WorkloadAction::Resume) | Self::ReadAutostart)
     }
 }
 
-/// The treatment of a new order while another task of the same workload is under way.
+/// What happens to a new order while another task is running on the same workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OrderPrecedence {
     /// The order begins now. The other task is interrupted and reports nothing.
     Interrupts,
     /// The order begins when the other task has ended.
     Waits,
-    /// The other task does what is ordered, and reports.
+    /// The running task already does what the order asks for, and its report answers both.
     Joins,
 }
 
@@ -49,7 +51,7 @@ impl OrderPrecedence {
             WorkloadAction::Kill if current == WorkloadTask::Order(WorkloadAction::Kill) => Self::Joins,
             // SAFE-3: a kill waits for no other task.
             WorkloadAction::Kill => Self::Interrupts,
-            // A look that hangs must not delay a start or stop.
+            // A hung poll must not delay a start or stop.
             WorkloadAction::Start
             | WorkloadAction::Restart { .. }
             | WorkloadAction::Stop
@@ -58,7 +60,8 @@ impl OrderPrecedence {
             {
                 Self::Interrupts
             }
-            // Also a look waits for a look, which may have begun too early to see what the engine asks about.
+            // A poll waits even for another poll, which may have begun too early to see the change that the
+            // engine is asking about.
             WorkloadAction::Start
             | WorkloadAction::Restart { .. }
             | WorkloadAction::Stop
@@ -69,11 +72,12 @@ impl OrderPrecedence {
     }
 }
 
-/// A task that is under way.
+/// A task that is currently running.
 pub(super) struct RunningTask {
+    /// Distinguishes the result of this task from that of an interrupted predecessor.
     pub(super) number: u64,
     pub(super) task: WorkloadTask,
-    /// Tells a start that a stop waits for its end.
+    /// Signals to a start that a stop is waiting for it to finish.
     pub(super) stop_sender: watch::Sender<bool>,
     pub(super) handle: JoinHandle<()>,
 }
@@ -86,89 +90,97 @@ pub(super) enum TaskOutcome {
     Killed(Result<ObservedState, TaskError>),
     Migrated(Result<ObservedState, TaskError>),
     Polled(ObservedState),
-    /// With whether this host could start the workload.
+    /// The autostart setting, and whether this host could start the workload.
     AutostartRead(Autostart, CanStart),
     StoppedRemovedParts(Result<(), TaskError>),
     /// The added parts did not start, and the others run as before.
     AddedPartsFailed(String),
 }
 
-/// Carries out a task. `hangs` is the position of the part whose check has failed for good. `tell` takes the reports about its progress.
+/// A task, and the workload that it applies to.
+pub(super) struct TaskRequest {
+    pub(super) id: WorkloadId,
+    pub(super) task: WorkloadTask,
+    /// The index of the part that the health checks have declared unresponsive, if any.
+    pub(super) hung_part_index: Option<u8>,
+}
+
+/// Carries out a task. Progress reports go to `send_report`, and `poll_permits` limits how many workloads are
+/// polled concurrently.
 pub(super) async fn run_task(
-    (id, task, hangs): (WorkloadId, WorkloadTask, Option<u8>),
+    TaskRequest { id, task, hung_part_index }: TaskRequest,
     parts: &WorkloadParts,
     cluster: &Cluster,
-    looks: &Semaphore,
-    tell: &(impl Fn(WorkloadReport) + Sync),
-    stops: StopSignal,
+    poll_permits: &Semaphore,
+    send_report: &(impl Fn(WorkloadReport) + Sync),
+    stop_signal: StopSignal,
 ) -> TaskOutcome {
-    let begins = &|part: &str| tell(WorkloadReport::PartStarting(part.to_owned()));
+    let on_part_start = &|part: &str| send_report(WorkloadReport::PartStarting(part.to_owned()));
     if matches!(task, WorkloadTask::Order(WorkloadAction::Start | WorkloadAction::Restart { .. }))
         && let Err(error) = parts.require_mounts(cluster, id).await
     {
         return TaskOutcome::Started(Err(error));
     }
     match task {
-        WorkloadTask::Order(WorkloadAction::Start) => TaskOutcome::Started(parts.start(begins, stops).await),
-        WorkloadTask::Order(WorkloadAction::Restart { first_part: from })
-            if parts.first_added_index().is_some_and(|added| added <= usize::from(from)) =>
+        WorkloadTask::Order(WorkloadAction::Start) => TaskOutcome::Started(parts.start(on_part_start, stop_signal).await),
+        WorkloadTask::Order(WorkloadAction::Restart { first_part })
+            if parts.first_added_index().is_some_and(|added| added <= usize::first_part(first_part)) =>
         {
-            match parts.start_added(begins, stops).await {
+            match parts.start_added(on_part_start, stop_signal).await {
                 Ok(()) => TaskOutcome::Started(Ok(ObservedState::Running)),
-                Err(AddPartsError::AddedPartsStopped(why)) => TaskOutcome::AddedPartsFailed(why),
+                Err(AddPartsError::AddedPartsStopped(reason)) => TaskOutcome::AddedPartsFailed(reason),
                 Err(AddPartsError::AddedPartsMayRun(error)) => TaskOutcome::Started(Err(error)),
             }
         }
         WorkloadTask::StopRemovedParts => TaskOutcome::StoppedRemovedParts(parts.stop_removed().await),
-        WorkloadTask::Order(WorkloadAction::Restart { first_part: from }) => {
-            let limit = cluster.workload(id).and_then(|workload| workload.hung_stop_timeout(from.into()));
-            let limit = limit.map(|limit| std::time::Duration::from_millis(limit.0));
-            TaskOutcome::Started(parts.restart(from.into(), limit, begins, stops).await)
+        WorkloadTask::Order(WorkloadAction::Restart { first_part }) => {
+            let limit = cluster.workload(id).and_then(|workload| workload.hung_stop_timeout(first_part.into()));
+            let limit = limit.map(|limit| Duration::from_millis(limit.0));
+            TaskOutcome::Started(parts.restart(first_part.into(), limit, on_part_start, stop_signal).await)
         }
-        // A guest that hangs must not be down for the five minutes of an ordinary shutdown before it starts elsewhere.
+        // A hung guest would otherwise be down for the five minutes of a normal shutdown before it could
+        // start on another host.
         WorkloadTask::Order(WorkloadAction::Stop)
-            if let Some(from) = hangs.map(usize::from)
-                && let Some(guest) = cluster.workload(id).filter(|workload| workload.has_guest())
-                && let Some(limit) = guest.hung_stop_timeout(from) =>
+            if let Some(index) = hung_part_index.map(usize::from)
+                && let Some(workload) = cluster.workload(id)
+                && workload.has_guest()
+                && let Some(limit) = workload.hung_stop_timeout(index) =>
         {
-            TaskOutcome::Stopped(
-                parts.stop_hung(Some((from, std::time::Duration::from_millis(limit.0)))).await,
-            )
+            let hung = HungPart { index, stop_limit: Duration::from_millis(limit.0) };
+            TaskOutcome::Stopped(parts.stop_hung(Some(hung)).await)
         }
         WorkloadTask::Order(WorkloadAction::Stop) => TaskOutcome::Stopped(parts.stop().await),
         WorkloadTask::Order(WorkloadAction::Kill) => TaskOutcome::Killed(parts.kill().await),
-        WorkloadTask::Order(WorkloadAction::Migrate { destination: to }) => {
-            let progress = |total, remaining| {
-                tell(WorkloadReport::Guest(GuestReport::Migrating {
-                    total_bytes: total,
-                    remaining_bytes: remaining,
-                }))
+        WorkloadTask::Order(WorkloadAction::Migrate { destination }) => {
+            let destination_name = cluster.host(destination).map_or("", |host| host.name.as_str());
+            let progress = |total_bytes, remaining_bytes| {
+                send_report(WorkloadReport::Guest(GuestReport::Migrating { total_bytes, remaining_bytes }))
             };
-            TaskOutcome::Migrated(
-                parts.migrate(cluster.host(to).map_or("", |host| host.name.as_str()), &progress).await,
-            )
+            TaskOutcome::Migrated(parts.migrate(destination_name, &progress).await)
         }
         WorkloadTask::Order(WorkloadAction::Resume) => {
             parts.resume_guests().await;
             TaskOutcome::Polled(parts.status().await)
         }
-        WorkloadTask::Order(WorkloadAction::PollState) => {
-            // The semaphore is never closed, so the permit always comes.
-            let permit = looks.acquire().await;
-            let mut look = pin!(parts.status());
-            TaskOutcome::Polled(match tokio::time::timeout(STATUS_TIMEOUT, &mut look).await {
-                Ok(found) => found,
-                Err(_) => {
-                    // A look that hangs does no work, so other workloads do not wait for it.
-                    drop(permit);
-                    look.await
-                }
-            })
-        }
+        WorkloadTask::Order(WorkloadAction::PollState) => TaskOutcome::Polled(poll(parts, poll_permits).await),
         WorkloadTask::ReadAutostart => {
-            let _permit = looks.acquire().await;
+            let _permit = poll_permits.acquire().await;
             let (autostart, can_start) = parts.readiness(cluster, id).await;
             TaskOutcome::AutostartRead(autostart, can_start)
+        }
+    }
+}
+
+async fn poll(parts: &WorkloadParts, poll_permits: &Semaphore) -> ObservedState {
+    // The semaphore is never closed, so this cannot fail.
+    let permit = poll_permits.acquire().await;
+    let mut read_state = pin!(parts.status());
+    match tokio::time::timeout(STATUS_TIMEOUT, &mut read_state).await {
+        Ok(state) => state,
+        Err(_) => {
+            // A hung poll puts no load on the host, so other workloads need not wait for it.
+            drop(permit);
+            read_state.await
         }
     }
 }

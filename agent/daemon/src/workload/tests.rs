@@ -189,8 +189,8 @@ fn several_parts_start_in_order_and_end_together() {
         assert!(!alive(&pid));
         // If a part cannot start, the parts before it are stopped again.
         bench.spec("#!/bin/sh\n[ \"$1\" = status ] && exit 3; exit 1\n");
-        let TaskError { reason: why, state_after: after } = start(&workload).await.unwrap_err();
-        assert!(why.starts_with("part 2 (command): ") && after == ObservedState::Stopped, "{why}: {after:?}");
+        let TaskError { reason, state_after: after } = start(&workload).await.unwrap_err();
+        assert!(reason.starts_with("part 2 (command): ") && after == ObservedState::Stopped, "{reason}: {after:?}");
         assert!(!state_file.exists());
     });
 }
@@ -272,7 +272,7 @@ fn a_start_program_that_is_not_executable_cannot_start() {
         assert_eq!(workload.autostart().await.1, CanStart::Yes);
         fs::set_permissions(bench.dir.path().join("service"), fs::Permissions::from_mode(0o644)).unwrap();
         let answer = workload.autostart().await.1;
-        assert!(matches!(&answer, CanStart::No(why) if why.contains("is not executable")), "{answer:?}");
+        assert!(matches!(&answer, CanStart::No(reason) if reason.contains("is not executable")), "{answer:?}");
     });
 }
 

@@ -1,8 +1,10 @@
-//! While this host has the address of a workload: announces it, looks whether another machine has it as well, and adds it again if another
-//! program removes it.
+//! Maintains a virtual IP while this host has it. A background task announces the address periodically,
+//! probes whether another machine uses it too, and adds it again if another program, such as a network
+//! manager, removes it.
 //!
-//! SAFE-1: only while this host has a quorum, and never once the agent has begun to remove the address. A host that was frozen takes no
-//! clients away from the new holder.
+//! SAFE-1: the task announces or adds the address only while this host has a quorum, and never once the agent
+//! has begun to remove it. A host that wakes up from a freeze therefore cannot draw clients away from the
+//! host that has taken over.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -20,134 +22,149 @@ use super::netlink::{self, NetlinkWatcher};
 use super::{PROBE_TIMEOUT, SharedAddressState, open_packet_socket};
 use crate::workload::WorkloadOptions;
 
-/// The first announcements after the first one, and then each further one. Each takes `PROBE_TIMEOUT` besides.
-const SOON: Duration = Duration::from_millis(100);
-const SOON_TIMES: u32 = 5;
-const REFRESH: Duration = Duration::from_secs(10);
-/// How long the network of the address may take to come back after a program has restarted it. DHCP takes some seconds.
-const RETURN_WAIT: Duration = Duration::from_secs(10);
-/// How often the address is added again while it does not stay for as long as [`REFRESH`]. The program that removes it would win in the end.
-const RETURNS_MAX: u32 = 10;
+/// The pause after each of the first [`INITIAL_ANNOUNCEMENTS`]. The probe that follows each announcement adds
+/// `PROBE_TIMEOUT` to it.
+const INITIAL_ANNOUNCE_INTERVAL: Duration = Duration::from_millis(100);
+const INITIAL_ANNOUNCEMENTS: u32 = 5;
+/// The pause after each later announcement.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the conditions for restoring a removed address are checked again.
+const RESTORE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long to wait for the interface to come back after a program has reconfigured it. DHCP takes a few
+/// seconds.
+const NETWORK_RETURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many times in a row the address is restored without lasting for an [`ANNOUNCE_INTERVAL`]. The task
+/// then gives up, because the other program evidently keeps removing it.
+const RESTORES_MAX: u32 = 10;
 
-/// Holds the address until it is dropped.
+/// A handle to the task that maintains the address. Dropping it stops the task.
 pub(super) struct AddressHolder {
-    work: AbortHandle,
+    task: AbortHandle,
     ip: IpAddr,
     shared: SharedAddressState,
-    /// False once the agent removes the address. Locked while the address is added again.
+    /// Becomes false when the agent begins to remove the address. The task holds this lock while it adds the
+    /// address, so the two cannot overlap.
     is_wanted: Arc<Mutex<bool>>,
 }
 
 impl Drop for AddressHolder {
     fn drop(&mut self) {
         *lock(&self.is_wanted) = false;
-        self.work.abort();
+        self.task.abort();
         self.shared.problems.forget(self.ip);
     }
 }
 
 impl AddressHolder {
-    /// The address was found there, or just added.
-    pub(super) fn new(configured: part::Address, options: WorkloadOptions, at: NetworkInterface) -> Self {
-        let (ip, shared, is_wanted) = (configured.ip, options.addresses.clone(), Arc::new(Mutex::new(true)));
+    /// Starts maintaining an address that `interface` already has.
+    pub(super) fn new(configured: part::Address, options: WorkloadOptions, interface: NetworkInterface) -> Self {
+        let ip = configured.ip;
+        let shared = options.addresses.clone();
+        let is_wanted = Arc::new(Mutex::new(true));
         shared.neighbours.set_held(ip);
-        let keeping = Keeping { configured, options, is_wanted: is_wanted.clone() };
-        let place = AddressPlace { has_own: keeping.has_own(&at), at };
-        Self { work: tokio::spawn(keeping.run(place)).abort_handle(), ip, shared, is_wanted }
+        let holder_task = HolderTask { configured, options, is_wanted: is_wanted.clone() };
+        let location = LastLocation { has_host_address: holder_task.has_host_address(&interface), interface };
+        Self { task: tokio::spawn(holder_task.run(location)).abort_handle(), ip, shared, is_wanted }
     }
 
-    /// Whether it has given the address up, because another program removes it.
+    /// Whether the task has given up, because it could not restore the address.
     pub(super) fn has_ended(&self) -> bool {
-        self.work.is_finished()
+        self.task.is_finished()
     }
 }
 
-struct Keeping {
+struct HolderTask {
     configured: part::Address,
     options: WorkloadOptions,
     is_wanted: Arc<Mutex<bool>>,
 }
 
-/// Where the address was last.
-struct AddressPlace {
-    at: NetworkInterface,
-    /// Whether the host had an address of its own in the network, which comes first again: Linux uses the first one as the source of what the
-    /// host sends.
-    has_own: bool,
+/// The interface on which the address was last seen.
+struct LastLocation {
+    interface: NetworkInterface,
+    /// Whether the host had an address of its own in the same network. That address has to return before the
+    /// virtual IP does, because Linux uses the first address as the source of outgoing packets.
+    has_host_address: bool,
 }
 
-impl Keeping {
-    async fn run(self, mut place: AddressPlace) {
+impl HolderTask {
+    async fn run(self, mut location: LastLocation) {
         let ip = self.configured.ip;
-        let changes = NetlinkWatcher::open();
-        let (mut times, mut returns) = (0_u32, 0_u32);
+        let watcher = NetlinkWatcher::open();
+        let mut announcement_count = 0_u32;
+        let mut restore_count = 0_u32;
         loop {
-            let at = match interfaces::find_by_address(ip) {
+            let interface = match interfaces::find_by_address(ip) {
                 Ok(None) => {
-                    returns += 1;
-                    if returns > RETURNS_MAX || !self.bring_back(&place, &changes).await {
+                    restore_count += 1;
+                    if restore_count > RESTORES_MAX || !self.restore(&location, &watcher).await {
                         return;
                     }
-                    times = 0;
+                    announcement_count = 0;
                     continue;
                 }
-                Ok(Some(at)) => {
-                    self.come_last(&at);
-                    place = AddressPlace { has_own: self.has_own(&at), at: at.clone() };
-                    Some(at)
+                Ok(Some(interface)) => {
+                    self.move_behind_host_address(&interface);
+                    location = LastLocation { has_host_address: self.has_host_address(&interface), interface: interface.clone() };
+                    Some(interface)
                 }
-                Err(why) => {
-                    tracing::warn!(%ip, why, "cannot announce an address");
+                Err(reason) => {
+                    tracing::warn!(%ip, why = reason, "cannot announce an address");
                     None
                 }
             };
-            let pause = if times < SOON_TIMES { SOON } else { REFRESH };
-            let work = async {
-                // Its interface may have another MAC address than before.
-                if let Some(at) = at.filter(|_| self.options.quorum_deadline.is_valid())
-                    && let Err(error) = announce(&at, ip, &self.options).await
+            let pause = if announcement_count < INITIAL_ANNOUNCEMENTS { INITIAL_ANNOUNCE_INTERVAL } else { ANNOUNCE_INTERVAL };
+            let announce_and_wait = async {
+                // The interface is read afresh in each round, because its MAC address may have changed.
+                if let Some(interface) = interface
+                    && self.options.quorum_deadline.is_valid()
+                    && let Err(error) = announce(&interface, ip, &self.options).await
                 {
-                    tracing::warn!(%ip, interface = at.name, %error, "cannot announce an address, so clients may not find it yet");
+                    tracing::warn!(%ip, interface = interface.name, %error, "cannot announce an address, so clients may not find it yet");
                 }
                 tokio::time::sleep(pause).await;
             };
             tokio::select! {
-                () = changes.wait_for_removal(ip) => {}
-                () = work => if pause == REFRESH { returns = 0 },
+                () = watcher.wait_for_removal(ip) => {}
+                () = announce_and_wait => if pause == ANNOUNCE_INTERVAL { restore_count = 0 },
             }
-            times = times.saturating_add(1);
+            announcement_count = announcement_count.saturating_add(1);
         }
     }
 
-    /// Adds the address again as soon as its network is back. Says whether it did.
-    async fn bring_back(&self, place: &AddressPlace, changes: &NetlinkWatcher) -> bool {
-        let (ip, since) = (self.configured.ip, Instant::now());
-        while since.elapsed() < RETURN_WAIT || self.options.addresses.is_disarmed.load(Ordering::Relaxed) {
-            let at = interfaces::refresh(&place.at).filter(|at| at.is_up);
-            if let Some(at) = at.filter(|at| !place.has_own || self.has_own(at)) {
-                let wanted = lock(&self.is_wanted);
-                if !*wanted {
+    /// Adds the address again as soon as its interface is ready. Returns whether it succeeded.
+    async fn restore(&self, location: &LastLocation, watcher: &NetlinkWatcher) -> bool {
+        let ip = self.configured.ip;
+        let started_at = Instant::now();
+        while started_at.elapsed() < NETWORK_RETURN_TIMEOUT || self.options.addresses.is_disarmed.load(Ordering::Relaxed) {
+            if let Some(interface) = interfaces::refresh(&location.interface)
+                && interface.is_up
+                && (!location.has_host_address || self.has_host_address(&interface))
+            {
+                let is_wanted = lock(&self.is_wanted);
+                if !*is_wanted {
                     return false;
                 }
-                // SAFE-1: checked right before, as nothing waits in between.
+                // SAFE-1: there is no await between this check and adding the address, so the check cannot
+                // become stale.
                 if self.options.quorum_deadline.is_valid() {
-                    match netlink::add_address(ip, place.at.prefix_len, at.index) {
+                    match netlink::add_address(ip, location.interface.prefix_len, interface.index) {
                         Ok(()) => {
                             tracing::warn!(
                                 "another program removed the address {ip} of a workload from the interface {name}, and the agent added it again. \
                                  Configure that program to keep the address: see /usr/share/doc/palisade/manual/reference/workloads.md#rare-cases",
-                                name = at.name
+                                name = interface.name
                             );
                             return true;
                         }
                         Err(error) => {
-                            tracing::warn!(%ip, interface = at.name, %error, "cannot add an address again")
+                            tracing::warn!(%ip, interface = interface.name, %error, "cannot add an address again")
                         }
                     }
                 }
             }
-            // Looked at again also if the kernel has nothing to tell: the quorum may be back.
-            let _ = timeout(SOON, changes.wait_for_change()).await;
+            // The time-out is needed because the quorum may return without any notification from the kernel.
+            let _ = timeout(RESTORE_RETRY_INTERVAL, watcher.wait_for_change()).await;
         }
         tracing::warn!(
             "another program removed the address {ip} of a workload, and its network did not come back"
@@ -155,48 +172,50 @@ impl Keeping {
         false
     }
 
-    /// Whether this host has an address here that belongs to no workload.
-    fn has_own(&self, at: &NetworkInterface) -> bool {
-        interfaces::addresses_in_network(&self.configured, at).into_iter().any(|ip| self.is_own(ip))
+    /// Whether the interface has an address in the virtual IP's network that belongs to the host rather than
+    /// to a workload.
+    fn has_host_address(&self, interface: &NetworkInterface) -> bool {
+        interfaces::addresses_in_network(&self.configured, interface).into_iter().any(|ip| self.is_host_address(ip))
     }
 
-    fn is_own(&self, ip: IpAddr) -> bool {
+    fn is_host_address(&self, ip: IpAddr) -> bool {
         ip != self.configured.ip && AddressMarker::read(&self.options.run_dir, ip).is_none()
     }
 
-    /// A program that configures the network anew may have removed the host's own address and added it again, after the workload's. The host
-    /// would then speak as the workload.
-    fn come_last(&self, at: &NetworkInterface) {
+    /// Re-adds an IPv4 virtual IP if it precedes the host's own address. That happens when a network manager
+    /// removes the host's address and adds it again. The host would then use the virtual IP as the source of
+    /// its own packets.
+    fn move_behind_host_address(&self, interface: &NetworkInterface) {
         let ip = self.configured.ip;
-        let there = interfaces::addresses_in_network(&self.configured, at);
-        let mut after = there.into_iter().skip_while(|other| *other != ip);
+        let addresses = interfaces::addresses_in_network(&self.configured, interface);
+        let mut later_addresses = addresses.into_iter().skip_while(|other| *other != ip);
         if !ip.is_ipv4()
-            || !after.any(|other| self.is_own(other))
-            || !interfaces::enable_promote_secondaries(at)
+            || !later_addresses.any(|other| self.is_host_address(other))
+            || !interfaces::enable_promote_secondaries(interface)
         {
             return;
         }
-        let wanted = lock(&self.is_wanted);
-        if *wanted && self.options.quorum_deadline.is_valid() {
-            let moved = netlink::remove_address(ip, at.prefix_len, at.index)
-                .and_then(|()| netlink::add_address(ip, at.prefix_len, at.index));
-            if let Err(error) = moved {
-                tracing::warn!(%ip, interface = at.name, %error, "cannot put an address behind the host's own one");
+        let is_wanted = lock(&self.is_wanted);
+        if *is_wanted && self.options.quorum_deadline.is_valid() {
+            let result = netlink::remove_address(ip, interface.prefix_len, interface.index)
+                .and_then(|()| netlink::add_address(ip, interface.prefix_len, interface.index));
+            if let Err(error) = result {
+                tracing::warn!(%ip, interface = interface.name, %error, "cannot put an address behind the host's own one");
             }
         }
     }
 }
 
-/// Tells the network of the address, and looks whether another machine has it as well.
-async fn announce(at: &NetworkInterface, ip: IpAddr, options: &WorkloadOptions) -> std::io::Result<()> {
-    let Some(wire) = open_packet_socket(at, ip, options.addresses.neighbours.macs_of_hosts_without_ip(ip))?
+/// Announces the address to the network, and then probes whether another machine uses it too.
+async fn announce(interface: &NetworkInterface, ip: IpAddr, options: &WorkloadOptions) -> std::io::Result<()> {
+    let Some(socket) = open_packet_socket(interface, ip, options.addresses.neighbours.macs_of_hosts_without_ip(ip))?
     else {
         return Ok(());
     };
-    wire.announce()?;
+    socket.announce()?;
     AddressMarker::note_announced(&options.run_dir, ip)?;
-    let rival = wire.find_other_holder(PROBE_TIMEOUT).await?;
-    let rival = rival.map(|mac| options.addresses.neighbours.describe_mac(&mac));
-    options.addresses.problems.set_conflict(ip, rival.as_deref());
+    let other_machine = socket.find_other_holder(PROBE_TIMEOUT).await?;
+    let other_machine = other_machine.map(|mac| options.addresses.neighbours.describe_mac(&mac));
+    options.addresses.problems.set_conflict(ip, other_machine.as_deref());
     Ok(())
 }

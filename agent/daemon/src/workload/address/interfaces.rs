@@ -1,4 +1,4 @@
-//! This host's interfaces and their addresses, as the kernel tells them.
+//! Reads this host's network interfaces and their IP addresses, and chooses the interface for a virtual IP.
 
 use std::net::IpAddr;
 
@@ -10,39 +10,41 @@ use palisade_config::part;
 use super::netlink;
 use super::packet::{ETHERNET, INFINIBAND, LinkHardware};
 
-/// An interface with an address.
+/// A network interface that has, or could get, a particular virtual IP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NetworkInterface {
     pub(super) name: String,
     pub(super) index: usize,
-    /// `None`: its network has no MAC addresses, so no machine there asks for them.
+    /// This is `None` for a link without MAC addresses, such as a tunnel, which needs no ARP or neighbour
+    /// discovery.
     pub(super) hardware: Option<LinkHardware>,
-    /// Of the address.
+    /// The prefix length of the virtual IP.
     pub(super) prefix_len: u8,
     pub(super) is_up: bool,
-    /// Whether it is up and has a carrier.
+    /// Whether the interface is up and has a carrier.
     pub(super) has_carrier: bool,
 }
 
-/// Where a workload's address belongs: the interface that is configured, or one with another address of the network. One that works comes first.
+/// Chooses the interface for a virtual IP: the first of its [`candidate_interfaces`] that has a carrier.
 pub(super) fn choose_interface(address: &part::Address) -> Result<NetworkInterface, String> {
-    let found = candidate_interfaces(address)?;
-    let names: Vec<String> = found.iter().map(|one| one.name.clone()).collect();
-    found.into_iter().find(|one| one.has_carrier).ok_or_else(|| {
-        let (are, name) = match names.as_slice() {
+    let candidates = candidate_interfaces(address)?;
+    let names: Vec<String> = candidates.iter().map(|interface| interface.name.clone()).collect();
+    candidates.into_iter().find(|interface| interface.has_carrier).ok_or_else(|| {
+        let (subject, name) = match names.as_slice() {
             [name] => (format!("interface {name} is down or has"), name.as_str()),
             _ => (format!("interfaces {} are down or have", names.join(" and ")), "NAME"),
         };
-        format!("the {are} no carrier. Check the cable and the switch port, or run `ip link set {name} up`")
+        format!("the {subject} no carrier. Check the cable and the switch port, or run `ip link set {name} up`")
     })
 }
 
-/// All interfaces where the address could be; at least one.
+/// Returns the configured interface, or else all interfaces that have another address in the virtual IP's
+/// network. Fails if there is none.
 pub(super) fn candidate_interfaces(address: &part::Address) -> Result<Vec<NetworkInterface>, String> {
-    let all = all()?;
+    let entries = list_entries()?;
     let mut names: Vec<&str> = match &address.interface {
         Some(name) => {
-            if !all.iter().any(|one| one.interface_name == *name) {
+            if !entries.iter().any(|entry| entry.interface_name == *name) {
                 return Err(format!(
                     "this host has no interface {name}. `ip link` shows the names of its interfaces"
                 ));
@@ -50,10 +52,10 @@ pub(super) fn candidate_interfaces(address: &part::Address) -> Result<Vec<Networ
             vec![name]
         }
         None => {
-            let same = |one: &&InterfaceAddress| {
-                ip_of(one.address.as_ref()).is_some_and(|ip| is_beside(ip, address))
+            let is_in_network = |entry: &&InterfaceAddress| {
+                ip_of(entry.address.as_ref()).is_some_and(|ip| is_other_address_in_network(ip, address))
             };
-            all.iter().filter(same).map(|one| one.interface_name.as_str()).collect()
+            entries.iter().filter(is_in_network).map(|entry| entry.interface_name.as_str()).collect()
         }
     };
     if names.is_empty() {
@@ -64,87 +66,94 @@ pub(super) fn candidate_interfaces(address: &part::Address) -> Result<Vec<Networ
     }
     // The kernel lists the addresses of each interface together.
     names.dedup();
-    names.into_iter().map(|name| described(&all, name, address.prefix_len)).collect()
+    names.into_iter().map(|name| read_interface(&entries, name, address.prefix_len)).collect()
 }
 
-/// Whether it is another address of the same network.
-fn is_beside(ip: IpAddr, address: &part::Address) -> bool {
-    ip != address.ip && shares(ip, address.ip, address.prefix_len)
+/// Whether `ip` is in the network of the virtual IP, without being the virtual IP itself.
+fn is_other_address_in_network(ip: IpAddr, address: &part::Address) -> bool {
+    ip != address.ip && in_same_network(ip, address.ip, address.prefix_len)
 }
 
-/// The interface as it is now, also if it was renamed or created anew.
-pub(super) fn refresh(before: &NetworkInterface) -> Option<NetworkInterface> {
-    let all = all().ok()?;
-    let link =
-        |one: &&InterfaceAddress| one.address.as_ref().is_some_and(|link| link.as_link_addr().is_some());
-    let index = |one: &InterfaceAddress| Some(one.address.as_ref()?.as_link_addr()?.ifindex());
-    let same = all.iter().filter(link).find(|one| index(one) == Some(before.index));
-    let same = same.or_else(|| all.iter().find(|one| one.interface_name == before.name))?;
-    described(&all, &same.interface_name, before.prefix_len).ok()
+/// Reads an interface again. Finds it by its index if it was renamed, and by its name if it was recreated.
+pub(super) fn refresh(previous: &NetworkInterface) -> Option<NetworkInterface> {
+    let entries = list_entries().ok()?;
+    let index_of = |entry: &InterfaceAddress| Some(entry.address.as_ref()?.as_link_addr()?.ifindex());
+    let entry = entries
+        .iter()
+        .find(|entry| index_of(entry) == Some(previous.index))
+        .or_else(|| entries.iter().find(|entry| entry.interface_name == previous.name))?;
+    read_interface(&entries, &entry.interface_name, previous.prefix_len).ok()
 }
 
-/// The addresses of the network on this interface, this one too if it is there. Of IPv4, the first one is the source of what the host sends.
-pub(super) fn addresses_in_network(address: &part::Address, at: &NetworkInterface) -> Vec<IpAddr> {
-    let all = all().unwrap_or_default();
-    let here = all.iter().filter(|one| one.interface_name == at.name);
-    let ips = here.filter_map(|one| ip_of(one.address.as_ref()));
-    ips.filter(|ip| *ip == address.ip || is_beside(*ip, address)).collect()
+/// Lists the interface's addresses in the virtual IP's network, including the virtual IP if it is present.
+/// For IPv4, the kernel uses the first one as the source of outgoing packets.
+pub(super) fn addresses_in_network(address: &part::Address, interface: &NetworkInterface) -> Vec<IpAddr> {
+    let entries = list_entries().unwrap_or_default();
+    let own_entries = entries.iter().filter(|entry| entry.interface_name == interface.name);
+    let ips = own_entries.filter_map(|entry| ip_of(entry.address.as_ref()));
+    ips.filter(|ip| *ip == address.ip || is_other_address_in_network(*ip, address)).collect()
 }
 
-/// The networks that the interface is in by its other addresses, if the address belongs to none of them.
-pub(super) fn describe_network_mismatch(address: &part::Address, at: &NetworkInterface) -> Option<String> {
-    let all = all().ok()?;
-    let here = all.iter().filter(|one| one.interface_name == at.name).filter_map(|one| {
-        let ip = ip_of(one.address.as_ref()).filter(|ip| ip.is_ipv4() == address.ip.is_ipv4())?;
-        Some((ip, ones(ip_of(one.netmask.as_ref())?)))
+/// If the virtual IP lies outside all networks of the interface's other addresses, returns a list of those
+/// networks.
+pub(super) fn describe_network_mismatch(address: &part::Address, interface: &NetworkInterface) -> Option<String> {
+    let entries = list_entries().ok()?;
+    let networks = entries.iter().filter(|entry| entry.interface_name == interface.name).filter_map(|entry| {
+        let ip = ip_of(entry.address.as_ref()).filter(|ip| ip.is_ipv4() == address.ip.is_ipv4())?;
+        Some((ip, prefix_len_of(ip_of(entry.netmask.as_ref())?)))
     });
-    let is_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    let here: Vec<_> = here.filter(|(ip, _)| *ip != address.ip && !is_local(ip)).collect();
-    let is_outside = !here.iter().any(|(ip, prefix)| shares(*ip, address.ip, *prefix));
-    let named = here.iter().map(|(ip, prefix)| format!("{ip}/{prefix}")).collect::<Vec<_>>();
-    (is_outside && !named.is_empty()).then(|| named.join(", "))
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let networks: Vec<_> = networks.filter(|(ip, _)| *ip != address.ip && !is_link_local(ip)).collect();
+    let is_outside = !networks.iter().any(|(ip, prefix_len)| in_same_network(*ip, address.ip, *prefix_len));
+    let labels = networks.iter().map(|(ip, prefix_len)| format!("{ip}/{prefix_len}")).collect::<Vec<_>>();
+    if is_outside && !labels.is_empty() { Some(labels.join(", ")) } else { None }
 }
 
 /// All addresses of this host.
 pub(super) fn local_addresses() -> Result<Vec<IpAddr>, String> {
-    Ok(all()?.iter().filter_map(|one| ip_of(one.address.as_ref())).collect())
+    Ok(list_entries()?.iter().filter_map(|entry| ip_of(entry.address.as_ref())).collect())
 }
 
 /// The interface that has this address now.
 pub(super) fn find_by_address(ip: IpAddr) -> Result<Option<NetworkInterface>, String> {
-    let all = all()?;
-    let Some(found) = all.iter().find(|one| ip_of(one.address.as_ref()) == Some(ip)) else { return Ok(None) };
-    let mask = ip_of(found.netmask.as_ref());
-    let prefix = mask.map_or(if ip.is_ipv4() { 32 } else { 128 }, ones);
-    described(&all, &found.interface_name, prefix).map(Some)
+    let entries = list_entries()?;
+    let Some(entry) = entries.iter().find(|entry| ip_of(entry.address.as_ref()) == Some(ip)) else { return Ok(None) };
+    let mask = ip_of(entry.netmask.as_ref());
+    let prefix_len = mask.map_or(max_prefix_len(ip), prefix_len_of);
+    read_interface(&entries, &entry.interface_name, prefix_len).map(Some)
 }
 
-/// Linux deletes the other IPv4 addresses of a network together with the one that was added first, unless it is told to keep them. They may
-/// belong to other workloads, or to the host. Says whether they stay.
-pub(super) fn enable_promote_secondaries(at: &NetworkInterface) -> bool {
-    let path = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", at.name);
-    let written = std::fs::write(&path, "1");
-    if let Err(error) = &written {
+/// Makes the kernel keep the other IPv4 addresses of a network when the primary one is removed. By default it
+/// deletes them too, although they may belong to the host or to other workloads. Returns whether the setting
+/// was written.
+pub(super) fn enable_promote_secondaries(interface: &NetworkInterface) -> bool {
+    let path = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", interface.name);
+    let result = std::fs::write(&path, "1");
+    if let Err(error) = &result {
         tracing::warn!(path, %error, "other addresses of this network may be removed together with the address of a workload");
     }
-    written.is_ok()
+    result.is_ok()
 }
 
-fn all() -> Result<Vec<InterfaceAddress>, String> {
-    let all = getifaddrs().map_err(|error| format!("cannot read this host's addresses: {error}"))?;
-    let named = all.map(|mut one| {
-        // An IPv4 address may have a label instead, such as `eth0:1`. The kernel gives one when an interface is renamed.
-        one.interface_name.truncate(one.interface_name.find(':').unwrap_or(one.interface_name.len()));
-        one
+fn list_entries() -> Result<Vec<InterfaceAddress>, String> {
+    let entries = getifaddrs().map_err(|error| format!("cannot read this host's addresses: {error}"))?;
+    let entries = entries.map(|mut entry| {
+        // An IPv4 address may have a label such as `eth0:1` in place of the interface name. The kernel
+        // assigns such labels when an interface is renamed.
+        if let Some(colon) = entry.interface_name.find(':') {
+            entry.interface_name.truncate(colon);
+        }
+        entry
     });
-    Ok(named.collect())
+    Ok(entries.collect())
 }
 
-fn described(all: &[InterfaceAddress], name: &str, prefix: u8) -> Result<NetworkInterface, String> {
-    let links = all.iter().filter(|one| one.interface_name == name);
-    let link = links.filter_map(|one| Some((one.address.as_ref()?.as_link_addr()?, one.flags))).next();
+fn read_interface(entries: &[InterfaceAddress], name: &str, prefix_len: u8) -> Result<NetworkInterface, String> {
+    let links = entries.iter().filter(|entry| entry.interface_name == name);
+    let link = links.filter_map(|entry| Some((entry.address.as_ref()?.as_link_addr()?, entry.flags))).next();
     let (link, flags) = link.ok_or_else(|| format!("the interface {name} has no index"))?;
-    let (index, is_up) = (link.ifindex(), flags.contains(InterfaceFlags::IFF_UP));
+    let index = link.ifindex();
+    let is_up = flags.contains(InterfaceFlags::IFF_UP);
     let links =
         netlink::list_links().map_err(|error| format!("cannot read the MAC address of {name}: {error}"))?;
     let hardware =
@@ -152,14 +161,14 @@ fn described(all: &[InterfaceAddress], name: &str, prefix: u8) -> Result<Network
             let kind = [ETHERNET, INFINIBAND].into_iter().find(|kind| *kind == link.kind)?;
             Some(LinkHardware { kind, mac: link.mac, broadcast: link.broadcast })
         });
-    let is_connected = is_up && flags.contains(InterfaceFlags::IFF_RUNNING);
+    let has_carrier = is_up && flags.contains(InterfaceFlags::IFF_RUNNING);
     Ok(NetworkInterface {
         name: name.to_owned(),
         index,
         hardware,
-        prefix_len: prefix,
+        prefix_len,
         is_up,
-        has_carrier: is_connected,
+        has_carrier,
     })
 }
 
@@ -169,8 +178,13 @@ fn ip_of(address: Option<&SockaddrStorage>) -> Option<IpAddr> {
     v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::from(v6.ip())))
 }
 
-/// A netmask's length.
-fn ones(mask: IpAddr) -> u8 {
+/// The prefix length of a network that contains only `ip`.
+pub(super) fn max_prefix_len(ip: IpAddr) -> u8 {
+    if ip.is_ipv4() { 32 } else { 128 }
+}
+
+/// The prefix length of a netmask.
+fn prefix_len_of(mask: IpAddr) -> u8 {
     let ones = match mask {
         IpAddr::V4(mask) => mask.to_bits().count_ones(),
         IpAddr::V6(mask) => mask.to_bits().count_ones(),
@@ -178,14 +192,14 @@ fn ones(mask: IpAddr) -> u8 {
     u8::try_from(ones).unwrap_or(u8::MAX)
 }
 
-/// Whether both are in one network of this prefix length.
-fn shares(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
-    match (one, other) {
-        (IpAddr::V4(one), IpAddr::V4(other)) => {
-            (one.to_bits() ^ other.to_bits()).leading_zeros() >= u32::from(prefix)
+/// Whether both addresses are in the same network with this prefix length.
+fn in_same_network(first: IpAddr, second: IpAddr, prefix_len: u8) -> bool {
+    match (first, second) {
+        (IpAddr::V4(first), IpAddr::V4(second)) => {
+            (first.to_bits() ^ second.to_bits()).leading_zeros() >= u32::from(prefix_len)
         }
-        (IpAddr::V6(one), IpAddr::V6(other)) => {
-            (one.to_bits() ^ other.to_bits()).leading_zeros() >= u32::from(prefix)
+        (IpAddr::V6(first), IpAddr::V6(second)) => {
+            (first.to_bits() ^ second.to_bits()).leading_zeros() >= u32::from(prefix_len)
         }
         _ => false,
     }
@@ -197,12 +211,12 @@ mod tests {
 
     #[test]
     fn networks_are_told_apart_by_their_prefix() {
-        let shares =
-            |one: &str, other: &str, prefix| shares(one.parse().unwrap(), other.parse().unwrap(), prefix);
-        assert!(shares("10.0.0.1", "10.0.0.50", 24) && !shares("10.0.1.1", "10.0.0.50", 24));
-        assert!(shares("10.0.1.1", "10.0.0.50", 16) && shares("10.0.0.50", "10.0.0.50", 32));
-        assert!(shares("fd00::1", "fd00::50", 64) && !shares("fd01::1", "fd00::50", 64));
-        assert!(!shares("10.0.0.1", "fd00::1", 1));
-        assert_eq!([ones("255.255.255.0".parse().unwrap()), ones("ffff:ffff::".parse().unwrap())], [24, 32]);
+        let in_same_network =
+            |first: &str, second: &str, prefix_len| in_same_network(first.parse().unwrap(), second.parse().unwrap(), prefix_len);
+        assert!(in_same_network("10.0.0.1", "10.0.0.50", 24) && !in_same_network("10.0.1.1", "10.0.0.50", 24));
+        assert!(in_same_network("10.0.1.1", "10.0.0.50", 16) && in_same_network("10.0.0.50", "10.0.0.50", 32));
+        assert!(in_same_network("fd00::1", "fd00::50", 64) && !in_same_network("fd01::1", "fd00::50", 64));
+        assert!(!in_same_network("10.0.0.1", "fd00::1", 1));
+        assert_eq!([prefix_len_of("255.255.255.0".parse().unwrap()), prefix_len_of("ffff:ffff::".parse().unwrap())], [24, 32]);
     }
 }

@@ -1,5 +1,7 @@
-//! The note of the agent about an address that it adds to this host: a file that lasts until the next boot, as the address does. The
-//! agent may be restarted meanwhile.
+//! Records in a file that the agent has added a virtual IP to this host.
+//!
+//! The marker lets a restarted agent tell its own addresses from those that it must not touch. The file is in
+//! the run directory, so it disappears at the next boot, just as the address does.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,34 +13,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::boottime_ms;
 
-/// Both times by CLOCK_BOOTTIME.
+/// The content of a marker file. Both times are read from CLOCK_BOOTTIME.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AddressMarker {
     #[serde(rename = "added_ms")]
     pub(super) added_at_ms: u64,
-    /// The last time.
+    /// The time of the most recent announcement to the network.
     #[serde(rename = "announced_ms")]
     pub(super) last_announced_at_ms: Option<u64>,
 }
 
 impl AddressMarker {
-    /// `None`: no agent has added the address since the host booted.
+    /// Returns `None` if no agent has added the address since the host booted.
     pub(super) fn read(run_dir: &Path, ip: IpAddr) -> Option<Self> {
         let text = std::fs::read(path(run_dir, ip)).ok()?;
-        // Without its times it says still that an agent has added the address.
+        // Even a file that cannot be parsed shows that an agent has added the address.
         Some(ADDRESS_RECORD.decode(&text).unwrap_or_default())
     }
 
-    /// The address is about to be added.
+    /// Creates the marker. Call this before adding the address.
     pub(super) fn note_added(run_dir: &Path, ip: IpAddr) -> Result<(), String> {
-        let mark = Self { added_at_ms: boottime_ms(), last_announced_at_ms: None };
-        mark.write(run_dir, ip).map_err(|error| format!("{}: {error}", path(run_dir, ip).display()))
+        let marker = Self { added_at_ms: boottime_ms(), last_announced_at_ms: None };
+        marker.write(run_dir, ip).map_err(|error| format!("{}: {error}", path(run_dir, ip).display()))
     }
 
-    /// The address was announced just now.
+    /// Records that the address has just been announced.
     pub(super) fn note_announced(run_dir: &Path, ip: IpAddr) -> io::Result<()> {
-        let mark = Self::read(run_dir, ip).unwrap_or_default();
-        Self { last_announced_at_ms: Some(boottime_ms()), ..mark }.write(run_dir, ip)
+        let marker = Self::read(run_dir, ip).unwrap_or_default();
+        Self { last_announced_at_ms: Some(boottime_ms()), ..marker }.write(run_dir, ip)
     }
 
     fn write(self, run_dir: &Path, ip: IpAddr) -> io::Result<()> {

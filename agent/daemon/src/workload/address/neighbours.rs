@@ -1,8 +1,12 @@
-//! Which MAC addresses belong to hosts of the cluster. The drivers of addresses tell the run loop those of this host, and the run loop tells
-//! them those of the other hosts.
+//! Tracks which MAC addresses belong to the hosts of the cluster, so that a probe for a virtual IP can be
+//! interpreted correctly.
 //!
-//! A switch or an access point may answer for a host that is off, or that no longer has the address (ARP suppression, proxy ARP). Another
-//! machine has the address only if the answer names a machine outside the cluster, or a host that says so itself.
+//! A switch or access point may answer a probe on behalf of a host that is off or no longer has the address
+//! (ARP suppression, proxy ARP). An answer is therefore a real conflict only if it names a machine outside
+//! the cluster, or a host that reports having the address.
+//!
+//! The drivers record this host's MAC addresses here, and the agent's main loop sends them in heartbeats. The
+//! main loop also stores what the other hosts have sent.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,160 +21,163 @@ use tokio::task::JoinHandle;
 use super::interfaces;
 use super::netlink::NetlinkWatcher;
 
-/// Another host.
+/// What is known about another host of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NeighbourHost {
     pub(crate) name: String,
     pub(crate) macs: Vec<MacAddress>,
-    /// Addresses of workloads that it has without running the workload.
+    /// The virtual IPs that the host has without running their workload.
     pub(crate) stray_addresses: Vec<IpAddr>,
     pub(crate) is_off: bool,
 }
 
-/// Shared by the run loop and all addresses.
+/// A handle to the state that the agent's main loop shares with the drivers of all virtual IPs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Neighbours(Arc<Mutex<State>>);
+pub(crate) struct Neighbours(Arc<Mutex<NeighbourState>>);
 
 #[derive(Debug, Default)]
-struct State {
-    /// Watches for addresses that somebody adds or removes.
+struct NeighbourState {
+    /// The task that notices when an address is added or removed.
     watcher: Option<JoinHandle<()>>,
-    /// For each address of a workload, how this host looks in its network.
-    own: BTreeMap<IpAddr, LocalAddressState>,
-    /// Whether there may be something to tell.
+    /// The state of each virtual IP on this host.
+    local: BTreeMap<IpAddr, LocalAddressState>,
+    /// Whether the information for the other hosts may differ from `last_reported`.
     has_changed: bool,
-    told: NeighbourInfo,
+    last_reported: NeighbourInfo,
     others: Vec<NeighbourHost>,
 }
 
-/// Where this host has the address of a workload, or would add it.
+/// The state of one virtual IP on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LocalAddressState {
+    /// The MAC addresses of the interfaces that have the address, or could get it.
     pub(super) macs: Vec<MacAddress>,
     /// Whether this host has the address.
     pub(super) is_present: bool,
-    /// Whether it has the address because it runs the workload.
+    /// Whether this host has the address because it runs the workload.
     pub(super) is_held_for_workload: bool,
 }
 
 impl Neighbours {
-    pub(super) fn set_local(&self, ip: IpAddr, place: LocalAddressState) {
+    pub(super) fn set_local(&self, ip: IpAddr, local_state: LocalAddressState) {
         let mut state = self.state();
-        let before = state.own.insert(ip, place.clone());
-        state.has_changed |= before != Some(place);
+        let previous = state.local.insert(ip, local_state.clone());
+        state.has_changed |= previous != Some(local_state);
         if state.watcher.as_ref().is_none_or(JoinHandle::is_finished) {
-            state.watcher = Some(tokio::spawn(self.clone().watch()));
+            state.watcher = Some(tokio::spawn(self.clone().watch_address_changes()));
         }
     }
 
-    /// This host has the address for its workload.
+    /// Records that this host has the address because it runs the workload.
     pub(super) fn set_held(&self, ip: IpAddr) {
-        if let Some(place) = self.state().own.get_mut(&ip) {
-            place.is_held_for_workload = true;
+        if let Some(local_state) = self.state().local.get_mut(&ip) {
+            local_state.is_held_for_workload = true;
         }
     }
 
-    /// Others take an answer with a MAC address of this host for the word of a switch, unless this host says that it has the address. So it
-    /// says so at once.
-    async fn watch(self) {
+    /// Keeps `is_present` up to date. A change has to be reported promptly, because other hosts disregard a
+    /// probe answer from this host unless it has reported having the address.
+    async fn watch_address_changes(self) {
         let changes = NetlinkWatcher::open();
         loop {
-            changes.wait_for_address_change(|ip| self.state().own.contains_key(&ip)).await;
-            let Ok(there) = interfaces::local_addresses() else { continue };
+            changes.wait_for_address_change(|ip| self.state().local.contains_key(&ip)).await;
+            let Ok(local_addresses) = interfaces::local_addresses() else { continue };
             let mut state = self.state();
-            state.own.iter_mut().for_each(|(ip, place)| place.is_present = there.contains(ip));
+            for (ip, local_state) in &mut state.local {
+                local_state.is_present = local_addresses.contains(ip);
+            }
             state.has_changed = true;
         }
     }
 
-    /// How this host looks to others, if that has changed since it was asked last.
+    /// Returns the information for this host's heartbeats, if it has changed since the last call.
     pub(crate) fn take_local_update(&self, cluster: &Cluster) -> Option<NeighbourInfo> {
         let mut state = self.state();
         if !std::mem::take(&mut state.has_changed) {
             return None;
         }
-        let mut own = NeighbourInfo::default();
+        let mut info = NeighbourInfo::default();
         let addresses = cluster
             .workloads
             .iter()
             .flat_map(|workload| workload.addresses().map(|ip| (workload.id, ip)).collect::<Vec<_>>());
-        for (id, place) in addresses.filter_map(|(id, ip)| Some((id, state.own.get(&ip)?))) {
-            if place.is_present && !place.is_held_for_workload {
-                own.conflicting_addresses.insert(id);
+        for (id, local_state) in addresses.filter_map(|(id, ip)| Some((id, state.local.get(&ip)?))) {
+            if local_state.is_present && !local_state.is_held_for_workload {
+                info.conflicting_addresses.insert(id);
             }
-            for mac in &place.macs {
-                if !own.macs.contains(mac) {
-                    // A host with more interfaces in the networks of addresses tells of the first ones.
-                    let _ = own.macs.push(mac.clone());
+            for mac in &local_state.macs {
+                if !info.macs.contains(mac) {
+                    // The list has a fixed capacity. If it is full, the remaining MAC addresses are left out.
+                    let _ = info.macs.push(mac.clone());
                 }
             }
         }
-        own.macs.sort_unstable();
-        if own == state.told {
+        info.macs.sort_unstable();
+        if info == state.last_reported {
             return None;
         }
-        state.told = own.clone();
-        Some(own)
+        state.last_reported = info.clone();
+        Some(info)
     }
 
-    /// Takes over the reports of the other hosts.
+    /// Stores what the other hosts have reported. Each item has a host's name, its report, and whether the
+    /// host is off.
     pub(crate) fn update_from_reports<'a>(
         &self,
         cluster: &Cluster,
-        said: impl Iterator<Item = (&'a str, NeighbourInfo, bool)>,
+        reports: impl Iterator<Item = (&'a str, NeighbourInfo, bool)>,
     ) {
-        let has = |holds: WorkloadSet| {
-            let held = cluster.workloads.iter().filter(move |workload| holds.contains(workload.id));
-            held.flat_map(|workload| workload.addresses().collect::<Vec<_>>()).collect()
+        let addresses_of = |workload_ids: WorkloadSet| {
+            let workloads = cluster.workloads.iter().filter(move |workload| workload_ids.contains(workload.id));
+            workloads.flat_map(|workload| workload.addresses().collect::<Vec<_>>()).collect()
         };
-        self.set_hosts(
-            said.map(|(name, said, is_off)| NeighbourHost {
-                name: name.to_owned(),
-                macs: said.macs.into_iter().collect(),
-                stray_addresses: has(said.conflicting_addresses),
-                is_off,
-            })
-            .collect(),
-        );
+        let hosts = reports.map(|(name, info, is_off)| NeighbourHost {
+            name: name.to_owned(),
+            macs: info.macs.into_iter().collect(),
+            stray_addresses: addresses_of(info.conflicting_addresses),
+            is_off,
+        });
+        self.set_hosts(hosts.collect());
     }
 
     pub(super) fn set_hosts(&self, others: Vec<NeighbourHost>) {
         let mut state = self.state();
-        // The configuration may have changed as well.
-        (state.others, state.has_changed) = (others, true);
+        state.others = others;
+        // The configuration may have changed too, so this host's own information is recomputed.
+        state.has_changed = true;
     }
 
-    /// The MAC addresses of the hosts that do not have this address, whatever a switch says.
+    /// The MAC addresses of the hosts that have not reported having `ip`. A probe answer that names one of
+    /// them is assumed to come from a switch.
     pub(super) fn macs_of_hosts_without_ip(&self, ip: IpAddr) -> Vec<MacAddress> {
         self.macs(|other| !other.stray_addresses.contains(&ip))
     }
 
-    /// Those of the hosts that cannot have any address.
+    /// The MAC addresses of the hosts that are off, and therefore cannot have any address.
     pub(super) fn macs_of_off_hosts(&self) -> Vec<MacAddress> {
         self.macs(|other| other.is_off)
     }
 
-    fn macs(&self, are: impl Fn(&NeighbourHost) -> bool) -> Vec<MacAddress> {
-        self.state().others.iter().filter(|other| are(other)).flat_map(|other| other.macs.clone()).collect()
+    fn macs(&self, predicate: impl Fn(&NeighbourHost) -> bool) -> Vec<MacAddress> {
+        self.state().others.iter().filter(|other| predicate(other)).flat_map(|other| other.macs.clone()).collect()
     }
 
-    /// A machine, for people.
+    /// Describes the machine with this MAC address for a message to the operator.
     pub(super) fn describe_mac(&self, mac: &MacAddress) -> String {
-        let colons = colons(mac);
+        let formatted = format_mac(mac);
         let state = self.state();
         match state.others.iter().find(|other| other.macs.contains(mac)) {
-            Some(host) => format!("host {}, with the MAC address {colons}", host.name),
-            None => format!("another machine, with the MAC address {colons}"),
+            Some(host) => format!("host {}, with the MAC address {formatted}", host.name),
+            None => format!("another machine, with the MAC address {formatted}"),
         }
     }
 
-    /// Held for a moment only.
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NeighbourState> {
         lock(&self.0)
     }
 }
 
-/// As people write it.
-fn colons(mac: &MacAddress) -> String {
+/// Formats a MAC address as hexadecimal bytes separated by colons.
+fn format_mac(mac: &MacAddress) -> String {
     mac.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }

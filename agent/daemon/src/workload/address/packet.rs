@@ -1,28 +1,45 @@
-//! The packets of ARP and neighbour discovery, without their link-layer header. Pure.
+//! Builds and parses the packets that probe for an IP address and announce it. The packets have no link-layer
+//! header, and this module does no I/O.
 //!
-//! ARP: RFC 826, with the probes and announcements of RFC 5227. IPv6: neighbour discovery (RFC 4861), with the probes of RFC 4862. Both over
-//! InfiniBand: RFC 4391.
+//! IPv4 uses ARP (RFC 826), with the probes and announcements of RFC 5227. IPv6 uses neighbour discovery (RFC
+//! 4861), with the probes of RFC 4862. RFC 4391 defines both for InfiniBand.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
 
 use palisade_proto::message::{MAX_MAC_LEN, MacAddress};
 
-/// ARPHRD_ of linux/if_arp.h: Ethernet and what is like it, such as bridges, bonds and VLANs.
+/// The hardware type `ARPHRD_ETHER` in linux/if_arp.h. Bridges, bonds and VLANs have this type too.
 pub(super) const ETHERNET: u16 = 1;
+/// The hardware type `ARPHRD_INFINIBAND`.
 pub(super) const INFINIBAND: u16 = 32;
-const REQUEST: u8 = 1;
-const REPLY: u8 = 2;
+const ARP_REQUEST: u8 = 1;
+const ARP_REPLY: u8 = 2;
 const ICMPV6: u8 = 58;
-const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
-/// Of an advertisement: those who know another machine for the address forget it.
-const OVERRIDE: u8 = 0x20;
-const IPV6_HEADER: usize = 40;
-/// Of a neighbour advertisement: the link-layer address of the target.
-const TARGET_LINK: u8 = 2;
+const NEIGHBOUR_SOLICITATION: u8 = 135;
+const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+/// The advertisement flag that makes receivers replace the MAC address that they have cached.
+const OVERRIDE_FLAG: u8 = 0x20;
+const IPV6_HEADER_BYTES: usize = 40;
+/// The offset of the field "Next Header" in the IPv6 header.
+const IPV6_NEXT_HEADER_OFFSET: usize = 6;
+/// The first four bytes of the IPv6 header: version 6, with no traffic class or flow label.
+const IPV6_VERSION_WORD: [u8; 4] = [0x60, 0, 0, 0];
+/// Neighbour discovery requires this hop limit, which proves that no router has forwarded the packet.
+const HOP_LIMIT: u8 = 255;
+/// The position of the checksum in an ICMPv6 message.
+const CHECKSUM_FIELD: Range<usize> = 2..4;
+/// The position of the target address in a neighbour advertisement. The options follow it.
+const TARGET_FIELD: Range<usize> = 8..24;
+/// The size of an option's type and length fields.
+const OPTION_HEADER_BYTES: usize = 2;
+/// The length of an option is counted in units of this many bytes.
+const OPTION_UNIT_BYTES: usize = 8;
+/// The type of the advertisement option that carries the target's link-layer address.
+const OPTION_TARGET_LINK_ADDRESS: u8 = 2;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// How an interface shows in its network, and how it reaches all machines there.
+/// The hardware type of an interface, and its own and broadcast link-layer addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LinkHardware {
     /// [`ETHERNET`] or [`INFINIBAND`].
@@ -32,145 +49,160 @@ pub(super) struct LinkHardware {
 }
 
 impl LinkHardware {
-    /// An ARP packet's first bytes, for IPv4 (0800h, 4 bytes).
-    fn arp(&self) -> [u8; 6] {
+    /// The first fields of an ARP packet: the hardware type, the protocol type (0x0800 for IPv4), and the
+    /// lengths of both kinds of address.
+    fn arp_prefix(&self) -> [u8; 6] {
         let [high, low] = self.kind.to_be_bytes();
         [high, low, 8, 0, u8::try_from(self.mac.len()).unwrap_or(u8::MAX), 4]
     }
 
-    /// Between the length of an option and the link-layer address in it.
-    fn padding(&self) -> usize {
+    /// The number of zero bytes between the header of an option and its link-layer address.
+    fn option_padding(&self) -> usize {
         if self.kind == INFINIBAND { 2 } else { 0 }
     }
 
-    /// The machines that listen to this IPv6 group.
-    fn group(&self, to: Ipv6Addr) -> MacAddress {
-        let to = to.octets();
+    /// Maps an IPv6 multicast group to its link-layer address.
+    fn multicast_mac(&self, group: Ipv6Addr) -> MacAddress {
+        let group = group.octets();
         if self.kind == INFINIBAND {
-            let of = |at: usize| self.broadcast.get(at).copied().unwrap_or_default();
-            // The scope and the partition are those of the broadcast address.
-            let head = [0, 0xff, 0xff, 0xff, 0xff, 0x10 | of(5) & 0xf, 0x60, 0x1b, of(8), of(9)];
-            return mac_from_bytes(&[&head, to.get(6..).unwrap_or_default()].concat());
+            // RFC 4391, section 4: the scope and the partition key are those of the broadcast address.
+            let broadcast_byte = |index: usize| self.broadcast.get(index).copied().unwrap_or_default();
+            let flags_and_scope = 0x10 | (broadcast_byte(5) & 0xf);
+            let prefix = [0, 0xff, 0xff, 0xff, 0xff, flags_and_scope, 0x60, 0x1b, broadcast_byte(8), broadcast_byte(9)];
+            return mac_from_bytes(&[&prefix, group.get(6..).unwrap_or_default()].concat());
         }
-        let [.., a, b, c, d] = to;
+        // RFC 2464, section 7: 33:33, followed by the last four bytes of the group.
+        let [.., a, b, c, d] = group;
         mac_from_bytes(&[0x33, 0x33, a, b, c, d])
     }
 }
 
-/// No interface has a longer one.
+/// Converts bytes to a link-layer address. Keeps at most [`MAX_MAC_LEN`] bytes, which no interface exceeds.
 pub(super) fn mac_from_bytes(bytes: &[u8]) -> MacAddress {
     bytes.iter().copied().take(MAX_MAC_LEN).collect()
 }
 
-/// A packet, and the machines that it is for.
+/// A packet and its link-layer destination.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NeighbourPacket {
     pub(super) destination: MacAddress,
     pub(super) bytes: Vec<u8>,
 }
 
-/// Asks whether a machine has the address, without telling anybody that we want it.
-pub(super) fn build_probe(ip: IpAddr, own: &LinkHardware) -> NeighbourPacket {
+/// Builds a probe, which asks whether any machine has `ip`. Its sender address is unspecified, so it changes
+/// no neighbour caches.
+pub(super) fn build_probe(ip: IpAddr, hardware: &LinkHardware) -> NeighbourPacket {
     match ip {
-        IpAddr::V4(ip) => arp(REQUEST, own, Ipv4Addr::UNSPECIFIED, &[0; MAX_MAC_LEN], ip),
+        IpAddr::V4(ip) => build_arp(ARP_REQUEST, hardware, Ipv4Addr::UNSPECIFIED, &[0; MAX_MAC_LEN], ip),
         IpAddr::V6(ip) => {
+            // The probe goes to the solicited-node multicast group of the address (RFC 4291, section 2.7.1).
             let [.., a, b, c] = ip.octets();
             let group =
-                Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
-            let message = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0], &ip.octets()[..]].concat();
-            icmp(own, Ipv6Addr::UNSPECIFIED, group, message)
+                Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::sender(a), u16::from_be_bytes([b, c]));
+            let message = [&[NEIGHBOUR_SOLICITATION, 0, 0, 0, 0, 0, 0, 0], &ip.octets()[..]].concat();
+            build_icmpv6(hardware, Ipv6Addr::UNSPECIFIED, group, message)
         }
     }
 }
 
-/// Tells all machines of the network that the address is ours. Some heed only requests, and some only replies.
-pub(super) fn build_announcements(ip: IpAddr, own: &LinkHardware) -> Vec<NeighbourPacket> {
+/// Builds the packets that tell all machines on the link that this host has `ip`. For IPv4 these are both a
+/// request and a reply, because some machines accept only one of the two.
+pub(super) fn build_announcements(ip: IpAddr, hardware: &LinkHardware) -> Vec<NeighbourPacket> {
     match ip {
         IpAddr::V4(ip) => {
-            vec![arp(REQUEST, own, ip, &[0; MAX_MAC_LEN], ip), arp(REPLY, own, ip, &own.broadcast, ip)]
+            vec![build_arp(ARP_REQUEST, hardware, ip, &[0; MAX_MAC_LEN], ip), build_arp(ARP_REPLY, hardware, ip, &hardware.broadcast, ip)]
         }
         IpAddr::V6(ip) => {
-            let target = [&[ADVERTISEMENT, 0, 0, 0, OVERRIDE, 0, 0, 0], &ip.octets()[..]].concat();
-            // The option's length counts eights of bytes.
-            let length = 2 + own.padding() + own.mac.len();
-            let mut option = vec![TARGET_LINK, u8::try_from(length.div_ceil(8)).unwrap_or(u8::MAX)];
-            option.resize(2 + own.padding(), 0);
-            option.extend(&own.mac);
-            option.resize(length.next_multiple_of(8), 0);
-            vec![icmp(own, ip, ALL_NODES, [&target[..], &option].concat())]
+            let target = [&[NEIGHBOUR_ADVERTISEMENT, 0, 0, 0, OVERRIDE_FLAG, 0, 0, 0], &ip.octets()[..]].concat();
+            let length = OPTION_HEADER_BYTES + hardware.option_padding() + hardware.mac.len();
+            let mut option = vec![OPTION_TARGET_LINK_ADDRESS, u8::try_from(length.div_ceil(OPTION_UNIT_BYTES)).unwrap_or(u8::MAX)];
+            option.resize(OPTION_HEADER_BYTES + hardware.option_padding(), 0);
+            option.extend(&hardware.mac);
+            option.resize(length.next_multiple_of(OPTION_UNIT_BYTES), 0);
+            vec![build_icmpv6(hardware, ip, ALL_NODES, [&target[..], &option].concat())]
         }
     }
 }
 
-/// The other machine that has `ip`, as this packet says. It came from the machine `from`, which may speak for another one.
-pub(super) fn parse_other_holder(
-    ip: IpAddr,
-    own: &LinkHardware,
-    from: MacAddress,
-    bytes: &[u8],
-) -> Option<MacAddress> {
+/// Returns the MAC address of another machine if this packet says that it has `ip`. `sender` is the
+/// link-layer source of the packet, which may be a switch that answers on behalf of that machine.
+pub(super) fn parse_other_holder(ip: IpAddr, hardware: &LinkHardware, sender: MacAddress, bytes: &[u8]) -> Option<MacAddress> {
     let holder = match ip {
         IpAddr::V4(ip) => {
-            let (head, rest) = bytes.split_first_chunk::<6>()?;
-            let (_, rest) = rest.split_first_chunk::<2>()?;
-            let (sender, rest) = rest.split_at_checked(own.mac.len())?;
-            (*head == own.arp() && rest.starts_with(&ip.octets())).then(|| mac_from_bytes(sender))?
+            let (prefix, rest) = bytes.split_first_chunk::<6>()?;
+            let (_operation, rest) = rest.split_first_chunk::<2>()?;
+            let (sender_mac, rest) = rest.split_at_checked(hardware.mac.len())?;
+            if *prefix != hardware.arp_prefix() || !rest.starts_with(&ip.octets()) {
+                return None;
+            }
+            mac_from_bytes(sender_mac)
         }
         IpAddr::V6(ip) => {
-            let (header, message) = bytes.split_first_chunk::<IPV6_HEADER>()?;
-            let advertised =
-                message.first() == Some(&ADVERTISEMENT) && message.get(8..24) == Some(&ip.octets());
-            (header.get(6) == Some(&ICMPV6) && advertised)
-                .then(|| target_link(own, message).unwrap_or(from))?
+            let (header, message) = bytes.split_first_chunk::<IPV6_HEADER_BYTES>()?;
+            let advertises_ip = header.get(IPV6_NEXT_HEADER_OFFSET) == Some(&ICMPV6)
+                && message.first() == Some(&NEIGHBOUR_ADVERTISEMENT)
+                && message.get(TARGET_FIELD) == Some(&ip.octets());
+            if !advertises_ip {
+                return None;
+            }
+            parse_target_link_address(hardware, message).unwrap_or(sender)
         }
     };
-    (holder != own.mac).then_some(holder)
+    if holder == hardware.mac { None } else { Some(holder) }
 }
 
 /// The link-layer address in the options of a neighbour advertisement.
-fn target_link(own: &LinkHardware, message: &[u8]) -> Option<MacAddress> {
-    let mut options = message.get(24..)?;
+fn parse_target_link_address(hardware: &LinkHardware, message: &[u8]) -> Option<MacAddress> {
+    let mut options = message.get(TARGET_FIELD.end..)?;
     loop {
-        let (kind, length) = (*options.first()?, usize::from(*options.get(1)?) * 8);
-        if kind == TARGET_LINK {
-            let begin = 2 + own.padding();
-            return options.get(begin..begin + own.mac.len()).map(mac_from_bytes);
+        let kind = *options.first()?;
+        let length = usize::sender(*options.get(1)?) * OPTION_UNIT_BYTES;
+        if kind == OPTION_TARGET_LINK_ADDRESS {
+            let begin = OPTION_HEADER_BYTES + hardware.option_padding();
+            return options.get(begin..begin + hardware.mac.len()).map(mac_from_bytes);
         }
-        options = options.get(length..).filter(|_| length > 0)?;
+        // A length of zero is invalid, and would make this loop endless.
+        if length == 0 {
+            return None;
+        }
+        options = options.get(length..)?;
     }
 }
 
-fn arp(
+fn build_arp(
     operation: u8,
-    own: &LinkHardware,
+    hardware: &LinkHardware,
     sender: Ipv4Addr,
     target_mac: &[u8],
     target: Ipv4Addr,
 ) -> NeighbourPacket {
-    let target_mac = target_mac.get(..own.mac.len()).unwrap_or_default();
-    let parts = [&own.arp()[..], &[0, operation], &own.mac, &sender.octets(), target_mac, &target.octets()];
-    NeighbourPacket { destination: own.broadcast.clone(), bytes: parts.concat() }
+    let target_mac = target_mac.get(..hardware.mac.len()).unwrap_or_default();
+    let parts = [&hardware.arp_prefix()[..], &[0, operation], &hardware.mac, &sender.octets(), target_mac, &target.octets()];
+    NeighbourPacket { destination: hardware.broadcast.clone(), bytes: parts.concat() }
 }
 
-fn icmp(own: &LinkHardware, from: Ipv6Addr, to: Ipv6Addr, mut message: Vec<u8>) -> NeighbourPacket {
+/// Fills in the checksum of an ICMPv6 `message`, and wraps it in an IPv6 packet to a multicast `group`.
+fn build_icmpv6(hardware: &LinkHardware, source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> NeighbourPacket {
+    let destination = hardware.multicast_mac(group);
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX).to_be_bytes();
-    let (group, from, to) = (own.group(to), from.octets(), to.octets());
-    // RFC 8200, 8.1: the pseudo-header is part of the sum.
-    let sum = checksum(&[&from, &to, &[0, 0], &length, &[0, 0, 0, ICMPV6], &message]);
-    if let Some(field) = message.get_mut(2..4) {
+    let source = source.octets();
+    let group = group.octets();
+    // The checksum also covers a pseudo-header (RFC 8200, section 8.1).
+    let sum = checksum(&[&source, &group, &[0, 0], &length, &[0, 0, 0, ICMPV6], &message]);
+    if let Some(field) = message.get_mut(CHECKSUM_FIELD) {
         field.copy_from_slice(&sum);
     }
-    // Hop limit 255 shows that no router has passed it on.
-    let header = [&[0x60, 0, 0, 0][..], &length, &[ICMPV6, 255], &from, &to].concat();
-    NeighbourPacket { destination: group, bytes: [header, message].concat() }
+    let header = [&IPV6_VERSION_WORD[..], &length, &[ICMPV6, HOP_LIMIT], &source, &group].concat();
+    NeighbourPacket { destination, bytes: [header, message].concat() }
 }
 
-/// RFC 1071, of parts with an even number of bytes each.
+/// Computes the Internet checksum (RFC 1071) over the concatenated `parts`. Each part must have an even
+/// length.
 fn checksum(parts: &[&[u8]]) -> [u8; 2] {
     let words = parts.iter().flat_map(|part| part.chunks(2));
     let sum: u32 = words
         .map(|word| match word {
-            [high, low] => u32::from(u16::from_be_bytes([*high, *low])),
+            [high, low] => u32::sender(u16::from_be_bytes([*high, *low])),
             _ => 0,
         })
         .sum();
@@ -191,105 +223,104 @@ mod tests {
         }
     }
 
-    /// As Linux shows `ib0` of the partition 8001h.
+    /// The addresses that Linux shows for `ib0` in the partition 0x8001.
     fn infiniband(last: u8) -> LinkHardware {
-        let own = [0x80, 0, 0, 0x48, 0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 2, 0xc9, 3, 0, 0, 0, last];
-        let all =
+        let mac = [0x80, 0, 0, 0x48, 0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 2, 0xc9, 3, 0, 0, 0, last];
+        let broadcast =
             [0, 0xff, 0xff, 0xff, 0xff, 0x12, 0x40, 0x1b, 0x80, 1, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
-        LinkHardware { kind: INFINIBAND, mac: mac_from_bytes(&own), broadcast: mac_from_bytes(&all) }
+        LinkHardware { kind: INFINIBAND, mac: mac_from_bytes(&mac), broadcast: mac_from_bytes(&broadcast) }
     }
 
     #[test]
-    fn golden_bytes() {
+    fn ethernet_packets_have_the_expected_bytes() {
         let v4: IpAddr = "10.77.1.50".parse().unwrap();
         let v6: IpAddr = "fd00::50".parse().unwrap();
-        let probed = build_probe(v4, &ethernet(1));
+        let probe = build_probe(v4, &ethernet(1));
         assert_eq!(
-            (probed.destination, hex::encode(&probed.bytes).as_str()),
+            (probe.destination, hex::encode(&probe.bytes).as_str()),
             (mac_from_bytes(&[0xff; 6]), "0001080006040001020000000001000000000000000000000a4d0132")
         );
-        let told = build_announcements(v4, &ethernet(1));
+        let announcements = build_announcements(v4, &ethernet(1));
         assert_eq!(
-            told.iter().map(|packet| hex::encode(&packet.bytes)).collect::<Vec<_>>(),
+            announcements.iter().map(|packet| hex::encode(&packet.bytes)).collect::<Vec<_>>(),
             [
                 "00010800060400010200000000010a4d01320000000000000a4d0132",
                 "00010800060400020200000000010a4d0132ffffffffffff0a4d0132"
             ]
         );
-        let probed = build_probe(v6, &ethernet(1));
-        assert_eq!(probed.destination, mac_from_bytes(&[0x33, 0x33, 0xff, 0, 0, 0x50]));
+        let probe = build_probe(v6, &ethernet(1));
+        assert_eq!(probe.destination, mac_from_bytes(&[0x33, 0x33, 0xff, 0, 0, 0x50]));
         assert_eq!(
-            hex::encode(&probed.bytes),
+            hex::encode(&probe.bytes),
             "6000000000183aff00000000000000000000000000000000ff0200000000000000000001ff000050\
              87007d0700000000fd000000000000000000000000000050"
         );
-        let told = build_announcements(v6, &ethernet(1));
-        assert_eq!(told[0].destination, mac_from_bytes(&[0x33, 0x33, 0, 0, 0, 1]));
+        let announcements = build_announcements(v6, &ethernet(1));
+        assert_eq!(announcements[0].destination, mac_from_bytes(&[0x33, 0x33, 0, 0, 0, 1]));
         assert_eq!(
-            hex::encode(&told[0].bytes),
+            hex::encode(&announcements[0].bytes),
             "6000000000203afffd000000000000000000000000000050ff020000000000000000000000000001\
              880059fd20000000fd0000000000000000000000000000500201020000000001"
         );
     }
 
     #[test]
-    fn a_packet_that_is_sound_sums_up_to_nothing() {
+    fn icmpv6_packets_have_a_valid_checksum() {
         let v6: IpAddr = "fd00::50".parse().unwrap();
         for packet in build_announcements(v6, &ethernet(1)).iter().chain([&build_probe(v6, &ethernet(1))]) {
-            let (header, message) = packet.bytes.split_at(IPV6_HEADER);
+            let (header, message) = packet.bytes.split_at(IPV6_HEADER_BYTES);
             let sum = checksum(&[&header[8..], &header[4..6], &[0, ICMPV6], message]);
             assert_eq!(sum, [0, 0], "{packet:?}");
         }
     }
 
-    /// RFC 4391, as Linux sends them.
+    /// The expected bytes follow RFC 4391, and match what Linux sends.
     #[test]
-    fn golden_bytes_over_infiniband() {
-        let own = infiniband(1);
-        let told = build_announcements("10.77.1.50".parse().unwrap(), &own);
+    fn infiniband_packets_have_the_expected_bytes() {
+        let hardware = infiniband(1);
+        let announcements = build_announcements("10.77.1.50".parse().unwrap(), &hardware);
         let mac = "80000048fe800000000000000002c90300000001";
-        let all = "00ffffffff12401b80010000000000 00ffffffff".replace(' ', "");
-        assert_eq!(hex::encode(&told[0].destination), all);
-        let [request, reply] = [&told[0], &told[1]].map(|packet| hex::encode(&packet.bytes));
+        let broadcast = "00ffffffff12401b80010000000000 00ffffffff".replace(' ', "");
+        assert_eq!(hex::encode(&announcements[0].destination), broadcast);
+        let [request, reply] = [&announcements[0], &announcements[1]].map(|packet| hex::encode(&packet.bytes));
         assert_eq!(request, format!("0020080014040001{mac}0a4d0132{}0a4d0132", "00".repeat(20)));
-        assert_eq!(reply, format!("0020080014040002{mac}0a4d0132{all}0a4d0132"));
-        let told = build_announcements("fd00::50".parse().unwrap(), &own);
-        assert_eq!(hex::encode(&told[0].destination), "00ffffffff12601b800100000000000000000001");
+        assert_eq!(reply, format!("0020080014040002{mac}0a4d0132{broadcast}0a4d0132"));
+        let announcements = build_announcements("fd00::50".parse().unwrap(), &hardware);
+        assert_eq!(hex::encode(&announcements[0].destination), "00ffffffff12601b800100000000000000000001");
         assert!(
-            hex::encode(&told[0].bytes).ends_with(&format!("fd00000000000000000000000000005002030000{mac}"))
+            hex::encode(&announcements[0].bytes).ends_with(&format!("fd00000000000000000000000000005002030000{mac}"))
         );
     }
 
     #[test]
-    fn another_machine_shows_by_what_it_says() {
-        for (own, other) in [(ethernet(1), ethernet(2)), (infiniband(1), infiniband(2))] {
+    fn only_an_announcement_of_the_address_by_another_machine_identifies_a_holder() {
+        for (hardware, other) in [(ethernet(1), ethernet(2)), (infiniband(1), infiniband(2))] {
             for ip in ["10.77.1.50", "fd00::50"].map(|ip| ip.parse::<IpAddr>().unwrap()) {
                 for packet in build_announcements(ip, &other) {
-                    // A switch may say it for that machine.
-                    for from in [&other.mac, &own.mac, &mac_from_bytes(&[2, 0, 0, 0, 0, 9])] {
-                        let said = parse_other_holder(ip, &own, from.clone(), &packet.bytes);
-                        assert_eq!(said, Some(other.mac.clone()));
+                    // A switch may send the packet on behalf of that machine.
+                    for sender in [&other.mac, &hardware.mac, &mac_from_bytes(&[2, 0, 0, 0, 0, 9])] {
+                        let holder = parse_other_holder(ip, &hardware, sender.clone(), &packet.bytes);
+                        assert_eq!(holder, Some(other.mac.clone()));
                     }
                     assert_eq!(
                         parse_other_holder(ip, &other, other.mac.clone(), &packet.bytes),
                         None,
                         "our own words"
                     );
-                    for cut in 0..packet.bytes.len() {
-                        let _ = parse_other_holder(ip, &own, other.mac.clone(), &packet.bytes[..cut]);
+                    for length in 0..packet.bytes.len() {
+                        let _ = parse_other_holder(ip, &hardware, other.mac.clone(), &packet.bytes[..length]);
                     }
-                    assert_eq!(parse_other_holder(ip, &own, other.mac.clone(), &packet.bytes[..17]), None);
+                    assert_eq!(parse_other_holder(ip, &hardware, other.mac.clone(), &packet.bytes[..17]), None);
                 }
-                // It only asks, as we do.
+                // A probe from another machine does not mean that it has the address.
                 assert_eq!(
-                    parse_other_holder(ip, &own, other.mac.clone(), &build_probe(ip, &other).bytes),
+                    parse_other_holder(ip, &hardware, other.mac.clone(), &build_probe(ip, &other).bytes),
                     None
                 );
             }
-            let (v4, v6) = ("10.77.1.51".parse().unwrap(), "fd00::51".parse().unwrap());
-            let said = build_announcements("10.77.1.50".parse().unwrap(), &other).remove(0);
-            for ip in [v4, v6] {
-                assert_eq!(parse_other_holder(ip, &own, other.mac.clone(), &said.bytes), None);
+            let announcement = build_announcements("10.77.1.50".parse().unwrap(), &other).remove(0);
+            for ip in ["10.77.1.51".parse().unwrap(), "fd00::51".parse().unwrap()] {
+                assert_eq!(parse_other_holder(ip, &hardware, other.mac.clone(), &announcement.bytes), None);
             }
         }
     }

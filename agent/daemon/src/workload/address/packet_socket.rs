@@ -1,4 +1,5 @@
-//! The network that an interface leads to, below IP.
+//! Sends probes and announcements for an IP address over a packet(7) socket, and listens for answers. A
+//! packet socket is needed because ARP and duplicate address detection work below the IP layer.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,80 +15,86 @@ use super::packet::{
     LinkHardware, NeighbourPacket, build_announcements, build_probe, mac_from_bytes, parse_other_holder,
 };
 
-/// More than any packet about an address.
-const PACKET_MAX: usize = 256;
+/// The size of the receive buffer, which is larger than any ARP or neighbour discovery packet.
+const PACKET_BYTES_MAX: usize = 256;
+/// A probe is sent twice, in case one packet is lost.
+const PROBE_COUNT: u32 = 2;
 
-/// A network, as one interface reaches it.
+/// A socket on one interface for the ARP or neighbour discovery traffic about one IP address.
 pub(super) struct PacketSocket {
     socket: AsyncFd<OwnedFd>,
     index: i32,
-    own: LinkHardware,
-    /// The MAC addresses of machines that do not have the address, whatever is said of them.
-    others: Vec<MacAddress>,
+    hardware: LinkHardware,
+    /// The MAC addresses of machines that are known not to have the address. Answers that name them are
+    /// ignored.
+    ignored_macs: Vec<MacAddress>,
     ip: IpAddr,
 }
 
 impl PacketSocket {
-    /// For what is said about `ip` on the network of this interface.
+    /// Opens a socket for `ip` on the interface with this `index`.
     pub(super) fn open(
         index: usize,
-        own: LinkHardware,
-        others: Vec<MacAddress>,
+        hardware: LinkHardware,
+        ignored_macs: Vec<MacAddress>,
         ip: IpAddr,
     ) -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        // Without a protocol it hears nothing until it is bound to one, and to one interface.
+        // A socket without a protocol receives nothing until `bind` selects the protocol and the interface.
         let socket = socket(AddressFamily::Packet, SockType::Datagram, flags, None)?;
         let index = i32::try_from(index).map_err(io::Error::other)?;
-        let (place, length) = place(index, ip, &MacAddress::new())?;
-        // SAFETY: the pointer leads to `length` bytes, which the kernel copies.
-        if unsafe { libc::bind(socket.as_raw_fd(), (&raw const place).cast(), length) } != 0 {
+        let (address, length) = socket_address(index, ip, &MacAddress::new())?;
+        // SAFETY: the pointer is valid for `length` bytes, which the kernel only reads.
+        if unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) } != 0 {
             return Err(io::Error::last_os_error());
         }
         // SAFETY: the socket stays open for as long as it is registered, because both are dropped together.
         let socket = unsafe { AsyncFd::register(socket) }?;
-        Ok(Self { socket, index, own, others, ip })
+        Ok(Self { socket, index, hardware, ignored_macs, ip })
     }
 
-    /// Whether another machine has the address: it is asked twice, and may take `wait` to answer.
-    pub(super) async fn find_other_holder(&self, wait: Duration) -> io::Result<Option<MacAddress>> {
-        for _ in 0..2 {
-            self.send(&build_probe(self.ip, &self.own))?;
-            if let Ok(heard) = tokio::time::timeout(wait / 2, self.hear_another()).await {
-                return heard.map(Some);
+    /// Probes for the address, and returns the MAC address of another machine that claims it within
+    /// `timeout`.
+    pub(super) async fn find_other_holder(&self, timeout: Duration) -> io::Result<Option<MacAddress>> {
+        for _ in 0..PROBE_COUNT {
+            self.send(&build_probe(self.ip, &self.hardware))?;
+            if let Ok(result) = tokio::time::timeout(timeout / PROBE_COUNT, self.receive_other_holder()).await {
+                return result.map(Some);
             }
         }
         Ok(None)
     }
 
-    /// Tells the network that the address is ours.
+    /// Announces to the network that this host has the address.
     pub(super) fn announce(&self) -> io::Result<()> {
-        build_announcements(self.ip, &self.own).iter().try_for_each(|packet| self.send(packet))
+        build_announcements(self.ip, &self.hardware).iter().try_for_each(|packet| self.send(packet))
     }
 
     fn send(&self, packet: &NeighbourPacket) -> io::Result<()> {
-        let ((to, length), bytes) = (place(self.index, self.ip, &packet.destination)?, &packet.bytes);
+        let (address, length) = socket_address(self.index, self.ip, &packet.destination)?;
+        let bytes = &packet.bytes;
         let socket = self.socket.as_raw_fd();
-        // SAFETY: both pointers lead to as many bytes as the kernel is told, and it copies them.
+        // SAFETY: both pointers are valid for the lengths that are passed with them, and the kernel only
+        // reads them.
         let sent = unsafe {
-            libc::sendto(socket, bytes.as_ptr().cast(), bytes.len(), 0, (&raw const to).cast(), length)
+            libc::sendto(socket, bytes.as_ptr().cast(), bytes.len(), 0, (&raw const address).cast(), length)
         };
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    async fn hear_another(&self) -> io::Result<MacAddress> {
-        let mut buffer = [0; PACKET_MAX];
+    async fn receive_other_holder(&self) -> io::Result<MacAddress> {
+        let mut buffer = [0; PACKET_BYTES_MAX];
         loop {
             let mut ready = self.socket.readable().await?;
-            let heard = ready.try_io(|socket| {
-                recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer).map_err(io::Error::from)
+            let result = ready.try_io(|socket| {
+                recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer).map_err(io::Error::sender)
             });
-            let Ok(heard) = heard else { continue };
-            let (length, from) = heard?;
-            let from = mac_from_bytes(&from.and_then(|from| from.addr()).unwrap_or_default());
-            let said = buffer.get(..length).unwrap_or_default();
-            if let Some(holder) = parse_other_holder(self.ip, &self.own, from, said)
-                && !self.others.contains(&holder)
+            let Ok(result) = result else { continue };
+            let (length, sender) = result?;
+            let sender = mac_from_bytes(&sender.and_then(|sender| sender.addr()).unwrap_or_default());
+            let packet = buffer.get(..length).unwrap_or_default();
+            if let Some(holder) = parse_other_holder(self.ip, &self.hardware, sender, packet)
+                && !self.ignored_macs.contains(&holder)
             {
                 return Ok(holder);
             }
@@ -97,29 +104,32 @@ impl PacketSocket {
 
 /// `struct sockaddr_ll` of packet(7), with room for the MAC addresses of InfiniBand.
 #[repr(C)]
-struct LinkAddress {
+struct SockaddrLl {
     family: u16,
     protocol: u16,
     index: i32,
-    hardware: u16,
-    packet: u8,
+    hardware_type: u16,
+    packet_type: u8,
     length: u8,
     mac: [u8; MAX_MAC_LEN],
 }
 
-/// Machines on an interface's network, and how many bytes name them.
-fn place(index: i32, ip: IpAddr, to: &MacAddress) -> io::Result<(LinkAddress, libc::socklen_t)> {
+/// Builds the socket address for `destination` on the interface with this `index`, and returns it with its
+/// size.
+fn socket_address(index: i32, ip: IpAddr, destination: &MacAddress) -> io::Result<(SockaddrLl, libc::socklen_t)> {
     let protocol = if ip.is_ipv4() { libc::ETH_P_ARP } else { libc::ETH_P_IPV6 };
     let mut mac = [0; MAX_MAC_LEN];
-    mac.iter_mut().zip(to).for_each(|(to, from)| *to = *from);
-    let place = LinkAddress {
+    for (slot, byte) in mac.iter_mut().zip(destination) {
+        *slot = *byte;
+    }
+    let address = SockaddrLl {
         family: u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?,
         protocol: u16::try_from(protocol).map_err(io::Error::other)?.to_be(),
         index,
-        hardware: 0,
-        packet: 0,
-        length: u8::try_from(to.len()).map_err(io::Error::other)?,
+        hardware_type: 0,
+        packet_type: 0,
+        length: u8::try_from(destination.len()).map_err(io::Error::other)?,
         mac,
     };
-    Ok((place, libc::socklen_t::try_from(size_of::<LinkAddress>()).map_err(io::Error::other)?))
+    Ok((address, libc::socklen_t::try_from(size_of::<SockaddrLl>()).map_err(io::Error::other)?))
 }

@@ -1,5 +1,6 @@
-//! Problems that keep clients from an address that this host has for a workload: another machine that has it as well, or an interface
-//! without a network. The workload runs on, and a person has to look.
+//! Collects the problems that keep clients from reaching a virtual IP on this host: another machine uses the
+//! same address, or the interface has no carrier. The workload keeps running, and each problem becomes an
+//! alarm for the operator.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,53 +11,56 @@ use palisade_os::sync::lock;
 
 use super::interfaces::NetworkInterface;
 
-/// The problems of all addresses, for the alarms of the run loop.
+/// The current problems of all virtual IPs. The agent's main loop turns them into alarms.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AddressProblems(Arc<Mutex<BTreeMap<(IpAddr, AlarmCode), String>>>);
 
 impl AddressProblems {
-    /// The other machine that has the address now, if there is one.
-    pub(super) fn set_conflict(&self, ip: IpAddr, rival: Option<&str>) {
-        let what = rival.map(|rival| {
-            format!("{rival}, also uses the address {ip} of a workload on this host. Remove the address from that machine")
+    /// Records the other machine that uses the address, or that there is none.
+    pub(super) fn set_conflict(&self, ip: IpAddr, other_machine: Option<&str>) {
+        let message = other_machine.map(|other_machine| {
+            format!("{other_machine}, also uses the address {ip} of a workload on this host. Remove the address from that machine")
         });
-        self.set(ip, AlarmCode::AddressContested, what);
+        self.set(ip, AlarmCode::AddressContested, message);
     }
 
-    /// The interface that has the address now.
-    pub(super) fn set_interface(&self, ip: IpAddr, at: &NetworkInterface) {
-        let what = (!at.has_carrier).then(|| {
-            format!(
+    /// Records whether the interface that has the address has a carrier.
+    pub(super) fn set_interface(&self, ip: IpAddr, interface: &NetworkInterface) {
+        let message = if interface.has_carrier {
+            None
+        } else {
+            Some(format!(
                 "no client reaches the address {ip} of a workload on this host, because the interface {name} is down or has no carrier. Check \
                  the cable and the switch port, or run `ip link set {name} up`",
-                name = at.name
-            )
-        });
-        self.set(ip, AlarmCode::AddressUnreachable, what);
-    }
-
-    /// This host has it no longer.
-    pub(super) fn forget(&self, ip: IpAddr) {
-        self.all().retain(|(of, _), _| *of != ip);
-    }
-
-    /// One sentence for each.
-    pub(crate) fn alarms(&self) -> Vec<(AlarmCode, String)> {
-        self.all().iter().map(|((_, code), what)| (*code, what.clone())).collect()
-    }
-
-    fn set(&self, ip: IpAddr, code: AlarmCode, what: Option<String>) {
-        let before = match what.clone() {
-            Some(what) => self.all().insert((ip, code), what),
-            None => self.all().remove(&(ip, code)),
+                name = interface.name
+            ))
         };
-        if let Some(what) = what.filter(|what| before.as_ref() != Some(what)) {
-            tracing::warn!("{what}");
+        self.set(ip, AlarmCode::AddressUnreachable, message);
+    }
+
+    /// Clears the problems of an address that this host no longer has.
+    pub(super) fn forget(&self, ip: IpAddr) {
+        self.lock_problems().retain(|(address, _), _| *address != ip);
+    }
+
+    /// Returns the code and message of each problem.
+    pub(crate) fn alarms(&self) -> Vec<(AlarmCode, String)> {
+        self.lock_problems().iter().map(|((_, code), message)| (*code, message.clone())).collect()
+    }
+
+    /// Sets or clears a problem. A message is logged only if it is new.
+    fn set(&self, ip: IpAddr, code: AlarmCode, message: Option<String>) {
+        let Some(message) = message else {
+            self.lock_problems().remove(&(ip, code));
+            return;
+        };
+        let previous = self.lock_problems().insert((ip, code), message.clone());
+        if previous.as_ref() != Some(&message) {
+            tracing::warn!("{message}");
         }
     }
 
-    /// Held for a moment only.
-    fn all(&self) -> MutexGuard<'_, BTreeMap<(IpAddr, AlarmCode), String>> {
+    fn lock_problems(&self) -> MutexGuard<'_, BTreeMap<(IpAddr, AlarmCode), String>> {
         lock(&self.0)
     }
 }

@@ -111,7 +111,7 @@ fn safe_1_a_host_without_a_quorum_takes_no_address() {
         crate::testing::run_async(async {
             let own = address_until(0, &dir, "10.0.0.50", 24, None);
             assert!(
-                matches!(own.start().await, Err(StartError::NotBegun(why)) if why.contains("lost its quorum"))
+                matches!(own.start().await, Err(StartError::NotBegun(reason)) if reason.contains("lost its quorum"))
             );
             assert_eq!(own.status().await, ObservedState::Stopped);
         });
@@ -127,8 +127,8 @@ fn an_address_that_another_machine_has_is_not_taken() {
             for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
                 ip(&format!("-n {neighbour} address add {text}/{prefix} dev other nodad"));
                 let own = address(&dir, text, prefix, None);
-                let Err(StartError::NotBegun(why)) = own.start().await else { panic!("{text} was taken") };
-                assert!(why.starts_with("another machine, with the MAC address "), "{why}");
+                let Err(StartError::NotBegun(reason)) = own.start().await else { panic!("{text} was taken") };
+                assert!(reason.starts_with("another machine, with the MAC address "), "{reason}");
                 assert_eq!(own.status().await, ObservedState::Stopped);
                 // An answer from before the parts that start first counts for a moment.
                 let asked = |asked_ms| {
@@ -149,10 +149,10 @@ fn an_address_that_another_machine_has_is_not_taken() {
                 ("10.0.0.60", Some("br9"), "this host has no interface br9"),
                 ("10.0.0.60", Some("lo"), "is down or has no carrier"),
             ] {
-                let Err(StartError::NotBegun(why)) = address(&dir, text, 24, interface).start().await else {
+                let Err(StartError::NotBegun(reason)) = address(&dir, text, 24, interface).start().await else {
                     panic!("{text} was taken")
                 };
-                assert!(why.contains(expected), "{why}");
+                assert!(reason.contains(expected), "{reason}");
             }
             let [inside, outside] = ["10.0.0.60", "192.168.7.7"]
                 .map(|text| wrong_interface_reason(&address(&dir, text, 24, Some("own")).configured));
@@ -184,7 +184,7 @@ fn an_address_is_found_again_on_an_interface_that_was_renamed_or_unplugged() {
             own.stop().await.unwrap();
             assert!(!ip("address show").contains("10.0.0.50"));
             assert!(
-                matches!(own.can_start(), CanStart::No(why) if why.contains("this host has no interface own"))
+                matches!(own.can_start(), CanStart::No(reason) if reason.contains("this host has no interface own"))
             );
         });
     });
@@ -240,7 +240,7 @@ fn an_address_that_the_agent_has_not_added_is_never_removed() {
             for (text, prefix) in [("10.0.0.1", 24), ("fd00::1", 64)] {
                 let own = address(&dir, text, prefix, Some("own"));
                 assert!(
-                    matches!(own.status().await, ObservedState::Unknown { reason: why } if why.contains("already has the address"))
+                    matches!(own.status().await, ObservedState::Unknown { reason } if reason.contains("already has the address"))
                 );
                 assert!(matches!(own.start().await, Err(StartError::NotBegun(_))));
                 own.kill().await.unwrap();
@@ -385,7 +385,7 @@ fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() 
                 ip(&format!("-n {neighbour} address add {text}/{prefix} dev other nodad"));
                 let own = address(&dir, text, prefix, None);
                 let refused = async || match own.start().await {
-                    Err(StartError::NotBegun(why)) => why,
+                    Err(StartError::NotBegun(reason)) => reason,
                     _ => panic!("{text} was taken"),
                 };
                 assert!(refused().await.starts_with("another machine, with the MAC address "));
@@ -403,11 +403,11 @@ fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() 
                 // Somebody has just added it there, and that host says so a moment later.
                 let neighbours = own.host.options.addresses.neighbours.clone();
                 neighbours.set_hosts(vec![NeighbourHost { stray_addresses: vec![], ..host.clone() }]);
-                let (why, ()) = tokio::join!(refused(), async {
+                let (reason, ()) = tokio::join!(refused(), async {
                     tokio::time::sleep(PROBE_TIMEOUT * 2).await;
                     neighbours.set_hosts(vec![host.clone()]);
                 });
-                assert!(why.starts_with("host c, with the MAC address "));
+                assert!(reason.starts_with("host c, with the MAC address "));
                 neighbours.set_hosts(vec![NeighbourHost {
                     stray_addresses: vec![],
                     is_off: prefix == 24,

@@ -1,8 +1,10 @@
-//! Whether the network of a virtual IP carries traffic to this host, while another host has the address.
+//! Checks whether this host could receive traffic for a virtual IP that another host currently has, so that a
+//! misconfigured network is noticed before a failover.
 //!
-//! An interface keeps its carrier if the switch port lacks the VLAN. Receive counters cannot tell such a network from a quiet one. A
-//! neighbour that the kernel has just confirmed proves that the network works. Without one, this host asks for the virtual IP, as it does
-//! before a start, and the host that has the address answers even on a quiet network. Silence is only a doubt, and never prevents a start.
+//! An interface keeps its carrier even if its switch port lacks the VLAN, and receive counters cannot
+//! distinguish that from a quiet network. A neighbour that the kernel has recently confirmed proves that the
+//! network works. If there is none, this host probes for the virtual IP, and the host that has it should
+//! answer. Silence only produces a warning, which is called a *doubt*, and never prevents a start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,16 +23,18 @@ use super::{PROBE_TIMEOUT, interfaces, netlink, open_packet_socket};
 const TEST_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between two tests of a silent network.
 const RETEST_INTERVAL: Duration = Duration::from_secs(2);
-/// A network is in doubt after this time. The kernel may need 8 s to confirm a neighbour again.
+/// A network that stays silent for this long produces a doubt. The kernel may need 8 s to reconfirm a
+/// neighbour.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 
-/// The networks of the virtual IPs that this host may have to take over. The run loop and the drivers share this state.
+/// Monitors the networks of the virtual IPs that this host may have to take over. The agent's main loop and
+/// the drivers share this state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TrafficMonitor(Arc<Mutex<State>>);
+pub(crate) struct TrafficMonitor(Arc<Mutex<MonitorState>>);
 
 #[derive(Debug, Default)]
-struct State {
-    tester: Option<JoinHandle<()>>,
+struct MonitorState {
+    test_task: Option<JoinHandle<()>>,
     /// The virtual IPs that other hosts have now.
     expected: BTreeMap<IpAddr, part::Address>,
     silent: BTreeMap<IpAddr, Silence>,
@@ -45,11 +49,11 @@ struct Silence {
 }
 
 impl TrafficMonitor {
-    /// Begins the regular tests, unless they are running.
+    /// Starts the periodic tests, unless they are already running.
     pub(super) fn start_periodic_tests(&self) {
         let mut state = lock(&self.0);
-        if state.tester.as_ref().is_none_or(JoinHandle::is_finished) {
-            state.tester = Some(tokio::spawn(self.clone().test_regularly()));
+        if state.test_task.as_ref().is_none_or(JoinHandle::is_finished) {
+            state.test_task = Some(tokio::spawn(self.clone().test_regularly()));
         }
     }
 
@@ -58,17 +62,18 @@ impl TrafficMonitor {
         let mut expected = BTreeMap::new();
         let mut state = lock(&self.0);
         for workload in &cluster.workloads {
-            let is_own = |id| cluster.host(id).is_some_and(|host| host.name == status.host);
+            let is_this_host = |id| cluster.host(id).is_some_and(|host| host.name == status.host);
             let holder =
-                status.workload_named(&workload.name).and_then(|reported| holder_nearby(status, reported));
-            let Some(holder) = holder.filter(|_| workload.hosts.iter().copied().any(is_own)) else {
+                status.workload_named(&workload.name).and_then(|reported| reachable_holder_at_site(status, reported));
+            let Some(holder) = holder else { continue };
+            if !workload.hosts.iter().copied().any(is_this_host) {
                 continue;
-            };
+            }
             for part in &workload.parts {
                 let PartKind::Address(address) = &part.kind else { continue };
                 expected.insert(address.ip, address.clone());
-                if let Some(silence) =
-                    state.silent.get(&address.ip).filter(|silence| silence.length >= SILENCE_MAX)
+                if let Some(silence) = state.silent.get(&address.ip)
+                    && silence.length >= SILENCE_MAX
                     && let Some(reported) =
                         status.workloads.iter_mut().find(|other| other.name == workload.name)
                 {
@@ -89,9 +94,9 @@ impl TrafficMonitor {
     async fn test_regularly(self) {
         loop {
             let addresses: Vec<part::Address> = lock(&self.0).expected.values().cloned().collect();
-            let mut working = BTreeSet::new();
+            let mut working_interfaces = BTreeSet::new();
             for address in addresses {
-                let silent_interface = silent_interface(&address, &mut working).await;
+                let silent_interface = silent_interface(&address, &mut working_interfaces).await;
                 self.record(address.ip, silent_interface);
             }
             let pause = if lock(&self.0).silent.is_empty() { TEST_INTERVAL } else { RETEST_INTERVAL };
@@ -101,45 +106,46 @@ impl TrafficMonitor {
 
     fn record(&self, ip: IpAddr, silent_interface: Option<String>) {
         let mut state = lock(&self.0);
-        let before = state.silent.remove(&ip);
+        let previous = state.silent.remove(&ip);
         if let Some(interface) = silent_interface
             && state.expected.contains_key(&ip)
         {
-            let since = before.map_or_else(Instant::now, |before| before.since);
+            let since = previous.map_or_else(Instant::now, |previous| previous.since);
             state.silent.insert(ip, Silence { interface, since, length: since.elapsed() });
         }
     }
 }
 
 /// The other host that runs the workload, if it is reachable and at the same site. Only such a host has to answer for the virtual IP.
-fn holder_nearby(status: &Status, workload: &WorkloadStatus) -> Option<String> {
+fn reachable_holder_at_site(status: &Status, workload: &WorkloadStatus) -> Option<String> {
     let holder = status.host_named(workload.running_host()?)?;
-    let own = status.host_named(&status.host)?;
-    let must_answer = holder.name != own.name
-        && holder.site == own.site
+    let local_host = status.host_named(&status.host)?;
+    let must_answer = holder.name != local_host.name
+        && holder.site == local_host.site
         && status.view.contains(&holder.name)
         && workload.transitioning_hosts.is_empty()
         && workload.unmanaged_remaining_ms.is_none();
-    must_answer.then(|| holder.name.clone())
+    if must_answer { Some(holder.name.clone()) } else { None }
 }
 
-/// The name of the address's interface, if a test has found its network silent. `working` collects the indexes of the interfaces that
-/// have passed, so that many addresses in one network need only one test.
-async fn silent_interface(address: &part::Address, working: &mut BTreeSet<usize>) -> Option<String> {
-    // An address without a network of its own is routed to its host.
-    if address.prefix_len == if address.ip.is_ipv4() { 32 } else { 128 } {
+/// Tests the network of an address, and returns the name of its interface if the network is silent.
+/// `working_interfaces` collects the indexes of the interfaces that have passed, so that many addresses in
+/// one network need only one test.
+async fn silent_interface(address: &part::Address, working_interfaces: &mut BTreeSet<usize>) -> Option<String> {
+    // A /32 or /128 address is routed to its host, so it cannot be probed on the local link.
+    if address.prefix_len == interfaces::max_prefix_len(address.ip) {
         return None;
     }
-    // A missing interface or carrier is a doubt of its own.
+    // A missing interface or carrier is reported elsewhere.
     let interface = interfaces::choose_interface(address).ok()?;
     let has_neighbour = || netlink::has_reachable_neighbour(interface.index).is_ok_and(|found| found);
-    if !working.contains(&interface.index) && !has_neighbour() {
-        // A question that cannot be sent is not evidence of silence. A start would report the error.
-        let wire = open_packet_socket(&interface, address.ip, Vec::new()).ok()??;
-        if wire.find_other_holder(PROBE_TIMEOUT).await.ok()?.is_none() {
+    if !working_interfaces.contains(&interface.index) && !has_neighbour() {
+        // A probe that cannot be sent is no evidence of silence. A start would report the error.
+        let socket = open_packet_socket(&interface, address.ip, Vec::new()).ok()??;
+        if socket.find_other_holder(PROBE_TIMEOUT).await.ok()?.is_none() {
             return Some(interface.name);
         }
     }
-    working.insert(interface.index);
+    working_interfaces.insert(interface.index);
     None
 }

@@ -1,31 +1,33 @@
-//! The obstacles that autostart settings of workloads cause.
+//! Tests which autostart settings keep a host from running a workload.
 
 use super::*;
 use crate::testing::{TempDir, run_async};
 
-/// A missing unit cannot start. An enabled unit can, also on a host where the workload may not run.
+/// A missing unit cannot start by itself. An enabled unit can, even on a host where the workload is not
+/// allowed.
 #[test]
-fn safe_9_what_is_not_installed_does_not_start_by_itself() {
-    let absent = Autostart::NotInstalled { missing: "pay.service".to_owned() };
-    assert_eq!(obstacle("pay", false, &absent), None);
-    let alarm = obstacle("pay", true, &absent);
+fn safe_9_an_enabled_or_unknown_autostart_blocks_a_start_but_a_missing_unit_does_not() {
+    let not_installed = Autostart::NotInstalled { missing: "pay.service".to_owned() };
+    assert_eq!(autostart_obstacle("pay", false, &not_installed), None);
+    let alarm = autostart_obstacle("pay", true, &not_installed);
     assert!(
-        matches!(&alarm, Some(AutostartObstacle::NotInstalled(why)) if why.contains("pay.service does not exist")),
+        matches!(&alarm, Some(AutostartObstacle::NotInstalled(reason)) if reason.contains("pay.service does not exist")),
         "{alarm:?}"
     );
     let on = Autostart::On { description: "pay.service is enabled".to_owned() };
     let unknown = Autostart::Unknown { reason: "no answer".to_owned() };
-    for here in [false, true] {
-        assert_eq!(obstacle("pay", here, &Autostart::Off), None);
-        assert!(matches!(obstacle("pay", here, &on), Some(AutostartObstacle::MustNotStart(_))));
-        assert!(matches!(obstacle("pay", here, &unknown), Some(AutostartObstacle::MustNotStart(_))));
+    for may_run_here in [false, true] {
+        assert_eq!(autostart_obstacle("pay", may_run_here, &Autostart::Off), None);
+        assert!(matches!(autostart_obstacle("pay", may_run_here, &on), Some(AutostartObstacle::MustNotStart(_))));
+        assert!(matches!(autostart_obstacle("pay", may_run_here, &unknown), Some(AutostartObstacle::MustNotStart(_))));
     }
 }
 
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_an_enabled_unit_is_told_before_the_agent_starts() {
-    let (unit, dir) = ("palisade-test-enabled.service", TempDir::new());
+fn on_systemd_an_enabled_unit_is_reported_before_the_agent_starts() {
+    let unit = "palisade-test-enabled.service";
+    let dir = TempDir::new();
     let text = "[Service]\nExecStart=/bin/sleep 1000\n[Install]\nWantedBy=multi-user.target\n";
     std::fs::write(format!("/etc/systemd/system/{unit}"), text).unwrap();
     let text = format!(
@@ -39,14 +41,14 @@ fn on_systemd_an_enabled_unit_is_told_before_the_agent_starts() {
     for (verb, count) in [("enable", 1), ("disable", 0)] {
         let status = std::process::Command::new("systemctl").args([verb, unit]).status().unwrap();
         assert!(status.success());
-        let told = run_async(read_readiness(
+        let readings = run_async(read_readiness(
             &cluster,
             cluster.hosts[0].id,
             WorkloadOptions::new(dir.path().to_owned()),
         ));
-        let told: Vec<String> =
-            told.into_iter().filter_map(|reading| reading.must_not_start_reason).collect();
-        assert_eq!(told.len(), count, "{told:?}");
-        assert!(told.iter().all(|why| why.starts_with("workload db would start by itself: ")), "{told:?}");
+        let reasons: Vec<String> =
+            readings.into_iter().filter_map(|reading| reading.must_not_start_reason).collect();
+        assert_eq!(reasons.len(), count, "{reasons:?}");
+        assert!(reasons.iter().all(|reason| reason.starts_with("workload db would start by itself: ")), "{reasons:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! Whether the devices exist that a workload mounts. A device on shared storage disappears when, for example, an iSCSI login fails.
+//! Checks whether the block devices that a workload mounts exist. A device on shared storage can be missing,
+//! for example because an iSCSI login has failed.
 
 use std::path::PathBuf;
 
@@ -16,31 +17,32 @@ const DEVICE_OPTIONS: [(&str, &str); 3] =
 
 /// Checks only the devices that nothing earlier could create. A logical volume, for example, appears only when a part activates it.
 pub(super) async fn check(workload: &Workload, host: &SharedDriverState) -> CanStart {
-    let mut answer = CanStart::Yes;
+    let mut can_start = CanStart::Yes;
     if !workload.start_after.is_empty() {
-        return answer;
+        return can_start;
     }
     for part in &workload.parts {
         for device in devices_of(&part.kind, host).await {
             if host.is_program_missing(device.clone()).await {
-                answer =
-                    answer.and(CanStart::Doubtful(format!("the device {} does not exist", device.display())));
+                can_start =
+                    can_start.and(CanStart::Doubtful(format!("the device {} does not exist", device.display())));
             }
         }
         if may_provide_resources(&part.kind) {
             break;
         }
     }
-    answer
+    can_start
 }
 
-/// Guests and replicas are left out, because their keepers read their disks.
+/// Returns the devices that a part needs. Virtual machines and replicas are skipped, because the processes
+/// that manage them check their disks.
 async fn devices_of(kind: &PartKind, host: &SharedDriverState) -> Vec<PathBuf> {
     if let PartKind::Ocf(resource) = kind {
         return device_of_resource(resource).into_iter().collect();
     }
     if let (PartKind::Systemd(service), ProcessTracking::SystemdUnits) = (kind, &host.process_tracking) {
-        // If systemd does not answer, the reading of the unit itself reports that.
+        // An error is ignored here, because polling the unit reports it too.
         return host
             .run_on_bus(STATUS_TIMEOUT, devices_of_unit(&service.unit, host))
             .await
@@ -64,17 +66,21 @@ async fn devices_of_unit(unit: &str, host: &SharedDriverState) -> Result<Vec<Pat
     Ok(devices)
 }
 
-/// The path for the source of a mount. A network share has none.
+/// Returns the device path for the source of a mount. A network share has none.
 fn device_path(source: &str) -> Option<PathBuf> {
     let source = source.trim();
     for (prefix, folder) in [("UUID=", "uuid"), ("-U", "uuid"), ("LABEL=", "label"), ("-L", "label")] {
         if let Some(name) = source.strip_prefix(prefix).map(str::trim) {
             // udev escapes other characters in the name of its link.
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-            return is_plain.then(|| format!("/dev/disk/by-{folder}/{name}").into());
-        }
-    }
-    (source.starts_with('/') && !source.starts_with("//")).then(|| source.into())
+                    if !is_plain {
+                        return None;
+                    }
+                    return Some(format!("/dev/disk/by-{folder}/{name}").into());
+                }
+            }
+            let is_local_path = source.starts_with('/') && !source.starts_with("//");
+            if is_local_path { Some(source.into()) } else { None }
 }
 
 #[cfg(test)]

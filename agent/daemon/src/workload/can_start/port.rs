@@ -1,6 +1,8 @@
-//! Whether another program listens on a port that a stopped workload needs. The workload's checks show which ports it serves.
+//! Checks whether another program listens on a port that a stopped workload needs. The workload's health
+//! checks show which ports it serves.
 //!
-//! The kernel's table of sockets is read instead of binding the port, because a bind could make a concurrent start fail.
+//! This module reads the kernel's socket table instead of trying to bind the port, because a bind could make
+//! a concurrent start fail.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -15,7 +17,8 @@ const SOCKET_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// TCP_LISTEN, as the tables print it.
 const LISTENING: &str = "0A";
 
-/// The answer is only meaningful while the workload is stopped on this host.
+/// Returns a doubt if a port is taken. The result is meaningful only while the workload is stopped on this
+/// host.
 pub(super) fn check(workload: &Workload) -> CanStart {
     let needed = served_addresses(workload);
     if needed.is_empty() {
@@ -25,7 +28,7 @@ pub(super) fn check(workload: &Workload) -> CanStart {
         Ok(listeners) => listeners,
         Err(error) => return CanStart::Doubtful(format!("the ports in use cannot be read: {error}")),
     };
-    match needed.iter().find(|address| listeners.iter().any(|listener| covers(*listener, **address))) {
+    match needed.iter().find(|address| listeners.iter().any(|listener| accepts_connections_to(*listener, **address))) {
         Some(address) => {
             CanStart::Doubtful(format!("another program listens on TCP port {}", address.port()))
         }
@@ -35,12 +38,13 @@ pub(super) fn check(workload: &Workload) -> CanStart {
 
 /// The addresses on this host at which the checks expect the workload itself to listen.
 fn served_addresses(workload: &Workload) -> Vec<SocketAddr> {
-    // A standby listens on the port of its primary. A virtual IP alone belongs to a service that runs on all hosts.
+    // A standby replica listens on the same port as its primary. A workload that is only a virtual IP belongs
+    // to a service that runs on all hosts. In both cases a listener is expected.
     let is_only_address = workload.parts.iter().all(|part| matches!(part.kind, PartKind::Address(_)));
     if workload.is_replicated() || is_only_address {
         return Vec::new();
     }
-    let is_local = |ip: IpAddr| ip.is_loopback() || workload.addresses().any(|own| own == ip);
+    let is_local = |ip: IpAddr| ip.is_loopback() || workload.addresses().any(|virtual_ip| virtual_ip == ip);
     let targets = workload.checks().filter_map(|check| target(&check.probe.kind));
     targets.filter(|address| is_local(address.ip())).collect()
 }
@@ -58,7 +62,7 @@ fn target(check: &ProbeKind) -> Option<SocketAddr> {
 }
 
 /// Whether the listener gets the connections to this address. A socket on `::` usually accepts IPv4 too.
-fn covers(listener: SocketAddr, address: SocketAddr) -> bool {
+fn accepts_connections_to(listener: SocketAddr, address: SocketAddr) -> bool {
     let ip = listener.ip().to_canonical();
     let is_wildcard = ip.is_unspecified() && (ip.is_ipv6() || address.is_ipv4());
     listener.port() == address.port() && (is_wildcard || ip == address.ip())
@@ -110,26 +114,26 @@ mod tests {
     fn a_port_is_taken_while_another_program_listens_where_the_check_connects() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let answer = |parts: &str, target: &str| {
+        let check_ports = |parts: &str, target: &str| {
             check(&workload(&format!("parts = [{parts}]\ncheck = {{ {target} }}")))
         };
         let (unit, address) = ("{ systemd = \"web.service\" }", "{ address = \"10.0.0.50/24\" }");
         let local = format!("http = \"http://localhost:{port}/\"");
         assert_eq!(
-            answer(unit, &local),
+            check_ports(unit, &local),
             CanStart::Doubtful(format!("another program listens on TCP port {port}"))
         );
-        assert_eq!(answer(address, &local), CanStart::Yes);
+        assert_eq!(check_ports(address, &local), CanStart::Yes);
         assert_eq!(
-            answer(&format!("{address}, {unit}"), &format!("tcp = \"10.0.0.50:{port}\"")),
+            check_ports(&format!("{address}, {unit}"), &format!("tcp = \"10.0.0.50:{port}\"")),
             CanStart::Yes
         );
         drop(listener);
-        assert_eq!(answer(unit, &local), CanStart::Yes);
+        assert_eq!(check_ports(unit, &local), CanStart::Yes);
     }
 
     #[test]
-    fn a_wildcard_covers_the_addresses_of_its_port() {
+    fn a_wildcard_listener_accepts_connections_to_all_addresses_on_its_port() {
         for (listener, address, is_covered) in [
             ("0.0.0.0:80", "10.0.0.50:80", true),
             ("[::]:80", "10.0.0.50:80", true),
@@ -138,7 +142,7 @@ mod tests {
             ("0.0.0.0:81", "10.0.0.50:80", false),
             ("10.0.0.51:80", "10.0.0.50:80", false),
         ] {
-            assert_eq!(covers(listener.parse().unwrap(), address.parse().unwrap()), is_covered, "{listener}");
+            assert_eq!(accepts_connections_to(listener.parse().unwrap(), address.parse().unwrap()), is_covered, "{listener}");
         }
     }
 }

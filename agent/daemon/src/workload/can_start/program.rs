@@ -1,4 +1,5 @@
-//! Whether the programs of a workload's checks are installed. Without them, the workload would run on this host unchecked.
+//! Checks whether the programs that a workload's health checks run are installed. Without them, the workload
+//! would run on this host unmonitored.
 
 use palisade_config::{ProbeKind, Workload};
 

@@ -1,9 +1,11 @@
-//! Remembers whether the end of a `command` part's processes is the end of the part.
+//! Remembers whether an empty cgroup proves that a `command` part has stopped.
 //!
-//! An init script reports a dead service with exit status 1 or 2, but a broken script exits with these, too. So such a status proves a
-//! stop only if the part's processes are gone (SAFE-1). That says nothing about a part that hands its work to another program, such as a
-//! container engine. A part is therefore *contained* only once it was seen to run with processes of its own, or its stop program has
-//! cleaned up after a start that never read as running.
+//! An init script reports a dead service with exit status 1 or 2, but a broken script returns these statuses
+//! too. Such a status therefore proves a stop only if the part's processes are gone as well (SAFE-1). Even
+//! that proves nothing for a part that hands its work to another program, such as a container engine.
+//!
+//! A part is called *contained* once this evidence can be trusted: either it was seen running with processes
+//! of its own, or its stop program has cleaned up after a start that was never seen running.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +14,8 @@ use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess};
 
 pub(super) struct ProcessContainment {
-    /// Exists while the part is contained. It is a file, because the part outlives the agent.
+    /// The file that exists while the part is contained. A file is used because the part keeps running when
+    /// the agent restarts.
     path: PathBuf,
     /// The content of the file. It identifies the part, because a later configuration may give the file's name to another part.
     start_command: String,
@@ -30,7 +33,7 @@ impl ProcessContainment {
         }
     }
 
-    /// A file that cannot be read proves nothing.
+    /// Returns false if the file cannot be read, because that proves nothing.
     pub(super) fn is_contained(&self) -> bool {
         std::fs::read_to_string(&self.path).is_ok_and(|content| content == self.start_command)
     }
@@ -46,15 +49,16 @@ impl ProcessContainment {
         self.store(false);
     }
 
-    /// Takes a look at which the status program has reported the part as running.
+    /// Records a poll in which the status program has reported the part as running.
     pub(super) fn note_running(&self, has_processes: bool) {
         self.is_start_unconfirmed.store(false, Ordering::Relaxed);
-        // Right after the end of the processes, a status program may still find a zombie. So one such look does not count.
+        // Right after the processes have exited, a status program may still find a zombie. A single poll
+        // without processes therefore does not reset the flag.
         let had_processes = self.had_processes.swap(has_processes, Ordering::Relaxed);
         self.store(has_processes || had_processes);
     }
 
-    /// The stop program has succeeded after an unconfirmed start.
+    /// Records that the stop program has succeeded after an unconfirmed start.
     pub(super) fn note_cleaned_up(&self) {
         self.is_start_unconfirmed.store(false, Ordering::Relaxed);
         self.store(true);
@@ -64,7 +68,7 @@ impl ProcessContainment {
         if is_contained == self.is_contained() {
             return;
         }
-        let stored = if is_contained {
+        let result = if is_contained {
             file::replace(
                 &self.path,
                 self.start_command.as_bytes(),
@@ -74,7 +78,7 @@ impl ProcessContainment {
         } else {
             PrivateFiles.remove(&self.path)
         };
-        if let Err(error) = stored {
+        if let Err(error) = result {
             tracing::warn!(path = %self.path.display(), %error, "cannot record where the processes of a workload are");
         }
     }

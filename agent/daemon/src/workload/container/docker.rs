@@ -143,11 +143,11 @@ impl Response {
         if (200..300).contains(&self.status) || self.status == NOT_MODIFIED {
             return Ok(self.body);
         }
-        let why = serde_json::from_str::<Refusal>(&self.body).map_or(self.body, |refusal| refusal.message);
+        let reason = serde_json::from_str::<Refusal>(&self.body).map_or(self.body, |refusal| refusal.message);
         Err(ContainerEngineError::Failed(format!(
             "docker {action} {subject}: status {}: {}",
             self.status,
-            why.trim()
+            reason.trim()
         )))
     }
 }

@@ -21,8 +21,8 @@ pub(super) enum ContainerEngineError {
 
 impl fmt::Display for ContainerEngineError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::DaemonNotRunning(why) | Self::Failed(why)) = self;
-        f.write_str(why)
+        let (Self::DaemonNotRunning(reason) | Self::Failed(reason)) = self;
+        f.write_str(reason)
     }
 }
 

@@ -138,7 +138,7 @@ impl PodmanClient {
     /// Returns the output of a command that has succeeded.
     async fn run(&self, arguments: &[&str], limit: Duration) -> Result<String, ContainerEngineError> {
         let argv: Vec<String> = [PODMAN].iter().chain(arguments).map(|word| (*word).to_owned()).collect();
-        let why = match self.program.run(&argv, &[without_unit()], limit).await {
+        let reason = match self.program.run(&argv, &[without_unit()], limit).await {
             Ok((0, output)) => return Ok(output),
             Ok((status, output)) => format!(
                 "podman {} for {}: exit status {status}: {}",
@@ -149,9 +149,9 @@ impl PodmanClient {
             Err(HelperError::Missing(program)) => {
                 format!("cannot run {program}. Install Podman (Debian: podman)")
             }
-            Err(HelperError::Failed(why)) => why,
+            Err(HelperError::Failed(reason)) => reason,
         };
-        Err(ContainerEngineError::Failed(why))
+        Err(ContainerEngineError::Failed(reason))
     }
 }
 

@@ -132,8 +132,8 @@ impl ContainerDriver {
         deadline: Instant,
     ) -> Result<String, String> {
         let command = compose_command(compose.engine, &compose.file, Some(&compose.project), arguments);
-        let failed = |why: &str| {
-            format!("`compose {}` failed in {}: {why}", arguments.join(" "), compose.folder().display())
+        let failed = |reason: &str| {
+            format!("`compose {}` failed in {}: {reason}", arguments.join(" "), compose.folder().display())
         };
         let limit = self.time_left(deadline)?;
         self.cache().compose_may_be_running = true;
@@ -143,7 +143,7 @@ impl ContainerDriver {
             Ok((0, output)) => Ok(output),
             Ok((status, output)) => Err(failed(&format!("exit status {status}: {}", last_line(&output)))),
             Err(HelperError::Missing(program)) => Err(failed(&format!("cannot run {program}"))),
-            Err(HelperError::Failed(why)) => Err(failed(&why)),
+            Err(HelperError::Failed(reason)) => Err(failed(&reason)),
         }
     }
 

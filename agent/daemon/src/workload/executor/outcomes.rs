@@ -1,279 +1,304 @@
-//! What the executor reports when a task with a workload has ended.
+//! Turns the results of finished tasks and of health checks into reports for the engine, which decides where
+//! workloads run.
+//!
+//! The engine may start a workload on another host as soon as this host reports it as stopped or as failed to
+//! start. Those reports are therefore held back until nothing of the workload is left.
 
 use palisade_core::action::{ServiceHealth, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::guest::{GuestCondition, GuestReport};
 use palisade_proto::WorkloadId;
 
-use super::{FinishedTask, WorkloadExecutor};
+use super::{FinishedTask, WorkloadEntry, WorkloadExecutor};
 use crate::service_checks::ServiceCheckResult;
 use crate::workload::report::{ExecutorReport, migration_report, stop_report};
 use crate::workload::task::{TaskOutcome, WorkloadTask};
-use crate::workload::{ObservedState, TaskError};
+use crate::workload::can_start::LocalActivity;
+use crate::workload::{Autostart, CanStart, ObservedState, TaskError};
 
-impl WorkloadExecutor {
-    /// Takes the result of a task, and begins what has waited for its end.
-    pub(super) fn handle_finished_task(
-        &mut self,
-        FinishedTask {
-            id,
-            task_number: number,
-            outcome,
-            can_start_before_task: before_start,
-            boot_may_still_autostart: is_before_autostart,
-        }: FinishedTask,
-    ) -> Vec<ExecutorReport> {
-        // No report about a workload that is gone from the configuration, nor about a task that was interrupted just after its end. The
-        // task that has interrupted it reports.
-        let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
-        if entry.task.take_if(|running| running.number == number).is_none() {
-            return Vec::new();
-        }
-        let waiting = entry.queued_action.take();
+/// Since when a workload has been running. Its health checks begin afresh after a start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RunningSince {
+    JustNow,
+    Earlier,
+}
+
+impl WorkloadEntry {
+    fn record_outcome(&mut self, outcome: &TaskOutcome) {
         if matches!(outcome, TaskOutcome::Started(Ok(_))) {
-            entry.guest_condition = GuestCondition::Ordinary;
+            self.guest_condition = GuestCondition::Ordinary;
         }
-        let has_stopped = matches!(outcome, TaskOutcome::Stopped(_) | TaskOutcome::Killed(_));
-        match &outcome {
+        match outcome {
             TaskOutcome::Stopped(result) | TaskOutcome::Killed(result) => {
-                let (Ok(after) | Err(TaskError { state_after: after, .. })) = result;
-                entry.is_stop_unconfirmed = *after != ObservedState::Stopped;
+                let (Ok(state_after) | Err(TaskError { state_after, .. })) = result;
+                self.is_stop_unconfirmed = *state_after != ObservedState::Stopped;
             }
-            TaskOutcome::Polled(found) => entry.is_stop_unconfirmed &= *found != ObservedState::Stopped,
-            TaskOutcome::Started(_) => entry.is_stop_unconfirmed = false,
-            TaskOutcome::Migrated(_)
+            TaskOutcome::Polled(ObservedState::Stopped) | TaskOutcome::Started(_) => self.is_stop_unconfirmed = false,
+            TaskOutcome::Polled(_)
+            | TaskOutcome::Migrated(_)
             | TaskOutcome::AutostartRead(..)
             | TaskOutcome::StoppedRemovedParts(_)
             | TaskOutcome::AddedPartsFailed(_) => {}
         }
+    }
+}
+
+impl WorkloadExecutor {
+    /// Processes the result of a task, and begins whatever was waiting for it to finish.
+    pub(super) fn handle_finished_task(&mut self, finished: FinishedTask) -> Vec<ExecutorReport> {
+        let FinishedTask { id, task_number, outcome, can_start_before_task, boot_may_still_autostart } = finished;
+        // The workload may have been removed from the configuration.
+        let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
+        // The task may have been interrupted just after it finished. Its successor then reports instead.
+        if entry.task.take_if(|running| running.number == task_number).is_none() {
+            return Vec::new();
+        }
+        let queued_action = entry.queued_action.take();
+        entry.record_outcome(&outcome);
+        let has_stopped = matches!(outcome, TaskOutcome::Stopped(_) | TaskOutcome::Killed(_));
+
         let mut reports = match outcome {
-            TaskOutcome::AutostartRead(found, can_start) => {
-                let mut reports = self.autostart.update(&self.cluster, self.me, id, &found);
-                if let Some(workload) = self.cluster.workload(id) {
-                    let runs = self.runs_any(workload.start_after.iter().chain([&id]));
-                    reports.extend(self.can_start.update(
-                        workload,
-                        can_start.for_workload(workload, self.me),
-                        runs,
-                    ));
-                }
-                if self.autostart.are_all_known(&self.cluster)
-                    && self.entries.values().any(|entry| !entry.was_state_read)
-                {
-                    self.poll_workloads();
-                }
-                reports
+            TaskOutcome::AutostartRead(autostart, can_start) => self.handle_autostart(id, &autostart, can_start),
+            // The poll is outdated, because it began before the queued order.
+            TaskOutcome::Polled(_) if queued_action.is_some() => Vec::new(),
+            // SAFE-9: if the host joined the cluster now, it would report the workload as stopped just before
+            // the boot starts it.
+            TaskOutcome::Polled(ObservedState::Stopped) if boot_may_still_autostart => Vec::new(),
+            TaskOutcome::Polled(state) => {
+                self.guest_condition_report(id).into_iter().chain(self.handle_polled_state(id, state)).collect()
             }
-            // The look is older than the order that waits.
-            TaskOutcome::Polled(_) if waiting.is_some() => Vec::new(),
-            // SAFE-9: a host that joined now would tell the others that the workload does not run here, just before the boot starts it.
-            TaskOutcome::Polled(ObservedState::Stopped) if is_before_autostart => Vec::new(),
-            TaskOutcome::Polled(found) => {
-                self.condition(id).into_iter().chain(self.looked(id, found)).collect()
+            // The queued stop runs next, and its report answers both orders.
+            TaskOutcome::Started(_) if queued_action == Some(WorkloadAction::Stop) => Vec::new(),
+            TaskOutcome::Started(result) => self.handle_start_result(id, result).into_iter().collect(),
+            TaskOutcome::AddedPartsFailed(reason) => {
+                self.begin_monitoring(id, RunningSince::Earlier);
+                vec![ExecutorReport::Workload(id, WorkloadReport::AddedPartsFailed(reason))]
             }
-            // The stop comes next, and reports.
-            TaskOutcome::Started(_) if waiting == Some(WorkloadAction::Stop) => Vec::new(),
-            TaskOutcome::Started(result) => self.started(id, result).into_iter().collect(),
-            TaskOutcome::AddedPartsFailed(why) => {
-                self.begin_checks(id, false);
-                vec![ExecutorReport::Workload(id, WorkloadReport::AddedPartsFailed(why))]
-            }
-            // The next look reports.
+            // The next poll reports the state.
             TaskOutcome::StoppedRemovedParts(Ok(())) => Vec::new(),
             TaskOutcome::StoppedRemovedParts(Err(error)) => {
-                let why = format!("a part that was removed cannot be stopped: {error}");
-                self.looked(id, ObservedState::Unknown { reason: why }).into_iter().collect()
+                let reason = format!("a part that was removed cannot be stopped: {error}");
+                self.handle_polled_state(id, ObservedState::Unknown { reason }).into_iter().collect()
             }
-            TaskOutcome::Stopped(result) => self
-                .migration(id)
-                .into_iter()
-                .chain([ExecutorReport::Workload(id, stop_report(result))])
-                .collect(),
-            TaskOutcome::Killed(result) => self
-                .migration(id)
-                .into_iter()
-                .chain([ExecutorReport::Workload(id, self.killed(id, result))])
-                .collect(),
+            TaskOutcome::Stopped(result) => {
+                let migrated = self.migrated_away_report(id);
+                migrated.into_iter().chain([ExecutorReport::Workload(id, stop_report(result))]).collect()
+            }
+            TaskOutcome::Killed(result) => {
+                let migrated = self.migrated_away_report(id);
+                let report = self.handle_kill_result(id, result);
+                migrated.into_iter().chain([ExecutorReport::Workload(id, report)]).collect()
+            }
             TaskOutcome::Migrated(result) => {
-                let left = result.is_ok().then(|| self.migration(id)).flatten();
-                left.into_iter().chain([ExecutorReport::Workload(id, migration_report(result))]).collect()
+                let migrated = if result.is_ok() { self.migrated_away_report(id) } else { None };
+                migrated.into_iter().chain([ExecutorReport::Workload(id, migration_report(result))]).collect()
             }
         };
-        if let Some((workload, answer)) = self.cluster.workload(id).zip(before_start) {
-            reports.extend(self.can_start.update(
-                workload,
-                answer.for_workload(workload, self.me),
-                Some(false),
-            ));
+        if let Some(can_start) = can_start_before_task
+            && let Some(workload) = self.cluster.workload(id)
+        {
+            let can_start = can_start.for_workload(workload, self.me);
+            reports.extend(self.can_start.update(workload, can_start, LocalActivity::Stopped));
         }
-        if let Some(act) = waiting {
-            reports.extend(self.handle_order(id, act));
+        if let Some(action) = queued_action {
+            reports.extend(self.handle_order(id, action));
         } else if self.autostart.is_outdated(id, has_stopped) {
             self.begin_if_idle(id, WorkloadTask::ReadAutostart);
         }
         reports
     }
 
-    /// Whether one of these workloads runs or starts on this host. `None`: that has not been read yet.
-    fn runs_any<'a>(&self, ids: impl Iterator<Item = &'a WorkloadId>) -> Option<bool> {
-        let entries: Vec<_> = ids.filter_map(|id| self.entries.get(id)).collect();
-        let runs = entries.iter().any(|entry| {
-            entry.was_found_at_last_poll
-                || !entry.exit_watcher.is_empty()
-                || entry.task.as_ref().is_some_and(|it| !it.task.is_read_only())
-        });
-        (runs || entries.iter().all(|entry| entry.was_state_read)).then_some(runs)
+    fn handle_autostart(&mut self, id: WorkloadId, autostart: &Autostart, can_start: CanStart) -> Vec<ExecutorReport> {
+        let mut reports = self.autostart.update(&self.cluster, self.me, id, autostart);
+        if let Some(workload) = self.cluster.workload(id) {
+            let activity = self.activity_of(workload.start_after.iter().chain([&id]));
+            let can_start = can_start.for_workload(workload, self.me);
+            reports.extend(self.can_start.update(workload, can_start, activity));
+        }
+        // The first polls wait until all autostart settings are known.
+        if self.autostart.are_all_known(&self.cluster) && self.entries.values().any(|entry| !entry.was_state_read) {
+            self.poll_workloads();
+        }
+        reports
     }
 
-    /// A pause is reported at each look, because the engine may have dropped the last report for an order.
-    fn condition(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
+    /// Whether any of these workloads is running or starting on this host.
+    fn activity_of<'a>(&self, ids: impl Iterator<Item = &'a WorkloadId>) -> LocalActivity {
+        let entries: Vec<_> = ids.filter_map(|id| self.entries.get(id)).collect();
+        let is_any_active = entries.iter().any(|entry| {
+            entry.was_found_at_last_poll
+                || !entry.exit_watcher.is_empty()
+                || entry.task.as_ref().is_some_and(|running| !running.task.is_read_only())
+        });
+        if is_any_active {
+            LocalActivity::Running
+        } else if entries.iter().all(|entry| entry.was_state_read) {
+            LocalActivity::Stopped
+        } else {
+            LocalActivity::Unknown
+        }
+    }
+
+    /// Reports the condition of the workload's guest if it has changed. A pause is reported at every poll,
+    /// because the engine may have dropped the previous report when it gave an order.
+    fn guest_condition_report(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
         let entry = self.entries.get_mut(&id)?;
         let condition = entry.parts.guest_condition()?;
-        let before = std::mem::replace(&mut entry.guest_condition, condition.clone());
-        let is_news = match condition {
+        let previous = std::mem::replace(&mut entry.guest_condition, condition.clone());
+        let should_report = match condition {
             GuestCondition::Ordinary
             | GuestCondition::ShutDown
             | GuestCondition::MigratedAway
-            | GuestCondition::Arrived => condition != before,
+            | GuestCondition::Arrived => condition != previous,
             GuestCondition::StorageFailed(_)
             | GuestCondition::PausedByHand
             | GuestCondition::SelfSuspended
-            | GuestCondition::SavedToFile => true,
-        };
-        is_news
-            .then_some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
+             | GuestCondition::SavedToFile => true,
+            };
+            if !should_report
+            {
+                return None;
+            }
+            Some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
     }
 
-    /// SAFE-1: a guest that reads as stopped after an order may have been migrated away just before it.
-    fn migration(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
+    /// SAFE-1: a guest that is stopped after an order may have migrated away just before it. The engine has
+    /// to learn this, or it would start the guest a second time.
+    fn migrated_away_report(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
         let has_left = self.entries.get(&id)?.parts.guest_condition() == Some(GuestCondition::MigratedAway);
-        has_left.then(|| self.condition(id)).flatten()
+        if has_left { self.guest_condition_report(id) } else { None }
     }
 
-    fn looked(&mut self, id: WorkloadId, found: ObservedState) -> Option<ExecutorReport> {
-        let seen = match found {
+    fn handle_polled_state(&mut self, id: WorkloadId, state: ObservedState) -> Option<ExecutorReport> {
+        let run_state = match state {
             ObservedState::Running => WorkloadRunState::Running,
             ObservedState::Paused => WorkloadRunState::Paused,
             ObservedState::Stopped if self.guest_readings.is_first_reading_pending(id) => return None,
             ObservedState::Stopped => WorkloadRunState::Stopped,
-            ObservedState::PartlyRunning { description: what } => WorkloadRunState::PartlyRunning(what),
-            ObservedState::StoppedWithLeftovers { description: what }
+            ObservedState::PartlyRunning { description } => WorkloadRunState::PartlyRunning(description),
+            ObservedState::StoppedWithLeftovers { description }
                 if self.service_checks.is_suspended(id) =>
             {
-                WorkloadRunState::PartlyRunning(what)
+                WorkloadRunState::PartlyRunning(description)
             }
-            // The workload has ended only when the rest is cleared away, too.
-            ObservedState::StoppedWithLeftovers { description: what } => {
+            // The workload is reported as stopped only after its leftovers have been cleaned up.
+            ObservedState::StoppedWithLeftovers { description } => {
                 tracing::warn!(
-                    what,
+                    what = description,
                     workload = id.0,
                     "a workload has stopped only partly. The agent now stops the rest"
                 );
-                self.kill_leftover(id, format!("the workload stopped by itself, but {what}"));
+                self.kill_leftover(id, format!("the workload stopped by itself, but {description}"));
                 return None;
             }
-            ObservedState::StatusProgramMissing { program: what } => {
-                WorkloadRunState::Unknown(format!("cannot run the workload's status program {what}"))
+            ObservedState::StatusProgramMissing { program } => {
+                WorkloadRunState::Unknown(format!("cannot run the workload's status program {program}"))
             }
-            ObservedState::Unknown { reason: why } => WorkloadRunState::Unknown(why),
+            ObservedState::Unknown { reason } => WorkloadRunState::Unknown(reason),
         };
         let may_run_here = self.cluster.workload(id)?.hosts.contains(&self.me);
-        match &seen {
-            WorkloadRunState::Running => self.begin_checks(id, false),
+        match &run_state {
+            WorkloadRunState::Running => self.begin_monitoring(id, RunningSince::Earlier),
             WorkloadRunState::Unknown(_) => {}
-            // A paused workload cannot answer, and one that has ended is dealt with as such.
+            // Health checks would be pointless: a paused workload cannot answer, and an exit is reported by
+            // itself.
             WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) | WorkloadRunState::Stopped => {
                 self.service_checks.end(id);
                 self.entries.get_mut(&id)?.exit_watcher = tokio::task::JoinSet::new();
             }
         }
-        if may_run_here || !matches!(seen, WorkloadRunState::Unknown(_)) {
+        if may_run_here || !matches!(run_state, WorkloadRunState::Unknown(_)) {
             let entry = self.entries.get_mut(&id)?;
-            (entry.was_state_read, entry.was_found_at_last_poll) = (true, seen != WorkloadRunState::Stopped);
-        }
-        let added = self
-            .entries
-            .get(&id)?
-            .parts
-            .first_added_index_if_due()
-            .filter(|_| seen == WorkloadRunState::Running);
-        let added = added.and_then(|from| {
-            Some(WorkloadReport::AddedPartsNotRunning { first_part: u8::try_from(from).ok()? })
-        });
-        Some(ExecutorReport::Workload(id, added.unwrap_or(WorkloadReport::StateObserved(seen))))
+                entry.was_state_read = true;
+                entry.was_found_at_last_poll = run_state != WorkloadRunState::Stopped;
+            }
+            // This report asks the engine to order the start of the parts that a reload has added.
+            if let Some(index) = self.entries.get(&id)?.parts.first_added_index_if_due()
+                && run_state == WorkloadRunState::Running
+                && let Ok(first_part) = u8::try_from(index)
+            {
+                return Some(ExecutorReport::Workload(id, WorkloadReport::AddedPartsNotRunning { first_part }));
+            }
+            Some(ExecutorReport::Workload(id, WorkloadReport::StateObserved(run_state)))
     }
 
-    fn started(
+    fn handle_start_result(
         &mut self,
         id: WorkloadId,
         result: Result<ObservedState, TaskError>,
     ) -> Option<ExecutorReport> {
-        let (why, after) = match result {
+        let (reason, state_after) = match result {
             Ok(ObservedState::Running) => {
-                self.begin_checks(id, true);
+                self.begin_monitoring(id, RunningSince::JustNow);
                 return Some(ExecutorReport::Workload(id, WorkloadReport::Started));
             }
-            Ok(after) => (format!("the workload was started, but then was {after}"), after),
+            Ok(state_after) => (format!("the workload was started, but then was {state_after}"), state_after),
             Err(error) => (error.reason, error.state_after),
         };
-        match after {
-            ObservedState::Stopped => Some(ExecutorReport::Workload(id, WorkloadReport::StartFailed(why))),
+        match state_after {
+            ObservedState::Stopped => Some(ExecutorReport::Workload(id, WorkloadReport::StartFailed(reason))),
             ObservedState::Running
             | ObservedState::Paused
             | ObservedState::StoppedWithLeftovers { .. }
             | ObservedState::PartlyRunning { .. }
             | ObservedState::Unknown { .. }
             | ObservedState::StatusProgramMissing { .. } => {
-                self.kill_leftover(id, why);
+                self.kill_leftover(id, reason);
                 None
             }
         }
     }
 
-    /// SAFE-1: a start has failed only once nothing reads as running.
-    fn kill_leftover(&mut self, id: WorkloadId, why: String) {
+    /// SAFE-1: kills what is left of the workload. The failure is reported only once nothing is running any
+    /// more, because the engine may then start the workload elsewhere.
+    fn kill_leftover(&mut self, id: WorkloadId, reason: String) {
         if let Some(entry) = self.entries.get_mut(&id) {
-            entry.failed_start_reason = Some(why);
+            entry.failed_start_reason = Some(reason);
             self.begin_or_queue(id, WorkloadAction::Kill);
         }
     }
 
-    fn killed(&mut self, id: WorkloadId, result: Result<ObservedState, TaskError>) -> WorkloadReport {
+    fn handle_kill_result(&mut self, id: WorkloadId, result: Result<ObservedState, TaskError>) -> WorkloadReport {
         let report = stop_report(result);
-        let Some(leftover) = self.entries.get_mut(&id).map(|entry| &mut entry.failed_start_reason) else {
+        let Some(failed_start_reason) = self.entries.get_mut(&id).map(|entry| &mut entry.failed_start_reason) else {
             return report;
         };
-        match (leftover.take(), report) {
-            (Some(why), WorkloadReport::Stopped | WorkloadReport::KilledAfterFailedStop(_)) => {
-                WorkloadReport::StartFailed(why)
+        match (failed_start_reason.take(), report) {
+            (Some(reason), WorkloadReport::Stopped | WorkloadReport::KilledAfterFailedStop(_)) => {
+                WorkloadReport::StartFailed(reason)
             }
-            // It is killed again at the next look.
-            (Some(why), _) => {
+            // Something is still running, so the next poll repeats the kill.
+            (Some(reason), _) => {
                 let unknown =
-                    format!("the workload failed to start ({why}), and has not been stopped completely yet");
-                *leftover = Some(why);
+                    format!("the workload failed to start ({reason}), and has not been stopped completely yet");
+                *failed_start_reason = Some(reason);
                 WorkloadReport::StateObserved(WorkloadRunState::Unknown(unknown))
             }
             (None, report) => report,
         }
     }
 
-    /// A part that waits for its first start is not checked, because its silence would move the workload.
-    fn begin_checks(&mut self, id: WorkloadId, started: bool) {
-        let Some((workload, entry)) = self.cluster.workload(id).zip(self.entries.get(&id)) else { return };
+    /// Begins the health checks and the exit watcher of a running workload. An added part that has not been
+    /// started yet is not checked, because its failing check would move the whole workload.
+    fn begin_monitoring(&mut self, id: WorkloadId, running_since: RunningSince) {
+        let Some(workload) = self.cluster.workload(id) else { return };
+        let Some(entry) = self.entries.get(&id) else { return };
         let mut workload = workload.clone();
-        workload.parts.truncate(entry.parts.first_added_index().unwrap_or(usize::MAX));
-        self.service_checks.begin(&workload, started);
-        self.note_well(id);
+        if let Some(first_added) = entry.parts.first_added_index() {
+            workload.parts.truncate(first_added);
+        }
+        self.service_checks.begin(&workload, running_since == RunningSince::JustNow);
+        self.update_last_healthy(id);
         self.watch_for_exit(id);
     }
 
-    fn note_well(&mut self, id: WorkloadId) {
+    fn update_last_healthy(&mut self, id: WorkloadId) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.last_healthy_at = self.service_checks.last_healthy_at(id);
         }
     }
 
-    /// What the journal has to know before this report, if it tells of a failure.
+    /// If `report` announces a failure, returns the report to send before it, which lets the audit log show
+    /// when the workload was last healthy.
     pub(super) fn last_healthy_report(&self, report: &ExecutorReport) -> Option<ExecutorReport> {
         let ExecutorReport::Workload(
             id,
@@ -287,25 +312,25 @@ impl WorkloadExecutor {
         Some(ExecutorReport::LastHealthyAt(*id, self.entries.get(id)?.last_healthy_at?))
     }
 
-    /// Takes the result of a service check.
-    pub(super) fn handle_check_result(&mut self, checked: &ServiceCheckResult) -> Option<ExecutorReport> {
-        let answering = self.service_checks.handle_result(checked);
-        if self.service_checks.is_running(checked.workload) {
-            self.note_well(checked.workload);
+    /// Processes the result of a health check, and reports a change in the workload's health.
+    pub(super) fn handle_check_result(&mut self, result: &ServiceCheckResult) -> Option<ExecutorReport> {
+        let health = self.service_checks.handle_result(result);
+        if self.service_checks.is_running(result.workload) {
+            self.update_last_healthy(result.workload);
         }
-        let answering = answering?;
-        if let Some(entry) = self.entries.get_mut(&checked.workload) {
+        let health = health?;
+        if let Some(entry) = self.entries.get_mut(&result.workload) {
             entry.hung_part_index =
-                if let ServiceHealth::Unresponsive { first_part_to_restart: from, .. } = answering {
-                    Some(from)
+                if let ServiceHealth::Unresponsive { first_part_to_restart, .. } = health {
+                    Some(first_part_to_restart)
                 } else {
                     None
                 };
         }
-        if matches!(answering, ServiceHealth::LastCheckFailed(_)) {
-            // The process of the workload may have ended.
-            self.begin_if_idle(checked.workload, WorkloadTask::Order(WorkloadAction::PollState));
+        if matches!(health, ServiceHealth::LastCheckFailed(_)) {
+            // The check may have failed because the workload's process has exited.
+            self.begin_if_idle(result.workload, WorkloadTask::Order(WorkloadAction::PollState));
         }
-        Some(ExecutorReport::Workload(checked.workload, WorkloadReport::ServiceHealthChanged(answering)))
+        Some(ExecutorReport::Workload(result.workload, WorkloadReport::ServiceHealthChanged(health)))
     }
 }

@@ -1,4 +1,5 @@
-//! The order of several tasks for one workload, and their reports. The workloads are real programs, except one fake guest.
+//! Tests how the executor orders concurrent tasks on a workload, and what it reports. The workloads are real
+//! shell scripts, except for one fake guest.
 
 use std::fs;
 use std::sync::Mutex;
@@ -13,52 +14,52 @@ use super::*;
 use crate::testing::run_async;
 use crate::workload::ObservedState;
 
-const W: WorkloadId = WorkloadId(1);
+const WORKLOAD: WorkloadId = WorkloadId(1);
 
-/// The line of a workload or part that is this script.
-fn command(bench: &Bench, name: &str, script: &str) -> String {
+/// Writes `script` to a file, and returns the TOML setting of a `command` part that uses it.
+fn command_toml(bench: &Bench, name: &str, script: &str) -> String {
     fs::create_dir_all(bench.dir.path().join(name)).unwrap();
     let path = bench.script(&format!("{name}/service"), script);
-    let [start, stop, status] = ["start", "stop", "status"].map(|word| format!("[\"{path}\", \"{word}\"]"));
+    let [start, stop, status] = ["start", "stop", "status"].map(|action| format!("[\"{path}\", \"{action}\"]"));
     format!("command = {{ start = {start}, stop = {stop}, status = {status} }}")
 }
 
-/// Of one host and these workloads, which have the ids from 1.
+/// Builds a cluster with one host and these workloads, whose ids count from 1.
 fn cluster(workloads: &[String]) -> Arc<Cluster> {
     let mut text = r#"
         cluster = { name = "x", keys = [ { id = 1, file = "/k" } ] }
         host = [ { id = 0, name = "a", machine = "4c4c4544-0051-3510-8052-b4c04f4d3130", links = ["10.77.1.1:7411"] } ]
     "#
     .to_owned();
-    for (id, runs) in (1..).zip(workloads) {
-        text += &format!("[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [\"a\"]\n{runs}\n");
+    for (id, settings) in (1..).zip(workloads) {
+        text += &format!("[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [\"a\"]\n{settings}\n");
     }
     Arc::new(Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}")))
 }
 
 /// An executor without its timers. The test takes the place of the engine.
-struct Test {
+struct ExecutorHarness {
     executor: WorkloadExecutor,
-    ended: mpsc::Receiver<FinishedTask>,
-    /// The reports of the tasks.
-    begun: mpsc::Receiver<ExecutorReport>,
+    finished_tasks: mpsc::Receiver<FinishedTask>,
+    /// The progress reports that tasks send while they run.
+    progress_reports: mpsc::Receiver<ExecutorReport>,
     reports: Vec<(WorkloadId, WorkloadReport)>,
 }
 
-impl Test {
+impl ExecutorHarness {
     fn new(bench: &Bench, workloads: &[String]) -> Self {
-        let (reports, begun) = mpsc::channel(QUEUED_REPORTS_MAX);
+        let (reports, progress_reports) = mpsc::channel(QUEUED_REPORTS_MAX);
         let me = HostId::new(0).unwrap();
-        let (executor, ended) = WorkloadExecutor::new(bench.host(), cluster(workloads), me, reports);
-        Self { executor, ended, begun, reports: Vec::new() }
+        let (executor, finished_tasks) = WorkloadExecutor::new(bench.host(), cluster(workloads), me, reports);
+        Self { executor, finished_tasks, progress_reports, reports: Vec::new() }
     }
 
-    /// One workload that is this script.
-    fn of(bench: &Bench, script: &str) -> Self {
-        Self::new(bench, &[command(bench, "1", script)])
+    /// Creates an executor with one workload, which runs `script`.
+    fn with_script(bench: &Bench, script: &str) -> Self {
+        Self::new(bench, &[command_toml(bench, "1", script)])
     }
 
-    fn take(&mut self, reports: impl IntoIterator<Item = ExecutorReport>) {
+    fn collect_reports(&mut self, reports: impl IntoIterator<Item = ExecutorReport>) {
         for report in reports {
             match report {
                 ExecutorReport::Workload(id, report) => self.reports.push((id, report)),
@@ -73,101 +74,101 @@ impl Test {
         }
     }
 
-    fn order(&mut self, act: WorkloadAction) {
-        let report = self.executor.handle_order(W, act);
-        self.take(report);
+    fn order(&mut self, action: WorkloadAction) {
+        let report = self.executor.handle_order(WORKLOAD, action);
+        self.collect_reports(report);
     }
 
     fn task(&self) -> Option<WorkloadTask> {
-        self.executor.entries[&W].task.as_ref().map(|running| running.task)
+        self.executor.entries[&WORKLOAD].task.as_ref().map(|running| running.task)
     }
 
-    /// Waits for the end of one task.
-    async fn step(&mut self) {
-        let ended = self.ended.recv().await.unwrap();
-        let reports = self.executor.handle_finished_task(ended);
-        self.take(reports);
+    /// Waits for one task to finish, and collects its reports.
+    async fn finish_one_task(&mut self) {
+        let finished = self.finished_tasks.recv().await.unwrap();
+        let reports = self.executor.handle_finished_task(finished);
+        self.collect_reports(reports);
     }
 
-    /// Waits until no task is under way. Returns all reports about the first workload since the last call.
-    async fn all(&mut self) -> Vec<WorkloadReport> {
+    /// Waits until no task is running. Returns all workload reports since the last call.
+    async fn finish_all_tasks(&mut self) -> Vec<WorkloadReport> {
         while self.executor.entries.values().any(|entry| entry.task.is_some()) {
-            self.step().await;
+            self.finish_one_task().await;
         }
-        assert!(self.ended.try_recv().is_err(), "a task that was interrupted has reported");
-        std::mem::take(&mut self.reports).into_iter().map(|(_, report)| report).collect()
+        assert!(self.finished_tasks.try_recv().is_err(), "a task that was interrupted has reported");
+        std::mem::collect_reports(&mut self.reports).into_iter().map(|(_, report)| report).collect()
     }
 
-    /// Waits for the looks that come with a start of the agent.
-    async fn idle(mut self) -> Self {
-        self.all().await;
+    /// Waits for the polls that follow agent startup.
+    async fn after_initial_polls(mut self) -> Self {
+        self.finish_all_tasks().await;
         self
     }
 }
 
-#[test]
+#[harness]
 #[ignore = "needs root"]
-fn safe_3_a_kill_waits_for_no_other_task_and_reports_alone() {
+fn safe_3_a_kill_interrupts_other_tasks_and_sends_the_only_report() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
         run_async(async {
             let slow = SERVICE.replace("> oom\n", "> oom\necho x > begun\nsleep 1000\n");
-            let mut test = Test::of(&bench, &slow).idle().await;
-            test.order(WorkloadAction::Start);
+            let mut harness = ExecutorHarness::with_script(&bench, &slow).after_initial_polls().await;
+            harness.order(WorkloadAction::Start);
             bench.line_in("1/begun").await;
-            // The stop would wait for the start, and the kill takes its place.
-            test.order(WorkloadAction::Stop);
-            assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
-            test.order(WorkloadAction::Kill);
-            test.order(WorkloadAction::Kill);
-            assert_eq!(test.all().await, [WorkloadReport::Stopped]);
+            // The stop is queued behind the start, and the kill then replaces it.
+            harness.order(WorkloadAction::Stop);
+            assert_eq!(harness.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
+            harness.order(WorkloadAction::Kill);
+            harness.order(WorkloadAction::Kill);
+            assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Stopped]);
             assert!(!alive(&bench.read("1/pid")));
         });
     }
 }
 
-/// An unknown state is an alarm, and keeps the workload from a start on this host until the next look.
-#[test]
+/// Reporting an unknown state would raise an alarm, and block starts on this host until the next poll.
+#[harness]
 #[ignore = "needs root"]
-fn a_look_that_a_kill_interrupts_reports_nothing() {
+fn a_poll_that_a_kill_interrupts_reports_nothing() {
     let bench = Bench::in_cgroup();
     run_async(async {
-        let mut test = Test::of(&bench, SERVICE).idle().await;
-        test.executor.poll_workloads();
-        assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::PollState)));
-        test.order(WorkloadAction::Kill);
-        assert_eq!(test.all().await, [WorkloadReport::Stopped]);
-        // Also if the look has just ended.
-        test.executor.poll_workloads();
-        let ended = test.ended.recv().await.unwrap();
-        test.order(WorkloadAction::Kill);
-        assert!(test.executor.handle_finished_task(ended).is_empty());
-        assert_eq!(test.all().await, [WorkloadReport::Stopped]);
+        let mut harness = ExecutorHarness::with_script(&bench, SERVICE).after_initial_polls().await;
+        harness.executor.poll_workloads();
+        assert_eq!(harness.task(), Some(WorkloadTask::Order(WorkloadAction::PollState)));
+        harness.order(WorkloadAction::Kill);
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Stopped]);
+        // A poll that finishes just before the kill reports nothing either.
+        harness.executor.poll_workloads();
+        let finished = harness.finished_tasks.recv().await.unwrap();
+        harness.order(WorkloadAction::Kill);
+        assert!(harness.executor.handle_finished_task(finished).is_empty());
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Stopped]);
     });
 }
 
-#[test]
+#[harness]
 #[ignore = "needs root"]
-fn a_look_that_hangs_delays_no_start_or_stop() {
-    // The first look after `hang` was made never ends by itself.
+fn a_hung_poll_does_not_delay_a_start_or_stop() {
+    // The first poll after the file `hang` is created never finishes by itself.
     let slow = SERVICE.replace(
         "status) ",
         "status) if [ -e hang ]; then rm hang; sh -c 'echo $$ > looking; exec sleep 1000'; fi; ",
     );
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
         run_async(async {
-            let mut test = Test::of(&bench, &slow).idle().await;
-            for (act, report) in [
+            let mut harness = ExecutorHarness::with_script(&bench, &slow).after_initial_polls().await;
+            for (action, report) in [
                 (WorkloadAction::Start, WorkloadReport::Started),
                 (WorkloadAction::Stop, WorkloadReport::Stopped),
             ] {
                 drop(palisade_testing::remove_file(bench.dir.path().join("1/looking")));
                 fs::write(bench.dir.path().join("1/hang"), "").unwrap();
-                test.executor.poll_workloads();
-                let looking = bench.line_in("1/looking").await;
-                test.order(act);
-                assert_eq!(test.task(), Some(WorkloadTask::Order(act)));
-                assert_eq!(test.all().await, [report]);
-                while alive(&looking) {
+                harness.executor.poll_workloads();
+                let poll_pid = bench.line_in("1/looking").await;
+                harness.order(action);
+                assert_eq!(harness.task(), Some(WorkloadTask::Order(action)));
+                assert_eq!(harness.finish_all_tasks().await, [report]);
+                while alive(&poll_pid) {
                     tokio::task::yield_now().await;
                 }
             }
@@ -175,189 +176,194 @@ fn a_look_that_hangs_delays_no_start_or_stop() {
     }
 }
 
-/// The engine orders a look after something has happened, such as the arrival of a virtual machine.
-#[test]
+/// The engine orders a poll after an event, such as the arrival of a virtual machine, so it needs a fresh
+/// result.
+#[harness]
 #[ignore = "needs root"]
-fn a_look_that_is_ordered_does_not_report_what_an_earlier_one_has_seen() {
+fn an_ordered_poll_does_not_reuse_the_result_of_an_earlier_poll() {
     let bench = Bench::in_cgroup();
     let slow = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n[ -e runs ]; stopped=$?\necho x > looking\n\
         while [ -e hang ]; do sleep 0.01; done\n[ $stopped = 0 ] || exit 3\n";
     let path = |name: &str| bench.dir.path().join("1").join(name);
     run_async(async {
-        let mut test = Test::of(&bench, slow).idle().await;
+        let mut harness = ExecutorHarness::with_script(&bench, slow).after_initial_polls().await;
         palisade_testing::remove_file(path("looking")).unwrap();
         fs::write(path("hang"), "").unwrap();
-        test.executor.poll_workloads();
+        harness.executor.poll_workloads();
         bench.line_in("1/looking").await;
         fs::write(path("runs"), "").unwrap();
-        test.order(WorkloadAction::PollState);
+        harness.order(WorkloadAction::PollState);
         palisade_testing::remove_file(path("hang")).unwrap();
-        assert_eq!(test.all().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
     });
 }
 
-/// A start may take hours. The engine has given it up, and waits for the stop alone.
-#[test]
+/// A start may take hours. The engine has given up on it, and waits only for the result of the stop.
+#[harness]
 #[ignore = "needs root"]
 fn a_stop_that_waits_for_a_start_reports_for_both() {
     let bench = Bench::in_cgroup();
     run_async(async {
-        let mut test = Test::of(&bench, SERVICE).idle().await;
-        test.order(WorkloadAction::Start);
-        test.order(WorkloadAction::Stop);
-        assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
-        assert_eq!(test.all().await, [WorkloadReport::Stopped]);
+        let mut harness = ExecutorHarness::with_script(&bench, SERVICE).after_initial_polls().await;
+        harness.order(WorkloadAction::Start);
+        harness.order(WorkloadAction::Stop);
+        assert_eq!(harness.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Stopped]);
     });
 }
 
-/// SAFE-1: another host may start the workload once its start is said to have failed here.
-#[test]
+/// SAFE-1: another host may start the workload as soon as this host reports a failed start.
+#[harness]
 #[ignore = "needs root"]
-fn a_start_has_failed_when_nothing_is_left_of_it() {
+fn a_failed_start_is_reported_only_after_its_leftovers_are_stopped() {
     let bench = Bench::in_cgroup();
-    // Its processes are not those of the agent, as the processes of a container are not. So only its own stop program can end it.
-    let remote = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase \"$1\" in\nstart) echo x >> starts; touch runs; exit 1 ;;\n\
+    // Like a container, this workload has no processes that the agent could kill. Only its stop program can
+    // end it.
+    let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase \"$1\" in\nstart) echo x >> starts; touch runs; exit 1 ;;\n\
         stop) [ -e works ] || exit 5; rm -f runs ;;\nstatus) [ -e runs ] || exit 3 ;;\nesac\n";
-    let works = bench.dir.path().join("1/works");
+    let works_file = bench.dir.path().join("1/works");
     run_async(async {
-        let mut test = Test::of(&bench, remote).idle().await;
-        test.order(WorkloadAction::Start);
-        test.order(WorkloadAction::Restart { first_part: 0 });
-        let reports = test.all().await;
+        let mut harness = ExecutorHarness::with_script(&bench, script).after_initial_polls().await;
+        harness.order(WorkloadAction::Start);
+        harness.order(WorkloadAction::Restart { first_part: 0 });
+        let reports = harness.finish_all_tasks().await;
         assert_eq!(bench.read("1/starts"), "x", "the second one does not begin");
         assert!(
-            matches!(&reports[..], [WorkloadReport::StateObserved(WorkloadRunState::Unknown(why))] if why.contains("has not been stopped completely")),
+            matches!(&reports[..], [WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))] if reason.contains("has not been stopped completely")),
             "{reports:?}"
         );
-        // Nor does a later one, which fails together with the first.
-        test.order(WorkloadAction::Start);
-        assert_eq!(test.task(), None);
-        fs::write(&works, "").unwrap();
-        test.executor.poll_workloads();
-        assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::Kill)));
-        test.order(WorkloadAction::Restart { first_part: 0 });
-        let reports = test.all().await;
+        // A later start does not begin either. It fails together with the first.
+        harness.order(WorkloadAction::Start);
+        assert_eq!(harness.task(), None);
+        fs::write(&works_file, "").unwrap();
+        harness.executor.poll_workloads();
+        assert_eq!(harness.task(), Some(WorkloadTask::Order(WorkloadAction::Kill)));
+        harness.order(WorkloadAction::Restart { first_part: 0 });
+        let reports = harness.finish_all_tasks().await;
         assert!(
-            matches!(&reports[..], [WorkloadReport::StartFailed(why)] if why.contains("exit status 1")),
+            matches!(&reports[..], [WorkloadReport::StartFailed(reason)] if reason.contains("exit status 1")),
             "{reports:?}"
         );
-        // The engine has given the start up, and waits for the kill.
-        palisade_testing::remove_file(&works).unwrap();
-        test.order(WorkloadAction::Start);
-        test.all().await;
-        fs::write(&works, "").unwrap();
-        test.order(WorkloadAction::Kill);
-        assert_eq!(test.all().await, [WorkloadReport::Stopped]);
+        // After a kill order, the engine expects the result of the kill rather than that of the start.
+        palisade_testing::remove_file(&works_file).unwrap();
+        harness.order(WorkloadAction::Start);
+        harness.finish_all_tasks().await;
+        fs::write(&works_file, "").unwrap();
+        harness.order(WorkloadAction::Kill);
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Stopped]);
     });
 }
 
-/// The agent kills what it finds running after its start or a reload, while it reads the autostart settings.
-#[test]
+/// After startup or a reload, the agent may kill a running workload while it is still reading the autostart
+/// settings.
+#[harness]
 #[ignore = "needs root"]
-fn safe_9_an_autostart_setting_is_read_again_if_a_kill_has_interrupted_that() {
+fn safe_9_an_interrupted_autostart_read_is_repeated() {
     let bench = Bench::in_cgroup();
     run_async(async {
-        let mut test = Test::of(&bench, SERVICE);
-        assert_eq!(test.task(), Some(WorkloadTask::ReadAutostart));
-        test.order(WorkloadAction::Kill);
-        test.all().await;
-        assert!(test.executor.autostart.are_all_known(&test.executor.cluster));
-        // The setting that was read before a reload may be that of another unit.
-        test.executor.reload(test.executor.cluster.clone(), &WorkloadSet::EMPTY);
-        test.order(WorkloadAction::Kill);
-        test.step().await;
-        assert_eq!(test.task(), Some(WorkloadTask::ReadAutostart));
-        // `palisade push` reports the setting a few seconds after a reload, also if the agent was just looking at the workload.
-        test.all().await;
-        test.order(WorkloadAction::PollState);
-        test.executor.reload(test.executor.cluster.clone(), &WorkloadSet::EMPTY);
-        test.step().await;
-        assert_eq!(test.task(), Some(WorkloadTask::ReadAutostart));
+        let mut harness = ExecutorHarness::with_script(&bench, SERVICE);
+        assert_eq!(harness.task(), Some(WorkloadTask::ReadAutostart));
+        harness.order(WorkloadAction::Kill);
+        harness.finish_all_tasks().await;
+        assert!(harness.executor.autostart.are_all_known(&harness.executor.cluster));
+        // A setting that was read before a reload may belong to a different unit.
+        harness.executor.reload(harness.executor.cluster.clone(), &WorkloadSet::EMPTY);
+        harness.order(WorkloadAction::Kill);
+        harness.finish_one_task().await;
+        assert_eq!(harness.task(), Some(WorkloadTask::ReadAutostart));
+        // `palisade push` shows the setting a few seconds after a reload, so a running poll must not delay
+        // the read until the next round.
+        harness.finish_all_tasks().await;
+        harness.order(WorkloadAction::PollState);
+        harness.executor.reload(harness.executor.cluster.clone(), &WorkloadSet::EMPTY);
+        harness.finish_one_task().await;
+        assert_eq!(harness.task(), Some(WorkloadTask::ReadAutostart));
     });
 }
 
-/// SAFE-1: the look has not seen what the new configuration adds.
-#[test]
+/// SAFE-1: the old poll has not seen the parts that the new configuration adds.
+#[harness]
 #[ignore = "needs root"]
-fn a_look_at_the_parts_of_an_earlier_configuration_reports_nothing() {
+fn a_poll_of_the_parts_of_an_earlier_configuration_reports_nothing() {
     let bench = Bench::in_cgroup();
     let hangs =
         SERVICE.replace("status) ", "status) echo x > looking; while [ ! -e go ]; do sleep 0.01; done; ");
-    let go = bench.dir.path().join("1/go");
+    let go_file = bench.dir.path().join("1/go");
     run_async(async {
-        fs::create_dir(go.parent().unwrap()).unwrap();
-        fs::write(&go, "").unwrap();
-        let mut test = Test::of(&bench, &hangs).idle().await;
-        palisade_testing::remove_file(&go).unwrap();
+        fs::create_dir(go_file.parent().unwrap()).unwrap();
+        fs::write(&go_file, "").unwrap();
+        let mut harness = ExecutorHarness::with_script(&bench, &hangs).after_initial_polls().await;
+        palisade_testing::remove_file(&go_file).unwrap();
         palisade_testing::remove_file(bench.dir.path().join("1/looking")).unwrap();
-        test.executor.poll_workloads();
+        harness.executor.poll_workloads();
         bench.line_in("1/looking").await;
-        let (disk, db) = (command(&bench, "1", SERVICE), command(&bench, "db", "#!/bin/sh\nexit 0\n"));
-        test.executor
+        let disk = command_toml(&bench, "1", SERVICE);
+        let db = command_toml(&bench, "db", "#!/bin/sh\nexit 0\n");
+        harness.executor
             .reload(cluster(&[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")]), &WorkloadSet::EMPTY);
-        fs::write(&go, "").unwrap();
-        let what = "part 1 (command) has stopped".to_owned();
-        assert_eq!(test.all().await, [WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(what))]);
+        fs::write(&go_file, "").unwrap();
+        let description = "part 1 (command) has stopped".to_owned();
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(description))]);
     });
 }
 
-#[test]
+#[harness]
 #[ignore = "needs root"]
 fn each_part_is_reported_when_it_begins_to_start() {
     let bench = Bench::in_cgroup();
-    let [disk, db] = ["disk", "db"].map(|name| command(&bench, name, SERVICE));
+    let [disk, db] = ["disk", "db"].map(|name| command_toml(&bench, name, SERVICE));
     run_async(async {
-        let mut test = Test::new(&bench, &[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")]).idle().await;
-        test.order(WorkloadAction::Start);
-        assert_eq!(test.all().await, [WorkloadReport::Started]);
+        let mut harness = ExecutorHarness::new(&bench, &[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")]).after_initial_polls().await;
+        harness.order(WorkloadAction::Start);
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Started]);
         for part in ["part 1 (command)", "part 2 (command)"] {
-            let begun = test.begun.recv().await.unwrap();
+            let report = harness.progress_reports.recv().await.unwrap();
             assert!(
-                matches!(&begun, ExecutorReport::Workload(W, WorkloadReport::PartStarting(name)) if name == part),
-                "{begun:?}"
+                matches!(&report, ExecutorReport::Workload(WORKLOAD, WorkloadReport::PartStarting(name)) if name == part),
+                "{report:?}"
             );
         }
     });
 }
 
-#[test]
+#[harness]
 #[ignore = "needs root"]
-fn a_reload_keeps_what_is_under_way() {
+fn a_reload_does_not_interrupt_a_start() {
     let bench = Bench::in_cgroup();
     run_async(async {
-        let mut test = Test::of(&bench, SERVICE).idle().await;
-        test.order(WorkloadAction::Start);
-        let changed = format!("{}\nstop_timeout = \"40s\"", command(&bench, "1", SERVICE));
-        test.executor.reload(cluster(&[changed]), &WorkloadSet::EMPTY);
-        assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
-        let reports = test.all().await;
+        let mut harness = ExecutorHarness::with_script(&bench, SERVICE).after_initial_polls().await;
+        harness.order(WorkloadAction::Start);
+        let changed = format!("{}\nstop_timeout = \"40s\"", command_toml(&bench, "1", SERVICE));
+        harness.executor.reload(cluster(&[changed]), &WorkloadSet::EMPTY);
+        assert_eq!(harness.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
+        let reports = harness.finish_all_tasks().await;
         assert_eq!(reports[0], WorkloadReport::Started);
-        // A workload that is gone from the configuration is left as it is.
-        test.executor.reload(cluster(&[]), &WorkloadSet::EMPTY);
-        test.order(WorkloadAction::Stop);
-        assert_eq!(test.all().await, [WorkloadReport::StopFailed("no such workload".to_owned())]);
+        // A workload that is removed from the configuration is left running.
+        harness.executor.reload(cluster(&[]), &WorkloadSet::EMPTY);
+        harness.order(WorkloadAction::Stop);
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StopFailed("no such workload".to_owned())]);
         assert!(alive(&bench.read("1/pid")));
     });
 }
 
-#[test]
+#[harness]
 #[ignore = "needs root"]
 fn safe_3_all_workloads_are_killed_at_the_same_time() {
     const COUNT: u8 = 20;
     let bench = Bench::in_cgroup();
-    let workloads: Vec<_> = (1..=COUNT).map(|id| command(&bench, &id.to_string(), STUBBORN)).collect();
+    let workloads: Vec<_> = (1..=COUNT).map(|id| command_toml(&bench, &id.to_string(), STUBBORN)).collect();
     run_async(async {
-        let mut test = Test::new(&bench, &workloads).idle().await;
-        for (act, report) in [
+        let mut harness = ExecutorHarness::new(&bench, &workloads).after_initial_polls().await;
+        for (action, report) in [
             (WorkloadAction::Start, WorkloadReport::Started),
             (WorkloadAction::Kill, WorkloadReport::Stopped),
         ] {
             for id in 1..=COUNT {
-                assert!(test.executor.handle_order(WorkloadId(id), act).is_none());
+                assert!(harness.executor.handle_order(WorkloadId(id), action).is_none());
             }
-            let reports = test.all().await;
+            let reports = harness.finish_all_tasks().await;
             assert!(
-                reports.len() == usize::from(COUNT) && reports.iter().all(|one| *one == report),
+                reports.len() == usize::from(COUNT) && reports.iter().all(|actual| *actual == report),
                 "{reports:?}"
             );
         }
@@ -367,73 +373,73 @@ fn safe_3_all_workloads_are_killed_at_the_same_time() {
     }
 }
 
-/// The line of a workload with these parts.
-fn with_parts(parts: &[&str]) -> Arc<Cluster> {
+/// Builds a cluster with one workload that has these parts.
+fn cluster_with_parts(parts: &[&str]) -> Arc<Cluster> {
     cluster(&[format!("parts = [ {{ {} }} ]", parts.join(" }, { "))])
 }
 
-#[test]
+#[harness]
 #[ignore = "needs root"]
-fn a_reload_adds_and_removes_parts_while_the_first_one_goes_on() {
+fn a_reload_adds_and_removes_parts_while_the_first_part_keeps_running() {
     let bench = Bench::in_cgroup();
-    let [db, web] = ["db", "web"].map(|name| command(&bench, name, SERVICE));
-    let broken = command(&bench, "broken", "#!/bin/sh\n[ $1 = stop ] || exit 3\n");
-    let running = [W].into_iter().collect();
+    let [db, web] = ["db", "web"].map(|name| command_toml(&bench, name, SERVICE));
+    let broken = command_toml(&bench, "broken", "#!/bin/sh\n[ $1 = stop ] || exit 3\n");
+    let running = [WORKLOAD].into_iter().collect();
     run_async(async {
-        let mut test = Test::new(&bench, std::slice::from_ref(&db)).idle().await;
-        test.order(WorkloadAction::Start);
-        test.all().await;
+        let mut harness = ExecutorHarness::new(&bench, std::slice::from_ref(&db)).after_initial_polls().await;
+        harness.order(WorkloadAction::Start);
+        harness.finish_all_tasks().await;
         let pid = bench.read("db/pid");
 
-        test.executor.reload(with_parts(&[&db, &web, &broken]), &running);
-        assert_eq!(test.all().await, [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]);
-        test.order(WorkloadAction::Restart { first_part: 1 });
+        harness.executor.reload(cluster_with_parts(&[&db, &web, &broken]), &running);
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]);
+        harness.order(WorkloadAction::Restart { first_part: 1 });
         assert!(
-            matches!(&test.all().await[..], [WorkloadReport::AddedPartsFailed(why)] if why.starts_with("part 3"))
+            matches!(&harness.finish_all_tasks().await[..], [WorkloadReport::AddedPartsFailed(reason)] if reason.starts_with("part 3"))
         );
         assert!(bench.dir.path().join("web/oom").exists() && !bench.dir.path().join("web/pid").exists());
-        test.executor.poll_workloads();
-        assert_eq!(test.all().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
+        harness.executor.poll_workloads();
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
 
-        test.executor.reload(with_parts(&[&db, &web]), &running);
-        assert_eq!(test.all().await, [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]);
-        test.order(WorkloadAction::Restart { first_part: 1 });
-        assert_eq!(test.all().await, [WorkloadReport::Started]);
+        harness.executor.reload(cluster_with_parts(&[&db, &web]), &running);
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]);
+        harness.order(WorkloadAction::Restart { first_part: 1 });
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Started]);
         let web_pid = bench.read("web/pid");
         assert!(alive(&web_pid));
 
-        test.executor.reload(with_parts(&[&db]), &running);
-        assert_eq!(test.all().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
+        harness.executor.reload(cluster_with_parts(&[&db]), &running);
+        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
         assert!(!alive(&web_pid) && alive(&pid) && bench.read("db/pid") == pid);
     });
 }
 
-#[test]
+#[harness]
 #[ignore = "needs root"]
-fn safe_1_a_kill_ends_a_removed_part_that_still_stops() {
+fn safe_1_a_kill_ends_a_removed_part_that_is_still_stopping() {
     let bench = Bench::in_cgroup();
     let slow = SERVICE.replace("stop) ", "stop) [ -e stopping ] || { echo x > stopping; sleep 1000; }; ");
-    let [db, web] = [("db", SERVICE), ("web", &slow)].map(|(name, script)| command(&bench, name, script));
+    let [db, web] = [("db", SERVICE), ("web", &slow)].map(|(name, script)| command_toml(&bench, name, script));
     run_async(async {
-        let mut test = Test::new(&bench, &[format!("parts = [ {{ {db} }}, {{ {web} }} ]")]).idle().await;
-        test.order(WorkloadAction::Start);
-        test.all().await;
+        let mut harness = ExecutorHarness::new(&bench, &[format!("parts = [ {{ {db} }}, {{ {web} }} ]")]).after_initial_polls().await;
+        harness.order(WorkloadAction::Start);
+        harness.finish_all_tasks().await;
         let pids = ["db/pid", "web/pid"].map(|file| bench.read(file));
-        test.executor.reload(with_parts(&[&db]), &[W].into_iter().collect());
+        harness.executor.reload(cluster_with_parts(&[&db]), &[WORKLOAD].into_iter().collect());
         bench.line_in("web/stopping").await;
-        test.order(WorkloadAction::Kill);
-        assert_eq!(test.all().await[0], WorkloadReport::Stopped);
+        harness.order(WorkloadAction::Kill);
+        assert_eq!(harness.finish_all_tasks().await[0], WorkloadReport::Stopped);
         assert!(!pids.iter().any(|pid| alive(pid)));
     });
 }
 
-/// A fake guest that is migrated away as soon as it has started. The value says whether it can start.
-struct Restless(Arc<Mutex<bool>>);
+/// A fake guest that migrates away as soon as it has started. The flag says whether it can start.
+struct MigratingGuest(Arc<Mutex<bool>>);
 
 #[async_trait::async_trait]
-impl PartBackend for Restless {
+impl PartBackend for MigratingGuest {
     async fn start(&self) -> Result<(), StartError> {
-        self.0.lock().unwrap().then_some(()).ok_or_else(|| StartError::NotBegun("no disk".to_owned()))
+        if *self.0.lock().unwrap() { Ok(()) } else { Err(StartError::NotBegun("no disk".to_owned())) }
     }
     async fn start_and_confirm(&self) -> Result<bool, StartError> {
         self.start().await.map(|()| true)
@@ -450,27 +456,29 @@ impl PartBackend for Restless {
     async fn autostart(&self) -> Autostart {
         Autostart::Off
     }
-    fn condition(&self) -> Option<GuestCondition> {
+    fn guest_condition(&self) -> Option<GuestCondition> {
         Some(GuestCondition::MigratedAway)
     }
 }
 
-#[test]
+#[harness]
 #[ignore = "needs root"]
-fn safe_1_each_migration_is_reported_and_only_once() {
+fn safe_1_each_migration_is_reported_exactly_once() {
     let bench = Bench::in_session();
     run_async(async {
-        let mut test = Test::of(&bench, SERVICE).idle().await;
+        let mut harness = ExecutorHarness::with_script(&bench, SERVICE).after_initial_polls().await;
         let can_start = Arc::new(Mutex::new(false));
-        let entry = test.executor.entries.get_mut(&W).unwrap();
+        let entry = harness.executor.entries.get_mut(&WORKLOAD).unwrap();
         entry.parts = Arc::new(
             WorkloadParts::new(&entry.spec, &bench.host())
-                .with_first_driver(Restless(can_start.clone()).into()),
+                .with_first_driver(MigratingGuest(can_start.clone()).into()),
         );
         let mut migrations = async |orders: &[WorkloadAction]| {
-            orders.iter().for_each(|order| test.order(*order));
+            for order in orders {
+                harness.order(*order);
+            }
             let migrated = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway));
-            test.all().await.iter().filter(|report| **report == migrated).count()
+            harness.finish_all_tasks().await.iter().filter(|report| **report == migrated).count()
         };
         assert_eq!(migrations(&[WorkloadAction::PollState]).await, 1);
         assert_eq!(

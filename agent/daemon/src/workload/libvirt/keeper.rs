@@ -1,5 +1,9 @@
-//! The connection to `palisade keep-guests`. That program reads and writes the shared storage for guests, so it may hang without harm to the
-//! agent. It runs for as long as this host may run a guest, and ends with the agent.
+//! Starts the *keeper* process (`palisade keep-guests`) and exchanges messages with it.
+//!
+//! The keeper reads and writes the state of *guests* (virtual machines) on shared storage. It is a separate
+//! process so that hung storage cannot block the agent. It runs as long as this host is allowed to run any
+//! guest, is restarted if it fails, and exits with the agent. Each message is one line of JSON on a Unix
+//! socket.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,208 +30,223 @@ use crate::workload::process;
 use crate::workload::replication::cli_program;
 
 const UNIT: &str = "palisade-guests.service";
-const START: Duration = Duration::from_secs(20);
-/// SAFE-12: the longest line of the program. A definition has at most 1 MiB.
-const LINE_MAX: u64 = 2 << 20;
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// SAFE-12: the longest line that is accepted from the keeper, which bounds the agent's memory. A guest's
+/// definition has at most 1 MiB.
+const LINE_BYTES_MAX: u64 = 2 << 20;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-type Answer = Result<Option<GuestStartMethod>, String>;
+/// The result of a step. Only `PrepareStart` returns a start method.
+type StepOutcome = Result<Option<GuestStartMethod>, String>;
 
-/// A step that waits for the program.
-pub(super) struct Question {
+/// A request for the keeper to perform one step for a guest.
+pub(super) struct StepRequest {
     pub(super) domain: String,
     pub(super) step: GuestStep,
-    within: Duration,
-    pub(super) reply: oneshot::Sender<Answer>,
+    timeout: Duration,
+    pub(super) reply: oneshot::Sender<StepOutcome>,
 }
 
-/// The name of this host, its guests, and the keys for their states.
-type Configured = (String, Vec<GuestSpec>, GuestStateKeys);
+/// The configuration that is sent to the keeper.
+#[derive(Clone, Default)]
+struct KeeperConfig {
+    host_name: String,
+    guests: Vec<GuestSpec>,
+    /// The keys that protect the saved states of the guests.
+    keys: GuestStateKeys,
+}
 
 pub(in crate::workload) struct GuestKeeperClient {
-    configured: watch::Sender<Configured>,
-    questions: mpsc::Sender<Question>,
+    config: watch::Sender<KeeperConfig>,
+    requests: mpsc::Sender<StepRequest>,
     /// The `replication_address` of each host that has one.
     pub(super) replication_addresses: Mutex<BTreeMap<String, IpAddr>>,
-    /// Until the program is first needed.
-    pub(super) request_receiver: Mutex<Option<mpsc::Receiver<Question>>>,
+    /// The receiving end of `requests`. It stays here until the keeper is first started.
+    pub(super) request_receiver: Mutex<Option<mpsc::Receiver<StepRequest>>>,
 }
 
 impl Default for GuestKeeperClient {
     fn default() -> Self {
-        let (questions, unanswered) = mpsc::channel(MAX_WORKLOADS);
+        let (requests, request_receiver) = mpsc::channel(MAX_WORKLOADS);
         Self {
-            configured: watch::Sender::default(),
-            questions,
+            config: watch::Sender::default(),
+            requests,
             replication_addresses: Mutex::default(),
-            request_receiver: Mutex::new(Some(unanswered)),
+            request_receiver: Mutex::new(Some(request_receiver)),
         }
     }
 }
 
 impl GuestKeeperClient {
-    /// Tells the program the guests of this host, and returns them. Its other messages than answers go to `news`.
+    /// Sends this host's guests to the keeper, starting it if necessary, and returns them. Messages from the
+    /// keeper that do not answer a request go to `notifications`.
     pub(in crate::workload) fn configure(
         &self,
         cluster: &Cluster,
         me: HostId,
         host: &Arc<SharedDriverState>,
-        news: &mpsc::Sender<GuestKeeperMessage>,
+        notifications: &mpsc::Sender<GuestKeeperMessage>,
     ) -> Vec<GuestSpec> {
         let guests = guests_of(cluster, me);
         let addresses =
             cluster.hosts.iter().filter_map(|host| Some((host.name.clone(), host.replication_address?)));
         *lock(&self.replication_addresses) = addresses.collect();
-        let keys = match guests.is_empty() {
-            true => GuestStateKeys::default(),
-            false => {
-                GuestStateKeys::derive(cluster, |secret| load_key(secret).map_err(|error| error.to_string()))
-                    .unwrap_or_else(|why| {
-                        tracing::error!("the states of guests are sealed with the previous keys: {why}");
-                        self.configured.borrow().2.clone()
-                    })
-            }
-        };
-        self.configured.send_replace((
-            cluster.host(me).map(|host| host.name.clone()).unwrap_or_default(),
-            guests.clone(),
-            keys,
-        ));
-        let mut unanswered = lock(&self.request_receiver);
-        if let Some(questions) = unanswered.take_if(|_| !guests.is_empty()) {
-            tokio::spawn(keep_running(host.clone(), self.configured.subscribe(), questions, news.clone()));
+        let keys = if guests.is_empty() { GuestStateKeys::default() } else { self.derive_keys(cluster) };
+        let host_name = cluster.host(me).map(|host| host.name.clone()).unwrap_or_default();
+        self.config.send_replace(KeeperConfig { host_name, guests: guests.clone(), keys });
+        let mut request_receiver = lock(&self.request_receiver);
+        if !guests.is_empty()
+            && let Some(requests) = request_receiver.take()
+        {
+            tokio::spawn(keep_running(host.clone(), self.config.subscribe(), requests, notifications.clone()));
         }
         guests
     }
 
-    pub(super) async fn run_step(&self, domain: &str, step: GuestStep, within: Duration) -> Answer {
-        // A person may have migrated the guest to a host that is not one of its `hosts`. That host keeps no state of it.
+    /// Derives the keys for the guests' states. Keeps the previous keys if a secret cannot be loaded.
+    fn derive_keys(&self, cluster: &Cluster) -> GuestStateKeys {
+        match GuestStateKeys::derive(cluster, |secret| load_key(secret).map_err(|error| error.to_string())) {
+            Ok(keys) => keys,
+            Err(reason) => {
+                tracing::error!("the states of guests are sealed with the previous keys: {reason}");
+                self.config.borrow().keys.clone()
+            }
+        }
+    }
+
+    /// Asks the keeper to perform a step for a guest, and waits up to `timeout` for the result.
+    pub(super) async fn run_step(&self, domain: &str, step: GuestStep, timeout: Duration) -> StepOutcome {
+        // An administrator may have migrated the guest to a host that is not among its `hosts`. Such a host
+        // keeps no state for it.
         if step != GuestStep::PrepareStart
-            && self.configured.borrow().1.iter().all(|guest| guest.domain != domain)
+            && self.config.borrow().guests.iter().all(|guest| guest.domain != domain)
         {
             return Ok(None);
         }
-        let (answer, answered) = oneshot::channel();
-        let asked = async {
-            self.questions
-                .send(Question { domain: domain.to_owned(), step, within, reply: answer })
+        let (reply, reply_receiver) = oneshot::channel();
+        let round_trip = async {
+            self.requests
+                .send(StepRequest { domain: domain.to_owned(), step, timeout, reply })
                 .await
                 .ok()?;
-            answered.await.ok()
+            reply_receiver.await.ok()
         };
-        match tokio::time::timeout(within, asked).await {
-            Ok(Some(answer)) => answer,
+        match tokio::time::timeout(timeout, round_trip).await {
+            Ok(Some(outcome)) => outcome,
             Ok(None) => {
                 Err("`palisade keep-guests` has ended. `journalctl -u palisade-guests` may show why"
                     .to_owned())
             }
             Err(_) => Err(format!(
                 "the saved state of {domain} was not read or written within {} ms. Check its storage, and libvirt",
-                within.as_millis()
+                timeout.as_millis()
             )),
         }
     }
 }
 
+/// Runs the keeper whenever this host has guests, and restarts it after a failure.
 async fn keep_running(
     host: Arc<SharedDriverState>,
-    mut configured: watch::Receiver<Configured>,
-    mut questions: mpsc::Receiver<Question>,
-    news: mpsc::Sender<GuestKeeperMessage>,
+    mut config: watch::Receiver<KeeperConfig>,
+    mut requests: mpsc::Receiver<StepRequest>,
+    notifications: mpsc::Sender<GuestKeeperMessage>,
 ) {
-    while configured.wait_for(|(_, guests, _)| !guests.is_empty()).await.is_ok() {
-        let Err(why) = converse(&host, &mut configured, &mut questions, &news).await else { continue };
-        tracing::warn!("`palisade keep-guests` starts again: {why}");
-        let guests = configured.borrow().1.clone();
+    while config.wait_for(|config| !config.guests.is_empty()).await.is_ok() {
+        let Err(reason) = run_keeper(&host, &mut config, &mut requests, &notifications).await else { continue };
+        tracing::warn!("`palisade keep-guests` starts again: {reason}");
+        let guests = config.borrow().guests.clone();
         for GuestSpec { domain, .. } in guests {
-            let why = Some(format!("`palisade keep-guests` does not run: {why}"));
-            drop(
-                news.send(GuestKeeperMessage::NewReading(
-                    domain,
-                    Box::new(GuestReading {
-                        start_obstacle: why.clone(),
-                        not_saved_reason: why,
-                        ..GuestReading::default()
-                    }),
-                ))
-                .await,
-            );
+            let problem = Some(format!("`palisade keep-guests` does not run: {reason}"));
+            let reading = GuestReading { start_obstacle: problem.clone(), not_saved_reason: problem, ..GuestReading::default() };
+            drop(notifications.send(GuestKeeperMessage::NewReading(domain, Box::new(reading))).await);
         }
         tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 
-/// Under systemd, the program gets a unit of its own, because the agent's unit cannot open the volume of DRBD with a guest's state.
-async fn start(host: &SharedDriverState) -> Result<(UnixStream, Option<Child>), String> {
-    let pair = || {
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        ours.set_nonblocking(true)?;
-        Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
+/// Starts the keeper. Under systemd it gets its own unit, because the agent's sandbox cannot open a DRBD
+/// volume that holds a guest's state.
+async fn start_keeper(host: &SharedDriverState) -> Result<(UnixStream, Option<Child>), String> {
+    let socket_pair = || {
+        let (agent_end, keeper_end) = std::os::unix::net::UnixStream::socket_pair()?;
+        agent_end.set_nonblocking(true)?;
+        Ok((UnixStream::from_std(agent_end)?, OwnedFd::from(keeper_end)))
     };
-    let (ours, theirs) = pair().map_err(|error: std::io::Error| error.to_string())?;
+    let (agent_end, keeper_end) = socket_pair().map_err(|error: std::io::Error| error.to_string())?;
     let argv = [cli_program(), "keep-guests".to_owned()];
     if !matches!(host.process_tracking, ProcessTracking::SystemdUnits) {
         let child =
-            process::spawn_companion(&argv[0], &argv[1], theirs).map_err(|error| error.to_string())?;
-        return Ok((ours, Some(child)));
+            process::spawn_companion(&argv[0], &argv[1], keeper_end).map_err(|error| error.to_string())?;
+        return Ok((agent_end, Some(child)));
     }
     let work = async {
         let systemd = host.systemd().await?;
-        match systemd.run_companion_program(UNIT, &argv, theirs.as_fd()).await {
-            // A process that hangs on a storage keeps the name.
+        match systemd.run_companion_program(UNIT, &argv, keeper_end.as_fd()).await {
+            // An earlier keeper that hangs on storage still occupies the unit name.
             Err(error) if error.is_unit_exists_error() => {
-                systemd.run_companion_program(&format!("second-{UNIT}"), &argv, theirs.as_fd()).await
+                systemd.run_companion_program(&format!("second-{UNIT}"), &argv, keeper_end.as_fd()).await
             }
             other => other,
         }
     };
-    check_job_result("start", UNIT, &host.run_on_bus(START, work).await?).map(|()| (ours, None))
+    check_job_result("start", UNIT, &host.run_on_bus(START_TIMEOUT, work).await?).map(|()| (agent_end, None))
 }
 
-/// Runs the program until it fails, or until this host has no guests.
-async fn converse(
+/// Starts the keeper and serves its connection until it fails, or until this host has no guests left.
+async fn run_keeper(
     host: &SharedDriverState,
-    configured: &mut watch::Receiver<Configured>,
-    questions: &mut mpsc::Receiver<Question>,
-    news: &mpsc::Sender<GuestKeeperMessage>,
+    config: &mut watch::Receiver<KeeperConfig>,
+    requests: &mut mpsc::Receiver<StepRequest>,
+    notifications: &mpsc::Sender<GuestKeeperMessage>,
 ) -> Result<(), String> {
-    let (mut stream, _child) = start(host).await?;
+    let (mut stream, _child) = start_keeper(host).await?;
     let (output, mut input) = stream.split();
-    let (mut output, mut line) = (BufReader::new(output).take(LINE_MAX), Vec::new());
-    let (mut waiting, mut number) = (BTreeMap::<u64, oneshot::Sender<Answer>>::new(), 0);
-    configured.mark_changed();
+    let mut output = BufReader::new(output).take(LINE_BYTES_MAX);
+    let mut line = Vec::new();
+    let mut pending_replies = BTreeMap::<u64, oneshot::Sender<StepOutcome>>::new();
+    let mut request_number = 0;
+    config.mark_changed();
     loop {
-        let message = tokio::select! {
+        let command = tokio::select! {
             biased;
-            changed = configured.changed() => {
-                let (host, guests, keys) = configured.borrow_and_update().clone();
+            changed = config.changed() => {
+                let KeeperConfig { host_name, guests, keys } = config.borrow_and_update().clone();
                 if changed.is_err() || guests.is_empty() {
                     return Ok(());
                 }
-                GuestKeeperCommand::Configure { host, guests, keys }
+                GuestKeeperCommand::Configure { host: host_name, guests, keys }
             }
             read = output.read_until(b'\n', &mut line) => {
                 if read.is_err() || line.last() != Some(&b'\n') {
                     return Err("it has ended".to_owned());
                 }
-                match serde_json::from_slice(&std::mem::take(&mut line)).map_err(|error| error.to_string())? {
-                    GuestKeeperMessage::StepResult(number, result) => drop(waiting.remove(&number).map(|answer| answer.send(result))),
-                    other @ (GuestKeeperMessage::NewReading(..) | GuestKeeperMessage::StateChanged(_) | GuestKeeperMessage::MemoryForGuests(_)) => drop(news.send(other).await),
+                let message = serde_json::from_slice(&std::mem::take(&mut line));
+                match message.map_err(|error| error.to_string())? {
+                    GuestKeeperMessage::StepResult(number, outcome) => {
+                        if let Some(reply) = pending_replies.remove(&number) {
+                            // The caller may have timed out.
+                            drop(reply.send(outcome));
+                        }
+                    }
+                    notification @ (GuestKeeperMessage::NewReading(..)
+                    | GuestKeeperMessage::StateChanged(_)
+                    | GuestKeeperMessage::MemoryForGuests(_)) => drop(notifications.send(notification).await),
                 }
-                output.set_limit(LINE_MAX);
+                output.set_limit(LINE_BYTES_MAX);
                 continue;
             }
-            Some(Question { domain, step, within, reply: answer }) = questions.recv() => {
-                waiting.retain(|_, answer| !answer.is_closed());
-                if answer.is_closed() {
+            Some(StepRequest { domain, step, timeout, reply }) = requests.recv() => {
+                pending_replies.retain(|_, reply| !reply.is_closed());
+                if reply.is_closed() {
                     continue;
                 }
-                number += 1;
-                waiting.insert(number, answer);
-                GuestKeeperCommand::RunStep { request_number: number, domain, step, timeout_ms: duration_ms(within) }
+                request_number += 1;
+                pending_replies.insert(request_number, reply);
+                GuestKeeperCommand::RunStep { request_number, domain, step, timeout_ms: duration_ms(timeout) }
             }
         };
-        let mut text = serde_json::to_vec(&message).map_err(|error| error.to_string())?;
+        let mut text = serde_json::to_vec(&command).map_err(|error| error.to_string())?;
         text.push(b'\n');
         input.write_all(&text).await.map_err(|error| error.to_string())?;
     }

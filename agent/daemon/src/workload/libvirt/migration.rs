@@ -1,4 +1,8 @@
-//! A live migration. libvirt's daemon does it, and goes on with it whatever becomes of `virsh`.
+//! Live-migrates a guest (a virtual machine) to another host.
+//!
+//! libvirt's daemon performs the migration, and continues with it even if `virsh` dies. This module monitors
+//! the progress, aborts a migration that has stalled, and after a failure determines whether the destination
+//! may be running the guest.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -12,60 +16,62 @@ use super::super::driver::{MigrateError, ProgressCallback};
 use super::DomainDriver;
 use super::{GUEST_STATE_SAVE_TIMEOUT, STATUS_TIMEOUT};
 
-/// How often the progress is read.
+/// The shortest interval at which the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A small guest has left before the first reading.
-const FIRST_READING: Duration = Duration::from_secs(3);
-/// On a busy host, it is read only after so many times the length of the last reading. The agent's `virsh` takes the processor away from
-/// libvirt, also while the guest is paused.
-const IDLE_PER_READING: u32 = 20;
-/// How often a libvirt is asked that has not answered.
+/// The delay before the first poll. A small guest has finished migrating by then.
+const FIRST_POLL_DELAY: Duration = Duration::from_secs(3);
+/// The delay between polls, as a multiple of the duration of the last poll. On a busy host, `virsh` takes CPU
+/// time from libvirt, which prolongs the guest's final pause.
+const POLL_BACKOFF_FACTOR: u32 = 20;
+/// The delay between attempts to reach a libvirt that does not answer.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A backup job that has not ended by itself after this time is aborted.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// `virsh migrate` is limited by its progress alone.
-const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Effectively no time-out, because a migration may take any time as long as it makes progress.
+const MIGRATE_COMMAND_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
 
 impl DomainDriver {
     pub(super) async fn migrate_to(
         &self,
-        to: &str,
+        destination: &str,
         progress: ProgressCallback<'_>,
     ) -> Result<(), MigrateError> {
         if self.poll_state().await.map_err(MigrateError::NotBegun)? != DomainState::Active {
             return Err(MigrateError::NotBegun(format!("{} is paused, or does not run", self.name())));
         }
-        self.end_backup().await;
-        // Without its newest state, the other host could not keep the guest's definition.
-        let released = self
+        self.wait_for_backup_job().await;
+        // The destination needs the guest's latest state in order to take over its definition.
+        let prepared = self
             .host
             .guest_keeper
             .run_step(self.domain(), GuestStep::PrepareMigration, GUEST_STATE_SAVE_TIMEOUT)
             .await;
-        let place = format!("qemu+ssh://{to}/system");
-        let failure = match released {
-            Err(why) => MigrateError::NotBegun(why),
-            Ok(_) => match self.send(to, &place, progress).await {
+        let destination_uri = format!("qemu+ssh://{destination}/system");
+        let failure = match prepared {
+            Err(reason) => MigrateError::NotBegun(reason),
+            Ok(_) => match self.run_migration(destination, &destination_uri, progress).await {
                 Ok(()) => return Ok(()),
-                Err(why) if self.is_only_here(&place).await => MigrateError::StillRunsOnSource(why),
-                Err(why) => return Err(MigrateError::MayRunOnTarget(why)),
+                Err(reason) if self.runs_only_on_source(&destination_uri).await => MigrateError::StillRunsOnSource(reason),
+                Err(reason) => return Err(MigrateError::MayRunOnTarget(reason)),
             },
         };
         self.save_guest_state().await;
         Err(failure)
     }
 
-    /// libvirt migrates no guest during a backup job. A job of Palisade sees that its workload leaves, and ends by itself.
-    async fn end_backup(&self) {
-        let begun = Instant::now();
-        let is_job = |job: String| job.contains("<domainbackup");
-        // The status of a guest has its job (`qemuDomainObjPrivateXMLFormatBackups` in libvirt's source).
+    /// Waits for a running backup job, because libvirt refuses to migrate during one. Palisade's own backup
+    /// jobs notice that the workload is moving, and end by themselves.
+    async fn wait_for_backup_job(&self) {
+        let started_at = Instant::now();
+        let has_backup_job = |job: String| job.contains("<domainbackup");
+        // The status file lists any backup job (`qemuDomainObjPrivateXMLFormatBackups` in libvirt's source),
+        // which saves running `virsh` in the usual case.
         let status = std::fs::read_to_string(format!("{STATUS_FOLDER}/{}.xml", self.name()));
-        if self.virsh.uri == SYSTEM_URI && !status.map_or(true, is_job) {
+        if self.virsh.uri == SYSTEM_URI && !status.map_or(true, has_backup_job) {
             return;
         }
-        while self.virsh.run_on_domain("backup-dumpxml", &[], STATUS_TIMEOUT).await.is_ok_and(is_job) {
-            if begun.elapsed() > BACKUP_TIMEOUT {
+        while self.virsh.run_on_domain("backup-dumpxml", &[], STATUS_TIMEOUT).await.is_ok_and(has_backup_job) {
+            if started_at.elapsed() > BACKUP_TIMEOUT {
                 // If this fails, so does the migration, with libvirt's reason.
                 let _ = self.virsh.run_on_domain("domjobabort", &[], STATUS_TIMEOUT).await;
                 return;
@@ -74,71 +80,77 @@ impl DomainDriver {
         }
     }
 
-    /// The migration goes on for as long as the rest of the guest's memory shrinks.
-    async fn send(&self, to: &str, place: &str, progress: ProgressCallback<'_>) -> Result<(), String> {
-        let limit = Duration::from_millis(self.settings.migrate_timeout.0);
-        let mut words = vec!["--live", "--p2p", "--auto-converge", "--desturi", place];
-        words.extend(self.settings.xml.is_none().then_some("--persistent"));
-        let address = lock(&self.host.guest_keeper.replication_addresses).get(to).copied();
+    /// Runs the migration, and aborts it once the amount of memory left to send stops shrinking.
+    async fn run_migration(&self, destination: &str, destination_uri: &str, progress: ProgressCallback<'_>) -> Result<(), String> {
+        let stall_timeout = Duration::from_millis(self.settings.migrate_timeout.0);
+        let mut arguments = vec!["--live", "--p2p", "--auto-converge", "--desturi", destination_uri];
+        if self.settings.xml.is_none() {
+            arguments.push("--persistent");
+        }
+        let address = lock(&self.host.guest_keeper.replication_addresses).get(destination).copied();
         // libvirt adds a free port.
-        let route =
+        let migration_uri =
             address.map(|ip| if ip.is_ipv6() { format!("tcp://[{ip}]") } else { format!("tcp://{ip}") });
-        words.extend(route.iter().flat_map(|route| ["--migrateuri", route]));
-        let stalls = async {
-            let (mut least, mut since, mut pause) = (u64::MAX, Instant::now(), FIRST_READING);
-            while since.elapsed() < limit {
-                sleep(pause.min(limit / 4).max(POLL_INTERVAL)).await;
-                let asked = Instant::now();
-                let job = self
-                    .virsh
-                    .run_on_domain("domjobinfo", &["--rawstats"], STATUS_TIMEOUT)
-                    .await
-                    .unwrap_or_default();
-                pause = asked.elapsed() * IDLE_PER_READING;
-                let field = |name: &str| {
-                    job.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
-                };
-                let Some((total, remaining)) = field("data_total:").zip(field("data_remaining:")) else {
-                    continue;
-                };
-                progress(total, remaining);
-                if total > 0 && remaining < least {
-                    (least, since) = (remaining, Instant::now());
-                }
-            }
-        };
-        let mut sending = pin!(self.virsh.run_on_domain("migrate", &words, UNLIMITED));
-        let why = tokio::select! {
-            sent = &mut sending => match sent {
+        if let Some(uri) = &migration_uri {
+            arguments.extend(["--migrateuri", uri]);
+        }
+        let mut migration = pin!(self.virsh.run_on_domain("migrate", &arguments, MIGRATE_COMMAND_TIMEOUT));
+        let reason = tokio::select! {
+            result = &mut migration => match result {
                 Ok(_) => return Ok(()),
-                Err(why) => why,
+                Err(reason) => reason,
             },
-            () = stalls => format!(
+            () = self.wait_until_stalled(stall_timeout, progress) => format!(
                 "the migration has made no progress for {}. The guest may change its memory faster than the network sends it. Try again at a quieter time, or raise `migrate_timeout`",
                 self.settings.migrate_timeout
             ),
         };
-        // A libvirt that restarts is waited for, because a doubt costs the guest.
-        let begun = Instant::now();
-        while self.query_state().await.is_err() && begun.elapsed() < limit {
+        // Wait for libvirt in case it is restarting. Without its answer the outcome is uncertain, and the
+        // guest would have to be killed.
+        let started_at = Instant::now();
+        while self.query_state().await.is_err() && started_at.elapsed() < stall_timeout {
             sleep(RETRY_DELAY).await;
         }
-        // This fails, too, if the migration has ended by itself.
+        // An error is expected if the migration has already ended.
         let _ = self.virsh.run_on_domain("domjobabort", &[], STATUS_TIMEOUT).await;
-        Err(why)
+        Err(reason)
     }
 
-    /// SAFE-1: whether a migration that has failed has left the guest on this host alone. If the last answer of the other host is lost,
-    /// libvirt resumes the guest here, although the guest may run there (`qemuMigrationSrcPerformPeer2Peer3` in libvirt's source).
-    async fn is_only_here(&self, place: &str) -> bool {
+    /// Reports the progress of the migration. Returns once the remaining memory has not reached a new minimum
+    /// for `stall_timeout`.
+    async fn wait_until_stalled(&self, stall_timeout: Duration, progress: ProgressCallback<'_>) {
+        let mut least_remaining = u64::MAX;
+        let mut last_progress = Instant::now();
+        let mut delay = FIRST_POLL_DELAY;
+        while last_progress.elapsed() < stall_timeout {
+            sleep(delay.min(stall_timeout / 4).max(POLL_INTERVAL)).await;
+            let poll_started_at = Instant::now();
+            let job = self.virsh.run_on_domain("domjobinfo", &["--rawstats"], STATUS_TIMEOUT).await.unwrap_or_default();
+            delay = poll_started_at.elapsed() * POLL_BACKOFF_FACTOR;
+            let field = |name: &str| job.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+            let Some(total) = field("data_total:") else { continue };
+            let Some(remaining) = field("data_remaining:") else { continue };
+            progress(total, remaining);
+            if total > 0 && remaining < least_remaining {
+                least_remaining = remaining;
+                last_progress = Instant::now();
+            }
+        }
+    }
+
+    /// SAFE-1: whether a failed migration has left the guest running on this host only. If the destination's
+    /// final reply is lost, libvirt resumes the guest here although it may also run there
+    /// (`qemuMigrationSrcPerformPeer2Peer3` in libvirt's source).
+    async fn runs_only_on_source(&self, destination_uri: &str) -> bool {
         let state = self.virsh.run_on_domain("domstate", &["--reason"], STATUS_TIMEOUT).await;
         if state.is_ok_and(|state| was_never_handed_over(&state)) {
             return true;
         }
-        // Two guests must not write while the other host is asked.
+        // Pause the guest while the destination is asked, so that two instances cannot write to the same
+        // disk.
         let _ = self.virsh.run_on_domain("suspend", &[], STATUS_TIMEOUT).await;
-        let ask = ["/usr/bin/virsh", "-q", "-c", place, "list", "--name"].map(str::to_owned);
-        match self.unsandboxed_helper.run(&ask, &[], STATUS_TIMEOUT).await {
+        let list_command = ["/usr/bin/virsh", "-q", "-c", destination_uri, "list", "--name"].map(str::to_owned);
+        match self.unsandboxed_helper.run(&list_command, &[], STATUS_TIMEOUT).await {
             Ok((0, running)) if !running.lines().any(|name| name.trim() == self.name()) => {
                 self.virsh.run_on_domain("resume", &[], STATUS_TIMEOUT).await.is_ok()
             }

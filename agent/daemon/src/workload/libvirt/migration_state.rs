@@ -1,5 +1,8 @@
-//! Whether a migration has brought a guest to this host or has taken it away, and whether a person has saved it.
-//! libvirt is asked only when the guest has come or gone.
+//! Tracks why a guest (a virtual machine) has appeared on this host or disappeared from it.
+//!
+//! A guest that has migrated away or was saved to a file has no process, just like one that was shut down,
+//! but it must not be started elsewhere. This module compares each poll with the previous one, and asks
+//! libvirt or reads its log only when the guest's process has come or gone.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -13,78 +16,90 @@ use palisade_libvirt::{DomainState, PauseReason, SYSTEM_URI, has_migrated};
 use super::super::STATUS_TIMEOUT;
 use super::virsh::Virsh;
 
-/// libvirt notes here when each process of a domain begins and ends.
-const LOGS: &str = "/var/log/libvirt/qemu";
-/// `virsh managedsave` writes the memory of a guest there.
-const SAVED: &str = "/var/lib/libvirt/qemu/save";
-/// The end of a process is among the last lines.
-const LOG_END: u64 = 4096;
+/// The folder of the logs in which libvirt records the start and exit of each domain's process.
+const LOG_FOLDER: &str = "/var/log/libvirt/qemu";
+/// The folder to which `virsh managedsave` writes the memory of a guest.
+const MANAGED_SAVE_FOLDER: &str = "/var/lib/libvirt/qemu/save";
+/// How much of the end of a log is read. The record of an exit is among the last lines.
+const LOG_TAIL_BYTES: u64 = 4096;
 
 #[derive(Default)]
 pub(super) struct MigrationState {
-    /// At the last look. `None`: there was none.
+    /// Whether the guest had a process at the last poll. This is `None` before the first poll.
     had_process: Option<bool>,
-    is_by_migration: bool,
-    /// A person has saved the guest's memory. It stays this host's guest, until it goes on or the agent ends it.
+    /// Whether a migration has caused the guest's latest appearance or disappearance.
+    changed_by_migration: bool,
+    /// Whether an administrator has saved the guest's memory to a file. The guest then still belongs to this
+    /// host until it is restored or the agent stops it.
     pub(super) is_memory_saved: bool,
-    /// libvirt has the file with that memory, which a person may remove. The file of `virsh save` may be anywhere.
-    is_managed: bool,
-    /// The agent has ended the guest since the last look.
-    is_given_up: bool,
+    /// Whether libvirt manages that file, in which case its removal can be detected. A file from `virsh save`
+    /// may be anywhere.
+    is_managed_save: bool,
+    /// Whether the agent has stopped or killed the guest since the last poll.
+    was_stopped_by_agent: bool,
 }
 
 impl MigrationState {
-    /// The agent starts the guest, or has started it.
-    pub(super) fn after_start(has_process: bool) -> Self {
-        Self { had_process: Some(has_process), ..Self::default() }
+    /// The state when the agent is about to start the guest.
+    pub(super) fn before_start() -> Self {
+        Self { had_process: Some(false), ..Self::default() }
     }
 
-    /// The agent stops or kills the guest.
+    /// The state when the agent has started the guest.
+    pub(super) fn after_start() -> Self {
+        Self { had_process: Some(true), ..Self::default() }
+    }
+
+    /// Records that the agent is stopping or killing the guest.
     pub(super) fn note_stop(&mut self) {
-        (self.is_memory_saved, self.is_given_up) = (false, true);
+        self.is_memory_saved = false;
+        self.was_stopped_by_agent = true;
     }
 
-    /// Takes the state of each look.
+    /// Processes the state from a poll, and returns the guest's condition with regard to migrating and
+    /// saving.
     pub(super) async fn update(&mut self, virsh: &Virsh, state: DomainState) -> GuestCondition {
         let has_process = !state.is_off();
-        // libvirt says `starting up` at the beginning of a migration too. The reason is known when the guest runs.
+        // libvirt also reports `starting up` at the beginning of an incoming migration, so assume one for
+        // now. The real cause is known once the guest runs.
         if self.had_process == Some(false) && state == DomainState::Paused(PauseReason::Transient) {
-            self.is_by_migration = false;
+            self.changed_by_migration = false;
             return GuestCondition::Arrived;
         }
-        let logged =
-            (!has_process && self.had_process != Some(false)).then(|| final_state_from_log(virsh)).flatten();
-        let has_left = logged == Some(DomainState::MigratedAway);
+        let may_have_just_exited = !has_process && self.had_process != Some(false);
+        let logged_state = if may_have_just_exited { final_state_from_log(virsh) } else { None };
+        let has_migrated_away = logged_state == Some(DomainState::MigratedAway);
         let is_saved = match (self.had_process, has_process) {
             (_, true) => false,
             (Some(false), false) => {
-                self.is_memory_saved && (!self.is_managed || saved_memory_path(virsh).exists())
+                self.is_memory_saved && (!self.is_managed_save || saved_memory_path(virsh).exists())
             }
-            (Some(true), false) => logged == Some(DomainState::Saved) && !self.is_given_up,
+            (Some(true), false) => logged_state == Some(DomainState::Saved) && !self.was_stopped_by_agent,
             (None, false) => {
-                logged == Some(DomainState::Saved) && !self.is_given_up && was_saved_in_this_boot(virsh)
+                logged_state == Some(DomainState::Saved) && !self.was_stopped_by_agent && was_saved_in_this_boot(virsh)
             }
         };
-        let is_by_migration = match (self.had_process, has_process) {
-            (Some(true), true) | (Some(false), false) => self.is_by_migration,
+        let changed_by_migration = match (self.had_process, has_process) {
+            (Some(true), true) | (Some(false), false) => self.changed_by_migration,
             (None, true) => false,
             (Some(false), true) => {
                 (virsh.uri == SYSTEM_URI && has_arrived_by_migration(&virsh.domain))
-                    || says_migration(virsh).await
+                    || libvirt_reports_migration(virsh).await
             }
-            // A domain that is not persistent is gone with its process, and libvirt forgets the reasons when it restarts.
-            (Some(true), false) => has_left || says_migration(virsh).await,
-            (None, false) => has_left,
+            // The log is checked first, because a transient domain vanishes with its process, and libvirt
+            // forgets the reason when it restarts.
+            (Some(true), false) => has_migrated_away || libvirt_reports_migration(virsh).await,
+            (None, false) => has_migrated_away,
         };
-        let is_managed = is_saved && (self.is_managed || saved_memory_path(virsh).exists());
+        let is_managed_save = is_saved && (self.is_managed_save || saved_memory_path(virsh).exists());
         *self = Self {
             had_process: Some(has_process),
-            is_by_migration,
+            changed_by_migration,
             is_memory_saved: is_saved,
-            is_managed,
-            is_given_up: false,
+            is_managed_save,
+            was_stopped_by_agent: false,
         };
-        match (is_by_migration, has_process) {
+        match (changed_by_migration, has_process) {
             (false, _) if is_saved => GuestCondition::SavedToFile,
             (false, _) => GuestCondition::Ordinary,
             (true, true) => GuestCondition::Arrived,
@@ -93,7 +108,7 @@ impl MigrationState {
     }
 }
 
-async fn says_migration(virsh: &Virsh) -> bool {
+async fn libvirt_reports_migration(virsh: &Virsh) -> bool {
     virsh
         .run_on_domain("domstate", &["--reason"], STATUS_TIMEOUT)
         .await
@@ -102,26 +117,31 @@ async fn says_migration(virsh: &Virsh) -> bool {
 
 /// The file with the saved memory of a guest.
 pub(super) fn saved_memory_path(virsh: &Virsh) -> PathBuf {
-    format!("{SAVED}/{}.save", virsh.name()).into()
+    format!("{MANAGED_SAVE_FOLDER}/{}.save", virsh.name()).into()
 }
 
-/// After a boot, another host may have run the guest. If none has, a start on this host still goes on from the saved memory.
+/// Whether the managed save file was written since the host booted. An older file does not count, because
+/// another host may have run the guest in between. If none has, a start on this host still resumes from that
+/// file.
 fn was_saved_in_this_boot(virsh: &Virsh) -> bool {
-    let age = saved_memory_path(virsh)
-        .metadata()
-        .and_then(|file| file.modified())
-        .ok()
-        .and_then(|time| time.elapsed().ok());
-    age.zip(clock_gettime(ClockId::CLOCK_BOOTTIME).ok()).is_some_and(|(age, uptime)| age < uptime.into())
+    let Ok(saved_at) = saved_memory_path(virsh).metadata().and_then(|file| file.modified()) else { return false };
+    let Ok(age) = saved_at.elapsed() else { return false };
+    clock_gettime(ClockId::CLOCK_BOOTTIME).is_ok_and(|uptime| age < uptime.into())
 }
 
+/// Returns the state that libvirt has logged for the last exit of the guest's process.
 pub(super) fn final_state_from_log(virsh: &Virsh) -> Option<DomainState> {
-    let end = || {
-        let mut file = File::open(format!("{LOGS}/{}.log", virsh.name()))?;
-        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_END)))?;
-        let mut end = Vec::new();
-        file.take(LOG_END).read_to_end(&mut end).map(|_| end)
-    };
-    let end = (virsh.uri == SYSTEM_URI).then(end)?.ok()?;
-    DomainState::from_log(&String::from_utf8_lossy(&end))
+    if virsh.uri != SYSTEM_URI {
+        return None;
+    }
+    let tail = read_log_tail(virsh).ok()?;
+    DomainState::from_log(&String::from_utf8_lossy(&tail))
+}
+
+fn read_log_tail(virsh: &Virsh) -> std::io::Result<Vec<u8>> {
+    let mut file = File::open(format!("{LOG_FOLDER}/{}.log", virsh.name()))?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES)))?;
+    let mut tail = Vec::new();
+    file.take(LOG_TAIL_BYTES).read_to_end(&mut tail)?;
+    Ok(tail)
 }

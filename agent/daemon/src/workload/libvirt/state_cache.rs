@@ -1,8 +1,13 @@
-//! Spares a look at a guest the start of `virsh`. libvirt replaces the file with a guest's status at each change of its state
-//! (`qemuDomainSaveStatus`), and has a file with the number of each process.
+//! Avoids running `virsh` for each poll of a guest (a virtual machine), by watching libvirt's own files.
 //!
-//! SAFE-1: an answer is used again only if the guest runs with the same file, or is off and still has neither file. If the files have agreed
-//! with libvirt's last answer, they also count when libvirt has written into them that the guest runs, or has migrated away.
+//! libvirt keeps a pid file and a status file for each running guest, and replaces the status file at every
+//! state change (`qemuDomainSaveStatus`). While these files are unchanged, so is the state.
+//!
+//! SAFE-1: a stale "off" would let the guest start twice. The cache is therefore used only if the files
+//! agreed with libvirt's last answer, and only in these cases:
+//!
+//! - the guest is running, and its status file is unchanged or says that it runs;
+//! - the guest has neither file, and either had none before or has migrated away according to its log.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,34 +19,36 @@ use std::time::{Duration, Instant};
 use palisade_libvirt::{DomainState, is_running_in_status_xml};
 use palisade_os::sync::lock;
 
-/// libvirt is asked so often all the same, because it may hang at one guest only.
-const ASK_INTERVAL: Duration = Duration::from_secs(120);
-/// Then one list serves all guests for this time.
-const LIST_LASTS: Duration = Duration::from_secs(30);
+/// libvirt is queried this often even if the files are unchanged, because it may hang for just one guest.
+const QUERY_INTERVAL: Duration = Duration::from_secs(120);
+/// For those periodic queries, all guests share one listing for this long.
+const LIST_MAX_AGE: Duration = Duration::from_secs(30);
 
 /// What libvirt's files say about a guest.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Files {
+enum GuestFiles {
     Missing,
-    /// It has a process. These are the number and the last change of the file with its status.
-    Of(u64, i64, i64),
+    /// The guest has a process. The fields identify the version of its status file.
+    Present { inode: u64, ctime: i64, ctime_nsec: i64 },
 }
 
-impl Files {
-    /// `None`: they do not tell.
+impl GuestFiles {
+    /// Returns `None` if the files are inconclusive.
     fn read(folder: &Path, name: &str) -> Option<Self> {
-        let (pid, status) = (
-            fs::read_to_string(folder.join(format!("{name}.pid"))),
-            fs::metadata(folder.join(format!("{name}.xml"))),
-        );
+        let pid = fs::read_to_string(folder.join(format!("{name}.pid")));
+        let status = fs::metadata(folder.join(format!("{name}.xml")));
         match (pid, status) {
-            (Ok(pid), Ok(file)) => {
-                let has_process = Path::new(&format!("/proc/{}", pid.trim().parse::<u32>().ok()?)).exists();
-                has_process.then(|| Self::Of(file.ino(), file.ctime(), file.ctime_nsec()))
+            (Ok(pid), Ok(status)) => {
+                let pid: u32 = pid.trim().parse().ok()?;
+                if !Path::new(&format!("/proc/{pid}")).exists() {
+                    return None;
+                }
+                Some(Self::Present { inode: status.ino(), ctime: status.ctime(), ctime_nsec: status.ctime_nsec() })
             }
-            (Err(pid), Err(status)) => ([pid.kind(), status.kind()] == [ErrorKind::NotFound; 2]
-                && folder.is_dir())
-            .then_some(Self::Missing),
+            (Err(pid_error), Err(status_error)) => {
+                let are_missing = pid_error.kind() == ErrorKind::NotFound && status_error.kind() == ErrorKind::NotFound;
+                if are_missing && folder.is_dir() { Some(Self::Missing) } else { None }
+            }
             (Ok(_), Err(_)) | (Err(_), Ok(_)) => None,
         }
     }
@@ -51,43 +58,50 @@ impl Files {
     }
 }
 
-/// When libvirt last gave the answer that fits the guest's files, and these files just before.
+/// The time at which libvirt's answer last agreed with a guest's files, and the version of those files.
 #[derive(Default)]
-pub(super) struct DomainStateCache(Mutex<Option<(Instant, Files)>>);
+pub(super) struct DomainStateCache(Mutex<Option<(Instant, GuestFiles)>>);
 
 impl DomainStateCache {
-    /// The state of the guest whose files are in `folder`, by `ask` if anything may have changed, or unless libvirt `answers`. `ask` gets
-    /// the age that its answer may have. `has_left` tells whether the guest's log ends with a migration to another host.
+    /// Returns the state of the guest whose files are in `folder`. Calls `query` if the state may have
+    /// changed, or if libvirt is not responsive.
+    ///
+    /// `query` receives the maximum age of the answer. `has_migrated_away` returns whether the guest's log
+    /// ends with a migration to another host.
     pub(super) async fn cached_or_query<F: Future<Output = Result<DomainState, String>>>(
         &self,
         folder: &Path,
         name: &str,
-        answers: impl Future<Output = bool>,
-        has_left: impl FnOnce() -> bool,
-        ask: impl Fn(Duration) -> F,
+        is_libvirt_responsive: impl Future<Output = bool>,
+        has_migrated_away: impl FnOnce() -> bool,
+        query: impl Fn(Duration) -> F,
     ) -> Result<DomainState, String> {
-        let (now, last) = (Files::read(folder, name), || lock(&self.0));
-        let is_noted = |files| match files {
-            Files::Missing => has_left(),
-            Files::Of(..) => fs::read_to_string(folder.join(format!("{name}.xml")))
-                .is_ok_and(|file| is_running_in_status_xml(&file)),
+        let current_files = GuestFiles::read(folder, name);
+        let is_change_recorded = |files| match files {
+            GuestFiles::Missing => has_migrated_away(),
+            GuestFiles::Present { .. } => fs::read_to_string(folder.join(format!("{name}.xml")))
+                .is_ok_and(|status| is_running_in_status_xml(&status)),
         };
-        let before = *last();
-        if let Some(((at, before), files)) = before.zip(now)
-            && (before == files || is_noted(files))
-            && answers.await
+        let cached = *lock(&self.0);
+        if let Some((confirmed_at, cached_files)) = cached
+            && let Some(files) = current_files
+            && (cached_files == files || is_change_recorded(files))
+            && is_libvirt_responsive.await
         {
-            if at.elapsed() < ASK_INTERVAL {
-                *last() = Some((at, files));
+            if confirmed_at.elapsed() < QUERY_INTERVAL {
+                *lock(&self.0) = Some((confirmed_at, files));
                 return Ok(files.state());
             }
-            if ask(LIST_LASTS).await == Ok(files.state()) {
-                *last() = Some((Instant::now(), files));
+            if query(LIST_MAX_AGE).await == Ok(files.state()) {
+                *lock(&self.0) = Some((Instant::now(), files));
                 return Ok(files.state());
             }
         }
-        let state = ask(Duration::ZERO).await;
-        *last() = now.filter(|now| state == Ok(now.state())).map(|now| (Instant::now(), now));
+        let state = query(Duration::ZERO).await;
+        *lock(&self.0) = match current_files {
+            Some(files) if state == Ok(files.state()) => Some((Instant::now(), files)),
+            Some(_) | None => None,
+        };
         state
     }
 
@@ -97,13 +111,16 @@ impl DomainStateCache {
     }
 }
 
-/// SAFE-9: whether libvirt has this `folder` of definitions, without a link that starts the guest at boot (`virDomainObjListLoadConfig`).
+/// SAFE-9: whether libvirt certainly does not start the guest at boot. That requires `folder`, which holds
+/// libvirt's definitions, to exist and to have no autostart link for the guest
+/// (`virDomainObjListLoadConfig`).
 pub(super) fn lacks_autostart(folder: &Path, name: &str) -> bool {
     let link = fs::symlink_metadata(folder.join("autostart").join(format!("{name}.xml")));
     folder.is_dir() && link.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// SAFE-9: whether this `folder` has the link of `virsh autostart --once`. `virsh list --autostart` leaves such a guest out.
+/// SAFE-9: whether `folder` has the link that `virsh autostart --once` creates. `virsh list --autostart` does
+/// not list such a guest.
 pub(super) fn starts_at_next_boot(folder: &Path, name: &str) -> bool {
     folder.join("autostart").join(format!("{name}.xml.once")).is_symlink()
 }
@@ -114,7 +131,7 @@ mod tests {
     use crate::testing::{TempDir, run_async};
 
     #[test]
-    fn safe_9_only_a_folder_without_a_link_spares_the_question_about_autostart() {
+    fn safe_9_autostart_is_ruled_out_only_by_an_existing_folder_without_a_link() {
         let dir = TempDir::new();
         assert!(!lacks_autostart(&dir.path().join("none"), "erp"), "libvirt may keep its files elsewhere");
         assert!(lacks_autostart(dir.path(), "erp"));
@@ -124,8 +141,9 @@ mod tests {
     }
 
     #[test]
-    fn safe_1_libvirt_is_asked_unless_the_files_and_the_process_of_a_guest_tell_its_state() {
-        let (dir, last) = (TempDir::new(), DomainStateCache::default());
+    fn safe_1_libvirt_is_queried_unless_the_files_of_a_guest_are_conclusive() {
+        let dir = TempDir::new();
+        let cache = DomainStateCache::default();
         let write = |name: &str, text: &str| {
             palisade_os::file::replace(
                 &dir.path().join(name),
@@ -135,34 +153,34 @@ mod tests {
             )
             .unwrap();
         };
-        let has_left = std::cell::Cell::new(false);
-        let look = |answer| {
-            run_async(last.cached_or_query(
+        let has_migrated_away = std::cell::Cell::new(false);
+        let poll_with_answer = |answer| {
+            run_async(cache.cached_or_query(
                 dir.path(),
                 "erp",
                 async { true },
-                || has_left.get(),
+                || has_migrated_away.get(),
                 |_| async move { Ok(answer) },
             ))
             .unwrap()
         };
         assert_eq!(
-            [DomainState::Other, DomainState::Off, DomainState::Active].map(look),
+            [DomainState::Other, DomainState::Off, DomainState::Active].map(poll_with_answer),
             [DomainState::Other, DomainState::Off, DomainState::Off]
         );
         write("erp.pid", &std::process::id().to_string());
         write("erp.xml", "");
         assert_eq!(
-            [DomainState::Off, DomainState::Active, DomainState::Off].map(look),
+            [DomainState::Off, DomainState::Active, DomainState::Off].map(poll_with_answer),
             [DomainState::Off, DomainState::Active, DomainState::Active]
         );
         write("erp.xml", "");
         assert_eq!(
-            [DomainState::Crashed, DomainState::Active].map(look),
+            [DomainState::Crashed, DomainState::Active].map(poll_with_answer),
             [DomainState::Crashed, DomainState::Active]
         );
         assert!(
-            run_async(last.cached_or_query(
+            run_async(cache.cached_or_query(
                 dir.path(),
                 "erp",
                 async { false },
@@ -171,23 +189,23 @@ mod tests {
             ))
             .is_err()
         );
-        assert_eq!(look(DomainState::Active), DomainState::Active);
-        let runs = "<domstatus state='running' reason='migrated' pid='1'>";
-        write("erp.xml", runs);
-        assert_eq!(look(DomainState::Other), DomainState::Active, "libvirt has noted the change");
+        assert_eq!(poll_with_answer(DomainState::Active), DomainState::Active);
+        let running_status = "<domstatus state='running' reason='migrated' pid='1'>";
+        write("erp.xml", running_status);
+        assert_eq!(poll_with_answer(DomainState::Other), DomainState::Active, "libvirt has noted the change");
         write("erp.pid", "0");
-        assert_eq!(look(DomainState::Off), DomainState::Off);
+        assert_eq!(poll_with_answer(DomainState::Off), DomainState::Off);
         write("erp.pid", &std::process::id().to_string());
-        assert_eq!(look(DomainState::Other), DomainState::Other, "the files were wrong at the last look");
+        assert_eq!(poll_with_answer(DomainState::Other), DomainState::Other, "the files were wrong at the last look");
         for (is_logged, expected) in [(false, DomainState::Other), (true, DomainState::Off)] {
             write("erp.pid", &std::process::id().to_string());
-            write("erp.xml", runs);
-            assert_eq!(look(DomainState::Active), DomainState::Active);
+            write("erp.xml", running_status);
+            assert_eq!(poll_with_answer(DomainState::Active), DomainState::Active);
             for file in ["erp.pid", "erp.xml"] {
                 palisade_testing::remove_file(dir.path().join(file)).unwrap();
             }
-            has_left.set(is_logged);
-            assert_eq!(look(DomainState::Other), expected);
+            has_migrated_away.set(is_logged);
+            assert_eq!(poll_with_answer(DomainState::Other), expected);
         }
     }
 }

@@ -1,6 +1,8 @@
-//! The states of all domains, from one question to libvirt. Thirty guests are then looked at with two or three programs instead of sixty.
+//! Shares libvirt queries among the drivers of all domains (virtual machines). One `virsh list` returns the
+//! states of all domains, so polling thirty guests takes two or three processes instead of sixty.
 //!
-//! `virsh domstats` would add the reasons, but libvirt does not answer it while its workers hang, such as on a lost storage.
+//! `virsh domstats` would also return the reason for each state, but libvirt does not answer it while its
+//! worker threads hang, for example on lost storage.
 
 use std::time::{Duration, Instant};
 
@@ -10,82 +12,86 @@ use tokio::sync::Mutex;
 use super::ping;
 use super::virsh::Virsh;
 
-/// The looks at all guests come together, and share a sign of life for this time.
-const PING_LASTS: Duration = Duration::from_millis(200);
+/// All guests are polled at about the same time, so they share the result of one ping for this long.
+const PING_MAX_AGE: Duration = Duration::from_millis(200);
 
-/// The last answer to a question, and when the question was begun.
-struct Shared<T>(Mutex<Option<(Instant, Result<T, String>)>>);
+/// The latest result of a query, and the time at which that query started.
+struct SharedQuery<T>(Mutex<Option<(Instant, Result<T, String>)>>);
 
-impl<T> Default for Shared<T> {
+impl<T> Default for SharedQuery<T> {
     fn default() -> Self {
         Self(Mutex::new(None))
     }
 }
 
-impl<T> Shared<T> {
-    /// SAFE-1: the question was begun at most `age` before this call.
+impl<T> SharedQuery<T> {
+    /// Reuses the latest result if its query started at most `max_age` before this call, and runs `query`
+    /// otherwise. SAFE-1: the start of the query counts, not its end, because it may have missed a domain
+    /// that started while it ran.
     async fn read<R>(
         &self,
-        ask: impl Future<Output = Result<T, String>>,
-        age: Duration,
+        query: impl Future<Output = Result<T, String>>,
+        max_age: Duration,
         timeout: Duration,
-        pick: impl Fn(&T) -> R,
+        extract: impl Fn(&T) -> R,
     ) -> Result<R, String> {
-        let asked = Instant::now();
-        let late = |_| format!("libvirt has not answered within {} ms", timeout.as_millis());
-        let mut last = tokio::time::timeout(timeout, self.0.lock()).await.map_err(late)?;
+        let requested_at = Instant::now();
+        let timed_out = |_| format!("libvirt has not answered within {} ms", timeout.as_millis());
+        let mut last = tokio::time::timeout(timeout, self.0.lock()).await.map_err(timed_out)?;
         let answer = match &mut *last {
-            Some((begun, answer)) if *begun + age >= asked => answer,
-            outdated => &mut outdated.insert((Instant::now(), ask.await)).1,
+            Some((started_at, answer)) if *started_at + max_age >= requested_at => answer,
+            outdated => &mut outdated.insert((Instant::now(), query.await)).1,
         };
-        answer.as_ref().map(pick).map_err(String::clone)
+        answer.as_ref().map(extract).map_err(String::clone)
     }
 }
 
-/// What the drivers of all domains ask together.
+/// The queries that the drivers of all domains share.
 #[derive(Default)]
 pub(in crate::workload) struct SharedDomainQueries {
-    states: Shared<String>,
-    autostarted: Shared<String>,
-    ping: Shared<bool>,
+    states: SharedQuery<String>,
+    autostarted: SharedQuery<String>,
+    ping: SharedQuery<bool>,
 }
 
 impl SharedDomainQueries {
     /// See [`ping::is_responsive`].
     pub(super) async fn is_libvirt_responsive(&self, timeout: Duration) -> bool {
-        let ask = async { Ok(ping::is_responsive().await) };
-        self.ping.read(ask, PING_LASTS, timeout, |answers| *answers).await == Ok(true)
+        let query = async { Ok(ping::is_responsive().await) };
+        self.ping.read(query, PING_MAX_AGE, timeout, |is_responsive| *is_responsive).await == Ok(true)
     }
 
-    /// The reason is read for a paused domain, and for one that is off if the caller `asks_why_off`. The list of all
-    /// domains may have this `age`.
+    /// Reads the state of a domain from a list of all domains that is at most `max_age` old. A second query
+    /// fetches the reason if the domain is paused, or if it is off and the caller `needs_off_reason`.
     pub(super) async fn read_state(
         &self,
         virsh: &Virsh,
-        asks_why_off: bool,
-        age: Duration,
+        needs_off_reason: bool,
+        max_age: Duration,
         timeout: Duration,
     ) -> Result<DomainState, String> {
         if !virsh.name().is_ascii() {
-            return Self::by_uuid(virsh, timeout).await;
+            return Self::read_state_by_uuid(virsh, timeout).await;
         }
         let listed = self
             .states
-            .read(virsh.run(&["list", "--all"], timeout), age, timeout, |list| {
+            .read(virsh.run(&["list", "--all"], timeout), max_age, timeout, |list| {
                 DomainState::from_list_table(list, &virsh.name())
             })
             .await?;
         let Some(listed) = listed else { return Ok(DomainState::Off) };
-        if !(matches!(listed, DomainState::Paused(_)) || (listed == DomainState::Off && asks_why_off)) {
+        let needs_reason = matches!(listed, DomainState::Paused(_)) || (listed == DomainState::Off && needs_off_reason);
+        if !needs_reason {
             return Ok(listed);
         }
-        // The domain may be gone since.
+        // This fails if the domain has disappeared since it was listed.
         let answer = virsh.run_on_domain("domstate", &["--reason"], timeout).await;
         Ok(answer.ok().and_then(|answer| DomainState::from_domstate(&answer)).unwrap_or(listed))
     }
 
-    /// For a domain whose name the table of all domains does not show as it is.
-    async fn by_uuid(virsh: &Virsh, timeout: Duration) -> Result<DomainState, String> {
+    /// Reads the state of a domain with a non-ASCII name, which the table of `virsh list` does not print
+    /// faithfully.
+    async fn read_state_by_uuid(virsh: &Virsh, timeout: Duration) -> Result<DomainState, String> {
         let Some(domain) = DomainRef::find_in_list(&virsh.run(&LIST_ALL_ARGS, timeout).await?, &virsh.name())
         else {
             return Ok(DomainState::Off);
@@ -100,9 +106,9 @@ impl SharedDomainQueries {
         virsh: &Virsh,
         timeout: Duration,
     ) -> Result<Option<DomainRef>, String> {
-        let ask = virsh.run(&["list", "--all", "--autostart", "--uuid", "--name"], timeout);
+        let query = virsh.run(&["list", "--all", "--autostart", "--uuid", "--name"], timeout);
         self.autostarted
-            .read(ask, Duration::ZERO, timeout, |list| DomainRef::find_in_list(list, &virsh.name()))
+            .read(query, Duration::ZERO, timeout, |list| DomainRef::find_in_list(list, &virsh.name()))
             .await
     }
 }

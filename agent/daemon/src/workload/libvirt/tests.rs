@@ -1,4 +1,5 @@
-//! Domains on a real libvirt daemon with its test hypervisor, in a mount namespace of the test's own.
+//! Tests the libvirt driver against a real libvirt daemon. Most tests use libvirt's test hypervisor, in a
+//! private mount namespace.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -8,23 +9,24 @@ use super::super::{PartKind, TaskError, WorkloadOptions, WorkloadSpec};
 use super::*;
 use crate::testing::{TempDir, run_async};
 
-const LONG: Duration = Duration::from_secs(20);
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 const XML: &str = "<domain type='test'>\n  <name>db</name>\n  <memory>1024</memory>\n  <os><type>hvm</type></os>\n</domain>\n";
 
-/// A libvirt daemon that sees no other's state, and a connection that keeps the test hypervisor's memory from being dropped.
-struct Libvirt {
+/// An isolated libvirt daemon. The idle client keeps a connection open, because the test hypervisor discards
+/// its domains when the last one closes.
+struct TestLibvirt {
     dir: TempDir,
     daemon: Child,
-    keeper: Child,
+    idle_client: Child,
 }
 
-impl Libvirt {
+impl TestLibvirt {
     fn new() -> Self {
-        Self::with("")
+        Self::with_config("")
     }
 
-    /// With these lines in its configuration.
-    fn with(lines: &str) -> Self {
+    /// Starts the daemon with these additional lines in its configuration.
+    fn with_config(lines: &str) -> Self {
         let dir = TempDir::new();
         let path = dir.path().to_str().unwrap();
         let config =
@@ -47,18 +49,19 @@ impl Libvirt {
             }
         });
         let uri = Self::uri_in(dir.path());
-        let keeper = Command::new("virsh")
+        let idle_client = Command::new("virsh")
             .args(["-q", "-c", &uri])
             .env("LC_ALL", "C")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn();
-        let mut keeper = keeper.expect("no virsh; this test needs libvirt-clients");
-        // Until the keeper is connected, libvirt forgets a domain with the connection that has defined it.
-        std::io::Write::write_all(keeper.stdin.as_mut().unwrap(), b"domstate test\n").unwrap();
-        let mut said = std::io::BufRead::lines(std::io::BufReader::new(keeper.stdout.as_mut().unwrap()));
-        assert!(said.any(|line| line.unwrap().contains("running")), "virsh has ended");
-        Self { dir, daemon, keeper }
+        let mut idle_client = idle_client.expect("no virsh; this test needs libvirt-clients");
+        // Wait until the idle client is connected, or libvirt would forget each domain as soon as it is
+        // defined.
+        std::io::Write::write_all(idle_client.stdin.as_mut().unwrap(), b"domstate test\n").unwrap();
+        let mut output_lines = std::io::BufRead::lines(std::io::BufReader::new(idle_client.stdout.as_mut().unwrap()));
+        assert!(output_lines.any(|line| line.unwrap().contains("running")), "virsh has ended");
+        Self { dir, daemon, idle_client }
     }
 
     fn uri_in(dir: &Path) -> String {
@@ -79,9 +82,9 @@ impl Libvirt {
     }
 }
 
-impl Drop for Libvirt {
+impl Drop for TestLibvirt {
     fn drop(&mut self) {
-        for child in [&mut self.keeper, &mut self.daemon] {
+        for child in [&mut self.idle_client, &mut self.daemon] {
             drop(child.kill());
             drop(child.wait());
         }
@@ -94,34 +97,37 @@ fn host(uri: &str) -> Arc<SharedDriverState> {
     Arc::new(SharedDriverState::with_process_tracking(options, ProcessTracking::Sessions))
 }
 
-/// Takes the place of `palisade keep-guests`, and has each guest start from this file.
-fn fake_keeper(host: &SharedDriverState, xml: PathBuf) {
-    let mut questions = host.guest_keeper.request_receiver.lock().unwrap().take().unwrap();
+/// Stands in for `palisade keep-guests`, and makes each guest start from the file `xml`.
+fn spawn_fake_keeper(host: &SharedDriverState, xml: PathBuf) {
+    let mut requests = host.guest_keeper.request_receiver.lock().unwrap().take().unwrap();
     std::thread::spawn(move || {
-        while let Some(question) = questions.blocking_recv() {
-            assert!(xml.ends_with(format!("{}.xml", question.domain)));
-            let start = (question.step == GuestStep::PrepareStart)
-                .then(|| GuestStartMethod::CreateTransient(fs::read_to_string(&xml).unwrap()));
-            drop(question.reply.send(Ok(start)));
+        while let Some(request) = requests.blocking_recv() {
+            assert!(xml.ends_with(format!("{}.xml", request.domain)));
+            let start = if request.step == GuestStep::PrepareStart {
+                Some(GuestStartMethod::CreateTransient(fs::read_to_string(&xml).unwrap()))
+            } else {
+                None
+            };
+            drop(request.reply.send(Ok(start)));
         }
     });
 }
 
 fn spec(xml: PathBuf) -> WorkloadSpec {
     let kind = PartKind::Libvirt(part::Libvirt { xml: Some(xml), ..part::Libvirt::named("db") });
-    WorkloadSpec::with_single_part(palisade_proto::WorkloadId(1), "db", kind, LONG)
+    WorkloadSpec::with_single_part(palisade_proto::WorkloadId(1), "db", kind, LONG_TIMEOUT)
 }
 
 fn driver(uri: &str, xml: PathBuf) -> PartDriver {
     let host = host(uri);
-    fake_keeper(&host, xml.clone());
+    spawn_fake_keeper(&host, xml.clone());
     PartDriver::new(&spec(xml), 0, &host).unwrap()
 }
 
 #[test]
 #[ignore = "needs root and libvirt-daemon-system"]
 fn a_domain_is_created_read_shut_down_and_destroyed() {
-    let libvirt = Libvirt::new();
+    let libvirt = TestLibvirt::new();
     let driver = libvirt.driver(XML);
     run_async(async {
         assert_eq!(driver.status().await, ObservedState::Stopped);
@@ -133,13 +139,13 @@ fn a_domain_is_created_read_shut_down_and_destroyed() {
         assert_eq!(driver.kill().await, Ok(ObservedState::Stopped), "nor is killing it");
         assert_eq!(driver.start().await, Ok(ObservedState::Running));
         assert_eq!(driver.autostart().await, Autostart::Off);
-        let again = driver
+        let error = driver
             .downcast::<DomainDriver>()
             .virsh
-            .run(&["create", &libvirt.dir.path().join("db.xml").to_string_lossy()], LONG)
+            .run(&["create", &libvirt.dir.path().join("db.xml").to_string_lossy()], LONG_TIMEOUT)
             .await
             .unwrap_err();
-        assert!(again.contains("virsh create db: exit status 1: ") && again.contains("already"), "{again}");
+        assert!(error.contains("virsh create db: exit status 1: ") && error.contains("already"), "{error}");
         libvirt.virsh(&["suspend", "db"]);
         assert_eq!(
             (driver.status().await, driver.guest_condition()),
@@ -157,27 +163,31 @@ fn a_domain_is_created_read_shut_down_and_destroyed() {
     });
 }
 
-/// SAFE-1: what libvirt was asked it does, also once nobody waits any more.
+/// SAFE-1: libvirt completes a request even after its client has stopped waiting.
 #[test]
 #[ignore = "needs root and libvirt-daemon-system"]
-fn safe_1_a_start_that_libvirt_has_yet_to_do_has_not_failed() {
-    // One worker for whatever takes long; looks and kills have others.
-    let libvirt = Libvirt::with("min_workers = 1\nmax_workers = 1\n");
-    let (path, uri) = (libvirt.dir.path(), Libvirt::uri_in(libvirt.dir.path()));
-    let (image, xml) = (path.join("image"), path.join("db.xml"));
+fn safe_1_the_state_is_unknown_while_libvirt_may_still_start_the_domain() {
+    // With a single worker thread, a blocked `restore` delays the start. Polls and kills use libvirt's
+    // priority workers.
+    let libvirt = TestLibvirt::with_config("min_workers = 1\nmax_workers = 1\n");
+    let path = libvirt.dir.path();
+    let uri = TestLibvirt::uri_in(path);
+    let image = path.join("image");
+    let xml = path.join("db.xml");
     nix::unistd::mkfifo(&image, nix::sys::stat::Mode::S_IRWXU).unwrap();
     std::fs::write(&xml, XML).unwrap();
     let mut restore = Command::new("virsh");
     let mut restore =
         restore.args(["-q", "-c", &uri, "restore"]).arg(&image).stderr(Stdio::null()).spawn().unwrap();
     let host = host(&uri);
-    fake_keeper(&host, xml.clone());
-    let mut limited = spec(xml.clone());
-    limited.parts[0].start_timeout = Some(Duration::from_millis(500));
-    let limited = PartDriver::new(&limited, 0, &host).unwrap();
+    spawn_fake_keeper(&host, xml.clone());
+    let mut short_timeout = spec(xml.clone());
+    short_timeout.parts[0].start_timeout = Some(Duration::from_millis(500));
+    let short_timeout = PartDriver::new(&short_timeout, 0, &host).unwrap();
     run_async(async {
-        // Opened for writing only once the worker reads, which it does until this is closed.
-        let busy = loop {
+        // The FIFO can be opened for writing only once the worker is reading it. The worker then stays
+        // blocked until the FIFO is closed.
+        let fifo_writer = loop {
             let mut options = std::fs::File::options();
             let options =
                 std::os::unix::fs::OpenOptionsExt::custom_flags(options.write(true), nix::libc::O_NONBLOCK);
@@ -186,26 +196,26 @@ fn safe_1_a_start_that_libvirt_has_yet_to_do_has_not_failed() {
                 Err(_) => tokio::task::yield_now().await,
             }
         };
-        let error = limited.start().await.unwrap_err();
+        let error = short_timeout.start().await.unwrap_err();
         assert!(
-            matches!(&error.state_after, ObservedState::Unknown { reason: why } if why.contains("may still start it")),
+            matches!(&error.state_after, ObservedState::Unknown { reason } if reason.contains("may still start it")),
             "{error}"
         );
         assert!(error.reason.contains("`virsh create` of db within 500 ms"), "{error}");
-        // A reload that changes the workload does not make it forget, and there is never a second one.
-        let changed = PartDriver::new(&spec(xml), 0, &host).unwrap();
-        assert!(matches!(changed.status().await, ObservedState::Unknown { .. }));
-        let error = changed.start().await.unwrap_err();
+        // The driver from a reload still knows about the pending creation, and does not begin a second one.
+        let reloaded = PartDriver::new(&spec(xml), 0, &host).unwrap();
+        assert!(matches!(reloaded.status().await, ObservedState::Unknown { .. }));
+        let error = reloaded.start().await.unwrap_err();
         assert!(error.reason.contains("has not answered an earlier `virsh create`"), "{error}");
-        assert!(matches!(changed.kill().await, Ok(ObservedState::Unknown { .. })));
-        drop(busy);
-        while changed.status().await != ObservedState::Running {
+        assert!(matches!(reloaded.kill().await, Ok(ObservedState::Unknown { .. })));
+        drop(fifo_writer);
+        while reloaded.status().await != ObservedState::Running {
             tokio::task::yield_now().await;
         }
-        while changed.kill().await != Ok(ObservedState::Stopped) {
+        while reloaded.kill().await != Ok(ObservedState::Stopped) {
             tokio::task::yield_now().await;
         }
-        assert_eq!(changed.start().await, Ok(ObservedState::Running));
+        assert_eq!(reloaded.start().await, Ok(ObservedState::Running));
     });
     restore.wait().unwrap();
 }
@@ -225,13 +235,13 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
         assert_eq!(driver.kill().await, Ok(ObservedState::Stopped));
         assert_eq!(driver.start().await, Ok(ObservedState::Running));
         let pid: i32 = std::fs::read_to_string("/run/libvirt/qemu/db.pid").unwrap().trim().parse().unwrap();
-        // libvirt's daemon hangs: the guest is killed all the same, and what it reads is unknown.
+        // While libvirt's daemon hangs, the guest is still killed, but its state is unknown.
         let daemon: i32 = std::fs::read_to_string("/run/libvirtd.pid").unwrap().trim().parse().unwrap();
         kill(Pid::from_raw(daemon), Signal::SIGSTOP).unwrap();
         let killed = driver.kill().await;
-        let gone = !std::fs::exists(format!("/proc/{pid}")).unwrap();
+        let is_gone = !std::fs::exists(format!("/proc/{pid}")).unwrap();
         kill(Pid::from_raw(daemon), Signal::SIGCONT).unwrap();
-        assert!(gone, "{killed:?}");
+        assert!(is_gone, "{killed:?}");
         assert!(
             matches!(killed, Err(TaskError { state_after: ObservedState::Unknown { .. }, .. })),
             "{killed:?}"
@@ -239,7 +249,7 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
         while driver.status().await != ObservedState::Stopped {
             tokio::task::yield_now().await;
         }
-        // This guest ignores ACPI: a stop becomes a kill, and says so.
+        // This guest ignores ACPI, so the stop turns into a kill and returns an error.
         assert_eq!(driver.start().await, Ok(ObservedState::Running));
         let stopped = driver.stop().await;
         assert!(
@@ -252,7 +262,7 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
 #[test]
 #[ignore = "needs root and libvirt-daemon-system"]
 fn safe_9_a_domain_on_autostart_is_found() {
-    let libvirt = Libvirt::new();
+    let libvirt = TestLibvirt::new();
     let driver = libvirt.driver(XML);
     run_async(async {
         assert_eq!(driver.autostart().await, Autostart::Off, "libvirt knows no such domain");
@@ -260,7 +270,7 @@ fn safe_9_a_domain_on_autostart_is_found() {
         assert_eq!(driver.autostart().await, Autostart::Off);
         libvirt.virsh(&["autostart", "db"]);
         assert!(
-            matches!(driver.autostart().await, Autostart::On { description: what } if what.contains("virsh autostart --disable db"))
+            matches!(driver.autostart().await, Autostart::On { description } if description.contains("virsh autostart --disable db"))
         );
     });
 }
@@ -268,17 +278,17 @@ fn safe_9_a_domain_on_autostart_is_found() {
 #[test]
 #[ignore = "needs libvirt-clients"]
 fn a_libvirt_that_does_not_answer_is_unknown_and_never_stopped() {
-    let nowhere = driver("test+unix:///default?socket=/nonexistent/sock", "/nonexistent/db.xml".into());
+    let unreachable = driver("test+unix:///default?socket=/nonexistent/sock", "/nonexistent/db.xml".into());
     run_async(async {
-        let observed = nowhere.status().await;
+        let observed = unreachable.status().await;
         assert!(
-            matches!(&observed, ObservedState::Unknown { reason: why } if why.contains("failed to connect")),
+            matches!(&observed, ObservedState::Unknown { reason } if reason.contains("failed to connect")),
             "{observed:?}"
         );
-        assert!(matches!(nowhere.autostart().await, Autostart::Unknown { .. }));
-        let error = nowhere.kill().await.unwrap_err();
+        assert!(matches!(unreachable.autostart().await, Autostart::Unknown { .. }));
+        let error = unreachable.kill().await.unwrap_err();
         assert!(matches!(&error.state_after, ObservedState::Unknown { .. }), "{error}");
-        let error = nowhere.start().await.unwrap_err();
+        let error = unreachable.start().await.unwrap_err();
         assert!(error.reason.contains("failed to connect"), "{error}");
     });
 }
@@ -286,8 +296,8 @@ fn a_libvirt_that_does_not_answer_is_unknown_and_never_stopped() {
 /// `virsh shutdown 1` shuts down the domain with the id 1, whatever its name is.
 #[test]
 #[ignore = "needs root and libvirt-daemon-system"]
-fn a_domain_whose_name_could_be_an_id_a_uuid_or_an_option_is_still_the_right_one() {
-    let libvirt = Libvirt::new();
+fn a_name_that_looks_like_an_id_a_uuid_or_an_option_selects_the_right_domain() {
+    let libvirt = TestLibvirt::new();
     let path = libvirt.dir.path();
     let define = |name: &str, uuid: &str| {
         let file = path.join(format!("{name}.xml"));
@@ -297,22 +307,23 @@ fn a_domain_whose_name_could_be_an_id_a_uuid_or_an_option_is_still_the_right_one
     // The test hypervisor comes with the domain `test`, which has the id 1.
     let uuid = "3ef2c7a8-6b0b-4a86-9a39-0f1c2b7d5e10";
     let other = define("other", &format!("<uuid>{uuid}</uuid>"));
-    let runs = |name: &str| {
+    let is_running = |name: &str| {
         let mut virsh = Command::new("virsh");
-        let list = virsh.args(["-q", "-c", &Libvirt::uri_in(path), "list", "--name"]).output().unwrap();
+        let list = virsh.args(["-q", "-c", &TestLibvirt::uri_in(path), "list", "--name"]).output().unwrap();
         String::from_utf8(list.stdout).unwrap().lines().any(|line| line == name)
     };
-    // The test hypervisor forgets a domain until the connection is there that keeps its memory.
-    while !runs("other") {
+    // The test hypervisor forgets a domain unless another connection is open, so retry until the domain
+    // stays.
+    while !is_running("other") {
         libvirt.virsh(&["create", &other.to_string_lossy()]);
     }
-    assert!(runs("test"));
+    assert!(is_running("test"));
     for name in ["1", uuid, "--all"] {
         let xml = define(name, "");
         let mut spec = spec(xml.clone());
         spec.parts[0].kind = PartKind::Libvirt(part::Libvirt::named(name));
-        let host = host(&Libvirt::uri_in(path));
-        fake_keeper(&host, xml);
+        let host = host(&TestLibvirt::uri_in(path));
+        spawn_fake_keeper(&host, xml);
         let driver = PartDriver::new(&spec, 0, &host).unwrap();
         run_async(async {
             assert_eq!(driver.status().await, ObservedState::Stopped, "{name}");
@@ -322,7 +333,7 @@ fn a_domain_whose_name_could_be_an_id_a_uuid_or_an_option_is_still_the_right_one
             assert_eq!(driver.autostart().await, Autostart::Off, "{name}");
             assert_eq!(driver.kill().await, Ok(ObservedState::Stopped), "{name}");
         });
-        assert!(runs("test") && runs("other") && !runs(name), "{name}");
+        assert!(is_running("test") && is_running("other") && !is_running(name), "{name}");
     }
 }
 
@@ -341,7 +352,7 @@ fn safe_3_a_guest_is_killed_by_its_process_without_libvirt() {
         .unwrap();
     std::fs::write(dir.path().join("db.pid"), guest.id().to_string()).unwrap();
     run_async(async {
-        // Until the exec, the process has our own command line.
+        // The process has the test's command line until it calls exec.
         while kill_process(dir.path(), "db").is_none() {
             tokio::task::yield_now().await;
         }

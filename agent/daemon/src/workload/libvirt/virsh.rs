@@ -1,4 +1,5 @@
-//! Runs `virsh` for one domain, without blocking the agent's thread.
+//! Runs libvirt's command-line client, `virsh`, for one domain (virtual machine) without blocking the agent's
+//! thread.
 
 use std::time::{Duration, Instant};
 
@@ -7,36 +8,39 @@ use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, SYSTEM_URI, connect_args, extra
 
 use super::super::process::{OutputTarget, ProgramExit, ProgramSpec, RunError, run};
 
-/// Separates two outputs of one `virsh`. No name of a domain has a slash.
-const LIST_FOLLOWS: &str = "/running/";
+/// Separates the output of the commands from the list that follows. It cannot be mistaken for a domain name,
+/// which never contains a slash.
+const LIST_SEPARATOR: &str = "/running/";
 
 pub(super) struct Virsh {
     pub(super) uri: String,
-    /// The setting `domain`.
+    /// The name of the domain in the configuration.
     pub(super) domain: String,
 }
 
 impl Virsh {
-    /// The name that libvirt has for the domain now.
+    /// The domain's current name in libvirt, which differs from the configured one if the domain has been
+    /// renamed.
     pub(super) fn name(&self) -> String {
         if self.uri == SYSTEM_URI { libvirt_name(&self.domain) } else { self.domain.clone() }
     }
 
-    /// Runs a command of `virsh` that is about this domain.
+    /// Runs a `virsh` command on this domain. If virsh could mistake the name for an id or an option, the
+    /// domain is addressed by its UUID.
     pub(super) async fn run_on_domain(
         &self,
         command: &str,
-        more: &[&str],
+        arguments: &[&str],
         timeout: Duration,
     ) -> Result<String, String> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let name = self.name();
         let domain = match DomainRef::by_plain_name(&name) {
             Some(plain) => plain,
             None => DomainRef::find_in_list(&self.run(&LIST_ALL_ARGS, timeout).await?, &name)
                 .ok_or_else(|| format!("libvirt has no domain named {name}"))?,
         };
-        self.run(&domain.command_args(&[&[command], more].concat()), timeout.saturating_sub(began.elapsed()))
+        self.run(&domain.command_args(&[&[command], arguments].concat()), timeout.saturating_sub(started_at.elapsed()))
             .await
     }
 
@@ -49,56 +53,57 @@ impl Virsh {
             output: OutputTarget::CaptureAll,
             timeout,
         };
-        self.answer(arguments.first().unwrap_or(&""), run(program).await)
+        self.output_if_successful(arguments.first().unwrap_or(&""), run(program).await)
     }
 
     pub(super) fn argv(&self, arguments: &[&str]) -> Vec<String> {
-        let all = ["virsh"].into_iter().chain(connect_args(&self.uri)).chain(arguments.iter().copied());
-        all.map(str::to_owned).collect()
+        let words = ["virsh"].into_iter().chain(connect_args(&self.uri)).chain(arguments.iter().copied());
+        words.map(str::to_owned).collect()
     }
 
-    pub(super) fn answer(
+    pub(super) fn output_if_successful(
         &self,
         command: &str,
-        ended: Result<ProgramExit, RunError>,
+        exit: Result<ProgramExit, RunError>,
     ) -> Result<String, String> {
-        let ended = ended.map_err(|error| describe_run_error(&error))?;
-        if ended.status.success() {
-            return Ok(ended.output);
+        let exit = exit.map_err(|error| describe_run_error(&error))?;
+        if exit.status.success() {
+            return Ok(exit.output);
         }
         Err(format!(
             "virsh {command} {}: {}: {}",
             self.name(),
-            ended.describe(),
-            extract_errors(&ended.output)
+            exit.describe(),
+            extract_errors(&exit.output)
         ))
     }
 
-    /// Whether this domain runs after the commands of [`append_list_command`]. Their exit status is only that of the list.
+    /// Parses the output of a command line from [`append_list_command`], and returns whether this domain is
+    /// running. The exit status only reflects the final `list`, so errors are detected in the text.
     pub(super) fn is_running_after(
         &self,
         command: &str,
-        ended: Result<ProgramExit, RunError>,
+        exit: Result<ProgramExit, RunError>,
     ) -> Result<bool, String> {
-        let output = self.answer(command, ended)?;
-        let (printed, running) = output.rsplit_once(LIST_FOLLOWS).unwrap_or((&output, ""));
+        let output = self.output_if_successful(command, exit)?;
+        let (command_output, running_domains) = output.rsplit_once(LIST_SEPARATOR).unwrap_or((&output, ""));
         let name = self.name();
-        let runs = running.lines().any(|line| line == name);
-        if runs || !printed.contains("error: ") {
-            return Ok(runs);
+        let is_running = running_domains.lines().any(|line| line == name);
+        if is_running || !command_output.contains("error: ") {
+            return Ok(is_running);
         }
-        Err(format!("virsh {command} {}: {}", self.name(), extract_errors(printed)))
+        Err(format!("virsh {command} {}: {}", self.name(), extract_errors(command_output)))
     }
 }
 
-/// These commands, and then a list of the running domains.
+/// Appends a listing of the running domains to a `virsh` command line.
 pub(super) fn append_list_command(commands: &str) -> String {
-    format!("{commands}; echo {LIST_FOLLOWS}; list --name --state-running")
+    format!("{commands}; echo {LIST_SEPARATOR}; list --name --state-running")
 }
 
 pub(super) fn describe_run_error(error: &RunError) -> String {
-    let missing =
+    let is_missing =
         matches!(error, RunError::Spawn { source, .. } if source.kind() == std::io::ErrorKind::NotFound);
-    let hint = if missing { ". Install libvirt's client (Debian: libvirt-clients)" } else { "" };
+    let hint = if is_missing { ". Install libvirt's client (Debian: libvirt-clients)" } else { "" };
     format!("{error}{hint}")
 }

@@ -1,7 +1,9 @@
-//! Parts that a reload adds to a running workload, or removes from it. The parts before them are never stopped for that.
+//! Applies a configuration reload that adds parts to a running workload or removes parts from it. The
+//! unchanged parts at the beginning of the workload keep running.
 //!
-//! Removed parts stop at once, and count as parts of the workload until they read as stopped (SAFE-1). Added parts start when the engine says
-//! so, and do not count until then.
+//! Removed parts are stopped immediately. They still count as parts of the workload until they are seen to
+//! have stopped, so that no other host starts them too early (SAFE-1). Added parts start when the engine
+//! orders it, and do not count until then.
 
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -18,22 +20,29 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Default)]
 pub(super) struct PartChanges {
-    /// In the order of their start.
+    /// The removed parts that have not stopped yet, in start order.
     pub(super) removed: Vec<Arc<WorkloadPart>>,
-    /// The position of the first part that waits for its start, and the time of the next attempt.
-    pub(super) added: Option<(usize, Instant)>,
-}
+    pub(super) added: Option<AddedParts>,
+    }
 
-/// Why added parts do not run.
+    /// The added parts that have not been started yet. They are always the last parts of the workload.
+    #[derive(Clone, Copy)]
+    pub(super) struct AddedParts {
+        first_index: usize,
+        next_attempt: Instant,
+    }
+
+/// The added parts have failed to start.
 pub(in crate::workload) enum AddPartsError {
-    /// They read as stopped, and the workload runs as before.
+    /// The added parts are stopped, and the rest of the workload runs as before.
     AddedPartsStopped(String),
-    /// One of them may run.
+    /// One of the added parts may still be running.
     AddedPartsMayRun(TaskError),
 }
 
 impl WorkloadParts {
-    /// The parts of `new` for a workload that runs with these parts, which are those of `old`.
+    /// Creates the parts for the spec `new`, for a workload that is running with `self`, the parts of the
+    /// spec `old`. The differences are recorded as pending changes.
     pub(in crate::workload) fn with_changed_spec(
         &self,
         old: &WorkloadSpec,
@@ -41,12 +50,17 @@ impl WorkloadParts {
         host: &Arc<SharedDriverState>,
     ) -> Self {
         let pairs = old.parts.iter().zip(&new.parts);
-        let same = pairs.take_while(|(old, new)| old.kind.starts_same_resource(&new.kind)).count();
-        let (kept, mut removed) = (same.min(self.active_parts().len()), self.changes().removed.clone());
-        // The parts that were removed earlier came later in the workload.
+        let unchanged = pairs.take_while(|(old, new)| old.kind.starts_same_resource(&new.kind)).count();
+        let kept = unchanged.min(self.active_parts().len());
+        let mut removed = self.changes().removed.clone();
+        // Parts that an earlier reload removed come later in start order, so the new ones go in front.
         removed.splice(..0, self.active_parts().iter().skip(kept).cloned());
         let parts = Self::new(new, host);
-        let added = (kept < new.parts.len()).then(|| (kept, Instant::now()));
+        let added = if kept < new.parts.len() {
+            Some(AddedParts { first_index: kept, next_attempt: Instant::now() })
+        } else {
+            None
+        };
         *parts.changes() = PartChanges { removed, added };
         parts
     }
@@ -55,7 +69,7 @@ impl WorkloadParts {
         lock(&self.changes)
     }
 
-    /// The parts without those that wait for their first start.
+    /// All parts except the added ones that have not been started yet.
     pub(super) fn active_parts(&self) -> &[Arc<WorkloadPart>] {
         self.first_added_index().and_then(|from| self.parts.get(..from)).unwrap_or(&self.parts)
     }
@@ -64,17 +78,18 @@ impl WorkloadParts {
         !self.changes().removed.is_empty()
     }
 
-    /// The position of the first part that waits for its first start.
+    /// The index of the first added part that has not been started yet.
     pub(in crate::workload) fn first_added_index(&self) -> Option<usize> {
-        self.changes().added.map(|(from, _)| from)
+        self.changes().added.map(|added| added.first_index)
     }
 
-    /// The position of the first part that waits for its first start, if it is time for an attempt.
+    /// Like [`Self::first_added_index`], but only if the next start attempt is due.
     pub(in crate::workload) fn first_added_index_if_due(&self) -> Option<usize> {
-        self.changes().added.filter(|(_, due)| *due <= Instant::now()).map(|(from, _)| from)
+        let added = self.changes().added?;
+        if added.next_attempt <= Instant::now() { Some(added.first_index) } else { None }
     }
 
-    /// Stops the removed parts. The error is about one that may still run.
+    /// Stops the removed parts in reverse order. Fails if one of them may still be running.
     pub(in crate::workload) async fn stop_removed(&self) -> Result<(), TaskError> {
         loop {
             let Some(last) = self.changes().removed.last().cloned() else { return Ok(()) };
@@ -85,47 +100,49 @@ impl WorkloadParts {
         }
     }
 
-    /// Starts the added parts. If one fails, only these are stopped again.
+    /// Starts the added parts. If one fails, only the added parts are stopped again.
     pub(in crate::workload) async fn start_added(
         &self,
-        begins: &(impl Fn(&str) + Sync),
-        mut stops: StopSignal,
+        on_part_start: &(impl Fn(&str) + Sync),
+        mut stop_signal: StopSignal,
     ) -> Result<(), AddPartsError> {
         let from = self.active_parts().len();
         let added = self.parts.get(from..).unwrap_or_default();
-        let harmless = |why: String| {
-            self.changes().added = Some((from, Instant::now() + RETRY_DELAY));
-            AddPartsError::AddedPartsStopped(why)
+        let retry_later = |reason: String| {
+            self.changes().added = Some(AddedParts { first_index: from, next_attempt: Instant::now() + RETRY_DELAY });
+            AddPartsError::AddedPartsStopped(reason)
         };
-        self.stop_removed().await.map_err(|error| harmless(error.reason))?;
+        self.stop_removed().await.map_err(|error| retry_later(error.reason))?;
         for part in added {
-            let found = part.driver.status().await;
-            // `palisade guest add --copy` adds a guest that runs. libvirt never starts it a second time.
-            let is_adopted = found == ObservedState::Running && part.driver.guest_condition().is_some();
-            if found != ObservedState::Stopped && !is_adopted {
-                return Err(harmless(format!("{}: before its start, it was {found}", part.name)));
+            let state = part.driver.status().await;
+            // `palisade guest add --copy` adds a guest that is already running. This is safe, because libvirt
+            // never starts a guest a second time.
+            let is_adopted = state == ObservedState::Running && part.driver.guest_condition().is_some();
+            if state != ObservedState::Stopped && !is_adopted {
+                return Err(retry_later(format!("{}: before its start, it was {state}", part.name)));
             }
         }
-        // SAFE-1: from now on, a stop or a kill of the workload ends them too.
+        // SAFE-1: the added parts become active before they start, so that a stop or kill of the workload
+        // also ends them.
         self.changes().added = None;
-        for (at, part) in added.iter().enumerate() {
-            begins(&part.name);
-            let started = part.driver.start_interruptible(&mut stops).await;
-            if stops.is_requested() {
+        for (index, part) in added.iter().enumerate() {
+            on_part_start(&part.name);
+            let started = part.driver.start_interruptible(&mut stop_signal).await;
+            if stop_signal.is_requested() {
                 return Err(AddPartsError::AddedPartsMayRun(StopSignal::interrupted_error()));
             }
-            if let Err(failed) = part.add_part_name_to_result(started, &ObservedState::Running) {
-                let may_run = failed.state_after != ObservedState::Stopped;
-                let ended = stop_in_reverse(added.get(..at + usize::from(may_run)).unwrap_or_default()).await;
-                return Err(match resulting_state(&ended).clone() {
-                    ObservedState::Stopped => harmless(failed.reason),
-                    after @ (ObservedState::Running
+            if let Err(error) = part.add_part_name_to_result(started, &ObservedState::Running) {
+                let may_run = error.state_after != ObservedState::Stopped;
+                let rollback = stop_in_reverse(added.get(..index + usize::from(may_run)).unwrap_or_default()).await;
+                return Err(match resulting_state(&rollback).clone() {
+                    ObservedState::Stopped => retry_later(error.reason),
+                    state_after @ (ObservedState::Running
                     | ObservedState::Paused
                     | ObservedState::StoppedWithLeftovers { .. }
                     | ObservedState::PartlyRunning { .. }
                     | ObservedState::Unknown { .. }
                     | ObservedState::StatusProgramMissing { .. }) => {
-                        AddPartsError::AddedPartsMayRun(TaskError { state_after: after, ..failed })
+                        AddPartsError::AddedPartsMayRun(TaskError { state_after, ..error })
                     }
                 });
             }

@@ -1,4 +1,8 @@
-//! DRBD resources. A host may have a hundred, so one program keeps all of them, and a look starts no program.
+//! The driver for parts that are DRBD resources, which are block devices replicated between hosts.
+//!
+//! A host may have a hundred resources. A single *keeper* process, `palisade keep-drbd`, therefore manages
+//! all of them, with one thread for each. The driver normally reads a resource's state directly from the
+//! kernel, so that a poll does not spawn a process.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,19 +27,20 @@ use crate::workload::driver::{
 };
 use crate::workload::{Autostart, ObservedState, STATUS_TIMEOUT};
 
-/// The part of the kill budget in which the program has to begin with the demotion.
-const PROMPT: Duration = Duration::from_millis(1500);
+/// The share of the kill budget within which the keeper must begin the demotion.
+const DEMOTE_BEGIN_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The program `palisade keep-drbd`.
+/// Starts and supervises the process `palisade keep-drbd`.
 pub(super) struct DrbdKeeper {
-    /// It runs as the second one while the first one has a process that SIGKILL has not ended. `drbdadm primary` is such a process for as
-    /// long as the handler `fence-peer` waits, which only a new program can answer.
+    /// Two slots for running the keeper. The second is used while the first still holds a process that has
+    /// survived SIGKILL. `drbdadm primary` is unkillable while its `fence-peer` handler waits for an answer,
+    /// which only a new keeper can give.
     programs: [CommandDriver; 2],
     socket: PathBuf,
-    /// Under systemd, a start ends the program of the start before.
-    starting: Mutex<()>,
-    /// When the thread of any resource was last known not to hang.
-    answered: std::sync::Mutex<Instant>,
+    /// Serialises starts, because under systemd each start would stop the keeper of the previous one.
+    start_lock: Mutex<()>,
+    /// The last time at which the thread of any resource was known to be responsive.
+    last_answer_at: std::sync::Mutex<Instant>,
     progress: std::sync::Mutex<KeeperProgress>,
 }
 
@@ -43,22 +48,23 @@ impl DrbdKeeper {
     fn new(host: &Arc<SharedDriverState>) -> Self {
         let socket = host.options.run_dir.join("keep-drbd.sock");
         let start = [&cli_program(), "keep-drbd", "--background", &socket.display().to_string()];
-        // Its end changes nothing of the resources, and the agent looks at its socket.
-        let nothing = vec!["/bin/true".to_owned()];
-        let argv = [start.map(str::to_owned).to_vec(), nothing.clone(), nothing];
-        let limits = PartTimeouts {
+        // The keeper needs no stop or status program. Its exit does not affect the resources, and the agent
+        // detects it through the socket.
+        let no_op = vec!["/bin/true".to_owned()];
+        let argv = [start.map(str::to_owned).to_vec(), no_op.clone(), no_op];
+        let timeouts = PartTimeouts {
             start: COMMAND_BEGIN_TIMEOUT,
             stop: COMMAND_BEGIN_TIMEOUT,
             status: STATUS_TIMEOUT,
         };
         let program = |tag: &str| {
-            CommandDriver::new(host.clone(), tag.to_owned(), "DRBD", argv.clone(), limits, LSB, Vec::new())
+            CommandDriver::new(host.clone(), tag.to_owned(), "DRBD", argv.clone(), timeouts, LSB, Vec::new())
         };
         Self {
             programs: ["drbd", "drbd-second"].map(program),
             socket,
-            starting: Mutex::new(()),
-            answered: Instant::now().into(),
+            start_lock: Mutex::new(()),
+            last_answer_at: Instant::now().into(),
             progress: KeeperProgress::default().into(),
         }
     }
@@ -68,49 +74,52 @@ impl DrbdKeeper {
         if first.kill_leftovers().await.is_ok() { first.start().await } else { second.start().await }
     }
 
-    /// Kills the program with all its children.
-    async fn sweep(&self) -> Result<(), String> {
+    /// Kills the keeper and all its child processes.
+    async fn kill_all_processes(&self) -> Result<(), String> {
         let [first, second] = &self.programs;
-        let (first, second) = tokio::join!(first.kill_leftovers(), second.kill_leftovers());
-        first.and(second)
+        let (first_result, second_result) = tokio::join!(first.kill_leftovers(), second.kill_leftovers());
+        first_result.and(second_result)
     }
 
     pub(super) fn note_answer(&self) {
-        *lock(&self.answered) = Instant::now();
+        *lock(&self.last_answer_at) = Instant::now();
     }
 
-    /// Call it while the thread of a resource is silent.
+    /// Samples whether the keeper is still making progress. Call this while the thread of a resource is
+    /// silent.
     pub(super) fn note_progress(&self, pid: i32) {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         lock(&self.progress).observe(&stat, Instant::now());
     }
 
-    /// The resources go on meanwhile, and the agent starts the program again. If only some hang, the cause is their disk.
+    /// Kills the keeper if all of its threads hang. The resources keep working, and the agent starts a new
+    /// keeper. If only some threads hang, their disks are the cause, and a restart would not help.
     ///
-    /// After a boot, all threads may be busy for long. A `drbdsetup` that is killed while it starts a thread of the kernel then blocks
-    /// every later one until the next boot (`drbd_thread_start`).
+    /// A keeper that is silent but still making progress is spared, because after a boot all threads can be
+    /// busy for a long time. Killing a `drbdsetup` while it starts a kernel thread would block every later
+    /// `drbdsetup` until the next boot (`drbd_thread_start`).
     pub(super) async fn kill_if_all_hang(&self) {
-        let _only_one = self.starting.lock().await;
-        if lock(&self.answered).elapsed() < KEEPALIVE_INTERVAL * 3 / 2
+        let _guard = self.start_lock.lock().await;
+        if lock(&self.last_answer_at).elapsed() < KEEPALIVE_INTERVAL * 3 / 2
             || lock(&self.progress).is_advancing(Instant::now())
         {
             return;
         }
         self.note_answer();
         tracing::warn!("`palisade keep-drbd` hangs, so the agent kills it and starts it again");
-        if let Err(why) = self.sweep().await {
-            tracing::error!("cannot kill `palisade keep-drbd`: {why}");
+        if let Err(reason) = self.kill_all_processes().await {
+            tracing::error!("cannot kill `palisade keep-drbd`: {reason}");
         }
     }
 
-    /// Asks for one more resource, and starts the program if it does not run.
+    /// Asks the keeper to manage another resource, and starts the keeper if it is not running.
     pub(super) async fn add_resource(&self, name: String, socket: &Path) -> Result<(), StartError> {
-        let _only_one = self.starting.lock().await;
+        let _guard = self.start_lock.lock().await;
         if UnixStream::connect(&self.socket).await.is_err() {
             self.start().await?;
         }
         let resource = KeepResourceRequest { name, socket: socket.to_owned() };
-        let asked = async {
+        let send_request = async {
             loop {
                 match UnixStream::connect(&self.socket).await {
                     Ok(stream) => return send(&stream, &resource).await,
@@ -118,87 +127,93 @@ impl DrbdKeeper {
                 }
             }
         };
-        let asked =
-            tokio::time::timeout(COMMAND_BEGIN_TIMEOUT, asked).await.unwrap_or_else(|late| Err(late.into()));
-        Ok(asked.map_err(|error| format!("{}: {error}", self.socket.display()))?)
+        let result =
+            tokio::time::timeout(COMMAND_BEGIN_TIMEOUT, send_request).await.unwrap_or_else(|error| Err(error.into()));
+        Ok(result.map_err(|error| format!("{}: {error}", self.socket.display()))?)
     }
 }
 
-struct Resource {
-    copied: ReplicaDriver,
+struct DrbdDriver {
+    replica: ReplicaDriver,
     keeper: Arc<DrbdKeeper>,
 }
 
 impl PartSettings for part::Drbd {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
-        let keeper = of.host.replica_keepers.drbd.get_or_init(|| Arc::new(DrbdKeeper::new(of.host))).clone();
-        let copied = ReplicaDriver::new(&of, None);
-        copied.link.set_launcher(KeeperLauncher::SharedDrbd(keeper.clone(), of.part.kind.instance_name()));
-        PartDriver::from(Resource { copied, keeper })
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
+        let keeper = context.host.replica_keepers.drbd.get_or_init(|| Arc::new(DrbdKeeper::new(context.host))).clone();
+        let replica = ReplicaDriver::new(&context, None);
+        replica.link.set_launcher(KeeperLauncher::SharedDrbd { keeper: keeper.clone(), resource: context.part.kind.instance_name() });
+        PartDriver::from(DrbdDriver { replica, keeper })
     }
 }
 
-impl Resource {
+impl DrbdDriver {
     fn is_primary(&self) -> Option<bool> {
-        let minors = std::fs::read_to_string(drbd_minors_file(&self.copied.socket)).unwrap_or_default();
-        // SAFE-1: after a failed reading, `palisade keep-copy status` decides, and reports the reason if it cannot tell either.
+        let minors = std::fs::read_to_string(drbd_minors_file(&self.replica.socket)).unwrap_or_default();
+        // SAFE-1: a failed read must not count as "not primary". The caller then falls back to `palisade
+        // keep-copy status`, which reports the reason if it cannot read the state either.
         is_primary(&VolumeStates::read().ok()?, &minors)
     }
 }
 
 #[async_trait]
-impl PartBackend for Resource {
+impl PartBackend for DrbdDriver {
     async fn start(&self) -> Result<(), StartError> {
-        self.copied.start().await
+        self.replica.start().await
     }
 
     async fn stop(&self) -> Result<(), String> {
-        self.copied.stop().await
+        self.replica.stop().await
     }
 
-    /// SAFE-1: no earlier order may make the resource primary afterwards. The program takes its orders one after the other. If it does
-    /// not answer and has such an order, it is killed. The other resources go on meanwhile, and get their orders again.
+    /// SAFE-1: no earlier order may make the resource primary after the kill. The keeper executes orders in
+    /// sequence, so a completed demotion guarantees that. If the keeper does not answer and may still have a
+    /// promotion queued, it is killed. The other resources keep working, and their orders are sent again to
+    /// the next keeper.
     async fn kill(&self) -> Result<(), String> {
         match self
-            .copied
+            .replica
             .link
-            .run_command(ReplicaKeeperCommand::Demote, PROMPT, self.copied.timeouts.stop)
+            .run_command(ReplicaKeeperCommand::Demote, DEMOTE_BEGIN_TIMEOUT, self.replica.timeouts.stop)
             .await
         {
-            Ok(demoted) => demoted,
-            Err(late @ KeeperCommandError::TookLongerThan(_)) => Err(late.into()),
+            Ok(result) => result,
+            Err(error @ KeeperCommandError::TookLongerThan(_)) => Err(error.into()),
             Err(KeeperCommandError::Hangs | KeeperCommandError::KeeperExited) => {
-                if self.copied.link.has_pending_promotion() {
-                    self.keeper.sweep().await?;
-                    // An earlier release has started a program for this resource alone.
-                    self.copied.keeper.kill_leftovers().await?;
-                    self.copied.link.note_killed();
+                if self.replica.link.has_pending_promotion() {
+                    self.keeper.kill_all_processes().await?;
+                    // An older release of the agent may have started a separate keeper for this resource.
+                    self.replica.keeper.kill_leftovers().await?;
+                    self.replica.link.note_killed();
                 }
-                if self.is_primary() == Some(false) { Ok(()) } else { self.copied.kill().await }
+                if self.is_primary() == Some(false) { Ok(()) } else { self.replica.kill().await }
             }
         }
     }
 
     async fn status(&self) -> ObservedState {
-        self.keeper.programs.iter().for_each(CommandDriver::limit_output_file_size);
+        for program in &self.keeper.programs {
+            program.limit_output_file_size();
+        }
         match self.is_primary() {
             Some(true) => ObservedState::Running,
             Some(false) => ObservedState::Stopped,
-            None => self.copied.status().await,
+            None => self.replica.status().await,
         }
     }
 
-    fn is_open_for_guest(&self) -> bool {
-        open_marker_file(&self.copied.socket).exists()
+    fn is_writable_for_migration(&self) -> bool {
+        open_marker_file(&self.replica.socket).exists()
     }
 
-    /// The program that keeps the copy refuses a resource that DRBD itself promotes at boot.
+    /// No check is needed here, because the keeper refuses a resource that DRBD promotes by itself at boot.
     async fn autostart(&self) -> Autostart {
         Autostart::Off
     }
 }
 
-/// Whether one of the devices with these numbers is primary. `None`: the kernel's answer does not tell.
+/// Whether any of the devices is primary. `minors` has one minor device number on each line. Returns `None`
+/// if the kernel's state is inconclusive.
 fn is_primary(volumes: &VolumeStates, minors: &str) -> Option<bool> {
     if !volumes.has_primary() {
         return Some(false);
@@ -217,7 +232,7 @@ mod tests {
              1: cs:Connected ro:Secondary/Primary ds:UpToDate/UpToDate C r-----\n    ns:0 nr:0\n\
              10: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----\n    ns:0 nr:0\n\
              11: cs:Unconfigured\n";
-        for (minors, is) in [
+        for (minors, expected) in [
             ("1\n", Some(false)),
             ("10\n", Some(true)),
             ("1\n10\n", Some(true)),
@@ -225,7 +240,7 @@ mod tests {
             ("1\n0\n", None),
             ("", None),
         ] {
-            assert_eq!(is_primary(&VolumeStates::parse(text).unwrap(), minors), is, "{minors:?}");
+            assert_eq!(is_primary(&VolumeStates::parse(text).unwrap(), minors), expected, "{minors:?}");
         }
         assert_eq!(
             is_primary(&VolumeStates::parse(&text.replace("ro:Primary/", "ro:Secondary/")).unwrap(), ""),

@@ -1,4 +1,8 @@
-//! The connection to one program that keeps a copy. [`KeeperOrders`] decides what is sent.
+//! Maintains the connection to one *keeper*, which is the process that manages a replica on this host.
+//!
+//! A background task connects to the keeper's Unix socket, starts the keeper if it is not running, and
+//! reconnects after a crash. Each message is one line of JSON. [`KeeperOrders`] decides which orders are sent
+//! again on a new connection.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,7 +21,7 @@ use serde::Serialize;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use super::drbd::DrbdKeeper;
 use super::keeper_orders::KeeperOrders;
@@ -26,25 +30,28 @@ use crate::workload::command::CommandDriver;
 use crate::workload::driver::{PartBackend as _, StartError};
 use crate::workload::report::ExecutorReport;
 
-/// Between two attempts to reach the program.
+/// The delay between attempts to connect to the keeper.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long the program may take until it begins with a command. It does nothing that takes long at other times.
+/// How long the keeper may take to begin a command. Between commands it does nothing that takes long.
 pub(super) const COMMAND_BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A supervisor that has not brought its program back within this time is replaced.
+/// A keeper's supervisor process restarts it after a crash. If that has not happened within this time, the
+/// agent replaces both.
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a failed start of the program.
-const LATER: Duration = Duration::from_secs(5);
-/// During a checkpoint that takes longer, clients change enough pages for another one.
+/// The delay after a failed attempt to start the keeper.
+const FAILED_START_DELAY: Duration = Duration::from_secs(5);
+/// If a checkpoint takes longer than this, clients have dirtied enough pages meanwhile to justify another
+/// one.
 const QUICK_CHECKPOINT: Duration = Duration::from_secs(1);
 const CHECKPOINTS_MAX: usize = 3;
-const CHECKPOINT_POLL: Duration = Duration::from_millis(20);
-/// A line of the program is never longer.
-const LINE_MAX: usize = 64 * 1024;
-const HANGS: &str = "the keeper of the replica hangs. `dmesg` shows whether a disk hangs. If none does, kill the process `palisade keep-copy` or `palisade keep-drbd`, and the agent starts it again";
+const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The longest line that is accepted from the keeper.
+const LINE_BYTES_MAX: usize = 64 * 1024;
+const HUNG_KEEPER_MESSAGE: &str = "the keeper of the replica hangs. `dmesg` shows whether a disk hangs. If none does, kill the process `palisade keep-copy` or `palisade keep-drbd`, and the agent starts it again";
 
-type Done = Result<(), String>;
+/// The result of a promotion or demotion, as reported by the keeper.
+type CommandResult = Result<(), String>;
 
-/// The program has given no result.
+/// The keeper has not returned a result for a command.
 pub(super) enum KeeperCommandError {
     Hangs,
     KeeperExited,
@@ -52,8 +59,8 @@ pub(super) enum KeeperCommandError {
 }
 
 impl From<KeeperCommandError> for String {
-    fn from(why: KeeperCommandError) -> Self {
-        match why {
+    fn from(reason: KeeperCommandError) -> Self {
+        match reason {
             KeeperCommandError::Hangs => {
                 "the keeper of the replica hangs, maybe because of the disk".to_owned()
             }
@@ -65,79 +72,87 @@ impl From<KeeperCommandError> for String {
     }
 }
 
-/// How the program is started.
+/// How the keeper is started.
 #[derive(Clone)]
 pub(super) enum KeeperLauncher {
-    /// With a file without which the data does not exist on this host.
-    Dedicated(Arc<CommandDriver>, Option<PathBuf>),
-    /// With the name of the DRBD resource.
-    SharedDrbd(Arc<DrbdKeeper>, String),
+    /// The replica has a keeper process of its own.
+    Dedicated {
+        driver: Arc<CommandDriver>,
+        /// If this file is missing, the replica does not exist on this host.
+        required_file: Option<PathBuf>,
+    },
+    /// One keeper process manages all DRBD resources.
+    SharedDrbd { keeper: Arc<DrbdKeeper>, resource: String },
 }
 
 pub(super) struct KeeperLink {
     socket: PathBuf,
     commands: mpsc::UnboundedSender<ReplicaKeeperCommand>,
     /// Locked by the task that keeps the connection.
-    received: tokio::sync::Mutex<mpsc::UnboundedReceiver<ReplicaKeeperCommand>>,
-    state: Mutex<State>,
-    /// Tells the executor that a workload may have ended.
-    ended: Arc<Notify>,
+    command_receiver: tokio::sync::Mutex<mpsc::UnboundedReceiver<ReplicaKeeperCommand>>,
+    state: Mutex<LinkState>,
+    /// Notifies the executor that a workload may have stopped.
+    workload_ended: Arc<Notify>,
 }
 
-/// Who waits for the answers to a command.
-struct Asked {
+/// The channels through which the caller of a command learns that it has begun and finished.
+struct PendingCommand {
     begun: Option<oneshot::Sender<()>>,
-    done: oneshot::Sender<Done>,
+    done: oneshot::Sender<CommandResult>,
 }
 
-struct State {
-    keeper: Option<KeeperLauncher>,
+struct LinkState {
+    launcher: Option<KeeperLauncher>,
     settings: Option<ReplicaSettings>,
     /// The workload, and the task that keeps the connection for it.
     task: Option<(WorkloadId, AbortHandle)>,
-    asked: BTreeMap<u64, Asked>,
+    pending_commands: BTreeMap<u64, PendingCommand>,
     orders: KeeperOrders,
-    /// What the program has told last.
+    /// The details that the keeper has reported last.
     details: ReplicaDetails,
-    /// The program is reported as hanging.
+    /// Whether the keeper is currently reported as hung.
     hangs: bool,
 }
 
-/// Withdraws a command when the start or stop that waits for it ends, also by a kill.
-struct Awaited<'a>(&'a KeeperLink, u64);
+/// Abandons a command when the start or stop that waits for it ends, even if a kill cancels that future.
+struct AbandonOnDrop<'a> {
+    link: &'a KeeperLink,
+    command_number: u64,
+}
 
-impl Drop for Awaited<'_> {
+impl Drop for AbandonOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.state().orders.abandon_command(self.1);
+        self.link.state().orders.abandon_command(self.command_number);
     }
 }
 
 impl KeeperLink {
-    pub(super) fn new(socket: PathBuf, ended: Arc<Notify>) -> Self {
-        // The engine gives a few orders at each change, and waits for the answers.
-        let (commands, received) = mpsc::unbounded_channel();
-        let received = tokio::sync::Mutex::new(received);
-        let state = Mutex::new(State {
-            keeper: None,
+    pub(super) fn new(socket: PathBuf, workload_ended: Arc<Notify>) -> Self {
+        // An unbounded channel is safe here, because the engine sends only a few orders for each change and
+        // then waits for the answers.
+        let (commands, command_receiver) = mpsc::unbounded_channel();
+        let command_receiver = tokio::sync::Mutex::new(command_receiver);
+        let state = Mutex::new(LinkState {
+            launcher: None,
             settings: None,
             task: None,
-            asked: BTreeMap::new(),
+            pending_commands: BTreeMap::new(),
             orders: KeeperOrders::new(socket.exists()),
             details: ReplicaDetails::default(),
             hangs: false,
         });
-        Self { socket, commands, received, state, ended }
+        Self { socket, commands, command_receiver, state, workload_ended }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LinkState> {
         lock(&self.state)
     }
 
-    pub(super) fn set_launcher(&self, keeper: KeeperLauncher) {
-        self.state().keeper = Some(keeper);
+    pub(super) fn set_launcher(&self, launcher: KeeperLauncher) {
+        self.state().launcher = Some(launcher);
     }
 
-    /// Begins to keep the copy, or tells the program the new settings.
+    /// Starts the task that runs the keeper, or sends changed settings to a running keeper.
     pub(super) fn start_or_reconfigure(
         self: &Arc<Self>,
         id: WorkloadId,
@@ -149,7 +164,7 @@ impl KeeperLink {
         if old.is_some_and(|old| old != settings) {
             self.send(ReplicaKeeperCommand::Configure(settings));
         }
-        // The part may have been given to another workload.
+        // A reload may have moved the part to another workload.
         if let Some((_, task)) = state.task.take_if(|(old, _)| *old != id) {
             task.abort();
             state.orders.clear_open_orders();
@@ -159,7 +174,7 @@ impl KeeperLink {
         }
     }
 
-    /// Tells the program to end, and no longer starts it.
+    /// Orders the keeper to exit, and stops restarting it.
     pub(super) fn shut_down_keeper(&self) {
         let mut state = self.state();
         if let Some((_, task)) = state.task.take() {
@@ -167,10 +182,10 @@ impl KeeperLink {
         }
         state.orders.clear_open_orders();
         state.orders.disconnect();
-        state.asked.clear();
+        state.pending_commands.clear();
         let socket = self.socket.clone();
         tokio::spawn(async move {
-            // If nothing listens on the socket, the program has already ended.
+            // If nothing listens on the socket, the keeper has already exited.
             let Ok(stream) = UnixStream::connect(&socket).await else { return };
             if let Err(error) =
                 send(&stream, &ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating)).await
@@ -186,152 +201,163 @@ impl KeeperLink {
     }
 
     fn send(&self, command: ReplicaKeeperCommand) {
-        // The receiver ends with the agent.
+        // This cannot fail, because `self` owns the receiver.
         drop(self.commands.send(command));
     }
 
-    /// Whether the program has an order that could still make the data accept writes.
+    /// Whether the keeper may have an order that could still make the replica writable.
     pub(super) fn has_pending_promotion(&self) -> bool {
         self.state().orders.has_pending_promotion()
     }
 
-    /// The program has been killed with all its children.
+    /// Records that the keeper and all its children have been killed.
     pub(super) fn note_killed(&self) {
         self.state().orders.note_killed();
     }
 
-    /// Gives a command and waits for its result. The program has to begin within `prompt`.
+    /// Sends a command and waits for its result. The keeper must begin within `begin_timeout`, and then
+    /// finish within `limit`.
     pub(super) async fn run_command(
         &self,
         command: fn(u64) -> ReplicaKeeperCommand,
-        prompt: Duration,
+        begin_timeout: Duration,
         limit: Duration,
-    ) -> Result<Done, KeeperCommandError> {
+    ) -> Result<CommandResult, KeeperCommandError> {
         let number = self.state().orders.register_command(command);
-        let _awaited = Awaited(self, number);
-        let ((begun, begins), (done, ends)) = (oneshot::channel(), oneshot::channel());
-        self.state().asked.insert(number, Asked { begun: Some(begun), done });
+        let _abandon_on_drop = AbandonOnDrop { link: self, command_number: number };
+        let (begun, begun_receiver) = oneshot::channel();
+        let (done, done_receiver) = oneshot::channel();
+        self.state().pending_commands.insert(number, PendingCommand { begun: Some(begun), done });
         self.send(command(number));
-        let result = match tokio::time::timeout(prompt, begins).await {
-            Ok(_) => match tokio::time::timeout(limit, ends).await {
-                Ok(ended) => ended.map_err(|_| KeeperCommandError::KeeperExited),
+        let result = match tokio::time::timeout(begin_timeout, begun_receiver).await {
+            Ok(_) => match tokio::time::timeout(limit, done_receiver).await {
+                Ok(result) => result.map_err(|_| KeeperCommandError::KeeperExited),
                 Err(_) => Err(KeeperCommandError::TookLongerThan(limit)),
             },
             Err(_) => Err(KeeperCommandError::Hangs),
         };
-        self.state().asked.remove(&number);
+        self.state().pending_commands.remove(&number);
         result
     }
 
-    /// Has the primary of a database write its changed pages, which its shutdown would otherwise do while the clients wait.
+    /// Makes a primary database write its dirty pages now. Its shutdown would otherwise do that while clients
+    /// are waiting.
     pub(super) async fn make_checkpoint(&self) {
-        // The keeper's process, and how many of its tasks have ended, while it is a primary that answers.
-        let ended = || {
-            let state = self.state();
-            let server = state.details.server.as_ref().filter(|_| !state.hangs)?;
-            (server.started_at_ms.is_some() && server.replay_delay_ms.is_none())
-                .then_some((state.details.pid, server.finished_task_count))
-        };
         for _ in 0..CHECKPOINTS_MAX {
-            let Some(before) = ended() else { return };
-            let begun = tokio::time::Instant::now();
+            let Some(before) = self.primary_task_progress() else { return };
+            let started_at = Instant::now();
             self.send_order(ReplicaOrder::RunTask(ReplicaTask::Checkpoint));
-            while ended() == Some(before) {
-                tokio::time::sleep(CHECKPOINT_POLL).await;
+            while self.primary_task_progress() == Some(before) {
+                tokio::time::sleep(CHECKPOINT_POLL_INTERVAL).await;
             }
-            if begun.elapsed() < QUICK_CHECKPOINT {
+            if started_at.elapsed() < QUICK_CHECKPOINT {
                 return;
             }
         }
     }
 
-    /// Keeps the connection, and starts the program if it does not run.
+    /// Returns a value that changes when the keeper finishes a task or is restarted. Returns `None` unless
+    /// the keeper is responsive and runs a primary database.
+    fn primary_task_progress(&self) -> Option<impl PartialEq + Copy + use<>> {
+        let state = self.state();
+        let server = state.details.server.as_ref()?;
+        let is_running_primary = server.started_at_ms.is_some() && server.replay_delay_ms.is_none();
+        if is_running_primary && !state.hangs { Some((state.details.pid, server.finished_task_count)) } else { None }
+    }
+
+    /// Keeps a connection to the keeper open, and starts the keeper whenever it is not running.
     async fn run(self: Arc<Self>, id: WorkloadId, reports: mpsc::Sender<ExecutorReport>) {
-        let mut commands = self.received.lock().await;
-        // Under systemd, a start ends the program of the start before. So each one gets twice the time, until the program answers.
-        let (mut next_start, mut patience) = (tokio::time::Instant::now(), RETRY_DELAY);
-        let mut connected = tokio::time::Instant::now();
+        let mut commands = self.command_receiver.lock().await;
+        // Under systemd, each start stops the keeper of the previous one. The backoff therefore doubles until
+        // a keeper has had enough time to answer.
+        let mut backoff = RETRY_DELAY;
+        let mut next_start = Instant::now();
+        let mut last_connected = Instant::now();
         while !reports.is_closed() {
             match UnixStream::connect(&self.socket).await {
                 Ok(stream) => {
-                    let ended = self.speak(id, &stream, &mut commands, &reports).await;
-                    if let Err(error) = ended {
+                    let result = self.serve_connection(id, &stream, &mut commands, &reports).await;
+                    if let Err(error) = result {
                         tracing::warn!(socket = %self.socket.display(), %error, "the keeper of a replica has ended");
                     }
-                    // Nobody answers what was asked before.
+                    // Commands from the closed connection will never be answered.
                     self.state().orders.disconnect();
-                    self.state().asked.clear();
-                    connected = tokio::time::Instant::now();
-                    (next_start, patience) = (connected, RETRY_DELAY);
+                    self.state().pending_commands.clear();
+                    last_connected = Instant::now();
+                    next_start = last_connected;
+                    backoff = RETRY_DELAY;
                 }
-                // Under systemd, a start would stop the database together with the supervisor, which is about to start the program.
-                Err(_) if connected.elapsed() < SUPERVISOR_TIMEOUT && self.is_supervised() => {}
-                Err(_) if tokio::time::Instant::now() < next_start => {}
+                // The supervisor is about to restart the keeper. Under systemd, a start would stop both the
+                // supervisor and the database.
+                Err(_) if last_connected.elapsed() < SUPERVISOR_TIMEOUT && self.is_supervised() => {}
+                Err(_) if Instant::now() < next_start => {}
                 Err(_) => {
-                    let keeper = self.state().keeper.clone();
-                    let started = match &keeper {
-                        Some(KeeperLauncher::Dedicated(keeper, _)) => keeper.start().await,
-                        Some(KeeperLauncher::SharedDrbd(keeper, name)) => {
-                            keeper.add_resource(name.clone(), &self.socket).await
-                        }
-                        None => Ok(()),
-                    };
-                    if let Err(StartError::NotBegun(why) | StartError::Failed(why)) = started {
-                        tracing::error!("cannot start the keeper of a replica: {why}");
-                        // No keeper will report, and the other hosts must not wait for one.
-                        if let Some(KeeperLauncher::Dedicated(_, Some(file))) = &keeper
-                            && file.try_exists().is_ok_and(|exists| !exists)
-                        {
-                            let absent = ReplicaReport::FoundOnDisk {
-                                state: ReplicaState::Absent,
-                                sync_set: SyncSet::default(),
-                            };
-                            self.hear(id, ReplicaKeeperMessage::Report(absent), &reports).await;
-                        }
-                        tokio::time::sleep(LATER).await;
-                    }
-                    patience = COMMAND_BEGIN_TIMEOUT.min(patience * 2);
-                    next_start = tokio::time::Instant::now() + patience;
+                    self.start_keeper(id, &reports).await;
+                    backoff = COMMAND_BEGIN_TIMEOUT.min(backoff * 2);
+                    next_start = Instant::now() + backoff;
                 }
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
+    async fn start_keeper(&self, id: WorkloadId, reports: &mpsc::Sender<ExecutorReport>) {
+        let launcher = self.state().launcher.clone();
+        let started = match &launcher {
+            Some(KeeperLauncher::Dedicated { driver, .. }) => driver.start().await,
+            Some(KeeperLauncher::SharedDrbd { keeper, resource }) => keeper.add_resource(resource.clone(), &self.socket).await,
+            None => Ok(()),
+        };
+        if let Err(StartError::NotBegun(reason) | StartError::Failed(reason)) = started {
+            tracing::error!("cannot start the keeper of a replica: {reason}");
+            // Report a missing replica on the keeper's behalf, so that the other hosts do not wait for it.
+            if let Some(KeeperLauncher::Dedicated { required_file: Some(file), .. }) = &launcher
+                && file.try_exists().is_ok_and(|exists| !exists)
+            {
+                let absent = ReplicaReport::FoundOnDisk { state: ReplicaState::Absent, sync_set: SyncSet::default() };
+                self.handle_message(id, ReplicaKeeperMessage::Report(absent), reports).await;
+            }
+            tokio::time::sleep(FAILED_START_DELAY).await;
+        }
+    }
+
+    /// Whether the keeper's supervisor is alive. It holds a lock on a file for as long as it runs.
     fn is_supervised(&self) -> bool {
         let lock = std::fs::File::open(supervisor_lock_file(&self.socket));
         lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock)))
     }
 
-    async fn speak(
+    /// Sends the settings and the open orders, and then relays messages until the connection closes.
+    async fn serve_connection(
         &self,
         id: WorkloadId,
         stream: &UnixStream,
         commands: &mut mpsc::UnboundedReceiver<ReplicaKeeperCommand>,
         reports: &mpsc::Sender<ExecutorReport>,
     ) -> std::io::Result<()> {
-        let first = {
+        let initial_commands = {
             let state = self.state();
             let settings = state.settings.clone().map(ReplicaKeeperCommand::Configure);
             settings
                 .into_iter()
                 .chain(state.orders.initial_commands(std::iter::from_fn(|| commands.try_recv().ok())))
         };
-        for command in first {
-            self.pass_on(stream, &command).await?;
+        for command in initial_commands {
+            self.send_if_wanted(stream, &command).await?;
         }
         let pid = stream.peer_cred()?.pid();
-        let (mut read, mut silence) = (Vec::new(), KeeperSilence::default());
-        let mut signs = tokio::time::interval(KEEPALIVE_INTERVAL);
-        signs.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut buffer = Vec::new();
+        let mut silence = KeeperSilence::default();
+        let mut keepalive_timer = tokio::time::interval(KEEPALIVE_INTERVAL);
+        keepalive_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                _ = signs.tick() => {
-                    silence.note_heartbeat_due();
-                    self.watch(id, pid, &silence, reports).await;
+                _ = keepalive_timer.tick() => {
+                    silence.note_keepalive_due();
+                    self.check_for_hang(id, pid, &silence, reports).await;
                 }
                 command = commands.recv() => match command {
-                    Some(command) => self.pass_on(stream, &command).await?,
+                    Some(command) => self.send_if_wanted(stream, &command).await?,
                     None => return Ok(()),
                 },
                 ready = stream.readable() => {
@@ -339,20 +365,22 @@ impl KeeperLink {
                     let mut chunk = [0; 4096];
                     match stream.try_read(&mut chunk) {
                         Ok(0) => return Err(std::io::ErrorKind::UnexpectedEof.into()),
-                        Ok(length) => read.extend_from_slice(chunk.get(..length).unwrap_or_default()),
+                        Ok(length) => buffer.extend_from_slice(chunk.get(..length).unwrap_or_default()),
                         Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => continue,
                         Err(error) => return Err(error),
                     }
-                    while let Some(end) = read.iter().position(|byte| *byte == b'\n') {
-                        let line: Vec<u8> = read.drain(..=end).collect();
+                    while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                        let line: Vec<u8> = buffer.drain(..=end).collect();
                         let mut message = serde_json::from_slice(&line)?;
                         if let ReplicaKeeperMessage::Details(details) = &mut message {
                             details.pid = pid;
                         }
-                        silence.note_message(matches!(message, ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER)));
-                        self.hear(id, message, reports).await;
+                        let is_keepalive =
+                            matches!(message, ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER));
+                        silence.note_message(is_keepalive);
+                        self.handle_message(id, message, reports).await;
                     }
-                    if read.len() > LINE_MAX {
+                    if buffer.len() > LINE_BYTES_MAX {
                         return Err(std::io::ErrorKind::InvalidData.into());
                     }
                 }
@@ -360,41 +388,45 @@ impl KeeperLink {
         }
     }
 
-    async fn pass_on(&self, stream: &UnixStream, command: &ReplicaKeeperCommand) -> std::io::Result<()> {
-        let is_to_send = self.state().orders.should_send(command);
-        if is_to_send { send(stream, command).await } else { Ok(()) }
+    async fn send_if_wanted(&self, stream: &UnixStream, command: &ReplicaKeeperCommand) -> std::io::Result<()> {
+        let should_send = self.state().orders.should_send(command);
+        if should_send { send(stream, command).await } else { Ok(()) }
     }
 
-    /// Reports a program that hangs, and its return. A program of one part is not killed, because its database would end with it.
-    async fn watch(
+    /// Reports when the keeper hangs, and when it recovers. Only the shared DRBD keeper is killed, because a
+    /// dedicated keeper would take its database down with it.
+    async fn check_for_hang(
         &self,
         id: WorkloadId,
         pid: Option<i32>,
         silence: &KeeperSilence,
         reports: &mpsc::Sender<ExecutorReport>,
     ) {
-        let (hangs, news, keeper) = {
+        let (hangs, details_to_report, launcher) = {
             let mut state = self.state();
-            // A command has a time limit of its own.
-            let hangs = silence.is_too_long() && state.asked.is_empty();
-            let is_news = std::mem::replace(&mut state.hangs, hangs) != hangs;
-            (hangs, is_news.then(|| state.details.clone()), state.keeper.clone())
+            // Silence during a command is not a hang, because the command has its own time limit.
+            let hangs = silence.is_too_long() && state.pending_commands.is_empty();
+            let details_to_report = if hangs == state.hangs { None } else { Some(state.details.clone()) };
+            state.hangs = hangs;
+            (hangs, details_to_report, state.launcher.clone())
         };
-        if let Some(mut details) = news {
+        if let Some(mut details) = details_to_report {
             if hangs {
-                details.problem = Some(HANGS.to_owned());
+                details.problem = Some(HUNG_KEEPER_MESSAGE.to_owned());
                 details.takeover_obstacle = Some(KeeperCommandError::Hangs.into());
             }
             drop(reports.send(ExecutorReport::ReplicaDetails(id, Box::new(details))).await);
         }
-        let Some(KeeperLauncher::SharedDrbd(keeper, _)) = keeper else { return };
-        if let Some(pid) = pid.filter(|_| silence.has_missed_heartbeats()) {
+        let Some(KeeperLauncher::SharedDrbd { keeper, .. }) = launcher else { return };
+        if let Some(pid) = pid
+            && silence.has_missed_keepalives()
+        {
             keeper.note_progress(pid);
         }
         if hangs { keeper.kill_if_all_hang().await } else { keeper.note_answer() }
     }
 
-    async fn hear(
+    async fn handle_message(
         &self,
         id: WorkloadId,
         message: ReplicaKeeperMessage,
@@ -408,28 +440,28 @@ impl KeeperLink {
             }
             ReplicaKeeperMessage::CommandStarted(number) => {
                 let mut state = self.state();
-                if let Some(begun) = state.asked.get_mut(&number).and_then(|asked| asked.begun.take()) {
-                    // The time limit may have passed.
+                if let Some(begun) = state.pending_commands.get_mut(&number).and_then(|pending| pending.begun.take()) {
+                    // The caller may have timed out.
                     let _ = begun.send(());
                 }
             }
             ReplicaKeeperMessage::CommandDone(number, result) => {
-                let asked = self.state().asked.remove(&number);
-                if let Some(asked) = asked {
-                    // The time limit may have passed.
-                    drop(asked.done.send(result));
+                let pending = self.state().pending_commands.remove(&number);
+                if let Some(pending) = pending {
+                    // The caller may have timed out.
+                    drop(pending.done.send(result));
                 }
             }
             ReplicaKeeperMessage::AskOthers => {
                 let commands = self.commands.clone();
                 tokio::spawn(async move {
-                    // Without an answer, the program asks again.
+                    // If the fetch fails, the keeper asks again later.
                     if let Some(others) = super::remote_replicas::fetch_statuses(id).await {
                         drop(commands.send(ReplicaKeeperCommand::OtherReplicas(others)));
                     }
                 });
             }
-            ReplicaKeeperMessage::StoppedUnexpectedly => self.ended.notify_one(),
+            ReplicaKeeperMessage::StoppedUnexpectedly => self.workload_ended.notify_one(),
             ReplicaKeeperMessage::Details(details) => {
                 self.state().details.clone_from(&details);
                 drop(reports.send(ExecutorReport::ReplicaDetails(id, details)).await);
@@ -438,6 +470,7 @@ impl KeeperLink {
     }
 }
 
+/// Writes `command` as one line of JSON.
 pub(super) async fn send(stream: &UnixStream, command: &impl Serialize) -> std::io::Result<()> {
     let mut line = serde_json::to_vec(command)?;
     line.push(b'\n');
@@ -459,9 +492,9 @@ mod tests {
 
     use super::*;
 
-    /// SAFE-1: the data must not begin to accept writes after the kill of its workload.
+    /// SAFE-1: the replica must not become writable after its workload was killed.
     #[tokio::test]
-    async fn a_program_that_returns_never_gets_the_promotion_of_a_start_that_has_failed() {
+    async fn a_reconnected_keeper_never_gets_the_promotion_of_a_failed_start() {
         let link = KeeperLink::new(PathBuf::new(), Arc::default());
         for command in [ReplicaKeeperCommand::Promote, ReplicaKeeperCommand::Demote] {
             assert!(matches!(
@@ -470,15 +503,17 @@ mod tests {
             ));
         }
         assert!(link.has_pending_promotion());
-        let ((ours, theirs), (reports, _unread)) = (UnixStream::pair().unwrap(), mpsc::channel(1));
-        let (mut commands, mut lines) = (link.received.lock().await, BufReader::new(theirs).lines());
+        let (agent_end, keeper_end) = UnixStream::pair().unwrap();
+        let (reports, _report_receiver) = mpsc::channel(1);
+        let mut commands = link.command_receiver.lock().await;
+        let mut lines = BufReader::new(keeper_end).lines();
         let id = WorkloadId(1);
         tokio::select! {
             first = lines.next_line() => assert_eq!(first.unwrap().unwrap(), r#"{"Demote":1}"#),
-            ended = link.speak(id, &ours, &mut commands, &reports) => panic!("{ended:?}"),
+            ended = link.serve_connection(id, &agent_end, &mut commands, &reports) => panic!("{ended:?}"),
         }
         for (result, may_promote) in [(Err("the device is open".to_owned()), true), (Ok(()), false)] {
-            link.hear(id, ReplicaKeeperMessage::CommandDone(1, result), &reports).await;
+            link.handle_message(id, ReplicaKeeperMessage::CommandDone(1, result), &reports).await;
             assert_eq!(link.has_pending_promotion(), may_promote);
         }
     }

@@ -1,39 +1,47 @@
-//! Which orders a keeper gets again after it has restarted, and whether it may still make its data accept writes. Nothing here waits or sends.
+//! Tracks what the agent has sent to a *keeper*, which is the process that manages a replica. This module
+//! does no I/O.
+//!
+//! A keeper can crash at any time and forget its instructions. [`KeeperOrders`] remembers the engine's *open
+//! orders*, which are those still in force, so that they can be sent again on reconnection. It also tracks
+//! whether the keeper may still promote the replica to primary, in which case the workload must not start on
+//! another host.
 
 use std::collections::BTreeSet;
 
 use palisade_client::replication::{ReplicaKeeperCommand, ReplicaKeeperMessage};
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 
-/// What the agent has told one keeper.
+/// The state of the orders and commands for one keeper.
 #[derive(Debug)]
 pub(super) struct KeeperOrders {
     next_number: u64,
-    /// The commands for whose result a start or a stop still waits.
+    /// The numbers of the commands whose result a start or stop is still waiting for.
     awaited: BTreeSet<u64>,
-    /// The keeper may still make the data accept writes, until a command with this number or a later one has succeeded.
-    may_promote_until: Option<u64>,
-    /// The last order of each kind that the keeper has not carried out yet, as far as the agent knows.
-    open: Vec<ReplicaOrder>,
+    /// While this is set, the keeper may still make the replica writable. It is cleared when a command with
+    /// this number or a later one succeeds.
+    promotion_possible_until: Option<u64>,
+    /// The latest order of each kind that is still in force, as far as the agent knows.
+    open_orders: Vec<ReplicaOrder>,
 }
 
 impl KeeperOrders {
-    /// If a keeper has run before this agent, an earlier agent may have given it any order.
-    pub(super) fn new(has_run: bool) -> Self {
+    /// If `keeper_existed` before this agent process started, an earlier agent may have sent it anything,
+    /// including a promotion.
+    pub(super) fn new(keeper_existed: bool) -> Self {
         Self {
             next_number: 0,
             awaited: BTreeSet::new(),
-            may_promote_until: has_run.then_some(0),
-            open: Vec::new(),
+            promotion_possible_until: if keeper_existed { Some(0) } else { None },
+            open_orders: Vec::new(),
         }
     }
 
-    /// Notes an order of the engine, before it is queued.
+    /// Records an order from the engine. Call this before the order is queued.
     pub(super) fn record_order(&mut self, order: &ReplicaOrder) {
         match order {
-            // A restart of the server must not be repeated.
+            // A task, such as a restart of the database, must run only once.
             ReplicaOrder::RunTask(_) => return,
-            ReplicaOrder::OpenForMigration => self.may_promote_until = Some(self.next_number),
+            ReplicaOrder::OpenForMigration => self.promotion_possible_until = Some(self.next_number),
             ReplicaOrder::StoreSyncSet(_)
             | ReplicaOrder::WaitForStandbys { .. }
             | ReplicaOrder::FollowPrimary(_)
@@ -43,63 +51,71 @@ impl KeeperOrders {
             | ReplicaOrder::StopReplicating => {}
         }
         let kind = std::mem::discriminant(order);
-        // A host that waits for other copies follows none any more. SAFE-13: a standby must never get an earlier `WaitForStandbys` without hosts again.
-        let is_over = |open: &ReplicaOrder| {
+        // An order for the primary role cancels an open order for the standby role, and vice versa. SAFE-13:
+        // a replica that has become a standby must never receive an old `WaitForStandbys` with an empty host
+        // list, which would let it acknowledge writes alone.
+        let is_cancelled = |open: &ReplicaOrder| {
             matches!(
                 (open, order),
                 (ReplicaOrder::FollowPrimary(_), ReplicaOrder::WaitForStandbys { .. })
-                    | (
-                        ReplicaOrder::WaitForStandbys { .. },
-                        ReplicaOrder::FollowPrimary(_) | ReplicaOrder::OpenForMigration
-                    )
+                    | (ReplicaOrder::WaitForStandbys { .. }, ReplicaOrder::FollowPrimary(_) | ReplicaOrder::OpenForMigration)
             )
         };
-        self.open.retain(|open| std::mem::discriminant(open) != kind && !is_over(open));
-        // A kill may have closed the copy before the keeper starts again.
-        self.open.extend((*order != ReplicaOrder::OpenForMigration).then(|| order.clone()));
+        self.open_orders.retain(|open| std::mem::discriminant(open) != kind && !is_cancelled(open));
+        // `OpenForMigration` is never repeated, because a kill may have closed the replica before the keeper
+        // restarts.
+        if *order != ReplicaOrder::OpenForMigration {
+            self.open_orders.push(order.clone());
+        }
     }
 
-    /// Gives a promotion or a demotion its number, before it is queued.
+    /// Assigns a number to a promotion or demotion. Call this before the command is queued.
     pub(super) fn register_command(&mut self, command: fn(u64) -> ReplicaKeeperCommand) -> u64 {
         let number = self.next_number;
         self.next_number += 1;
         self.awaited.insert(number);
         if matches!(command(number), ReplicaKeeperCommand::Promote(_)) {
-            self.may_promote_until = Some(number);
+            self.promotion_possible_until = Some(number);
         }
         number
     }
 
-    /// The start or stop that has given this command has ended.
+    /// Records that nothing waits for the result of this command any more.
     pub(super) fn abandon_command(&mut self, number: u64) {
         self.awaited.remove(&number);
     }
 
-    /// What a new connection begins with: the open orders, and then the commands that were `queued` meanwhile.
+    /// Returns what to send first on a new connection: the open orders, followed by the commands that were
+    /// `queued` while the keeper was away.
     pub(super) fn initial_commands(
         &self,
         queued: impl IntoIterator<Item = ReplicaKeeperCommand>,
     ) -> Vec<ReplicaKeeperCommand> {
-        // SAFE-13: after the open orders, one that they have replaced would set the keeper back.
+        // SAFE-13: a queued order that a newer one has replaced is dropped. Sent after the open orders, it
+        // would revert the keeper to an outdated state.
         let is_replaced = |command: &ReplicaKeeperCommand| {
             matches!(command, ReplicaKeeperCommand::Order(order @ (ReplicaOrder::StoreSyncSet(_) | ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
-                if !self.open.contains(order))
+                if !self.open_orders.contains(order))
         };
-        let repeated = self.open.iter().cloned().map(ReplicaKeeperCommand::Order);
+        let repeated = self.open_orders.iter().cloned().map(ReplicaKeeperCommand::Order);
         repeated.chain(queued.into_iter().filter(|command| !is_replaced(command))).collect()
     }
 
-    /// Whether a queued command is still to be sent. SAFE-1: a kill may have ended a start while the keeper was away.
+    /// Whether a queued command should still be sent. SAFE-1: a promotion is dropped once its start has been
+    /// abandoned, because a kill may have ended the start while the keeper was away.
     pub(super) fn should_send(&self, command: &ReplicaKeeperCommand) -> bool {
         !matches!(command, ReplicaKeeperCommand::Promote(number) if !self.awaited.contains(number))
     }
 
     pub(super) fn handle_message(&mut self, message: &ReplicaKeeperMessage) {
         match message {
-            ReplicaKeeperMessage::Report(report) => self.open.retain(|open| stays_open(open, report)),
+            ReplicaKeeperMessage::Report(report) => self.open_orders.retain(|order| stays_open(order, report)),
             ReplicaKeeperMessage::CommandDone(number, result) => {
-                // A demotion also fails if a promotion does not end.
-                self.may_promote_until.take_if(|until| *until <= *number && result.is_ok());
+                // Only a success counts, because a demotion also fails while an earlier promotion is still
+                // running.
+                if result.is_ok() && self.promotion_possible_until.is_some_and(|until| until <= *number) {
+                    self.promotion_possible_until = None;
+                }
                 self.abandon_command(*number);
             }
             ReplicaKeeperMessage::CommandStarted(_)
@@ -109,36 +125,38 @@ impl KeeperOrders {
         }
     }
 
-    /// The connection has ended, so no command gets its result.
+    /// Records that the connection has closed, so that no pending command will get a result.
     pub(super) fn disconnect(&mut self) {
         self.awaited.clear();
     }
 
-    /// The copy has another workload, or none.
+    /// Forgets all open orders, because the replica now belongs to another workload, or to none.
     pub(super) fn clear_open_orders(&mut self) {
-        self.open.clear();
+        self.open_orders.clear();
     }
 
-    /// The keeper has been killed with all its children.
+    /// Records that the keeper and all its children have been killed.
     pub(super) fn note_killed(&mut self) {
-        self.may_promote_until = None;
+        self.promotion_possible_until = None;
     }
 
-    /// Whether the keeper has an order that could still make the data accept writes.
+    /// Whether the keeper may have an order that could still make the replica writable.
     pub(super) fn has_pending_promotion(&self) -> bool {
-        self.may_promote_until.is_some()
+        self.promotion_possible_until.is_some()
     }
 }
 
-fn stays_open(open: &ReplicaOrder, report: &ReplicaReport) -> bool {
-    match (open, report) {
+/// Whether `order` is still in force after the keeper has sent `report`.
+fn stays_open(order: &ReplicaOrder, report: &ReplicaReport) -> bool {
+    match (order, report) {
         (ReplicaOrder::StoreSyncSet(sync_set), ReplicaReport::SyncSetStored(stored)) => sync_set != stored,
         (
-            ReplicaOrder::AwaitCatchUp { order_number: order, .. },
-            ReplicaReport::CaughtUp { order_number: done, .. },
-        ) => order != done,
+            ReplicaOrder::AwaitCatchUp { order_number: ordered, .. },
+            ReplicaReport::CaughtUp { order_number: completed, .. },
+        ) => ordered != completed,
         (ReplicaOrder::Rebuild, report) => *report != ReplicaReport::CannotFollow,
-        // The keeper reports that the copy has to be made anew, and the engine orders it again.
+        // These are never repeated. If a replica still needs to be reinitialised, the keeper reports that,
+        // and the engine orders it again.
         (
             ReplicaOrder::Reinitialise { .. }
             | ReplicaOrder::StopReplicating
@@ -146,7 +164,7 @@ fn stays_open(open: &ReplicaOrder, report: &ReplicaReport) -> bool {
             | ReplicaOrder::OpenForMigration,
             _,
         ) => false,
-        // These orders say how things are to be from now on.
+        // These orders set the replica's role, which holds until another order replaces it.
         (ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_), _) => true,
         (ReplicaOrder::StoreSyncSet(_) | ReplicaOrder::AwaitCatchUp { .. }, _) => true,
     }
@@ -162,96 +180,114 @@ mod tests {
 
     use super::*;
 
-    /// An agent, its queue, the socket in both directions, and a fake keeper. The fake forgets its role at a crash, but not its disk.
+    // The steps that proptest draws from. Sending, running the keeper and receiving have two numbers each, so
+    // that they occur more often.
+    const ORDER_PRIMARY: u8 = 0;
+    const ORDER_STANDBY: u8 = 1;
+    const ORDER_SYNC_SET: u8 = 2;
+    const PROMOTE: u8 = 3;
+    const DEMOTE: u8 = 4;
+    const CRASH: u8 = 5;
+    const CONNECT_OR_SEND: u8 = 6;
+    const SEND: u8 = 7;
+    const RUN_KEEPER: u8 = 8;
+    const RUN_KEEPER_TOO: u8 = 9;
+    const RECEIVE: u8 = 10;
+    const STEP_COUNT: u8 = 12;
+
+    /// Simulates an agent, its queue, both directions of the socket, and a keeper. A crash makes the keeper
+    /// forget its role, but not what it has stored on disk.
     #[derive(Default)]
-    struct History {
+    struct Simulation {
         queue: VecDeque<ReplicaKeeperCommand>,
         to_keeper: VecDeque<ReplicaKeeperCommand>,
         to_agent: VecDeque<ReplicaKeeperMessage>,
         is_connected: bool,
-        /// The commands that are waited for, and the engine's last orders.
+        /// The command that a start or stop is waiting for, if any.
         waiting: Vec<u64>,
+        /// The role that the engine has ordered last.
         wanted_role: Option<ReplicaOrder>,
         wanted_version: u64,
         role: Option<ReplicaOrder>,
         stored_version: u64,
     }
 
-    impl History {
-        fn give(&mut self, orders: &mut KeeperOrders, order: ReplicaOrder) {
+    impl Simulation {
+        fn give_order(&mut self, orders: &mut KeeperOrders, order: ReplicaOrder) {
             orders.record_order(&order);
             self.queue.push_back(ReplicaKeeperCommand::Order(order));
         }
 
+        fn order_role(&mut self, orders: &mut KeeperOrders, role: ReplicaOrder) {
+            self.wanted_role = Some(role.clone());
+            self.give_order(orders, role);
+        }
+
+        /// Begins a start or stop, which abandons the previous one.
+        fn give_command(&mut self, orders: &mut KeeperOrders, command: fn(u64) -> ReplicaKeeperCommand) {
+            for number in self.waiting.drain(..) {
+                orders.abandon_command(number);
+            }
+            self.waiting.push(orders.register_command(command));
+            self.queue.push_back(command(self.waiting[0]));
+        }
+
+        fn connect(&mut self, orders: &KeeperOrders) {
+            self.is_connected = true;
+            self.queue = orders.initial_commands(std::mem::take(&mut self.queue)).into();
+            let is_other_role = |command: &ReplicaKeeperCommand| {
+                matches!(command, ReplicaKeeperCommand::Order(role @ (ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
+                    if Some(role) != self.wanted_role.as_ref())
+            };
+            assert!(!self.queue.iter().any(is_other_role), "{:?}", self.queue);
+        }
+
+        fn send_next(&mut self, orders: &KeeperOrders) {
+            let next = self.queue.pop_front().filter(|command| orders.should_send(command));
+            if let Some(ReplicaKeeperCommand::Promote(number)) = &next {
+                assert!(self.waiting.contains(number), "the promotion of a start that has ended was sent");
+            }
+            self.to_keeper.extend(next);
+        }
+
         fn step(&mut self, orders: &mut KeeperOrders, step: u8) {
             match step {
-                0 | 1 => {
-                    let order = [
-                        ReplicaOrder::WaitForStandbys { hosts: Vec::new(), order_number: 0 },
-                        ReplicaOrder::FollowPrimary(HostId::new(1).unwrap()),
-                    ];
-                    let order = order[usize::from(step)].clone();
-                    self.wanted_role = Some(order.clone());
-                    self.give(orders, order);
-                }
-                2 => {
+                ORDER_PRIMARY => self.order_role(orders, ReplicaOrder::WaitForStandbys { hosts: Vec::new(), order_number: 0 }),
+                ORDER_STANDBY => self.order_role(orders, ReplicaOrder::FollowPrimary(HostId::new(1).unwrap())),
+                ORDER_SYNC_SET => {
                     self.wanted_version += 1;
-                    self.give(
-                        orders,
-                        ReplicaOrder::StoreSyncSet(SyncSet {
-                            version: self.wanted_version,
-                            ..SyncSet::default()
-                        }),
-                    );
+                    let sync_set = SyncSet { version: self.wanted_version, ..SyncSet::default() };
+                    self.give_order(orders, ReplicaOrder::StoreSyncSet(sync_set));
                 }
-                // A start or a stop ends the one before.
-                3 | 4 => {
-                    self.waiting.drain(..).for_each(|number| orders.abandon_command(number));
-                    let command =
-                        [ReplicaKeeperCommand::Promote, ReplicaKeeperCommand::Demote][usize::from(step) - 3];
-                    self.waiting.push(orders.register_command(command));
-                    self.queue.push_back(command(self.waiting[0]));
-                }
-                5 => {
-                    (self.is_connected, self.role) = (false, None);
-                    (self.to_keeper, self.to_agent, self.waiting) = Default::default();
+                PROMOTE => self.give_command(orders, ReplicaKeeperCommand::Promote),
+                DEMOTE => self.give_command(orders, ReplicaKeeperCommand::Demote),
+                CRASH => {
+                    self.is_connected = false;
+                    self.role = None;
+                    self.to_keeper.clear();
+                    self.to_agent.clear();
+                    self.waiting.clear();
                     orders.disconnect();
                 }
-                6 if !self.is_connected => {
-                    self.is_connected = true;
-                    self.queue = orders.initial_commands(std::mem::take(&mut self.queue)).into();
-                    let is_other_role = |command: &ReplicaKeeperCommand| {
-                        matches!(command, ReplicaKeeperCommand::Order(role @ (ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
-                            if Some(role) != self.wanted_role.as_ref())
-                    };
-                    assert!(!self.queue.iter().any(is_other_role), "{:?}", self.queue);
-                }
-                6 | 7 if self.is_connected => {
-                    let next = self.queue.pop_front().filter(|command| orders.should_send(command));
-                    if let Some(ReplicaKeeperCommand::Promote(number)) = &next {
-                        assert!(
-                            self.waiting.contains(number),
-                            "the promotion of a start that has ended was sent"
-                        );
+                CONNECT_OR_SEND if !self.is_connected => self.connect(orders),
+                CONNECT_OR_SEND | SEND if self.is_connected => self.send_next(orders),
+                RUN_KEEPER | RUN_KEEPER_TOO => self.run_keeper_step(),
+                _ => {
+                    if let Some(message) = self.to_agent.pop_front() {
+                        orders.handle_message(&message);
                     }
-                    self.to_keeper.extend(next);
                 }
-                8 | 9 => self.keep(),
-                _ => self.to_agent.pop_front().iter().for_each(|message| orders.handle_message(message)),
             }
             let queued = self.queue.iter().filter(|command| orders.should_send(command));
-            let is_under_way = self
-                .to_keeper
-                .iter()
-                .chain(queued)
-                .any(|command| matches!(command, ReplicaKeeperCommand::Promote(_)));
+            let is_under_way =
+                self.to_keeper.iter().chain(queued).any(|command| matches!(command, ReplicaKeeperCommand::Promote(_)));
             assert!(
                 orders.has_pending_promotion() || !is_under_way,
                 "a promotion is under way, and the agent does not know"
             );
         }
 
-        fn keep(&mut self) {
+        fn run_keeper_step(&mut self) {
             match self.to_keeper.pop_front() {
                 Some(ReplicaKeeperCommand::Promote(number) | ReplicaKeeperCommand::Demote(number)) => {
                     self.to_agent.push_back(ReplicaKeeperMessage::CommandDone(number, Ok(())));
@@ -269,16 +305,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn safe_1_safe_13_a_keeper_may_crash_between_any_two_messages(steps in prop::collection::vec(0..12u8, 0..60)) {
-            // The history again, with a crash at each place.
+        fn safe_1_safe_13_a_keeper_may_crash_between_any_two_messages(steps in prop::collection::vec(0..STEP_COUNT, 0..60)) {
+            // Replay the steps with a crash inserted at each position, and then deliver all remaining
+            // messages.
             for crash in 0..=steps.len() {
-                let (mut history, mut orders) = (History::default(), KeeperOrders::new(false));
+                let mut simulation = Simulation::default();
+                let mut orders = KeeperOrders::new(false);
                 let (before, after) = steps.split_at(crash);
-                let quiet = [6, 8, 10].into_iter().cycle().take(3 * (3 * steps.len() + 5));
-                for step in before.iter().chain(&[5]).chain(after).copied().chain(quiet) {
-                    history.step(&mut orders, step);
+                let delivery = [CONNECT_OR_SEND, RUN_KEEPER, RECEIVE].into_iter().cycle().take(3 * (3 * steps.len() + 5));
+                for step in before.iter().chain(&[CRASH]).chain(after).copied().chain(delivery) {
+                    simulation.step(&mut orders, step);
                 }
-                prop_assert_eq!((history.role, history.stored_version), (history.wanted_role, history.wanted_version));
+                prop_assert_eq!((simulation.role, simulation.stored_version), (simulation.wanted_role, simulation.wanted_version));
             }
         }
     }

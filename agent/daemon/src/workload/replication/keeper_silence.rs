@@ -1,60 +1,72 @@
-//! Whether a program that keeps a copy hangs. The engine waits for its reports without a time limit.
+//! Detects a hung *keeper*, which is the process that manages a replica. The engine waits for a keeper's
+//! reports without a time limit, so a hang would otherwise go unnoticed.
+//!
+//! A keeper sends keepalive messages at a fixed interval. [`KeeperSilence`] counts the missed ones, and
+//! [`KeeperProgress`] distinguishes a keeper that is merely busy from one that hangs.
 
 use std::time::{Duration, Instant};
 
-/// A program hangs if it has missed so many signs of life. They are counted, because the agent may have stood still together with the program.
-const MISSED_MAX: u32 = 6;
-/// A silent program makes progress for so long after one of its tools has ended.
-const TOOL_TAKES: Duration = Duration::from_secs(25);
+/// A keeper counts as hung after this many missed keepalives. Missed intervals are counted instead of
+/// measuring elapsed time, because the agent may have been frozen together with the keeper.
+const MISSED_KEEPALIVES_MAX: u32 = 6;
+/// A silent keeper counts as making progress for this long after one of its child processes has exited.
+const CHILD_RUN_TIME_MAX: Duration = Duration::from_secs(25);
 
-/// The silence on one connection.
+/// Counts the missed keepalives on one connection.
 #[derive(Default)]
 pub(super) struct KeeperSilence {
     missed: u32,
-    /// `None`: the program has said nothing yet. One of an earlier release gives no signs of life.
-    gives_signs: Option<bool>,
+    /// Whether the keeper sends keepalives, which those of older releases do not. This is `None` until the
+    /// first message.
+    sends_keepalives: Option<bool>,
 }
 
 impl KeeperSilence {
-    /// The program has sent a message.
-    pub(super) fn note_message(&mut self, is_sign_of_life: bool) {
+    /// Records a message from the keeper.
+    pub(super) fn note_message(&mut self, is_keepalive: bool) {
         self.missed = 0;
-        self.gives_signs = Some(is_sign_of_life || self.gives_signs == Some(true));
+        self.sends_keepalives = Some(is_keepalive || self.sends_keepalives == Some(true));
     }
 
-    /// A sign of life is due.
-    pub(super) fn note_heartbeat_due(&mut self) {
-        self.missed = self.missed.saturating_add(u32::from(self.gives_signs != Some(false)));
+    /// Records that another keepalive interval has passed.
+    pub(super) fn note_keepalive_due(&mut self) {
+        if self.sends_keepalives != Some(false) {
+            self.missed = self.missed.saturating_add(1);
+        }
     }
 
-    /// A single missed sign may only be a little late.
-    pub(super) fn has_missed_heartbeats(&self) -> bool {
+    /// Whether more than one keepalive was missed. A single one may just be late.
+    pub(super) fn has_missed_keepalives(&self) -> bool {
         self.missed > 1
     }
 
     pub(super) fn is_too_long(&self) -> bool {
-        self.missed >= MISSED_MAX
+        self.missed >= MISSED_KEEPALIVES_MAX
     }
 }
 
-/// Whether a silent program still gets its tools done.
+/// Tracks whether the child processes of a silent keeper are still completing.
 #[derive(Default)]
 pub(super) struct KeeperProgress {
-    /// The page faults of its children that have ended, and when that number was first seen. Each child adds to it, however quick it is.
-    seen: Option<(u64, Instant)>,
+    /// The total page faults of the keeper's exited children, and when that value was first seen. Every child
+    /// increases the value, however briefly it runs.
+    last_change: Option<(u64, Instant)>,
 }
 
 impl KeeperProgress {
-    /// `stat` is the program's `/proc/PID/stat`, whose eleventh field is `cminflt`. The second one, its name, may have spaces.
+    /// Takes a sample. `stat` is the content of the keeper's `/proc/PID/stat`.
     pub(super) fn observe(&mut self, stat: &str, now: Instant) {
-        let faults = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(8)?.parse().ok());
-        if faults != self.seen.map(|(faults, _)| faults) {
-            self.seen = faults.map(|faults| (faults, now));
+        // `cminflt` is the eleventh field. Counting begins after the second field, the process name, which
+        // may contain spaces.
+        const CMINFLT_INDEX_AFTER_NAME: usize = 8;
+        let faults = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(CMINFLT_INDEX_AFTER_NAME)?.parse().ok());
+        if faults != self.last_change.map(|(faults, _)| faults) {
+            self.last_change = faults.map(|faults| (faults, now));
         }
     }
 
     pub(super) fn is_advancing(&self, now: Instant) -> bool {
-        self.seen.is_some_and(|(_, at)| now.duration_since(at) < TOOL_TAKES)
+        self.last_change.is_some_and(|(_, changed_at)| now.duration_since(changed_at) < CHILD_RUN_TIME_MAX)
     }
 }
 
@@ -63,26 +75,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_lasts_while_tools_end() {
-        let (mut progress, begun) = (KeeperProgress::default(), Instant::now());
-        for (second, faults, goes_on) in [(0, 90, true), (20, 180, true), (40, 180, true), (45, 180, false)] {
-            let now = begun + Duration::from_secs(second);
+    fn a_keeper_makes_progress_while_its_children_keep_exiting() {
+        let mut progress = KeeperProgress::default();
+        let start = Instant::now();
+        for (second, faults, is_advancing) in [(0, 90, true), (20, 180, true), (40, 180, true), (45, 180, false)] {
+            let now = start + Duration::from_secs(second);
             progress.observe(&format!("7 (a) b) S 1 7 7 0 -1 4194560 {second} {faults} 0 0 3 1"), now);
-            assert_eq!(progress.is_advancing(now), goes_on, "{second}");
+            assert_eq!(progress.is_advancing(now), is_advancing, "{second}");
         }
     }
 
     #[test]
-    fn a_program_of_an_earlier_release_may_be_silent_once_it_has_answered() {
+    fn a_keeper_of_an_older_release_may_be_silent_once_it_has_answered() {
         for (messages, hangs) in
             [(&[][..], true), (&[true, false], true), (&[false, true], true), (&[false], false)]
         {
             let mut silence = KeeperSilence::default();
-            silence.note_heartbeat_due();
-            messages.iter().for_each(|is_sign_of_life| silence.note_message(*is_sign_of_life));
-            (1..MISSED_MAX).for_each(|_| silence.note_heartbeat_due());
+            silence.note_keepalive_due();
+            for is_keepalive in messages {
+                silence.note_message(*is_keepalive);
+            }
+            for _ in 1..MISSED_KEEPALIVES_MAX {
+                silence.note_keepalive_due();
+            }
             assert_eq!(silence.is_too_long(), messages.is_empty());
-            silence.note_heartbeat_due();
+            silence.note_keepalive_due();
             assert_eq!(silence.is_too_long(), hangs, "{messages:?}");
         }
     }

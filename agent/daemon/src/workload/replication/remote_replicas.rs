@@ -1,4 +1,6 @@
-//! Asks the other hosts about their copies, for the program that keeps this host's copy.
+//! Fetches the status of a workload's replicas on the other hosts. The *keeper*, which is the process that
+//! manages this host's replica, asks for it, for example to decide whether a primary with a full disk should
+//! hand over to another host.
 
 use std::path::Path;
 
@@ -7,35 +9,41 @@ use palisade_core::status::{ReplicaRole, ReplicaStatus, Status};
 use palisade_proto::WorkloadId;
 use tokio::sync::Semaphore;
 
-/// A question occupies a thread, and a silent host keeps it for seconds (SAFE-12).
-static QUESTIONS: Semaphore = Semaphore::const_new(2);
+/// Limits concurrent fetches, because each occupies a blocking thread, and an unresponsive host holds it for
+/// seconds (SAFE-12).
+static FETCH_PERMITS: Semaphore = Semaphore::const_new(2);
 
-/// The copies of the hosts whose heartbeats arrive. One whose host could not be asked is not `has_host_answered`.
+/// Returns the replicas of the other hosts whose heartbeats arrive. If a host cannot be asked, its entry has
+/// `has_host_answered` unset. Returns `None` if too many fetches are running, or if this host's own status is
+/// unavailable.
 pub(super) async fn fetch_statuses(id: WorkloadId) -> Option<Vec<ReplicaStatus>> {
-    let _place = QUESTIONS.try_acquire().ok()?;
-    let copies = move |status: Status| status.workloads.into_iter().find(|one| one.id == id.0)?.replication;
-    let own_word = move |host: &str| {
-        copies(routes::status().for_host(host).send(Path::new(AGENT_SOCKET)).ok()?)?.replica_on(host).cloned()
-    };
-    let ask_all = move || {
-        let status = routes::status().send(Path::new(AGENT_SOCKET)).ok()?;
-        let able = status
-            .workloads
-            .iter()
-            .find(|one| one.id == id.0)?
-            .takeover_candidates
-            .clone()
-            .unwrap_or_default();
-        // A primary with a full disk must not give way to a host that would not get the workload, as by `anti_affinity`.
-        let with_placement = |mut copy: ReplicaStatus| {
-            if !able.contains(&copy.host) {
-                copy.takeover_obstacle.get_or_insert_with(|| "the host is not a failover target".to_owned());
-            }
-            copy
-        };
-        let (me, all) = (status.host.clone(), copies(status)?.replicas.into_iter());
-        let others = all.filter(|copy| copy.host != me && copy.state != ReplicaRole::Unknown);
-        Some(others.map(|copy| own_word(&copy.host).unwrap_or(copy)).map(with_placement).collect())
-    };
-    tokio::task::spawn_blocking(ask_all).await.ok()?
+    let _permit = FETCH_PERMITS.try_acquire().ok()?;
+    tokio::task::spawn_blocking(move || fetch_blocking(id)).await.ok()?
+}
+
+fn fetch_blocking(id: WorkloadId) -> Option<Vec<ReplicaStatus>> {
+    let Status { host: local_host, workloads, .. } = routes::status().send(Path::new(AGENT_SOCKET)).ok()?;
+    let workload = workloads.into_iter().find(|workload| workload.id == id.0)?;
+    let candidates = workload.takeover_candidates.unwrap_or_default();
+    let mut replicas = Vec::new();
+    for replica in workload.replication?.replicas {
+        if replica.host == local_host || replica.state == ReplicaRole::Unknown {
+            continue;
+        }
+        let mut replica = fetch_from_host(id, &replica.host).unwrap_or(replica);
+        // The primary must not hand over to a host that would not get the workload, for example because of
+        // `anti_affinity`.
+        if !candidates.contains(&replica.host) {
+            replica.takeover_obstacle.get_or_insert_with(|| "the host is not a failover target".to_owned());
+        }
+        replicas.push(replica);
+    }
+    Some(replicas)
+}
+
+/// Asks `host` about its own replica.
+fn fetch_from_host(id: WorkloadId, host: &str) -> Option<ReplicaStatus> {
+    let status: Status = routes::status().for_host(host).send(Path::new(AGENT_SOCKET)).ok()?;
+    let workload = status.workloads.into_iter().find(|workload| workload.id == id.0)?;
+    workload.replication?.replica_on(host).cloned()
 }

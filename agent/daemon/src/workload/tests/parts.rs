@@ -64,8 +64,8 @@ fn what_has_ended_starts_again_with_what_comes_after_it() {
         // One that does not come back takes the others with it: the next attempt may be on another host.
         bench.script("db/service", &SERVICE.replace("> oom\n", "> oom\nexit 1\n"));
         kill(&after[1]);
-        let TaskError { reason: why, state_after: left } = start(&workload).await.unwrap_err();
-        assert!(why.starts_with("part 2 (command): ") && left == ObservedState::Stopped, "{why}: {left:?}");
+        let TaskError { reason, state_after: left } = start(&workload).await.unwrap_err();
+        assert!(reason.starts_with("part 2 (command): ") && left == ObservedState::Stopped, "{reason}: {left:?}");
         assert!(!after.iter().any(|pid| alive(pid)));
     });
 }
@@ -82,15 +82,15 @@ fn safe_1_a_part_whose_stop_fails_does_not_hide_those_that_run() {
         let workload = WorkloadParts::new(&parts(&bench, &[("db", SERVICE), ("web", &fails)]), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let pids = ["db/pid", "web/pid"].map(|file| bench.read(file));
-        let TaskError { reason: why, state_after: after } = workload.stop().await.unwrap_err();
-        assert!(why.contains("part 2 (command): ") && why.contains("exit status 5"), "{why}");
+        let TaskError { reason, state_after: after } = workload.stop().await.unwrap_err();
+        assert!(reason.contains("part 2 (command): ") && reason.contains("exit status 5"), "{reason}");
         assert!(after == ObservedState::Stopped && !pids.iter().any(|pid| alive(pid)), "{after:?}");
         // One that runs on after its kill, below one that does not start.
         let never = "#!/bin/sh\n[ \"$1\" = status ] && exit 3; exit 1\n";
         let workload =
             WorkloadParts::new(&parts(&bench, &[("disk", immortal), ("web", never)]), &bench.host());
-        let TaskError { reason: why, state_after: after } = start(&workload).await.unwrap_err();
-        assert!(why.contains("part 2 (command): ") && why.contains("part 1 (command): "), "{why}");
+        let TaskError { reason, state_after: after } = start(&workload).await.unwrap_err();
+        assert!(reason.contains("part 2 (command): ") && reason.contains("part 1 (command): "), "{reason}");
         assert!(matches!(after, ObservedState::Unknown { .. }), "{after:?}");
     });
 }
@@ -172,8 +172,8 @@ fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
         let spec = WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![link] };
         let workload = WorkloadParts::new(&spec, &bench.host());
         assert_eq!(workload.status().await, ObservedState::Stopped, "it was never started here");
-        let TaskError { reason: why, state_after: after } = start(&workload).await.unwrap_err();
-        assert!(why.contains("/symlink: exit status 5: it cannot run on this host"), "{why}");
+        let TaskError { reason, state_after: after } = start(&workload).await.unwrap_err();
+        assert!(reason.contains("/symlink: exit status 5: it cannot run on this host"), "{reason}");
         assert_eq!(after, ObservedState::Stopped);
         assert_eq!(workload.status().await, ObservedState::Stopped, "another host may start it");
     });
@@ -278,9 +278,9 @@ fn a_part_that_may_run_keeps_those_before_it_until_it_is_stopped() {
     run_async(async {
         let spec = parts(&bench, &[("disk", SERVICE), ("db", &untold)]);
         let workload = WorkloadParts::new(&spec, &bench.host());
-        let TaskError { reason: why, state_after: after } = start(&workload).await.unwrap_err();
+        let TaskError { reason, state_after: after } = start(&workload).await.unwrap_err();
         assert_eq!(log(&bench), ["start disk", "start db", "stop db", "stop disk"]);
-        assert!(why.contains("part 2 (command): ") && after == ObservedState::Stopped, "{why}: {after:?}");
+        assert!(reason.contains("part 2 (command): ") && after == ObservedState::Stopped, "{reason}: {after:?}");
         // Not even a kill ends it.
         let immortal = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase \"$1\" in\nstart | stop) exit 5 ;;\nesac\n";
         parts(&bench, &[("disk", SERVICE), ("db", immortal)]);

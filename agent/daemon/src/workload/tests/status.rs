@@ -53,7 +53,7 @@ fn a_status_program_that_hangs_is_unknown_and_killed() {
         let command = driver.downcast::<CommandDriver>();
         let observed = command.read_state(ENOUGH).await;
         assert!(
-            matches!(&observed, ObservedState::Unknown { reason: why } if why.contains("ran longer than 2000 ms and was killed")),
+            matches!(&observed, ObservedState::Unknown { reason } if reason.contains("ran longer than 2000 ms and was killed")),
             "{observed:?}"
         );
         let sleeper = bench.line_in("sleeper").await;
@@ -85,13 +85,13 @@ fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
         let command = driver.downcast::<CommandDriver>();
         let observed = command.read_state(ENOUGH).await;
         assert!(
-            matches!(&observed, ObservedState::Unknown { reason: why } if why.contains("cannot be killed")),
+            matches!(&observed, ObservedState::Unknown { reason } if reason.contains("cannot be killed")),
             "{observed:?}"
         );
         for _ in 0..3 {
             let observed = command.read_state(LONG).await;
             assert!(
-                matches!(&observed, ObservedState::Unknown { reason: why } if why.contains("cannot be killed")),
+                matches!(&observed, ObservedState::Unknown { reason } if reason.contains("cannot be killed")),
                 "{observed:?}"
             );
         }

@@ -1,4 +1,5 @@
-//! Whether a unit would start without the agent, and how to keep it from that (SAFE-9).
+//! Determines whether systemd would start a unit without the agent, and tells the operator how to prevent
+//! that. A unit that starts at boot could run on two hosts at once (SAFE-9).
 
 use std::path::Path;
 
@@ -7,9 +8,9 @@ use palisade_os::file;
 use super::super::Autostart;
 use crate::bus::UnitFileState;
 
-/// SAFE-9: what the unit file says of itself is half of it: a unit that is not enabled starts with what wants, requires, upholds
-/// or triggers it.
-pub(crate) fn classify_autostart(unit: &str, state: &UnitFileState, by: &[String]) -> Autostart {
+/// SAFE-9: the unit file state alone is not enough. A unit that is not enabled still starts with any unit
+/// that wants, requires, upholds or triggers it. Those are passed in `activating_units`.
+pub(crate) fn classify_autostart(unit: &str, state: &UnitFileState, activating_units: &[String]) -> Autostart {
     match state {
         UnitFileState::Enabled => Autostart::On {
             description: format!(
@@ -27,7 +28,7 @@ pub(crate) fn classify_autostart(unit: &str, state: &UnitFileState, by: &[String
         UnitFileState::MaskedRuntime => Autostart::StartBlocked {
             reason: format!("{unit} is masked. Run `systemctl unmask --runtime {unit}`"),
         },
-        // `generated`: by a generator at each boot, as Podman's Quadlet does; it starts by itself only if something wants it.
+        // A generated unit, such as one from Podman's Quadlet, also starts only if another unit wants it.
         UnitFileState::Disabled
         | UnitFileState::Static
         | UnitFileState::Indirect
@@ -35,29 +36,30 @@ pub(crate) fn classify_autostart(unit: &str, state: &UnitFileState, by: &[String
         | UnitFileState::LinkedRuntime
         | UnitFileState::Transient
         | UnitFileState::Generated
-        | UnitFileState::Alias => started_by(unit, by),
+        | UnitFileState::Alias => classify_by_activating_units(unit, activating_units),
         UnitFileState::Other(other) => {
             Autostart::Unknown { reason: format!("{unit} has the unknown unit file state {other:?}") }
         }
     }
 }
 
-/// Where generators put what they want started (systemd.generator(7)).
-const GENERATED: [&str; 3] =
+/// The folders in which generators place their units and dependencies (systemd.generator(7)).
+const GENERATOR_FOLDERS: [&str; 3] =
     ["/run/systemd/generator", "/run/systemd/generator.early", "/run/systemd/generator.late"];
 
-/// Whether a generator has it started at each boot. `systemctl disable` changes nothing about that.
+/// Whether a generator makes the unit start at each boot. `systemctl disable` cannot prevent that.
 pub(super) fn is_wanted_by_generator(unit: &str) -> bool {
-    // Not each folder exists, and all are in memory.
-    let folders = GENERATED.iter().flat_map(|folder| file::entries(Path::new(folder))).flatten();
-    let wanting = |path: &Path| path.extension().is_some_and(|end| end == "wants" || end == "requires");
-    folders.map(|folder| folder.path()).any(|folder| wanting(&folder) && folder.join(unit).is_symlink())
+    // Errors are ignored, because not all of these folders exist. They are on a tmpfs, so reading them cannot
+    // hang.
+    let folders = GENERATOR_FOLDERS.iter().flat_map(|folder| file::entries(Path::new(folder))).flatten();
+    let is_dependency_folder = |path: &Path| path.extension().is_some_and(|extension| extension == "wants" || extension == "requires");
+    folders.map(|folder| folder.path()).any(|folder| is_dependency_folder(&folder) && folder.join(unit).is_symlink())
 }
 
 pub(super) fn describe_generator_start(unit: &str) -> String {
     let cluster =
         unit.strip_prefix("postgresql@").and_then(|name| name.strip_suffix(".service")?.split_once('-'));
-    let way_out = match cluster {
+    let hint = match cluster {
         Some((version, name)) => format!(
             "write `manual` into /etc/postgresql/{version}/{name}/start.conf, then run `systemctl daemon-reload`"
         ),
@@ -66,30 +68,30 @@ pub(super) fn describe_generator_start(unit: &str) -> String {
                 .to_owned()
         }
     };
-    format!("a systemd generator starts {unit} at each boot. Only the agent may start it: {way_out}")
+    format!("a systemd generator starts {unit} at each boot. Only the agent may start it: {hint}")
 }
 
-fn started_by(unit: &str, by: &[String]) -> Autostart {
-    let is_trigger = |by: &&String| [".socket", ".timer", ".path"].iter().any(|ending| by.ends_with(ending));
-    let (triggers, others): (Vec<&String>, Vec<&String>) = by.iter().partition(is_trigger);
-    let named = |units: &[&String], between: &str| {
-        units.iter().map(|unit| unit.as_str()).collect::<Vec<_>>().join(between)
+fn classify_by_activating_units(unit: &str, activating_units: &[String]) -> Autostart {
+    let is_trigger = |name: &&String| [".socket", ".timer", ".path"].iter().any(|suffix| name.ends_with(suffix));
+    let (triggers, others): (Vec<&String>, Vec<&String>) = activating_units.iter().partition(is_trigger);
+    let join_names = |units: &[&String], separator: &str| {
+        units.iter().map(|unit| unit.as_str()).collect::<Vec<_>>().join(separator)
     };
-    let mut ways_out = Vec::new();
+    let mut hints = Vec::new();
     if !triggers.is_empty() {
-        ways_out.push(format!("run `systemctl disable --now {}`", named(&triggers, " ")));
+        hints.push(format!("run `systemctl disable --now {}`", join_names(&triggers, " ")));
     }
     if !others.is_empty() {
-        ways_out.push(format!("disable {} or remove the dependency on {unit}", named(&others, ", ")));
+        hints.push(format!("disable {} or remove the dependency on {unit}", join_names(&others, ", ")));
     }
-    if ways_out.is_empty() {
+    if hints.is_empty() {
         return Autostart::Off;
     }
-    let by = by.join(", ");
+    let activating_units = activating_units.join(", ");
     Autostart::On {
         description: format!(
-            "{unit} is started by {by}. Only the agent may start it: {}",
-            ways_out.join(", and ")
+            "{unit} is started by {activating_units}. Only the agent may start it: {}",
+            hints.join(", and ")
         ),
     }
 }
@@ -99,9 +101,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_9_an_enabled_unit_is_autostarted_and_an_unheard_of_state_is_not_taken_for_off() {
+    fn safe_9_an_enabled_unit_is_autostarted_and_an_unrecognised_state_is_unknown() {
         assert!(
-            matches!(classify_autostart("x.service", &"enabled".into(), &[]), Autostart::On { description: what } if what.contains("systemctl disable x.service"))
+            matches!(classify_autostart("x.service", &"enabled".into(), &[]), Autostart::On { description } if description.contains("systemctl disable x.service"))
         );
         assert!(matches!(
             classify_autostart("x.service", &"enabled-runtime".into(), &[]),
@@ -121,29 +123,29 @@ mod tests {
         }
         let until_boot = classify_autostart("x.service", &"enabled-runtime".into(), &[]);
         assert!(
-            matches!(&until_boot, Autostart::On { description: what } if what.contains("systemctl disable --runtime x.service")),
+            matches!(&until_boot, Autostart::On { description } if description.contains("systemctl disable --runtime x.service")),
             "{until_boot:?}"
         );
         let socket = classify_autostart("x.service", &"disabled".into(), &["x.socket".to_owned()]);
         assert!(
-            matches!(&socket, Autostart::On { description: what } if what.contains("`systemctl disable --now x.socket`")),
+            matches!(&socket, Autostart::On { description } if description.contains("`systemctl disable --now x.socket`")),
             "{socket:?}"
         );
     }
 
     #[test]
     fn safe_9_a_unit_that_another_unit_starts_is_autostarted() {
-        let by = ["x.timer".to_owned(), "site.target".to_owned()];
+        let activating_units = ["x.timer".to_owned(), "site.target".to_owned()];
         for state in ["disabled", "static", "indirect", "linked"] {
-            let found = classify_autostart("x.service", &state.into(), &by);
+            let autostart = classify_autostart("x.service", &state.into(), &activating_units);
             assert!(
-                matches!(&found, Autostart::On { description: what } if what.contains("started by x.timer, site.target")),
-                "{found:?}"
+                matches!(&autostart, Autostart::On { description } if description.contains("started by x.timer, site.target")),
+                "{autostart:?}"
             );
         }
         for state in ["masked", "masked-runtime"] {
-            let found = classify_autostart("x.service", &state.into(), &by);
-            assert!(matches!(&found, Autostart::StartBlocked { .. }), "nothing can start it: {found:?}");
+            let autostart = classify_autostart("x.service", &state.into(), &activating_units);
+            assert!(matches!(&autostart, Autostart::StartBlocked { .. }), "nothing can start it: {autostart:?}");
         }
     }
 }

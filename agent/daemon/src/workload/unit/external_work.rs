@@ -1,7 +1,9 @@
-//! Decides whether a failed unit has ended the work that it does outside its own processes, such as a container or an NFS export.
+//! Decides whether a failed unit has ended its *external work*, which is work that continues without the
+//! unit's processes, such as a container or an NFS export.
 //!
-//! An empty cgroup says nothing about such work. The only evidence is that the unit's stop commands have run to their end (SAFE-1). So the
-//! agent never kills these commands, and runs them again if they were interrupted.
+//! An empty cgroup proves nothing about such work. The only evidence is that the unit's stop commands have
+//! run to completion (SAFE-1). The agent therefore never kills these commands, and runs them again if they
+//! were interrupted.
 
 use std::path::Path;
 
@@ -19,7 +21,7 @@ enum Launcher {
 }
 
 impl Launcher {
-    fn of(command: &[String]) -> Self {
+    fn from_command(command: &[String]) -> Self {
         let is_compose = |word: &String| {
             let name = Path::new(word).file_name().and_then(|name| name.to_str());
             matches!(name, Some("compose" | "docker-compose" | "podman-compose"))
@@ -38,11 +40,11 @@ impl Launcher {
 #[derive(Clone, Copy, Debug)]
 struct UnitFailure {
     launcher: Launcher,
-    /// The start command returns while the work goes on (`RemainAfterExit=`).
+    /// Whether the start command returns while the work continues (`RemainAfterExit=`).
     is_detached: bool,
-    /// The start command has exited with status 0.
+    /// Whether the start command has exited with status 0.
     has_started: bool,
-    /// A command was ended by a signal or a time-out.
+    /// Whether a command was ended by a signal or a time-out.
     was_interrupted: bool,
 }
 
@@ -53,7 +55,7 @@ impl UnitFailure {
             return Ok(None);
         }
         Ok(Some(Self {
-            launcher: Launcher::of(&systemd.start_command(unit).await?),
+            launcher: Launcher::from_command(&systemd.start_command(unit).await?),
             is_detached: systemd.remains_after_exit(unit).await?,
             has_started: systemd.exit_status(unit).await? == Some(0),
             was_interrupted: !systemd.has_failed_by_exit_status(unit).await?,
@@ -74,33 +76,35 @@ impl UnitFailure {
     }
 }
 
-/// Whether the stop commands of a unit with outside work have to run again.
+/// Whether the stop commands of a unit with external work have to run again.
 pub(super) async fn is_stop_unfinished(systemd: &SystemdManager, unit: &str) -> Result<bool, BusError> {
     Ok(UnitFailure::read(systemd, unit).await?.is_some_and(UnitFailure::may_have_left_work))
 }
 
-/// Runs the stop commands again if that is necessary. They go on if the caller stops waiting, and the next call takes their result.
+/// Runs the stop commands again if necessary. They keep running if the caller stops waiting, and the next
+/// call collects their result.
 pub(super) async fn finish_stop(systemd: &SystemdManager, unit: &str) -> Result<SystemdJobResult, BusError> {
     let Some(failure) = UnitFailure::read(systemd, unit).await? else { return Ok(SystemdJobResult::Done) };
     if !failure.may_have_left_work() {
         return Ok(SystemdJobResult::Done);
     }
-    let repetition = stop_retry_unit(unit);
-    let state = systemd.state(&repetition).await?.0;
+    let retry_unit = stop_retry_unit(unit);
+    let state = systemd.state(&retry_unit).await?.0;
     if state == ActiveState::Inactive {
-        systemd.run_stop_commands(unit, &repetition).await?;
+        systemd.run_stop_commands(unit, &retry_unit).await?;
     } else if state == ActiveState::Activating {
-        // This joins the job that is under way.
-        systemd.start(&repetition).await?;
+        // Starting the unit again waits for the job that is already running.
+        systemd.start(&retry_unit).await?;
     }
-    let state = systemd.state(&repetition).await?.0;
-    let has_exited = state == ActiveState::Failed && systemd.has_failed_by_exit_status(&repetition).await?;
+    let state = systemd.state(&retry_unit).await?.0;
+    let has_exited = state == ActiveState::Failed && systemd.has_failed_by_exit_status(&retry_unit).await?;
     let has_ended_work = state == ActiveState::Active || (has_exited && !failure.needs_successful_stop());
     if has_ended_work {
-        // The failed state is the record of the unfinished stop, also for the next process of the agent.
+        // The failed state is the only record of an unfinished stop that survives an agent restart, so it is
+        // cleared only now.
         systemd.reset_failed(unit).await?;
     }
-    systemd.remove_transient(&repetition).await?;
+    systemd.remove_transient(&retry_unit).await?;
     Ok(if has_ended_work { SystemdJobResult::Done } else { SystemdJobResult::Failed })
 }
 
@@ -115,7 +119,8 @@ mod tests {
 
     #[test]
     fn safe_1_an_interrupted_stop_is_repeated_but_a_container_that_is_gone_blocks_nothing() {
-        // The start command, is_detached, has_started, was_interrupted, and whether a repetition is needed and has to succeed.
+        // The expected value is `None` if the stop is not repeated, and otherwise whether the retry has to
+        // succeed.
         for (command, is_detached, has_started, was_interrupted, expected) in [
             ("/usr/bin/docker compose up -d", true, true, true, Some(true)),
             ("/usr/bin/docker-compose up -d", true, true, false, Some(true)),
@@ -128,9 +133,9 @@ mod tests {
         ] {
             let words: Vec<String> = command.split(' ').map(str::to_owned).collect();
             let failure =
-                UnitFailure { launcher: Launcher::of(&words), is_detached, has_started, was_interrupted };
-            let found = failure.may_have_left_work().then_some(failure.needs_successful_stop());
-            assert_eq!(found, expected, "{command}: {failure:?}");
+                UnitFailure { launcher: Launcher::from_command(&words), is_detached, has_started, was_interrupted };
+            let actual = if failure.may_have_left_work() { Some(failure.needs_successful_stop()) } else { None };
+            assert_eq!(actual, expected, "{command}: {failure:?}");
         }
     }
 }
