@@ -142,7 +142,11 @@ impl PartBackend for AddressDriver {
     /// A foreign address does not belong to the workload, so it must not keep this host from joining the
     /// cluster. Other hosts detect it by their probes, and do not add it themselves.
     async fn state_after_kill(&self) -> ObservedState {
-        if matches!(self.foreign_reason(), Ok(Some(_))) { ObservedState::Stopped } else { self.status().await }
+        if matches!(self.foreign_reason(), Ok(Some(_))) {
+            ObservedState::Stopped
+        } else {
+            self.status().await
+        }
     }
 
     async fn autostart(&self) -> Autostart {
@@ -202,7 +206,11 @@ impl AddressDriver {
         let current_interface = interfaces::find_by_address(ip).ok().flatten();
         let is_present = current_interface.is_some();
         let candidates = interfaces::candidate_interfaces(&self.configured).unwrap_or_default();
-        let macs = candidates.into_iter().chain(current_interface).filter_map(|interface| Some(interface.hardware?.mac)).collect();
+        let macs = candidates
+            .into_iter()
+            .chain(current_interface)
+            .filter_map(|interface| Some(interface.hardware?.mac))
+            .collect();
         let state = LocalAddressState { macs, is_present, is_held_for_workload };
         self.host.options.addresses.neighbours.set_local(ip, state);
     }
@@ -230,12 +238,14 @@ impl AddressDriver {
         }
         while let Some(interface) = interfaces::find_by_address(self.configured.ip)? {
             let _ = interfaces::enable_promote_secondaries(&interface);
-            netlink::remove_address(self.configured.ip, interface.prefix_len, interface.index).map_err(|error| {
-                format!(
-                    "cannot remove the address {} from the interface {}: {error}",
-                    self.configured.ip, interface.name
-                )
-            })?;
+            netlink::remove_address(self.configured.ip, interface.prefix_len, interface.index).map_err(
+                |error| {
+                    format!(
+                        "cannot remove the address {} from the interface {}: {error}",
+                        self.configured.ip, interface.name
+                    )
+                },
+            )?;
         }
         self.publish_local_state();
         Ok(())
@@ -249,8 +259,11 @@ impl AddressDriver {
     fn ensure_holder(&self, interface: &NetworkInterface) {
         let mut holder = lock(&self.holder);
         if holder.as_ref().is_none_or(AddressHolder::has_ended) {
-            *holder =
-                Some(AddressHolder::new(self.configured.clone(), self.host.options.clone(), interface.clone()));
+            *holder = Some(AddressHolder::new(
+                self.configured.clone(),
+                self.host.options.clone(),
+                interface.clone(),
+            ));
         }
     }
 }
@@ -275,7 +288,8 @@ async fn probe_address(address: &part::Address, neighbours: &Neighbours) -> Resu
         // answered from its cache. Wait for that host's next heartbeat, and probe again.
         tokio::time::sleep(HEARTBEAT_WAIT).await;
         probed_at_ms = boottime_ms();
-        let Some(socket) = open_packet_socket(&interface, ip, neighbours.macs_of_hosts_without_ip(ip))? else {
+        let Some(socket) = open_packet_socket(&interface, ip, neighbours.macs_of_hosts_without_ip(ip))?
+        else {
             return Ok(None);
         };
         socket.find_other_holder(PROBE_TIMEOUT).await
@@ -301,7 +315,8 @@ pub(crate) fn add_address_status(status: &mut Status, run_dir: &Path) {
         let is_present = interfaces::find_by_address(address.ip).is_ok_and(|interface| interface.is_some());
         if is_present && let Some(marker) = AddressMarker::read(run_dir, address.ip) {
             address.held_for_ms = Some(now_ms.saturating_sub(marker.added_at_ms));
-            address.announced_ago_ms = marker.last_announced_at_ms.map(|time_ms| now_ms.saturating_sub(time_ms));
+            address.announced_ago_ms =
+                marker.last_announced_at_ms.map(|time_ms| now_ms.saturating_sub(time_ms));
         }
     }
 }

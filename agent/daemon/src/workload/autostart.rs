@@ -52,14 +52,18 @@ pub(super) enum AutostartObstacle {
 }
 
 /// Returns the obstacle, if any, that results from the autostart setting of the workload `name`.
-pub(crate) fn autostart_obstacle(name: &str, may_run_here: bool, autostart: &Autostart) -> Option<AutostartObstacle> {
+pub(crate) fn autostart_obstacle(
+    name: &str,
+    may_run_here: bool,
+    autostart: &Autostart,
+) -> Option<AutostartObstacle> {
     match autostart {
         Autostart::Off | Autostart::StartBlocked { .. } => None,
         // SAFE-9: only the agent may start a workload. This also applies to hosts on which the workload is
         // not allowed to run.
-        Autostart::On { description } => {
-            Some(AutostartObstacle::MustNotStart(format!("workload {name} would start by itself: {description}")))
-        }
+        Autostart::On { description } => Some(AutostartObstacle::MustNotStart(format!(
+            "workload {name} would start by itself: {description}"
+        ))),
         Autostart::NotInstalled { .. } if !may_run_here => None,
         Autostart::NotInstalled { missing } => Some(AutostartObstacle::NotInstalled(format!(
             "workload {name} cannot run here: {missing} does not exist on this host. Install or create it, or remove this host from the workload's `hosts`"
@@ -199,11 +203,12 @@ pub async fn read_readiness(
     for workload in &cluster.workloads {
         let (autostart, can_start) =
             WorkloadParts::new(&WorkloadSpec::from(workload), &host).readiness(&cluster, workload.id).await;
-        let (must_not_start_reason, is_not_installed) = match autostart_obstacle(&workload.name, workload.hosts.contains(&me), &autostart) {
-            Some(AutostartObstacle::MustNotStart(reason)) => (Some(reason), false),
-            Some(AutostartObstacle::NotInstalled(_)) => (None, true),
-            None => (None, false),
-        };
+        let (must_not_start_reason, is_not_installed) =
+            match autostart_obstacle(&workload.name, workload.hosts.contains(&me), &autostart) {
+                Some(AutostartObstacle::MustNotStart(reason)) => (Some(reason), false),
+                Some(AutostartObstacle::NotInstalled(_)) => (None, true),
+                None => (None, false),
+            };
         readings.push(WorkloadReadiness {
             workload: workload.name.clone(),
             must_not_start_reason,

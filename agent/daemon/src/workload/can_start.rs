@@ -116,7 +116,11 @@ pub(super) struct CanStartCache {
 
 impl CanStartCache {
     pub(super) fn new(run_dir: &Path) -> Self {
-        Self { run_dir: run_dir.to_owned(), results_by_workload: BTreeMap::new(), restored_elsewhere: BTreeMap::new() }
+        Self {
+            run_dir: run_dir.to_owned(),
+            results_by_workload: BTreeMap::new(),
+            restored_elsewhere: BTreeMap::new(),
+        }
     }
 
     pub(super) fn reload(&mut self, cluster: &Cluster) {
@@ -126,13 +130,21 @@ impl CanStartCache {
     /// The workloads that this host cannot start. They are checked more often, so that a repair is noticed
     /// soon.
     pub(super) fn unstartable_workloads(&self) -> Vec<WorkloadId> {
-        self.results_by_workload.iter().filter(|(_, (can_start, _))| can_start.missing_reason().is_some()).map(|(id, _)| *id).collect()
+        self.results_by_workload
+            .iter()
+            .filter(|(_, (can_start, _))| can_start.missing_reason().is_some())
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// The workloads with a doubt. They are checked regularly, because a doubt that has been resolved must
     /// not count as disproved by the next start.
     pub(super) fn doubted_workloads(&self) -> Vec<WorkloadId> {
-        self.results_by_workload.iter().filter(|(_, (can_start, _))| can_start.doubt().is_some()).map(|(id, _)| *id).collect()
+        self.results_by_workload
+            .iter()
+            .filter(|(_, (can_start, _))| can_start.doubt().is_some())
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Whether a successful start would show a doubt to be harmless. With `start_after` it would not, because
@@ -146,7 +158,12 @@ impl CanStartCache {
     }
 
     /// Stores the result of a check, and reports what has changed.
-    pub(super) fn update(&mut self, workload: &Workload, can_start: CanStart, activity: LocalActivity) -> Vec<ExecutorReport> {
+    pub(super) fn update(
+        &mut self,
+        workload: &Workload,
+        can_start: CanStart,
+        activity: LocalActivity,
+    ) -> Vec<ExecutorReport> {
         let id = workload.id;
         let can_start = match self.restored_elsewhere.get(&workload.name) {
             Some(reason) => CanStart::No(reason.clone()),
@@ -165,11 +182,14 @@ impl CanStartCache {
         } else {
             activity == LocalActivity::Stopped
         };
-        let before_start = if replaces_before_start { current.clone() } else { old_doubts.before_start.clone() };
+        let before_start =
+            if replaces_before_start { current.clone() } else { old_doubts.before_start.clone() };
         let doubts = StartDoubts { current, before_start };
         if doubts.before_start != old_doubts.before_start {
             let text = doubts.before_start.as_deref().unwrap_or_default();
-            if let Err(error) = file::replace(&path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash) {
+            if let Err(error) =
+                file::replace(&path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
+            {
                 tracing::warn!("{}: {error}", path.display());
             }
         }
@@ -244,8 +264,14 @@ mod tests {
         let with_check_program =
             |program: &str| can_start(&format!("parts = [{login}]\ncheck = {{ exec = [\"{program}\"] }}"));
         assert_eq!(with_check_program("/bin/sh"), CanStart::Yes);
-        assert_eq!(with_check_program("/bin/gone"), doubt("the program /bin/gone of its check does not exist"));
-        assert_eq!(with_check_program("/etc/passwd"), doubt("the program /etc/passwd of its check is not executable"));
+        assert_eq!(
+            with_check_program("/bin/gone"),
+            doubt("the program /bin/gone of its check does not exist")
+        );
+        assert_eq!(
+            with_check_program("/etc/passwd"),
+            doubt("the program /etc/passwd of its check is not executable")
+        );
     }
 
     fn doubts_of(reports: Vec<ExecutorReport>) -> Option<StartDoubts> {
@@ -255,7 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn the_doubt_from_before_a_start_survives_an_agent_restart_until_a_check_of_the_stopped_workload_passes() {
+    fn the_doubt_from_before_a_start_survives_an_agent_restart_until_a_check_of_the_stopped_workload_passes()
+    {
         let db = &workload("systemd = \"db.service\"");
         let dir = TempDir::new();
         let reason = "no interface".to_owned();
@@ -269,7 +296,10 @@ mod tests {
             Some(StartDoubts { current: None, before_start: Some(reason) })
         );
         assert_eq!(doubts_of(cache.update(db, CanStart::Yes, LocalActivity::Running)), None);
-        assert_eq!(doubts_of(cache.update(db, CanStart::Yes, LocalActivity::Stopped)), Some(StartDoubts::default()));
+        assert_eq!(
+            doubts_of(cache.update(db, CanStart::Yes, LocalActivity::Stopped)),
+            Some(StartDoubts::default())
+        );
         let running = cache.update(db, CanStart::Doubtful("it went away".to_owned()), LocalActivity::Running);
         assert_eq!(doubts_of(running).unwrap().before_start, None);
     }

@@ -65,7 +65,10 @@ impl Cgroup {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(self.with_path(error)),
             Ok(()) | Err(_) => {}
         }
-        OpenOptions::new().write(true).open(self.0.join("cgroup.procs")).map_err(|error| self.with_path(error))
+        OpenOptions::new()
+            .write(true)
+            .open(self.0.join("cgroup.procs"))
+            .map_err(|error| self.with_path(error))
     }
 
     /// Whether a process is in this cgroup or below. A cgroup that does not exist has none.

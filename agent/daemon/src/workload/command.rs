@@ -26,7 +26,8 @@ use tokio::task::JoinHandle;
 
 use super::cgroup::{Cgroup, kill_by_env_marker, mount_point, processes_with_env_marker};
 use super::driver::{
-    EXIT_TIMEOUT, PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, ProcessTracking, SharedDriverState, StartError,
+    EXIT_TIMEOUT, PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, ProcessTracking,
+    SharedDriverState, StartError,
 };
 use super::helper_program::{HelperError, HelperKind, HelperProgram};
 use super::process::{EnvVar, OutputTarget, ProgramExit, ProgramSpec, RunError, run};
@@ -91,7 +92,8 @@ impl PartSettings for part::Command {
 impl PartBackend for CommandDriver {
     async fn start(&self) -> Result<(), StartError> {
         if self.conventions.started_variable.is_some() {
-            std::fs::write(self.started_marker(), "").map_err(|error| format!("{}: {error}", self.started_marker().display()))?;
+            std::fs::write(self.started_marker(), "")
+                .map_err(|error| format!("{}: {error}", self.started_marker().display()))?;
         }
         self.containment.note_start();
         if let ProcessTracking::SystemdUnits = self.host.process_tracking {
@@ -244,8 +246,10 @@ impl CommandDriver {
             format!("Status program of Palisade workload {name}"),
             HelperKind::Script,
         );
-        let containment =
-            ProcessContainment::new(host.options.run_dir.join(format!("workload-{tag}.contained")), &start_argv);
+        let containment = ProcessContainment::new(
+            host.options.run_dir.join(format!("workload-{tag}.contained")),
+            &start_argv,
+        );
         Self {
             host,
             tag,
@@ -267,7 +271,6 @@ impl CommandDriver {
     pub(super) fn timeouts(&self) -> PartTimeouts {
         *self.metadata_timeouts.get().unwrap_or(&self.default_timeouts)
     }
-
 
     fn cgroup(&self) -> Option<Cgroup> {
         match &self.host.process_tracking {
@@ -319,9 +322,7 @@ impl CommandDriver {
             // file systems.
             return match self.helper.run(stop, environment, timeout).await {
                 Ok((0, _)) => Ok(()),
-                Ok((status, _)) => {
-                    Err(format!("{}: exit status {status}", program_name(stop)))
-                }
+                Ok((status, _)) => Err(format!("{}: exit status {status}", program_name(stop))),
                 Err(HelperError::Missing(reason) | HelperError::Failed(reason)) => Err(reason),
             };
         }
@@ -360,7 +361,9 @@ impl CommandDriver {
     }
 
     fn uses_container_client(&self) -> bool {
-        [&self.start_argv, &self.stop_argv, &self.status_argv].into_iter().any(|argv| super::unit::is_container_client(argv))
+        [&self.start_argv, &self.stop_argv, &self.status_argv]
+            .into_iter()
+            .any(|argv| super::unit::is_container_client(argv))
     }
 
     /// Returns the `NAME=value` entry that identifies the part's processes on a host without cgroups.
@@ -376,7 +379,6 @@ impl CommandDriver {
             None => Ok(!processes_with_env_marker(&self.process_marker())?.is_empty()),
         }
     }
-
 
     /// Kills all processes that a start has left, and waits until they are gone.
     pub(super) async fn kill_leftovers(&self) -> Result<(), String> {
@@ -450,13 +452,6 @@ impl CommandDriver {
     async fn is_start_program_missing(&self) -> bool {
         self.host.is_program_missing(program_name(&self.start_argv).into()).await
     }
-
-
-
-
-
-
-
 }
 
 /// Returns an error unless the program has exited with status 0.

@@ -1,7 +1,8 @@
-//! Parts that are a container or a Compose project, of root's Docker or Podman.
+//! Drives workload parts that are a single container or a Compose project. The container engine is Docker or
+//! Podman, running as root.
 //!
-//! The engine says which containers a part has, and their cgroups say whether they run. So the agent can read and kill the containers even
-//! while the engine hangs or restarts.
+//! The engine reports which containers belong to a part, and their cgroups show whether they are running. The
+//! agent can therefore monitor and kill containers even while the engine hangs or restarts.
 //!
 //! SAFE-9: with a restart policy, the engine would start a container at boot, on every host that has ever run it. The agent removes the
 //! policy from each container before it starts it, and whenever it finds one later. It never changes the Compose file.
@@ -44,10 +45,10 @@ use engine::{ContainerClient, ContainerEngineError};
 use inspection::Container;
 
 /// How long an engine may take to notice that the process of a container has ended.
-const CATCH_UP: Duration = Duration::from_secs(2);
-/// The time between two questions to an engine that is about to have a better answer.
+const EXIT_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay between two polls while waiting for an engine or a container to change its state.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long each answer of an engine may take during a kill. Three of them fit into `KILL_BUDGET`.
+/// The timeout for each engine request during a kill. Three requests fit into `KILL_BUDGET`.
 const QUERY_TIMEOUT_DURING_KILL: Duration = Duration::from_millis(1300);
 
 /// Whether this engine is installed on this host.
@@ -83,21 +84,22 @@ struct ContainerDriver {
     engine: Box<dyn ContainerClient>,
     compose: HelperProgram,
     start_timeout: Duration,
-    /// From the configuration. Without a value, each container has its own time-out.
+    /// The configured stop timeout. If `None`, each container's own timeout applies.
     stop_timeout: Option<Duration>,
-    /// This file lists the services that the last start of a project has created. It outlasts a restart of the agent.
+    /// Lists the services that the last start of the project created. The file survives a restart of the
+    /// agent.
     services_file: PathBuf,
-    memory: Mutex<Memory>,
+    cache: Mutex<ContainerCache>,
 }
 
-/// The results of earlier readings.
+/// What the driver remembers from earlier operations.
 #[derive(Default)]
-struct Memory {
-    /// The containers as the engine has last described them. `None` if it has never answered.
+struct ContainerCache {
+    /// The containers as last reported by the engine, or `None` if the engine has never answered.
     containers: Option<Vec<Container>>,
     /// The cgroups that had processes when the part was last found running.
     running_cgroups: Vec<Cgroup>,
-    /// A start has not ended, so the engine may still carry it out.
+    /// A start request has not completed, so the engine may still carry it out.
     is_start_pending: bool,
     /// A run of Compose was interrupted or has timed out, so its processes may still exist.
     compose_may_be_running: bool,
@@ -105,28 +107,34 @@ struct Memory {
 }
 
 impl PartSettings for part::Podman {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
-        connect(ContainerSet::Single(ContainerEngine::Podman, self.container.clone()), &of)
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
+        create_container_driver(
+            ContainerSet::Single(ContainerEngine::Podman, self.container.clone()),
+            &context,
+        )
     }
 }
 
 impl PartSettings for part::Docker {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
-        connect(ContainerSet::Single(ContainerEngine::Docker, self.container.clone()), &of)
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
+        create_container_driver(
+            ContainerSet::Single(ContainerEngine::Docker, self.container.clone()),
+            &context,
+        )
     }
 }
 
 impl PartSettings for part::Compose {
-    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
-        connect(ContainerSet::Project(self.clone()), &of)
+    fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
+        create_container_driver(ContainerSet::Project(self.clone()), &context)
     }
 }
 
-fn connect(set: ContainerSet, of: &PartContext<'_>) -> PartDriver {
+fn create_container_driver(set: ContainerSet, context: &PartContext<'_>) -> PartDriver {
     PartDriver::from(ContainerDriver {
-        start_timeout: of.timeouts().start,
-        stop_timeout: of.part.stop_timeout,
-        ..ContainerDriver::new(of.host.clone(), set, &of.part_tag)
+        start_timeout: context.timeouts().start,
+        stop_timeout: context.part.stop_timeout,
+        ..ContainerDriver::new(context.host.clone(), set, &context.part_tag)
     })
 }
 
@@ -150,12 +158,13 @@ impl PartBackend for ContainerDriver {
     }
 
     async fn status(&self) -> ObservedState {
-        if self.still_runs() {
+        if self.is_still_running() {
             return ObservedState::Running;
         }
         if let Some(state) = self.engine.state_if_not_installed() {
             return state;
         }
+
         let containers = match self.read_settled_containers().await {
             Ok(containers) => containers,
             Err(error) => return self.state_without_engine(&error),
@@ -163,9 +172,10 @@ impl PartBackend for ContainerDriver {
         if self.host.options.owner == DriverOwner::Agent
             && let Err(reason) = self.remove_restart_policies(&containers).await
         {
-            // The next reading of the autostart raises the alarm.
+            // The next autostart check raises an alarm for this.
             tracing::debug!(why = reason, "cannot remove a restart policy");
         }
+
         let state = self.combined_state(&containers).await;
         if state == ObservedState::Running {
             let running =
@@ -178,7 +188,7 @@ impl PartBackend for ContainerDriver {
 
     async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) {
         let cgroups = self.cache().running_cgroups.clone();
-        // After an error, the regular looks notice the end.
+        // If a watch fails, the periodic status poll still detects the exit.
         drop(join_all(cgroups.iter().map(|cgroup| cgroup.watch_for_exit(ended))).await);
     }
 
@@ -186,41 +196,46 @@ impl PartBackend for ContainerDriver {
         if let Some(state) = self.engine.state_if_not_installed() {
             return state;
         }
-        // Podman's answer is the only proof, so it gets all the time that the kill has left.
-        let limit = match self.container_set.engine() {
+        // Only Podman itself can confirm that its containers have stopped, so it gets all of the time that
+        // remains for the kill.
+        let timeout = match self.container_set.engine() {
             ContainerEngine::Docker => QUERY_TIMEOUT_DURING_KILL,
             ContainerEngine::Podman => STATUS_TIMEOUT,
         };
-        let containers = match self.read_containers_unless_stopped(limit).await {
+        let containers = match self.read_containers_unless_stopped(timeout).await {
             Ok(containers) => containers,
             Err(error) => return self.state_without_engine(&error),
         };
         let state = project::combined_state(&containers, None, |_| true);
-        // Docker's daemon cleans up by itself, and starts nothing that has no restart policy.
-        let is_only_late = matches!(state, ObservedState::StoppedWithLeftovers { .. })
+        // Docker may still list a killed container as running. That is harmless without a restart policy,
+        // because the daemon cleans up by itself and will not start the container again.
+        let has_only_stale_entries = matches!(state, ObservedState::StoppedWithLeftovers { .. })
             && self.container_set.engine() == ContainerEngine::Docker
             && containers.iter().all(|container| container.restart_policy.is_none());
-        if is_only_late { ObservedState::Stopped } else { state }
+        if has_only_stale_entries { ObservedState::Stopped } else { state }
     }
 
-    /// SAFE-9: a container may start by its restart policy, or by a unit. Such a unit may create the container only when it starts.
+    /// SAFE-9: checks whether a restart policy or a systemd unit could start a container without the agent.
+    /// Units are checked even if no container exists, because a unit may create one when it starts.
     async fn autostart(&self) -> Autostart {
         if self.engine.state_if_not_installed().is_some() {
             return Autostart::NotInstalled { missing: self.container_set.engine().to_string() };
         }
         let containers = self.read_containers(STATUS_TIMEOUT).await;
-        if let Some(started) = self.autostart_by_unit(containers.as_deref().unwrap_or_default()).await {
-            return started;
+        if let Some(autostart) = self.autostart_by_unit(containers.as_deref().unwrap_or_default()).await {
+            return autostart;
         }
         let containers = match (containers, self.container_set.engine()) {
             (Ok(containers), _) => containers,
-            // The daemon starts nothing while it is down, as early in a boot. The agent reads the policies as soon as it answers.
+            // Docker cannot start anything while its daemon is down, for example early during boot. The agent
+            // checks the policies as soon as the daemon answers.
             (Err(error), ContainerEngine::Docker) => return Autostart::StartBlocked { reason: error.into() },
             (Err(error), ContainerEngine::Podman) => return Autostart::Unknown { reason: error.into() },
         };
-        if let Some(started) = self.autostart_by_policy(&containers).await {
-            return started;
+        if let Some(autostart) = self.autostart_by_policy(&containers).await {
+            return autostart;
         }
+
         match &self.container_set {
             ContainerSet::Single(..) if containers.is_empty() => {
                 Autostart::NotInstalled { missing: self.container_set.to_string() }
@@ -236,68 +251,71 @@ impl PartBackend for ContainerDriver {
 impl ContainerDriver {
     /// `tag` identifies the part in the names of units and files.
     fn new(host: Arc<SharedDriverState>, set: ContainerSet, tag: &str) -> Self {
-        let helper = |program: &str| {
+        let helper_program = |program: &str| {
             let unit = format!("palisade-workload-{tag}-{program}.service");
             HelperProgram::new(host.clone(), unit, format!("Palisade: {program} for {set}"), true)
         };
         let engine: Box<dyn ContainerClient> = match set.engine() {
             ContainerEngine::Docker => Box::new(docker::DockerClient { container_set: set.clone() }),
-            ContainerEngine::Podman => {
-                Box::new(podman::PodmanClient { container_set: set.clone(), program: helper("podman") })
-            }
+            ContainerEngine::Podman => Box::new(podman::PodmanClient {
+                container_set: set.clone(),
+                program: helper_program("podman"),
+            }),
         };
         Self {
             engine,
-            compose: helper("compose"),
+            compose: helper_program("compose"),
             start_timeout: STATUS_TIMEOUT,
             stop_timeout: None,
             services_file: host.options.run_dir.join(format!("services-{tag}-{set}").replace(' ', "-")),
-            memory: Mutex::default(),
+            cache: Mutex::default(),
             host,
             container_set: set,
         }
     }
 
-    fn cache(&self) -> MutexGuard<'_, Memory> {
-        lock(&self.memory)
+    fn cache(&self) -> MutexGuard<'_, ContainerCache> {
+        lock(&self.cache)
     }
 
-    /// Whether every container that ran at the last look still has processes. This costs no question to the engine.
-    fn still_runs(&self) -> bool {
-        let mut memory = self.cache();
-        if !memory.running_cgroups.iter().all(|cgroup| cgroup.is_populated().unwrap_or(false)) {
-            memory.running_cgroups.clear();
+    /// Whether every container that was running at the last poll still has processes. This check only reads
+    /// cgroups, and does not query the engine.
+    fn is_still_running(&self) -> bool {
+        let mut cache = self.cache();
+        if !cache.running_cgroups.iter().all(|cgroup| cgroup.is_populated().unwrap_or(false)) {
+            cache.running_cgroups.clear();
         }
-        !memory.running_cgroups.is_empty()
+        !cache.running_cgroups.is_empty()
     }
 
-    async fn read_containers(&self, limit: Duration) -> Result<Vec<Container>, ContainerEngineError> {
-        Ok(self.remember(self.engine.containers(limit).await?))
+    async fn read_containers(&self, timeout: Duration) -> Result<Vec<Container>, ContainerEngineError> {
+        Ok(self.cache_containers(self.engine.containers(timeout).await?))
     }
 
     async fn read_containers_unless_stopped(
         &self,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Container>, ContainerEngineError> {
-        Ok(self.remember(self.engine.containers_unless_stopped(limit).await?))
+        Ok(self.cache_containers(self.engine.containers_unless_stopped(timeout).await?))
     }
 
-    fn remember(&self, containers: Vec<Container>) -> Vec<Container> {
-        let mut memory = self.cache();
-        memory.containers = Some(containers.clone());
-        memory.is_start_pending = false;
+    fn cache_containers(&self, containers: Vec<Container>) -> Vec<Container> {
+        let mut cache = self.cache();
+        cache.containers = Some(containers.clone());
+        cache.is_start_pending = false;
         containers
     }
 
-    /// The agent often notices the end of a container before the engine does, and only the engine knows its exit status.
+    /// Reads the containers, giving the engine time to catch up. The agent often notices that a container has
+    /// exited before the engine does, but only the engine knows the exit status.
     async fn read_settled_containers(&self) -> Result<Vec<Container>, ContainerEngineError> {
-        let deadline = Instant::now() + CATCH_UP;
+        let deadline = Instant::now() + EXIT_NOTICE_TIMEOUT;
         loop {
             let containers = self.read_containers_unless_stopped(STATUS_TIMEOUT).await?;
-            let is_behind = containers.iter().any(|container| {
+            let has_stale_entries = containers.iter().any(|container| {
                 matches!(container.observed_state(), ObservedState::StoppedWithLeftovers { .. })
             });
-            if !is_behind || Instant::now() >= deadline {
+            if !has_stale_entries || Instant::now() >= deadline {
                 return Ok(containers);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -311,10 +329,11 @@ impl ContainerDriver {
             .map(|text| text.lines().map(str::to_owned).collect());
         let mut original = OriginalSettings::default();
         if containers.iter().any(project::has_succeeded)
-            && containers.iter().any(|one| one.cgroup().is_some())
+            && containers.iter().any(|container| container.cgroup().is_some())
         {
             let set = self.container_set.clone();
-            // A failed reading must not restart a project whose init container has finished.
+            // If the file is unreadable, assume that there were no restart policies. Otherwise a project
+            // would be restarted merely because its init container has finished.
             original =
                 self.host.system_files.run(move || OriginalSettings::read(&set)).await.unwrap_or_default();
         }
@@ -323,7 +342,10 @@ impl ContainerDriver {
         })
     }
 
-    /// SAFE-1: without an answer of Docker's daemon, the part counts as stopped only if no process can belong to it.
+    /// Determines the state of the part when the engine does not answer.
+    ///
+    /// SAFE-1: a Docker part counts as stopped only if no running process can belong to it. The state of a
+    /// Podman part is unknown.
     fn state_without_engine(&self, error: &ContainerEngineError) -> ObservedState {
         let unknown = ObservedState::Unknown { reason: error.to_string() };
         let may_still_start =
@@ -331,6 +353,7 @@ impl ContainerDriver {
         if self.container_set.engine() == ContainerEngine::Podman || may_still_start {
             return unknown;
         }
+
         let Ok(running) = processes::running_containers() else { return unknown };
         match &self.cache().containers {
             Some(known) => match known.iter().find(|container| running.contains_key(&container.id)) {
@@ -343,7 +366,7 @@ impl ContainerDriver {
         }
     }
 
-    /// SAFE-9: leaves these containers without a restart policy.
+    /// SAFE-9: removes the restart policies of `containers`, so that only the agent starts them.
     async fn remove_restart_policies(&self, containers: &[Container]) -> Result<(), String> {
         if containers.iter().all(|container| container.restart_policy.is_none()) {
             return Ok(());
@@ -359,7 +382,8 @@ impl ContainerDriver {
         Ok(())
     }
 
-    /// A full disk must not leave a policy in force, so a failure is only logged.
+    /// Saves the policies so that they can be restored later. A failure is only logged, because a full disk
+    /// must not prevent their removal.
     async fn save_restart_policies(&self, containers: &[Container]) {
         let (set, containers) = (self.container_set.clone(), containers.to_vec());
         let save = move || OriginalSettings::update(&set, |settings| settings.note_policies(&containers));
@@ -368,16 +392,16 @@ impl ContainerDriver {
         }
     }
 
-    /// The agent removes the policies. A command only finds out whether the agent will be able to.
+    /// Reports a restart policy that cannot be removed. The agent tries to remove the policies, whereas a CLI
+    /// command only checks whether the agent would be able to.
     async fn autostart_by_policy(&self, containers: &[Container]) -> Option<Autostart> {
         let (container, policy) =
-            containers.iter().find_map(|one| Some((one, one.restart_policy.as_ref()?)))?;
+            containers.iter().find_map(|container| Some((container, container.restart_policy.as_ref()?)))?;
         match self.host.options.owner {
-            DriverOwner::Agent => self
-                .remove_restart_policies(containers)
-                .await
-                .err()
-                .map(|what| Autostart::On { description: what }),
+            DriverOwner::Agent => match self.remove_restart_policies(containers).await {
+                Ok(()) => None,
+                Err(description) => Some(Autostart::On { description }),
+            },
             DriverOwner::CliCommand => match self.engine.can_change_restart_policy().await {
                 Ok(true) => None,
                 Ok(false) => Some(Autostart::On {
@@ -393,7 +417,7 @@ impl ContainerDriver {
             return None;
         }
         let set = self.container_set.clone();
-        // While the disk does not answer, the units of the last reading are checked.
+        // If the unit files cannot be read, fall back to the units that were found last time.
         if let Ok(units) = self.host.system_files.run(move || wrapping_units(&set)).await {
             self.cache().wrapping_units = units;
         }
@@ -404,10 +428,11 @@ impl ContainerDriver {
             let names = containers.iter().map(|container| &container.id).chain([name]);
             units.extend(names.map(|name| format!("container-{name}.service")));
         }
+
         for unit in units {
             match UnitDriver::new(self.host.clone(), &unit, None, None).autostart().await {
                 Autostart::Off | Autostart::NotInstalled { .. } | Autostart::StartBlocked { .. } => {}
-                started @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return Some(started),
+                autostart @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return Some(autostart),
             }
         }
         None

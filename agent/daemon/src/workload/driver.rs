@@ -144,14 +144,18 @@ impl SharedDriverState {
 
     /// Whether this program is known not to exist.
     pub(super) async fn is_program_missing(&self, program: PathBuf) -> bool {
-        self.check_metadata(program, |metadata| metadata.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound))
-            .await
+        self.check_metadata(program, |metadata| {
+            metadata.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+        })
+        .await
     }
 
     /// Whether this program is known to exist, but not to be executable, even by root.
     pub(super) async fn cannot_execute(&self, program: PathBuf) -> bool {
-        self.check_metadata(program, |metadata| metadata.is_ok_and(|file| !file.is_file() || file.mode() & ANY_EXECUTE_BITS == 0))
-            .await
+        self.check_metadata(program, |metadata| {
+            metadata.is_ok_and(|file| !file.is_file() || file.mode() & ANY_EXECUTE_BITS == 0)
+        })
+        .await
     }
 
     /// Applies `predicate` to the metadata of `path` on a blocking thread. Returns false if the lookup times
@@ -429,9 +433,10 @@ impl PartDriver {
         match tokio::time::timeout(KILL_BUDGET, killed).await {
             Ok(Ok(observed)) => Ok(observed),
             Ok(Err(reason)) => Err(error_with_unknown_state(reason)),
-            Err(_) => {
-                Err(error_with_unknown_state(format!("killing the workload took longer than {} ms", KILL_BUDGET.as_millis())))
-            }
+            Err(_) => Err(error_with_unknown_state(format!(
+                "killing the workload took longer than {} ms",
+                KILL_BUDGET.as_millis()
+            ))),
         }
     }
 

@@ -321,7 +321,8 @@ impl WorkloadExecutor {
             self.entries.insert(workload.id, entry);
         }
         self.host.replica_keepers.configure(&cluster, self.me, &self.host.options.run_dir, &self.reports);
-        let guests = self.host.guest_keeper.configure(&cluster, self.me, &self.host, &self.keeper_messages.sender);
+        let guests =
+            self.host.guest_keeper.configure(&cluster, self.me, &self.host, &self.keeper_messages.sender);
         self.unread_guest_reports.extend(self.guest_readings.reload(&cluster, guests));
         self.guest_readings.mark_new_guests_pending(&self.cluster, running);
         self.service_checks.reload(&cluster);
@@ -342,7 +343,10 @@ impl WorkloadExecutor {
     /// [`OrderPrecedence::for_order`] decides how it treats a running task.
     fn handle_order(&mut self, id: WorkloadId, action: WorkloadAction) -> Option<ExecutorReport> {
         let Some(entry) = self.entries.get_mut(&id) else {
-            return Some(ExecutorReport::Workload(id, not_begun_report(action, "no such workload".to_owned())));
+            return Some(ExecutorReport::Workload(
+                id,
+                not_begun_report(action, "no such workload".to_owned()),
+            ));
         };
         entry.queued_action = None;
         match action {
@@ -385,8 +389,6 @@ impl WorkloadExecutor {
             GuestKeeperMessage::StepResult(..) => None,
         }
     }
-
-
 
     fn begin_or_queue(&mut self, id: WorkloadId, action: WorkloadAction) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
@@ -439,12 +441,16 @@ impl WorkloadExecutor {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let is_poll = task == WorkloadTask::Order(WorkloadAction::PollState);
         // The state is unknown while removed parts may be running, so a poll tries to stop them instead.
-        let task = if is_poll && entry.parts.has_removed_parts() { WorkloadTask::StopRemovedParts } else { task };
+        let task =
+            if is_poll && entry.parts.has_removed_parts() { WorkloadTask::StopRemovedParts } else { task };
         self.task_count += 1;
         let number = self.task_count;
         let hung_part_index = if task.is_read_only() { None } else { entry.hung_part_index.take() };
         let checks_readiness_first = task == WorkloadTask::Order(WorkloadAction::Start)
-            && self.cluster.workload(id).is_some_and(|workload| self.can_start.would_start_disprove_doubt(workload));
+            && self
+                .cluster
+                .workload(id)
+                .is_some_and(|workload| self.can_start.would_start_disprove_doubt(workload));
         let may_race_with_boot = is_poll
             && !entry.was_state_read
             && self.autostart.may_autostart(id)
@@ -466,7 +472,8 @@ impl WorkloadExecutor {
             }
             let mut can_start_before_task = None;
             if checks_readiness_first {
-                let readiness = tokio::time::timeout(READINESS_CHECK_TIMEOUT, parts.readiness(&cluster, id)).await;
+                let readiness =
+                    tokio::time::timeout(READINESS_CHECK_TIMEOUT, parts.readiness(&cluster, id)).await;
                 can_start_before_task = Some(readiness.map_or(CanStart::Yes, |(_, can_start)| can_start));
             }
             let boot_may_still_autostart = may_race_with_boot && may_be_booting(&host).await;
@@ -474,19 +481,18 @@ impl WorkloadExecutor {
             let send_report = |report| drop(reports.try_send(ExecutorReport::Workload(id, report)));
             let request = TaskRequest { id, task, hung_part_index };
             let outcome = run_task(request, &parts, &cluster, &poll_permits, &send_report, stop_signal).await;
-            let finished = FinishedTask { id, task_number: number, outcome, can_start_before_task, boot_may_still_autostart };
+            let finished = FinishedTask {
+                id,
+                task_number: number,
+                outcome,
+                can_start_before_task,
+                boot_may_still_autostart,
+            };
             // The receiver is dropped only when the agent shuts down.
             drop(finished_tasks.send(finished).await);
         });
         entry.task = Some(RunningTask { number, task, stop_sender, handle });
     }
-
-
-
-
-
-
-
 }
 
 #[cfg(test)]

@@ -61,12 +61,17 @@ impl GuestReadings {
     /// and this host refuses to start it while a reading is missing. An early report would therefore send the
     /// guest to the host that reads fastest instead of its preferred host.
     pub(super) fn is_first_reading_pending(&self, id: WorkloadId) -> bool {
-        self.first_reading_deadlines.get(&id).is_some_and(|deadline| Instant::now() < *deadline) && !self.are_complete()
+        self.first_reading_deadlines.get(&id).is_some_and(|deadline| Instant::now() < *deadline)
+            && !self.are_complete()
     }
 
     /// Returns the workloads that were waiting, once all readings have arrived. Each is returned only once.
     pub(super) fn take_ready_workloads(&mut self) -> Vec<WorkloadId> {
-        if self.are_complete() { std::mem::take(&mut self.first_reading_deadlines).into_keys().collect() } else { Vec::new() }
+        if self.are_complete() {
+            std::mem::take(&mut self.first_reading_deadlines).into_keys().collect()
+        } else {
+            Vec::new()
+        }
     }
 
     fn are_complete(&self) -> bool {

@@ -48,7 +48,12 @@ pub(super) struct HelperProgram {
 }
 
 impl HelperProgram {
-    pub(super) fn new(host: Arc<SharedDriverState>, unit: String, description: String, kind: HelperKind) -> Self {
+    pub(super) fn new(
+        host: Arc<SharedDriverState>,
+        unit: String,
+        description: String,
+        kind: HelperKind,
+    ) -> Self {
         // A CLI command needs its own unit name, or it and the agent would kill each other's programs.
         let unit = match host.options.owner {
             DriverOwner::Agent => unit,
@@ -167,7 +172,8 @@ impl HelperProgram {
                 Ok(Some(_)) | Err(_) => *unkillable_child = None,
             }
         }
-        let spec = ProgramSpec { argv, environment, cgroup: None, output: OutputTarget::CaptureBeginning, timeout };
+        let spec =
+            ProgramSpec { argv, environment, cgroup: None, output: OutputTarget::CaptureBeginning, timeout };
         match run(spec).await {
             Ok(exit) => match exit.status.code() {
                 Some(status) => Ok((status, exit.output)),

@@ -122,7 +122,11 @@ impl PartBackend for DomainDriver {
             | DomainState::Paused(_)
             | DomainState::Other => {}
         }
-        let method = self.host.guest_keeper.run_step(self.domain(), GuestStep::PrepareStart, self.timeouts.start).await?;
+        let method = self
+            .host
+            .guest_keeper
+            .run_step(self.domain(), GuestStep::PrepareStart, self.timeouts.start)
+            .await?;
         *self.migration_state.lock().await = MigrationState::before_start();
         let method = method.ok_or_else(|| format!("{} has no definition", self.name()))?;
         let is_running = self.create(&method).await?;
@@ -218,20 +222,29 @@ impl PartBackend for DomainDriver {
         if let Ok(state) = state {
             let migration_condition = self.migration_state.lock().await.update(&self.virsh, state).await;
             let condition = self.condition_of(state).await;
-            *lock(&self.condition) = if condition == GuestCondition::Ordinary { migration_condition } else { condition };
+            *lock(&self.condition) =
+                if condition == GuestCondition::Ordinary { migration_condition } else { condition };
         }
         match state {
             Ok(DomainState::Active) => ObservedState::Running,
             Ok(DomainState::Paused(PauseReason::WatchdogOrPanic)) => ObservedState::PartlyRunning {
-                description: "the guest's watchdog has expired, or its kernel has reported a panic".to_owned(),
+                description: "the guest's watchdog has expired, or its kernel has reported a panic"
+                    .to_owned(),
             },
-            Ok(DomainState::Paused(PauseReason::Manual | PauseReason::StorageFailed | PauseReason::Transient) | DomainState::SuspendedToMemory) => {
-                ObservedState::Paused
-            }
+            Ok(
+                DomainState::Paused(
+                    PauseReason::Manual | PauseReason::StorageFailed | PauseReason::Transient,
+                )
+                | DomainState::SuspendedToMemory,
+            ) => ObservedState::Paused,
             // A crashed guest executes nothing and is destroyed before the next start.
-            Ok(DomainState::Off | DomainState::ShutDownByGuest | DomainState::Saved | DomainState::MigratedAway | DomainState::Crashed) => {
-                self.state_of_inactive_domain(pending_creation_pid).await
-            }
+            Ok(
+                DomainState::Off
+                | DomainState::ShutDownByGuest
+                | DomainState::Saved
+                | DomainState::MigratedAway
+                | DomainState::Crashed,
+            ) => self.state_of_inactive_domain(pending_creation_pid).await,
             Ok(DomainState::Other) => ObservedState::Unknown {
                 reason: format!(
                     "libvirt reports an unknown state of {0}. `virsh domstate {0}` shows it",
@@ -323,7 +336,15 @@ impl DomainDriver {
                 STATUS_TIMEOUT,
             )
         };
-        self.cached_state.cached_or_query(Path::new(STATUS_FOLDER), &self.name(), is_libvirt_responsive, has_migrated_away, query).await
+        self.cached_state
+            .cached_or_query(
+                Path::new(STATUS_FOLDER),
+                &self.name(),
+                is_libvirt_responsive,
+                has_migrated_away,
+                query,
+            )
+            .await
     }
 
     /// Asks libvirt for the current state, bypassing all caches.
@@ -433,7 +454,8 @@ impl DomainDriver {
             .map_err(|error| format!("cannot pass the XML of {} to virsh: {error}", self.name()))?;
         // `-k 0` disables keepalives, so that virsh does not give up on a slow libvirt.
         let argv = self.virsh.argv(&["-k", "0", &append_list_command(&commands)]);
-        let spawn_error = |source| describe_run_error(&RunError::Spawn { program: "virsh".to_owned(), source });
+        let spawn_error =
+            |source| describe_run_error(&RunError::Spawn { program: "virsh".to_owned(), source });
         let child = creation.insert(RunToCompletionProcess::spawn(&argv, xml_file).map_err(spawn_error)?);
         let Ok(exit) = tokio::time::timeout(self.timeouts.start, child.wait()).await else {
             let limit = self.timeouts.start.as_millis();

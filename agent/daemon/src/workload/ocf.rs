@@ -190,7 +190,9 @@ pub fn parse_duration_ms(text: &str) -> Option<u64> {
     let digits = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
     let (number, rest) = text.split_at_checked(digits)?;
     let number: u64 = number.parse().ok()?;
-    let unit = rest.trim_start_matches(|character: char| character.is_ascii_digit() || character == '.').trim_start();
+    let unit = rest
+        .trim_start_matches(|character: char| character.is_ascii_digit() || character == '.')
+        .trim_start();
     let unit = unit.to_ascii_lowercase();
     match unit.as_str() {
         "" => number.checked_mul(1000),

@@ -1,5 +1,7 @@
-//! Workloads where systemd is PID 1. Ignored by default: run them inside a booted container (`systemd-nspawn -b`), as root, with
-//! `--ignored on_systemd`.
+//! Tests the workload drivers against a real systemd.
+//!
+//! These tests need systemd as PID 1, so they are ignored by default. Run them as root inside a booted
+//! container (`systemd-nspawn -b`), with `--ignored on_systemd`.
 
 mod failures;
 mod outside_work;
@@ -38,7 +40,7 @@ fn driver_host(dir: &TempDir) -> Arc<SharedDriverState> {
     host
 }
 
-/// Writes a unit of the test's own and has systemd read it.
+/// Installs a unit file and reloads systemd.
 fn write_unit(name: &str, text: &str) {
     fs::write(format!("/etc/systemd/system/{name}"), text).unwrap();
     systemctl(&["daemon-reload"]);
@@ -48,7 +50,7 @@ fn write_unit(name: &str, text: &str) {
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_a_unit_starts_runs_stops_and_is_killed_for_good() {
     let unit = "palisade-test-unit.service";
-    // Restarted by systemd whatever happens, and deaf to SIGTERM.
+    // The service ignores SIGTERM, and systemd always restarts it.
     let text = "[Service]\nExecStart=/bin/sh -c 'trap \"\" TERM; while :; do sleep 1; done'\nRestart=always\nRestartSec=0\nTimeoutStopSec=60\n[Install]\nWantedBy=multi-user.target\n";
     write_unit(unit, text);
     let dir = TempDir::new();
@@ -64,14 +66,16 @@ fn on_systemd_a_unit_starts_runs_stops_and_is_killed_for_good() {
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         }
-        // It crashes until systemd gives up. A kill can cause that too, if systemd restarts the unit before it hears of the stop.
+        // Crash the service until it hits systemd's start limit; the agent must still be able to start it.
+        // The agent's own kill can hit that limit too, if systemd restarts the unit before it receives the
+        // stop request.
         write_unit(
             unit,
             "[Unit]\nStartLimitIntervalSec=1h\n[Service]\nExecStart=/bin/sleep 1000\nRestart=always\nRestartSec=0\n",
         );
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         while !Process::new("systemctl").args(["is-failed", "--quiet", unit]).status().unwrap().success() {
-            // It fails between two starts.
+            // `systemctl kill` fails while the unit is between two restarts, so its result is ignored.
             drop(Process::new("systemctl").args(["kill", "--signal=KILL", unit]).output());
         }
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -83,11 +87,13 @@ fn is_active(unit: &str) -> bool {
     Process::new("systemctl").args(["is-active", "--quiet", unit]).status().unwrap().success()
 }
 
-/// As Debian's `postgresql.service` is made, and `postfix` and `openvpn`: the unit itself has no process.
+/// Debian's `postgresql`, `postfix` and `openvpn` services have no process of their own, and only start other
+/// units.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_unit_that_only_starts_others_runs_and_ends_with_them() {
-    let (unit, part) = ("palisade-test-main.service", "palisade-test-part@1.service");
+fn on_systemd_a_unit_that_only_starts_others_follows_their_state() {
+    let unit = "palisade-test-main.service";
+    let child_unit = "palisade-test-part@1.service";
     write_unit(
         "palisade-test-part@.service",
         "[Unit]\nPartOf=palisade-test-main.service\nBefore=palisade-test-main.service\n[Service]\n\
@@ -95,39 +101,44 @@ fn on_systemd_a_unit_that_only_starts_others_runs_and_ends_with_them() {
     );
     write_unit(
         unit,
-        &format!("[Unit]\nWants={part}\n[Service]\nType=oneshot\nExecStart=/bin/true\nRemainAfterExit=yes\n"),
+        &format!(
+            "[Unit]\nWants={child_unit}\n[Service]\nType=oneshot\nExecStart=/bin/true\nRemainAfterExit=yes\n"
+        ),
     );
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        assert!(is_active(part));
-        // Its end takes a second. A host that starts it before that runs a second one.
+        assert!(is_active(child_unit));
+        // The child unit takes a second to exit. The stop must wait for that, or another host could start a
+        // second instance.
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
-        assert!(!is_active(part));
+        assert!(!is_active(child_unit));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
-        assert!(!is_active(part));
-        // It crashes: the unit stays active, and serves nobody.
+        assert!(!is_active(child_unit));
+        // When the child unit crashes, the main unit stays active, but the workload counts as stopped.
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        systemctl(&["kill", "--signal=KILL", part]);
-        while is_active(part) {
+        systemctl(&["kill", "--signal=KILL", child_unit]);
+        while is_active(child_unit) {
             tokio::task::yield_now().await;
         }
         assert_eq!(workload.status().await, ObservedState::Stopped);
         assert!(is_active(unit));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        assert!(is_active(part));
+        assert!(is_active(child_unit));
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
     });
 }
 
-/// As exports, tunnels and mounts are: a kill of processes would leave them behind, and call them stopped.
+/// NFS exports, tunnels and mounts outlive the processes that created them. Killing processes alone would
+/// leave them in place while reporting the workload as stopped.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_what_outlives_its_processes_is_ended_by_its_own_stop() {
-    let (unit, export) = ("palisade-test-export.service", std::path::Path::new("/run/palisade-test-export"));
+fn on_systemd_a_kill_runs_the_stop_command_of_a_unit_without_processes() {
+    let unit = "palisade-test-export.service";
+    let export = Path::new("/run/palisade-test-export");
     write_unit(
         unit,
         "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/touch /run/palisade-test-export\n\
@@ -144,15 +155,15 @@ fn on_systemd_what_outlives_its_processes_is_ended_by_its_own_stop() {
     });
 }
 
-/// As MariaDB starts while it repairs its data after the loss of its host.
+/// MariaDB extends its start timeout in this way while it recovers its data after a host failure.
 #[test]
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_a_start_may_extend_the_time_out_of_its_unit_and_can_be_stopped() {
     let unit = "palisade-test-repairs.service";
-    let text = |repair: &str| {
+    let text = |recovery_command: &str| {
         format!(
             "[Service]\nType=notify\nNotifyAccess=all\nTimeoutStartSec=500ms\nExecStart=/bin/sh -c \
-             'systemd-notify EXTEND_TIMEOUT_USEC=60000000; {repair}; systemd-notify --ready; exec sleep 1000'\n"
+             'systemd-notify EXTEND_TIMEOUT_USEC=60000000; {recovery_command}; systemd-notify --ready; exec sleep 1000'\n"
         )
     };
     let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
@@ -165,37 +176,37 @@ fn on_systemd_a_start_may_extend_the_time_out_of_its_unit_and_can_be_stopped() {
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
         write_unit(unit, &text("sleep 1000"));
-        let (stops, awaits) = StopSignal::new();
+        let (stop_sender, stop_signal) = StopSignal::new();
         let stop = async {
             while !fs::exists(format!("/sys/fs/cgroup/system.slice/{unit}")).unwrap() {
                 tokio::task::yield_now().await;
             }
-            stops.send_replace(true);
+            stop_sender.send_replace(true);
         };
-        let (started, ()) = tokio::join!(workload.start(&|_: &str| (), awaits), stop);
-        assert!(started.is_err());
+        let (start_result, ()) = tokio::join!(workload.start(&|_: &str| (), stop_signal), stop);
+        assert!(start_result.is_err());
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
 }
 
-fn is_mounted(place: &str) -> bool {
-    fs::read_to_string("/proc/self/mounts").unwrap().contains(&format!(" {place} "))
+fn is_mounted(mount_point: &str) -> bool {
+    fs::read_to_string("/proc/self/mounts").unwrap().contains(&format!(" {mount_point} "))
 }
 
-/// The agent has mounts of its own, as its unit does.
+/// The test runs in its own mount namespace, as the agent does under its systemd unit.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_mount_that_a_command_made_ends_with_a_kill() {
-    let place = "/run/palisademount";
-    // SAFETY: it concerns this thread alone, which ends with the test.
+fn on_systemd_a_kill_unmounts_what_a_start_command_mounted() {
+    let mount_point = "/run/palisademount";
+    // SAFETY: `unshare` takes no pointers, and affects only this thread, which exits with the test.
     assert_eq!(unsafe { nix::libc::unshare(nix::libc::CLONE_NEWNS) }, 0);
     assert!(Process::new("mount").args(["--make-rslave", "/"]).status().unwrap().success());
     let dir = TempDir::new();
     let shell = |command: &str| ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
     let kind = PartKind::Command(part::Command {
-        start: shell(&format!("mkdir -p {place} && mount -t tmpfs tmpfs {place}")),
-        stop: shell(&format!("umount {place}")),
-        status: shell(&format!("grep -q ' {place} ' /proc/self/mounts || exit 3")),
+        start: shell(&format!("mkdir -p {mount_point} && mount -t tmpfs tmpfs {mount_point}")),
+        stop: shell(&format!("umount {mount_point}")),
+        status: shell(&format!("grep -q ' {mount_point} ' /proc/self/mounts || exit 3")),
     });
     run_async(async {
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
@@ -206,38 +217,39 @@ fn on_systemd_a_mount_that_a_command_made_ends_with_a_kill() {
     });
 }
 
-/// A file system on a shared disk that the next host mounts as well.
+/// The file system may be on a shared disk, so it must be unmounted before the next host mounts it.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_mount_that_a_unit_pulls_in_ends_with_it() {
-    let (unit, place) = ("palisade-test-data.service", "/run/palisadedata");
+fn on_systemd_a_mount_required_by_a_unit_is_unmounted_with_it() {
+    let unit = "palisade-test-data.service";
+    let mount_point = "/run/palisadedata";
     write_unit("run-palisadedata.mount", "[Mount]\nWhat=tmpfs\nWhere=/run/palisadedata\nType=tmpfs\n");
     write_unit(unit, "[Unit]\nRequiresMountsFor=/run/palisadedata\n[Service]\nExecStart=/bin/sleep 1000\n");
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
-        for is_killed in [false, true] {
+        for use_kill in [false, true] {
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-            assert!(is_mounted(place));
-            let ended = if is_killed { workload.kill().await } else { workload.stop().await };
-            assert_eq!(ended, Ok(ObservedState::Stopped));
-            assert!(!is_mounted(place));
+            assert!(is_mounted(mount_point));
+            let result = if use_kill { workload.kill().await } else { workload.stop().await };
+            assert_eq!(result, Ok(ObservedState::Stopped));
+            assert!(!is_mounted(mount_point));
         }
-        // It ends by itself: not before that is cleared away, either.
+        // If the unit is stopped externally, the workload does not count as stopped until the mount is gone.
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         systemctl(&["stop", unit]);
-        let what = "run-palisadedata.mount is still mounted".to_owned();
-        assert_eq!(workload.status().await, ObservedState::StoppedWithLeftovers { description: what });
+        let description = "run-palisadedata.mount is still mounted".to_owned();
+        assert_eq!(workload.status().await, ObservedState::StoppedWithLeftovers { description });
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
-        assert!(!is_mounted(place));
+        assert!(!is_mounted(mount_point));
     });
 }
 
-/// `Restart=always` hides a crash loop: nobody else would ever get the workload.
+/// `Restart=always` would otherwise hide a crash loop, and the workload would never fail over.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_unit_between_two_restarts_has_ended() {
+fn on_systemd_a_unit_awaiting_its_restart_does_not_count_as_running() {
     let unit = "palisade-test-crash.service";
     write_unit(unit, "[Service]\nExecStart=/bin/sleep 0.1\nRestart=always\nRestartSec=1000\n");
     let dir = TempDir::new();
@@ -245,22 +257,23 @@ fn on_systemd_a_unit_between_two_restarts_has_ended() {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         drop(start(&workload).await);
-        let what = "systemd is about to restart the unit".to_owned();
-        let mut seen = ObservedState::Running;
-        while seen == ObservedState::Running {
-            seen = workload.status().await;
+        let description = "systemd is about to restart the unit".to_owned();
+        let mut state = ObservedState::Running;
+        while state == ObservedState::Running {
+            state = workload.status().await;
         }
-        assert_eq!(seen, ObservedState::StoppedWithLeftovers { description: what });
+        assert_eq!(state, ObservedState::StoppedWithLeftovers { description });
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
     });
 }
 
-/// As containers are that a client program waits for: its own stop ends them, a kill of the client does not.
+/// Some units only run a client that waits for a container. Their stop command stops the container, but
+/// killing the client does not.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_kill_leaves_a_units_own_stop_some_time() {
-    let (unit, outside) =
-        ("palisade-test-client.service", std::path::Path::new("/run/palisade-test-outside"));
+fn on_systemd_a_kill_gives_the_stop_command_time_to_run() {
+    let unit = "palisade-test-client.service";
+    let external_work = Path::new("/run/palisade-test-outside");
     write_unit(
         unit,
         "[Service]\nExecStartPre=/bin/touch /run/palisade-test-outside\nExecStart=/bin/sleep 1000\n\
@@ -272,19 +285,20 @@ fn on_systemd_a_kill_leaves_a_units_own_stop_some_time() {
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
-        assert!(!outside.exists());
+        assert!(!external_work.exists());
     });
 }
 
-/// SAFE-1: the container of a client that was killed runs on, and must not be started elsewhere.
+/// SAFE-1: a container keeps running when its client is killed, so it must not be started elsewhere yet.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_container_is_not_called_stopped_before_its_own_stop_has_ended() {
+fn on_systemd_a_container_unit_counts_as_running_until_its_stop_command_finishes() {
     let unit = "palisade-test-container.service";
     let dir = TempDir::new();
-    let (docker, go) = (dir.path().join("docker"), dir.path().join("go"));
+    let docker = dir.path().join("docker");
+    let release_file = dir.path().join("go");
     fs::copy("/bin/sleep", &docker).unwrap();
-    let stop = format!("/bin/sh -c 'until [ -e {} ]; do sleep 0.05; done'", go.display());
+    let stop = format!("/bin/sh -c 'until [ -e {} ]; do sleep 0.05; done'", release_file.display());
     write_unit(unit, &format!("[Service]\nExecStart={} 1000\nExecStop={stop}\n", docker.display()));
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
@@ -292,20 +306,22 @@ fn on_systemd_a_container_is_not_called_stopped_before_its_own_stop_has_ended() 
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let error = workload.kill().await.unwrap_err();
         assert!(error.reason.contains("is still stopping"), "{error:?}");
-        // As an agent that was restarted finds it.
+        // A restarted agent reaches the same conclusion.
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert!(workload.kill().await.is_err());
         assert_eq!(workload.status().await, ObservedState::Running);
-        fs::write(go, "").unwrap();
+        fs::write(release_file, "").unwrap();
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
     });
 }
 
-/// As docker and libvirtd have them: a socket that stays would start the unit again at the next client.
+/// Docker and libvirtd use socket activation. A socket that stayed active would restart the unit as soon as a
+/// client connects.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_socket_ends_with_its_unit_and_counts_as_autostart_without_it() {
-    let (unit, socket) = ("palisade-test-served.service", "palisade-test-served.socket");
+fn on_systemd_a_socket_stops_with_its_unit_and_counts_as_autostart_if_active_alone() {
+    let unit = "palisade-test-served.service";
+    let socket = "palisade-test-served.socket";
     write_unit(socket, "[Socket]\nListenStream=/run/palisade-test-served\n");
     write_unit(unit, "[Unit]\nRequires=palisade-test-served.socket\n[Service]\nExecStart=/bin/sleep 1000\n");
     let dir = TempDir::new();
@@ -314,9 +330,13 @@ fn on_systemd_a_socket_ends_with_its_unit_and_counts_as_autostart_without_it() {
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(workload.autostart().await.0, Autostart::Off);
         systemctl(&["start", socket]);
-        let found = workload.autostart().await.0;
-        let names = |what: &str| what.contains("systemctl disable --now palisade-test-served.socket");
-        assert!(matches!(&found, Autostart::On { description: what } if names(what)), "{found:?}");
+        let autostart = workload.autostart().await.0;
+        let names_socket =
+            |description: &str| description.contains("systemctl disable --now palisade-test-served.socket");
+        assert!(
+            matches!(&autostart, Autostart::On { description } if names_socket(description)),
+            "{autostart:?}"
+        );
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(workload.autostart().await.0, Autostart::Off, "the agent itself started the unit");
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
@@ -326,20 +346,20 @@ fn on_systemd_a_socket_ends_with_its_unit_and_counts_as_autostart_without_it() {
 
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_unit_that_is_missing_or_fails_is_an_error_and_stopped() {
+fn on_systemd_starting_a_missing_or_failing_unit_fails_and_leaves_it_stopped() {
     write_unit("palisade-test-bad.service", "[Service]\nType=oneshot\nExecStart=/bin/false\n");
     let dir = TempDir::new();
     run_async(async {
-        let absent = Autostart::NotInstalled { missing: "palisade-test-none.service".into() };
-        for (unit, said, autostart) in [
-            ("palisade-test-none.service", "NoSuchUnit", absent),
+        let not_installed = Autostart::NotInstalled { missing: "palisade-test-none.service".into() };
+        for (unit, expected_reason, autostart) in [
+            ("palisade-test-none.service", "NoSuchUnit", not_installed),
             ("palisade-test-bad.service", "\"exit-code\"", Autostart::Off),
         ] {
             let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
             let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
             assert_eq!(workload.autostart().await.0, autostart);
             let error = start(&workload).await.unwrap_err();
-            assert!(error.reason.contains(unit) && error.reason.contains(said), "{error}");
+            assert!(error.reason.contains(unit) && error.reason.contains(expected_reason), "{error}");
             assert_eq!(error.state_after, ObservedState::Stopped, "{error}");
         }
     });
@@ -355,7 +375,7 @@ fn on_systemd_a_kill_does_not_need_d_bus() {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind.clone()), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        // An agent that has never looked has to find the cgroup as well.
+        // An agent that has never polled the unit must be able to find its cgroup too.
         for workload in [workload, WorkloadParts::new(&spec(kind), &driver_host(&dir))] {
             systemctl(&["start", unit]);
             systemctl(&["stop", "dbus.socket", "dbus.service"]);
@@ -367,15 +387,17 @@ fn on_systemd_a_kill_does_not_need_d_bus() {
     });
 }
 
-fn programs(dir: &TempDir, script: &str) -> PartKind {
+/// Installs `script`, and returns a part that runs it with the argument `start`, `stop` or `status`.
+fn command_part(dir: &TempDir, script: &str) -> PartKind {
     use std::os::unix::fs::PermissionsExt;
     let path = dir.path().join("service");
     fs::write(&path, script).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
-    let argv = |word: &str| vec![path.to_str().unwrap().to_owned(), word.to_owned()];
+    let argv = |action: &str| vec![path.to_str().unwrap().to_owned(), action.to_owned()];
     PartKind::Command(part::Command { start: argv("start"), stop: argv("stop"), status: argv("status") })
 }
 
+/// A service that records its cgroup and environment when it starts, and logs each stop to the file `stops`.
 const SERVICE: &str = r#"#!/bin/sh
 cd "$(dirname "$0")" || exit 9
 case "$1" in
@@ -391,14 +413,15 @@ fn on_systemd_programs_run_as_transient_units_outside_the_agents_cgroup() {
     let dir = TempDir::new();
     let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
     run_async(async {
-        let workload = WorkloadParts::new(&spec(programs(&dir, SERVICE)), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(command_part(&dir, SERVICE)), &driver_host(&dir));
         assert_eq!(workload.status().await, ObservedState::Stopped);
         for _ in 0..2 {
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert!(read("cgroup").trim().ends_with("0::/system.slice/palisade-workload-7.service"));
             assert!(read("environment").contains("PALISADE_WORKLOAD=db\n"));
             assert_eq!(workload.status().await, ObservedState::Running);
-            // A start after a kill clears the killed unit away, which asks its stop program: that one does not count.
+            // A start after a kill first cleans up the killed unit, which runs the stop program. Discard the
+            // record of that run.
             drop(palisade_testing::remove_file(dir.path().join("stops")));
             assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
             assert_eq!(read("stops"), "asked\n", "the workload's own stop program ended the workload");
@@ -415,10 +438,10 @@ fn on_systemd_programs_run_as_transient_units_outside_the_agents_cgroup() {
 
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_programs_that_fail_or_hang_are_told_as_they_are() {
+fn on_systemd_failing_and_hanging_programs_are_reported() {
     let dir = TempDir::new();
     run_async(async {
-        let failing = programs(&dir, &SERVICE.replace("env > environment", "exit 1"));
+        let failing = command_part(&dir, &SERVICE.replace("env > environment", "exit 1"));
         let workload = WorkloadParts::new(&spec(failing), &driver_host(&dir));
         let error = start(&workload).await.unwrap_err();
         assert!(
@@ -428,19 +451,19 @@ fn on_systemd_programs_that_fail_or_hang_are_told_as_they_are() {
             "{error}"
         );
         assert_eq!(error.state_after, ObservedState::Stopped);
-        let odd = programs(&dir, "#!/bin/sh\nexit 4\n");
-        let workload = WorkloadParts::new(&spec(odd), &driver_host(&dir));
+        let unknown_exit_status = command_part(&dir, "#!/bin/sh\nexit 4\n");
+        let workload = WorkloadParts::new(&spec(unknown_exit_status), &driver_host(&dir));
         let result = workload.status().await;
         assert!(
             matches!(&result, ObservedState::Unknown { reason } if reason.contains("exit status 4")),
             "{result:?}"
         );
-        let hanging = programs(&dir, "#!/bin/sh\nexec sleep 1000\n");
+        let hanging = command_part(&dir, "#!/bin/sh\nexec sleep 1000\n");
         let workload = WorkloadParts::new(&spec(hanging), &driver_host(&dir));
         let result = workload.status().await;
         assert!(matches!(&result, ObservedState::Unknown { .. }), "{result:?}");
-        // A start that hangs is cut short by a kill.
-        let begins = async {
+        // A kill interrupts a start that hangs.
+        let start_has_begun = async {
             while fs::read_to_string("/sys/fs/cgroup/system.slice/palisade-workload-7.service/cgroup.events")
                 .is_err()
             {
@@ -448,8 +471,8 @@ fn on_systemd_programs_that_fail_or_hang_are_told_as_they_are() {
             }
         };
         tokio::select! {
-            started = start(&workload) => panic!("{started:?}"),
-            () = begins => {}
+            start_result = start(&workload) => panic!("{start_result:?}"),
+            () = start_has_begun => {}
         }
         let result = workload.kill().await;
         assert!(
@@ -460,8 +483,9 @@ fn on_systemd_programs_that_fail_or_hang_are_told_as_they_are() {
     });
 }
 
-/// As a resource agent that writes something which every host sees, and which stays there.
-const RECORD: &str = r#"#!/bin/sh
+/// Mimics an OCF resource agent that creates a record, such as a DNS entry, which all hosts can see and which
+/// remains after a stop. The script logs the timeouts that it receives to the file `told`.
+const RECORD_AGENT: &str = r#"#!/bin/sh
 cd "$(dirname "$0")" || exit 9
 case "$1" in
 start) [ ! -e unable ] || exit 5; touch record; echo "$OCF_RESKEY_CRM_meta_timeout" >told ;;
@@ -474,17 +498,19 @@ esac
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_a_resource_runs_from_its_start_to_its_stop() {
     let dir = TempDir::new();
-    let PartKind::Command(part::Command { start, stop, status }) = programs(&dir, RECORD) else { panic!() };
+    let PartKind::Command(part::Command { start, stop, status }) = command_part(&dir, RECORD_AGENT) else {
+        panic!()
+    };
     let host = driver_host(&dir);
     let driver = || {
         let argv = [start.clone(), stop.clone(), status.clone()];
-        let limits = PartTimeouts { start: LONG_TIMEOUT, stop: 2 * LONG_TIMEOUT, status: LONG_TIMEOUT };
+        let timeouts = PartTimeouts { start: LONG_TIMEOUT, stop: 2 * LONG_TIMEOUT, status: LONG_TIMEOUT };
         PartDriver::from(CommandDriver::new(
             host.clone(),
             "7".to_owned(),
             "www",
             argv,
-            limits,
+            timeouts,
             OCF,
             Vec::new(),
         ))
@@ -502,55 +528,62 @@ fn on_systemd_a_resource_runs_from_its_start_to_its_stop() {
         );
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
         assert_eq!(resource.kill().await, Ok(ObservedState::Stopped));
-        // systemd calls the stop done, and the agent does not.
+        // When the stop program fails, systemd considers the unit stopped, but the agent must not.
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
         fs::write(file("stubborn"), "").unwrap();
-        let TaskError { reason, state_after: after } = resource.stop().await.unwrap_err();
-        assert!(reason.contains("/service: failed") && after != ObservedState::Stopped, "{reason}: {after:?}");
+        let TaskError { reason, state_after } = resource.stop().await.unwrap_err();
+        assert!(
+            reason.contains("/service: failed") && state_after != ObservedState::Stopped,
+            "{reason}: {state_after:?}"
+        );
         palisade_testing::remove_file(file("stubborn")).unwrap();
         assert_eq!(resource.kill().await, Ok(ObservedState::Stopped));
-        // A file that it needs is missing on this host.
+        // The start fails because something that the resource needs is missing on this host.
         fs::write(file("unable"), "").unwrap();
         palisade_testing::remove_file(file("record")).unwrap();
-        let TaskError { reason, state_after: after } = resource.start().await.unwrap_err();
+        let TaskError { reason, state_after } = resource.start().await.unwrap_err();
         assert!(
-            reason.contains("/service: exit status 5") && after == ObservedState::Stopped,
-            "{reason}: {after:?}"
+            reason.contains("/service: exit status 5") && state_after == ObservedState::Stopped,
+            "{reason}: {state_after:?}"
         );
         assert_eq!(resource.status().await, ObservedState::Stopped);
-        // It is not installed on this host itself.
+        // The resource agent itself is not installed on this host.
         palisade_testing::remove_file(file("service")).unwrap();
-        let TaskError { reason, state_after: after } = resource.start().await.unwrap_err();
-        assert!(reason.contains("/service. Check") && after == ObservedState::Stopped, "{reason}: {after:?}");
+        let TaskError { reason, state_after } = resource.start().await.unwrap_err();
+        assert!(
+            reason.contains("/service. Check") && state_after == ObservedState::Stopped,
+            "{reason}: {state_after:?}"
+        );
         assert_eq!(resource.status().await, ObservedState::Stopped);
     });
 }
 
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_part_that_has_ended_starts_again_in_place() {
-    let (unit, dir) = ("palisade-test-first.service", TempDir::new());
+fn on_systemd_a_crashed_part_restarts_without_affecting_earlier_parts() {
+    let unit = "palisade-test-first.service";
+    let dir = TempDir::new();
     write_unit(unit, "[Service]\nExecStart=/bin/sleep 1000\n");
     let main_pid = || {
-        let shown = Process::new("systemctl").args(["show", "--property=MainPID", unit]).output().unwrap();
-        String::from_utf8(shown.stdout).unwrap()
+        let output = Process::new("systemctl").args(["show", "--property=MainPID", unit]).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
     };
     run_async(async {
-        let mut both = spec(PartKind::Systemd(part::Systemd { unit: unit.into() }));
-        both.parts.extend(spec(programs(&dir, SERVICE)).parts);
-        let workload = WorkloadParts::new(&both, &driver_host(&dir));
+        let mut two_parts = spec(PartKind::Systemd(part::Systemd { unit: unit.into() }));
+        two_parts.parts.extend(spec(command_part(&dir, SERVICE)).parts);
+        let workload = WorkloadParts::new(&two_parts, &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        let first = main_pid();
+        let first_part_pid = main_pid();
         let pid = fs::read_to_string(dir.path().join("pid")).unwrap();
         let process = nix::unistd::Pid::from_raw(pid.trim().parse().unwrap());
         nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGKILL).unwrap();
         while Path::new("/proc").join(pid.trim()).exists() {
             tokio::task::yield_now().await;
         }
-        let what = "part 2 (command) has stopped".to_owned();
-        assert_eq!(workload.status().await, ObservedState::PartlyRunning { description: what });
+        let description = "part 2 (command) has stopped".to_owned();
+        assert_eq!(workload.status().await, ObservedState::PartlyRunning { description });
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        assert_eq!(main_pid(), first, "the part before it runs on");
+        assert_eq!(main_pid(), first_part_pid, "the part before it runs on");
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
 }

@@ -113,9 +113,11 @@ impl WorkloadParts {
             }
             // If the part has survived even a kill, nothing is rolled back here. The executor kills all parts
             // next.
-            let survived_kill = started.as_ref().is_err_and(|error| error.state_after != ObservedState::Stopped);
+            let survived_kill =
+                started.as_ref().is_err_and(|error| error.state_after != ObservedState::Stopped);
             let started = part.add_part_name_to_result(started, &ObservedState::Running);
-            let started = started.map_err(|error| TaskError { reason: error.reason + &part.start_failure_hint, ..error });
+            let started = started
+                .map_err(|error| TaskError { reason: error.reason + &part.start_failure_hint, ..error });
             if started != Ok(ObservedState::Running) {
                 if self.active_parts().len() == 1 || survived_kill {
                     return self.record_result(started);
@@ -123,7 +125,8 @@ impl WorkloadParts {
                 // If the failed part may still be running, it is stopped first, because it needs the earlier
                 // parts until then.
                 let may_run = *resulting_state(&started) != ObservedState::Stopped;
-                let started_parts = self.active_parts().get(..index + usize::from(may_run)).unwrap_or_default();
+                let started_parts =
+                    self.active_parts().get(..index + usize::from(may_run)).unwrap_or_default();
                 let rollback = stop_in_reverse(started_parts).await;
                 return self.record_result(combine_failed_start(started, rollback));
             }
@@ -158,17 +161,16 @@ impl WorkloadParts {
             if states.iter().all(|state| *state == ObservedState::Stopped) {
                 return Ok(0);
             }
-                find_first_down(&states)
-            };
-            let parts_to_stop = self.active_parts().get(from..).unwrap_or_default();
-            let hung = limit.map(|stop_limit| HungPart { index: 0, stop_limit });
-        let stopped =
-            stop_in_reverse_with_hung(parts_to_stop, hung).await;
-            // A stop that had to kill a part returns an error, but the part has still stopped.
-            match stopped {
-                Err(error) if error.state_after != ObservedState::Stopped => Err(error),
-                Ok(_) | Err(_) => Ok(from),
-            }
+            find_first_down(&states)
+        };
+        let parts_to_stop = self.active_parts().get(from..).unwrap_or_default();
+        let hung = limit.map(|stop_limit| HungPart { index: 0, stop_limit });
+        let stopped = stop_in_reverse_with_hung(parts_to_stop, hung).await;
+        // A stop that had to kill a part returns an error, but the part has still stopped.
+        match stopped {
+            Err(error) if error.state_after != ObservedState::Stopped => Err(error),
+            Ok(_) | Err(_) => Ok(from),
+        }
     }
 
     pub(super) async fn stop(&self) -> Result<ObservedState, TaskError> {
@@ -214,7 +216,8 @@ impl WorkloadParts {
         let state = combine_states(names.zip(states).collect());
         let is_partly_running = matches!(state, ObservedState::PartlyRunning { .. });
         self.note_stopped(state == ObservedState::Stopped);
-        self.first_down_index.store(if is_partly_running { first_down } else { UNKNOWN_INDEX }, Ordering::Relaxed);
+        self.first_down_index
+            .store(if is_partly_running { first_down } else { UNKNOWN_INDEX }, Ordering::Relaxed);
         state
     }
 
@@ -267,7 +270,11 @@ impl WorkloadParts {
                 }
                 found @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return (found, can_start_all),
             }
-            can_start_all = can_start_all.and(if part.follows_resource_provider { can_start.soften_to_doubt() } else { can_start });
+            can_start_all = can_start_all.and(if part.follows_resource_provider {
+                can_start.soften_to_doubt()
+            } else {
+                can_start
+            });
         }
         (autostart, can_start_all)
     }
@@ -309,7 +316,8 @@ impl WorkloadParts {
 impl WorkloadPart {
     fn new(spec: &WorkloadSpec, index: usize, host: &Arc<SharedDriverState>) -> Option<Self> {
         let title = spec.parts.get(index)?.kind.title();
-        let name = if spec.parts.len() == 1 { String::new() } else { format!("part {} ({title})", index + 1) };
+        let name =
+            if spec.parts.len() == 1 { String::new() } else { format!("part {} ({title})", index + 1) };
         let earlier_parts = spec.parts.get(..index)?;
         Some(Self {
             driver: PartDriver::new(spec, index, host)?,
@@ -429,7 +437,8 @@ fn combine_failed_start(
 ) -> Result<ObservedState, TaskError> {
     let state_after = resulting_state(&rollback).clone();
     let rollback_error = if state_after == ObservedState::Stopped { None } else { rollback.err() };
-    let reasons: Vec<String> = started.err().into_iter().chain(rollback_error).map(|error| error.reason).collect();
+    let reasons: Vec<String> =
+        started.err().into_iter().chain(rollback_error).map(|error| error.reason).collect();
     Err(TaskError { reason: reasons.join(". Then "), state_after })
 }
 
@@ -515,7 +524,9 @@ mod tests {
         let stopped = ObservedState::Stopped;
         let unknown = ObservedState::Unknown { reason: "x".to_owned() };
         let combine = |states: &[&ObservedState]| {
-            combine_states(["one", "two"].into_iter().zip(states.iter().map(|state| (*state).clone())).collect())
+            combine_states(
+                ["one", "two"].into_iter().zip(states.iter().map(|state| (*state).clone())).collect(),
+            )
         };
         for state in [&running, &stopped, &unknown, &ObservedState::Paused] {
             assert_eq!(&combine(&[state]), state);
@@ -526,8 +537,13 @@ mod tests {
         assert_eq!(combine(&[&stopped, &unknown]), ObservedState::Unknown { reason: "two: x".to_owned() });
         let partly = |description: &str| ObservedState::PartlyRunning { description: description.to_owned() };
         assert_eq!(combine(&[&running, &stopped]), partly("two has stopped"));
-        let leftovers = ObservedState::StoppedWithLeftovers { description: "/srv is still mounted".to_owned() };
+        let leftovers =
+            ObservedState::StoppedWithLeftovers { description: "/srv is still mounted".to_owned() };
         assert_eq!(combine(&[&leftovers, &running]), partly("one has stopped, but /srv is still mounted"));
-        assert_eq!(combine(&[&stopped, &leftovers]), partly("one has stopped"), "what is left is ended first");
+        assert_eq!(
+            combine(&[&stopped, &leftovers]),
+            partly("one has stopped"),
+            "what is left is ended first"
+        );
     }
 }

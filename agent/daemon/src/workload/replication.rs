@@ -93,7 +93,8 @@ impl ReplicaDriver {
 #[async_trait]
 impl PartBackend for ReplicaDriver {
     async fn start(&self) -> Result<(), StartError> {
-        let promotion = self.link.run_command(ReplicaKeeperCommand::Promote, COMMAND_BEGIN_TIMEOUT, self.timeouts.start);
+        let promotion =
+            self.link.run_command(ReplicaKeeperCommand::Promote, COMMAND_BEGIN_TIMEOUT, self.timeouts.start);
         let result = promotion.await.map_err(String::from)?;
         result.map_err(StartError::Failed)
     }
@@ -152,7 +153,9 @@ fn keeper_sockets(run_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let is_keeper_socket = |name: &str| name.starts_with("copy-") && name.ends_with(".sock");
     // Errors are ignored. A keeper that is overlooked gets no orders, and is shut down at the next reload.
     let entries = file::entries(run_dir).flatten();
-    entries.filter(move |entry| entry.file_name().to_str().is_some_and(is_keeper_socket)).map(|entry| entry.path())
+    entries
+        .filter(move |entry| entry.file_name().to_str().is_some_and(is_keeper_socket))
+        .map(|entry| entry.path())
 }
 
 /// The connections to all keepers on this host, by socket path.
@@ -222,7 +225,8 @@ fn keeper_settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result
     let reports_data_age = workload.max_data_loss != palisade_proto::Duration::default()
         || workload.recovery_target.max_loss.is_some()
         || cluster.workloads.iter().any(|reader| reader.reads_from_database == Some(workload.id));
-    let wal_backup = cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives_wal());
+    let wal_backup =
+        cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives_wal());
     Ok(ReplicaSettings {
         local_host: me,
         hosts: workload.hosts.iter().filter_map(replica_host).collect(),

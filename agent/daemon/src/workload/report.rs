@@ -69,7 +69,9 @@ pub(super) fn migration_report(result: Result<ObservedState, TaskError>) -> Work
         }
         // SAFE-1: the destination may be running the workload, so this must not be reported as a plain
         // failure.
-        Ok(state_after) => WorkloadReport::MayHaveMigrated(format!("after the migration, it was {state_after}")),
+        Ok(state_after) => {
+            WorkloadReport::MayHaveMigrated(format!("after the migration, it was {state_after}"))
+        }
         Err(error) => WorkloadReport::MayHaveMigrated(error.reason),
     }
 }

@@ -122,7 +122,9 @@ pub(super) async fn run_task(
         return TaskOutcome::Started(Err(error));
     }
     match task {
-        WorkloadTask::Order(WorkloadAction::Start) => TaskOutcome::Started(parts.start(on_part_start, stop_signal).await),
+        WorkloadTask::Order(WorkloadAction::Start) => {
+            TaskOutcome::Started(parts.start(on_part_start, stop_signal).await)
+        }
         WorkloadTask::Order(WorkloadAction::Restart { first_part })
             if parts.first_added_index().is_some_and(|added| added <= usize::first_part(first_part)) =>
         {
@@ -134,7 +136,8 @@ pub(super) async fn run_task(
         }
         WorkloadTask::StopRemovedParts => TaskOutcome::StoppedRemovedParts(parts.stop_removed().await),
         WorkloadTask::Order(WorkloadAction::Restart { first_part }) => {
-            let limit = cluster.workload(id).and_then(|workload| workload.hung_stop_timeout(first_part.into()));
+            let limit =
+                cluster.workload(id).and_then(|workload| workload.hung_stop_timeout(first_part.into()));
             let limit = limit.map(|limit| Duration::from_millis(limit.0));
             TaskOutcome::Started(parts.restart(first_part.into(), limit, on_part_start, stop_signal).await)
         }
@@ -162,7 +165,9 @@ pub(super) async fn run_task(
             parts.resume_guests().await;
             TaskOutcome::Polled(parts.status().await)
         }
-        WorkloadTask::Order(WorkloadAction::PollState) => TaskOutcome::Polled(poll(parts, poll_permits).await),
+        WorkloadTask::Order(WorkloadAction::PollState) => {
+            TaskOutcome::Polled(poll(parts, poll_permits).await)
+        }
         WorkloadTask::ReadAutostart => {
             let _permit = poll_permits.acquire().await;
             let (autostart, can_start) = parts.readiness(cluster, id).await;

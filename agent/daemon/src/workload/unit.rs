@@ -90,7 +90,12 @@ pub(super) fn is_container_client(command: &[String]) -> bool {
 impl PartSettings for part::Systemd {
     fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
         let part = context.part;
-        PartDriver::from(UnitDriver::new(context.host.clone(), &self.unit, part.start_timeout, part.stop_timeout))
+        PartDriver::from(UnitDriver::new(
+            context.host.clone(),
+            &self.unit,
+            part.start_timeout,
+            part.stop_timeout,
+        ))
     }
 }
 
@@ -133,10 +138,15 @@ impl PartBackend for UnitDriver {
 
     async fn kill(&self) -> Result<(), String> {
         let details = lock(&self.last_details).clone();
-        let grace = if details.outlives_processes || details.has_stop_command { STOP_COMMAND_GRACE } else { Duration::ZERO };
+        let grace = if details.outlives_processes || details.has_stop_command {
+            STOP_COMMAND_GRACE
+        } else {
+            Duration::ZERO
+        };
         // Before the first poll, assume the cgroup that a service has unless it sets another slice.
         let default_cgroup = || Some(Cgroup::new(mount_point()?.join("system.slice").join(&self.name)));
-        let cgroups = if details.cgroups.is_empty() { default_cgroup().into_iter().collect() } else { details.cgroups };
+        let cgroups =
+            if details.cgroups.is_empty() { default_cgroup().into_iter().collect() } else { details.cgroups };
         let kill_cgroups = async {
             let mut all_gone = true;
             for cgroup in &cgroups {
@@ -206,15 +216,18 @@ impl PartBackend for UnitDriver {
             let is_active = systemd.state(&self.name).await?.0 == ActiveState::Active;
             Ok(is_active && systemd.stop_timeout(&self.name).await? <= DEFAULT_STOP_TIMEOUT)
         };
-        let is_plain = !details.runs_container_client && !details.outlives_processes && details.members.is_empty();
+        let is_plain =
+            !details.runs_container_client && !details.outlives_processes && details.members.is_empty();
         is_plain && self.on_bus(STATUS_TIMEOUT, work).await == Ok(true)
     }
 
     async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) {
         let Ok(systemd) = self.host.systemd().await else { return };
         let members = lock(&self.last_details).members.clone();
-        join_all(std::iter::once(&self.name).chain(&members).map(|unit| systemd.watch_for_exit(unit, on_exit)))
-            .await;
+        join_all(
+            std::iter::once(&self.name).chain(&members).map(|unit| systemd.watch_for_exit(unit, on_exit)),
+        )
+        .await;
     }
 
     async fn autostart(&self) -> Autostart {
@@ -294,7 +307,9 @@ impl UnitDriver {
     /// Whether only the unit's stop commands can end its work.
     fn has_external_work(&self) -> bool {
         let details = lock(&self.last_details);
-        details.runs_container_client || (details.outlives_processes && details.has_stop_command) || self.external_work_marker.exists()
+        details.runs_container_client
+            || (details.outlives_processes && details.has_stop_command)
+            || self.external_work_marker.exists()
     }
 
     fn set_external_work_marker(&self, should_exist: bool) {
@@ -381,21 +396,21 @@ async fn unmount(systemd: &SystemdManager, mount: &str) -> Result<SystemdJobResu
     systemd.run_oneshot(&unit).await
 }
 
-
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
 
     #[test]
     fn container_clients_are_recognised_by_their_command() {
         let is_client =
             |command: &str| is_container_client(&command.split(' ').map(str::to_owned).collect::<Vec<_>>());
-        assert!(is_client("/usr/bin/docker run --rm --name db postgres:15") && is_client("/usr/bin/podman run x"));
         assert!(
-            !is_client("/usr/bin/podman run --cgroups=split x") && !is_client("/usr/sbin/dockerd") && !is_client("")
+            is_client("/usr/bin/docker run --rm --name db postgres:15") && is_client("/usr/bin/podman run x")
+        );
+        assert!(
+            !is_client("/usr/bin/podman run --cgroups=split x")
+                && !is_client("/usr/sbin/dockerd")
+                && !is_client("")
         );
     }
-
 }

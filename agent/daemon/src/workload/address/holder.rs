@@ -57,7 +57,11 @@ impl Drop for AddressHolder {
 
 impl AddressHolder {
     /// Starts maintaining an address that `interface` already has.
-    pub(super) fn new(configured: part::Address, options: WorkloadOptions, interface: NetworkInterface) -> Self {
+    pub(super) fn new(
+        configured: part::Address,
+        options: WorkloadOptions,
+        interface: NetworkInterface,
+    ) -> Self {
         let ip = configured.ip;
         let shared = options.addresses.clone();
         let is_wanted = Arc::new(Mutex::new(true));
@@ -105,7 +109,10 @@ impl HolderTask {
                 }
                 Ok(Some(interface)) => {
                     self.move_behind_host_address(&interface);
-                    location = LastLocation { has_host_address: self.has_host_address(&interface), interface: interface.clone() };
+                    location = LastLocation {
+                        has_host_address: self.has_host_address(&interface),
+                        interface: interface.clone(),
+                    };
                     Some(interface)
                 }
                 Err(reason) => {
@@ -113,7 +120,11 @@ impl HolderTask {
                     None
                 }
             };
-            let pause = if announcement_count < INITIAL_ANNOUNCEMENTS { INITIAL_ANNOUNCE_INTERVAL } else { ANNOUNCE_INTERVAL };
+            let pause = if announcement_count < INITIAL_ANNOUNCEMENTS {
+                INITIAL_ANNOUNCE_INTERVAL
+            } else {
+                ANNOUNCE_INTERVAL
+            };
             let announce_and_wait = async {
                 // The interface is read afresh in each round, because its MAC address may have changed.
                 if let Some(interface) = interface
@@ -136,7 +147,9 @@ impl HolderTask {
     async fn restore(&self, location: &LastLocation, watcher: &NetlinkWatcher) -> bool {
         let ip = self.configured.ip;
         let started_at = Instant::now();
-        while started_at.elapsed() < NETWORK_RETURN_TIMEOUT || self.options.addresses.is_disarmed.load(Ordering::Relaxed) {
+        while started_at.elapsed() < NETWORK_RETURN_TIMEOUT
+            || self.options.addresses.is_disarmed.load(Ordering::Relaxed)
+        {
             if let Some(interface) = interfaces::refresh(&location.interface)
                 && interface.is_up
                 && (!location.has_host_address || self.has_host_address(&interface))
@@ -175,7 +188,9 @@ impl HolderTask {
     /// Whether the interface has an address in the virtual IP's network that belongs to the host rather than
     /// to a workload.
     fn has_host_address(&self, interface: &NetworkInterface) -> bool {
-        interfaces::addresses_in_network(&self.configured, interface).into_iter().any(|ip| self.is_host_address(ip))
+        interfaces::addresses_in_network(&self.configured, interface)
+            .into_iter()
+            .any(|ip| self.is_host_address(ip))
     }
 
     fn is_host_address(&self, ip: IpAddr) -> bool {
@@ -207,8 +222,13 @@ impl HolderTask {
 }
 
 /// Announces the address to the network, and then probes whether another machine uses it too.
-async fn announce(interface: &NetworkInterface, ip: IpAddr, options: &WorkloadOptions) -> std::io::Result<()> {
-    let Some(socket) = open_packet_socket(interface, ip, options.addresses.neighbours.macs_of_hosts_without_ip(ip))?
+async fn announce(
+    interface: &NetworkInterface,
+    ip: IpAddr,
+    options: &WorkloadOptions,
+) -> std::io::Result<()> {
+    let Some(socket) =
+        open_packet_socket(interface, ip, options.addresses.neighbours.macs_of_hosts_without_ip(ip))?
     else {
         return Ok(());
     };

@@ -34,7 +34,9 @@ pub(super) fn choose_interface(address: &part::Address) -> Result<NetworkInterfa
             [name] => (format!("interface {name} is down or has"), name.as_str()),
             _ => (format!("interfaces {} are down or have", names.join(" and ")), "NAME"),
         };
-        format!("the {subject} no carrier. Check the cable and the switch port, or run `ip link set {name} up`")
+        format!(
+            "the {subject} no carrier. Check the cable and the switch port, or run `ip link set {name} up`"
+        )
     })
 }
 
@@ -96,12 +98,16 @@ pub(super) fn addresses_in_network(address: &part::Address, interface: &NetworkI
 
 /// If the virtual IP lies outside all networks of the interface's other addresses, returns a list of those
 /// networks.
-pub(super) fn describe_network_mismatch(address: &part::Address, interface: &NetworkInterface) -> Option<String> {
+pub(super) fn describe_network_mismatch(
+    address: &part::Address,
+    interface: &NetworkInterface,
+) -> Option<String> {
     let entries = list_entries().ok()?;
-    let networks = entries.iter().filter(|entry| entry.interface_name == interface.name).filter_map(|entry| {
-        let ip = ip_of(entry.address.as_ref()).filter(|ip| ip.is_ipv4() == address.ip.is_ipv4())?;
-        Some((ip, prefix_len_of(ip_of(entry.netmask.as_ref())?)))
-    });
+    let networks =
+        entries.iter().filter(|entry| entry.interface_name == interface.name).filter_map(|entry| {
+            let ip = ip_of(entry.address.as_ref()).filter(|ip| ip.is_ipv4() == address.ip.is_ipv4())?;
+            Some((ip, prefix_len_of(ip_of(entry.netmask.as_ref())?)))
+        });
     let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let networks: Vec<_> = networks.filter(|(ip, _)| *ip != address.ip && !is_link_local(ip)).collect();
     let is_outside = !networks.iter().any(|(ip, prefix_len)| in_same_network(*ip, address.ip, *prefix_len));
@@ -117,7 +123,9 @@ pub(super) fn local_addresses() -> Result<Vec<IpAddr>, String> {
 /// The interface that has this address now.
 pub(super) fn find_by_address(ip: IpAddr) -> Result<Option<NetworkInterface>, String> {
     let entries = list_entries()?;
-    let Some(entry) = entries.iter().find(|entry| ip_of(entry.address.as_ref()) == Some(ip)) else { return Ok(None) };
+    let Some(entry) = entries.iter().find(|entry| ip_of(entry.address.as_ref()) == Some(ip)) else {
+        return Ok(None);
+    };
     let mask = ip_of(entry.netmask.as_ref());
     let prefix_len = mask.map_or(max_prefix_len(ip), prefix_len_of);
     read_interface(&entries, &entry.interface_name, prefix_len).map(Some)
@@ -148,7 +156,11 @@ fn list_entries() -> Result<Vec<InterfaceAddress>, String> {
     Ok(entries.collect())
 }
 
-fn read_interface(entries: &[InterfaceAddress], name: &str, prefix_len: u8) -> Result<NetworkInterface, String> {
+fn read_interface(
+    entries: &[InterfaceAddress],
+    name: &str,
+    prefix_len: u8,
+) -> Result<NetworkInterface, String> {
     let links = entries.iter().filter(|entry| entry.interface_name == name);
     let link = links.filter_map(|entry| Some((entry.address.as_ref()?.as_link_addr()?, entry.flags))).next();
     let (link, flags) = link.ok_or_else(|| format!("the interface {name} has no index"))?;
@@ -162,14 +174,7 @@ fn read_interface(entries: &[InterfaceAddress], name: &str, prefix_len: u8) -> R
             Some(LinkHardware { kind, mac: link.mac, broadcast: link.broadcast })
         });
     let has_carrier = is_up && flags.contains(InterfaceFlags::IFF_RUNNING);
-    Ok(NetworkInterface {
-        name: name.to_owned(),
-        index,
-        hardware,
-        prefix_len,
-        is_up,
-        has_carrier,
-    })
+    Ok(NetworkInterface { name: name.to_owned(), index, hardware, prefix_len, is_up, has_carrier })
 }
 
 fn ip_of(address: Option<&SockaddrStorage>) -> Option<IpAddr> {
@@ -211,12 +216,20 @@ mod tests {
 
     #[test]
     fn networks_are_told_apart_by_their_prefix() {
-        let in_same_network =
-            |first: &str, second: &str, prefix_len| in_same_network(first.parse().unwrap(), second.parse().unwrap(), prefix_len);
-        assert!(in_same_network("10.0.0.1", "10.0.0.50", 24) && !in_same_network("10.0.1.1", "10.0.0.50", 24));
-        assert!(in_same_network("10.0.1.1", "10.0.0.50", 16) && in_same_network("10.0.0.50", "10.0.0.50", 32));
+        let in_same_network = |first: &str, second: &str, prefix_len| {
+            in_same_network(first.parse().unwrap(), second.parse().unwrap(), prefix_len)
+        };
+        assert!(
+            in_same_network("10.0.0.1", "10.0.0.50", 24) && !in_same_network("10.0.1.1", "10.0.0.50", 24)
+        );
+        assert!(
+            in_same_network("10.0.1.1", "10.0.0.50", 16) && in_same_network("10.0.0.50", "10.0.0.50", 32)
+        );
         assert!(in_same_network("fd00::1", "fd00::50", 64) && !in_same_network("fd01::1", "fd00::50", 64));
         assert!(!in_same_network("10.0.0.1", "fd00::1", 1));
-        assert_eq!([prefix_len_of("255.255.255.0".parse().unwrap()), prefix_len_of("ffff:ffff::".parse().unwrap())], [24, 32]);
+        assert_eq!(
+            [prefix_len_of("255.255.255.0".parse().unwrap()), prefix_len_of("ffff:ffff::".parse().unwrap())],
+            [24, 32]
+        );
     }
 }

@@ -128,7 +128,8 @@ impl Neighbours {
         reports: impl Iterator<Item = (&'a str, NeighbourInfo, bool)>,
     ) {
         let addresses_of = |workload_ids: WorkloadSet| {
-            let workloads = cluster.workloads.iter().filter(move |workload| workload_ids.contains(workload.id));
+            let workloads =
+                cluster.workloads.iter().filter(move |workload| workload_ids.contains(workload.id));
             workloads.flat_map(|workload| workload.addresses().collect::<Vec<_>>()).collect()
         };
         let hosts = reports.map(|(name, info, is_off)| NeighbourHost {
@@ -159,7 +160,12 @@ impl Neighbours {
     }
 
     fn macs(&self, predicate: impl Fn(&NeighbourHost) -> bool) -> Vec<MacAddress> {
-        self.state().others.iter().filter(|other| predicate(other)).flat_map(|other| other.macs.clone()).collect()
+        self.state()
+            .others
+            .iter()
+            .filter(|other| predicate(other))
+            .flat_map(|other| other.macs.clone())
+            .collect()
     }
 
     /// Describes the machine with this MAC address for a message to the operator.

@@ -105,7 +105,12 @@ pub(super) fn remove_address(ip: IpAddr, prefix_len: u8, index: usize) -> io::Re
     request_change(libc::RTM_DELADDR, 0, &ifaddrmsg(ip, prefix_len, 0, index)?, &[(IFA_LOCAL, &octets(ip))])
 }
 
-fn request_change(kind: u16, extra_flags: libc::c_int, body: &[u8], attributes: &[(u16, &[u8])]) -> io::Result<()> {
+fn request_change(
+    kind: u16,
+    extra_flags: libc::c_int,
+    body: &[u8],
+    attributes: &[(u16, &[u8])],
+) -> io::Result<()> {
     let flags = libc::NLM_F_REQUEST | libc::NLM_F_ACK | extra_flags;
     request(&encode_message(kind, flags, body, attributes)).map(drop)
 }
@@ -179,7 +184,8 @@ fn encode_message(kind: u16, flags: libc::c_int, body: &[u8], attributes: &[(u16
 /// Iterates over the type and body of each message in a datagram.
 fn parse_messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
-        let ([length0, length1, length2, length3, kind0, kind1, ..], _) = bytes.split_first_chunk::<NLMSGHDR_BYTES>()?;
+        let ([length0, length1, length2, length3, kind0, kind1, ..], _) =
+            bytes.split_first_chunk::<NLMSGHDR_BYTES>()?;
         let length = usize::try_from(u32::from_ne_bytes([*length0, *length1, *length2, *length3])).ok()?;
         let body = bytes.get(NLMSGHDR_BYTES..length)?;
         let kind = u16::from_ne_bytes([*kind0, *kind1]);
@@ -229,8 +235,7 @@ impl NetlinkWatcher {
     /// Returns when `ip` is removed from an interface, or when the kernel has dropped notifications.
     pub(super) async fn wait_for_removal(&self, ip: IpAddr) {
         let address_bytes = octets(ip);
-        let is_match =
-            |body: &[u8]| address_attributes(body).any(|(_, value)| value == address_bytes);
+        let is_match = |body: &[u8]| address_attributes(body).any(|(_, value)| value == address_bytes);
         self.wait(|kind, body| kind == libc::RTM_DELADDR && is_match(body)).await
     }
 
@@ -240,9 +245,8 @@ impl NetlinkWatcher {
             let v4 = value.try_into().ok().map(|octets: [u8; 4]| IpAddr::from(octets));
             v4.or_else(|| value.try_into().ok().map(|octets: [u8; 16]| IpAddr::from(octets)))
         };
-        let is_match = |body: &[u8]| {
-            address_attributes(body).filter_map(|(_, value)| ip(value)).any(&is_watched)
-        };
+        let is_match =
+            |body: &[u8]| address_attributes(body).filter_map(|(_, value)| ip(value)).any(&is_watched);
         self.wait(|kind, body| [libc::RTM_NEWADDR, libc::RTM_DELADDR].contains(&kind) && is_match(body)).await
     }
 
@@ -260,7 +264,11 @@ impl NetlinkWatcher {
         std::future::pending::<()>().await;
     }
 
-    async fn receive_until(&self, socket: &AsyncFd<OwnedFd>, is_match: impl Fn(u16, &[u8]) -> bool) -> io::Result<()> {
+    async fn receive_until(
+        &self,
+        socket: &AsyncFd<OwnedFd>,
+        is_match: impl Fn(u16, &[u8]) -> bool,
+    ) -> io::Result<()> {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
             let mut ready = socket.readable().await?;
@@ -273,7 +281,9 @@ impl NetlinkWatcher {
                 Ok(Err(error)) if error.raw_os_error() == Some(libc::ENOBUFS) => return Ok(()),
                 Ok(length) => length?,
             };
-            if parse_messages(buffer.get(..length).unwrap_or_default()).any(|(kind, body)| is_match(kind, body)) {
+            if parse_messages(buffer.get(..length).unwrap_or_default())
+                .any(|(kind, body)| is_match(kind, body))
+            {
                 return Ok(());
             }
         }

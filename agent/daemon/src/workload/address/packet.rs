@@ -68,7 +68,18 @@ impl LinkHardware {
             // RFC 4391, section 4: the scope and the partition key are those of the broadcast address.
             let broadcast_byte = |index: usize| self.broadcast.get(index).copied().unwrap_or_default();
             let flags_and_scope = 0x10 | (broadcast_byte(5) & 0xf);
-            let prefix = [0, 0xff, 0xff, 0xff, 0xff, flags_and_scope, 0x60, 0x1b, broadcast_byte(8), broadcast_byte(9)];
+            let prefix = [
+                0,
+                0xff,
+                0xff,
+                0xff,
+                0xff,
+                flags_and_scope,
+                0x60,
+                0x1b,
+                broadcast_byte(8),
+                broadcast_byte(9),
+            ];
             return mac_from_bytes(&[&prefix, group.get(6..).unwrap_or_default()].concat());
         }
         // RFC 2464, section 7: 33:33, followed by the last four bytes of the group.
@@ -110,12 +121,19 @@ pub(super) fn build_probe(ip: IpAddr, hardware: &LinkHardware) -> NeighbourPacke
 pub(super) fn build_announcements(ip: IpAddr, hardware: &LinkHardware) -> Vec<NeighbourPacket> {
     match ip {
         IpAddr::V4(ip) => {
-            vec![build_arp(ARP_REQUEST, hardware, ip, &[0; MAX_MAC_LEN], ip), build_arp(ARP_REPLY, hardware, ip, &hardware.broadcast, ip)]
+            vec![
+                build_arp(ARP_REQUEST, hardware, ip, &[0; MAX_MAC_LEN], ip),
+                build_arp(ARP_REPLY, hardware, ip, &hardware.broadcast, ip),
+            ]
         }
         IpAddr::V6(ip) => {
-            let target = [&[NEIGHBOUR_ADVERTISEMENT, 0, 0, 0, OVERRIDE_FLAG, 0, 0, 0], &ip.octets()[..]].concat();
+            let target =
+                [&[NEIGHBOUR_ADVERTISEMENT, 0, 0, 0, OVERRIDE_FLAG, 0, 0, 0], &ip.octets()[..]].concat();
             let length = OPTION_HEADER_BYTES + hardware.option_padding() + hardware.mac.len();
-            let mut option = vec![OPTION_TARGET_LINK_ADDRESS, u8::try_from(length.div_ceil(OPTION_UNIT_BYTES)).unwrap_or(u8::MAX)];
+            let mut option = vec![
+                OPTION_TARGET_LINK_ADDRESS,
+                u8::try_from(length.div_ceil(OPTION_UNIT_BYTES)).unwrap_or(u8::MAX),
+            ];
             option.resize(OPTION_HEADER_BYTES + hardware.option_padding(), 0);
             option.extend(&hardware.mac);
             option.resize(length.next_multiple_of(OPTION_UNIT_BYTES), 0);
@@ -126,7 +144,12 @@ pub(super) fn build_announcements(ip: IpAddr, hardware: &LinkHardware) -> Vec<Ne
 
 /// Returns the MAC address of another machine if this packet says that it has `ip`. `sender` is the
 /// link-layer source of the packet, which may be a switch that answers on behalf of that machine.
-pub(super) fn parse_other_holder(ip: IpAddr, hardware: &LinkHardware, sender: MacAddress, bytes: &[u8]) -> Option<MacAddress> {
+pub(super) fn parse_other_holder(
+    ip: IpAddr,
+    hardware: &LinkHardware,
+    sender: MacAddress,
+    bytes: &[u8],
+) -> Option<MacAddress> {
     let holder = match ip {
         IpAddr::V4(ip) => {
             let (prefix, rest) = bytes.split_first_chunk::<6>()?;
@@ -177,12 +200,24 @@ fn build_arp(
     target: Ipv4Addr,
 ) -> NeighbourPacket {
     let target_mac = target_mac.get(..hardware.mac.len()).unwrap_or_default();
-    let parts = [&hardware.arp_prefix()[..], &[0, operation], &hardware.mac, &sender.octets(), target_mac, &target.octets()];
+    let parts = [
+        &hardware.arp_prefix()[..],
+        &[0, operation],
+        &hardware.mac,
+        &sender.octets(),
+        target_mac,
+        &target.octets(),
+    ];
     NeighbourPacket { destination: hardware.broadcast.clone(), bytes: parts.concat() }
 }
 
 /// Fills in the checksum of an ICMPv6 `message`, and wraps it in an IPv6 packet to a multicast `group`.
-fn build_icmpv6(hardware: &LinkHardware, source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> NeighbourPacket {
+fn build_icmpv6(
+    hardware: &LinkHardware,
+    source: Ipv6Addr,
+    group: Ipv6Addr,
+    mut message: Vec<u8>,
+) -> NeighbourPacket {
     let destination = hardware.multicast_mac(group);
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX).to_be_bytes();
     let source = source.octets();
@@ -282,13 +317,15 @@ mod tests {
         let mac = "80000048fe800000000000000002c90300000001";
         let broadcast = "00ffffffff12401b80010000000000 00ffffffff".replace(' ', "");
         assert_eq!(hex::encode(&announcements[0].destination), broadcast);
-        let [request, reply] = [&announcements[0], &announcements[1]].map(|packet| hex::encode(&packet.bytes));
+        let [request, reply] =
+            [&announcements[0], &announcements[1]].map(|packet| hex::encode(&packet.bytes));
         assert_eq!(request, format!("0020080014040001{mac}0a4d0132{}0a4d0132", "00".repeat(20)));
         assert_eq!(reply, format!("0020080014040002{mac}0a4d0132{broadcast}0a4d0132"));
         let announcements = build_announcements("fd00::50".parse().unwrap(), &hardware);
         assert_eq!(hex::encode(&announcements[0].destination), "00ffffffff12601b800100000000000000000001");
         assert!(
-            hex::encode(&announcements[0].bytes).ends_with(&format!("fd00000000000000000000000000005002030000{mac}"))
+            hex::encode(&announcements[0].bytes)
+                .ends_with(&format!("fd00000000000000000000000000005002030000{mac}"))
         );
     }
 
@@ -310,7 +347,10 @@ mod tests {
                     for length in 0..packet.bytes.len() {
                         let _ = parse_other_holder(ip, &hardware, other.mac.clone(), &packet.bytes[..length]);
                     }
-                    assert_eq!(parse_other_holder(ip, &hardware, other.mac.clone(), &packet.bytes[..17]), None);
+                    assert_eq!(
+                        parse_other_holder(ip, &hardware, other.mac.clone(), &packet.bytes[..17]),
+                        None
+                    );
                 }
                 // A probe from another machine does not mean that it has the address.
                 assert_eq!(

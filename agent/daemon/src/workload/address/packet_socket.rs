@@ -58,7 +58,8 @@ impl PacketSocket {
     pub(super) async fn find_other_holder(&self, timeout: Duration) -> io::Result<Option<MacAddress>> {
         for _ in 0..PROBE_COUNT {
             self.send(&build_probe(self.ip, &self.hardware))?;
-            if let Ok(result) = tokio::time::timeout(timeout / PROBE_COUNT, self.receive_other_holder()).await {
+            if let Ok(result) = tokio::time::timeout(timeout / PROBE_COUNT, self.receive_other_holder()).await
+            {
                 return result.map(Some);
             }
         }
@@ -116,7 +117,11 @@ struct SockaddrLl {
 
 /// Builds the socket address for `destination` on the interface with this `index`, and returns it with its
 /// size.
-fn socket_address(index: i32, ip: IpAddr, destination: &MacAddress) -> io::Result<(SockaddrLl, libc::socklen_t)> {
+fn socket_address(
+    index: i32,
+    ip: IpAddr,
+    destination: &MacAddress,
+) -> io::Result<(SockaddrLl, libc::socklen_t)> {
     let protocol = if ip.is_ipv4() { libc::ETH_P_ARP } else { libc::ETH_P_IPV6 };
     let mut mac = [0; MAX_MAC_LEN];
     for (slot, byte) in mac.iter_mut().zip(destination) {

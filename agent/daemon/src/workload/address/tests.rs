@@ -1,4 +1,5 @@
-//! On networks of the test's own: two hosts, each in a network namespace, at the ends of one cable.
+//! Tests the driver for floating IP addresses against the real kernel. Each test creates two network
+//! namespaces, one for the local host and one for a neighbour, and connects them with a veth pair.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,48 +14,55 @@ use super::*;
 use crate::testing::TempDir;
 use crate::workload::WorkloadOptions;
 
-/// Runs on a thread whose network is one of the test's own, with a neighbour in another one.
-fn on_a_cable(test: impl FnOnce(&str) + Send) {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let neighbour = format!("palisade-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+/// Runs `test` on a thread in a new network namespace, and passes it the name of the neighbour's namespace.
+/// The local end of the veth pair is named `own`, and the neighbour's end is named `other`.
+fn with_test_network(test: impl FnOnce(&str) + Send) {
+    static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+    let neighbour = format!("palisade-{}-{}", std::process::id(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
     std::thread::scope(|scope| {
-        let done = scope.spawn(|| {
-            // SAFETY: it concerns this thread alone, which ends with the test.
+        let test_thread = scope.spawn(|| {
+            // SAFETY: `unshare` takes no pointers, and affects only this thread, which exits with the test.
             assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0, "this test needs root");
-            ip(&format!("netns add {neighbour}"));
-            ip(&format!("link add own type veth peer name other netns {neighbour}"));
-            for (place, name, number) in [("", "own", 1), (&*format!("-n {neighbour} "), "other", 2)] {
-                ip(&format!("{place}link set {name} up"));
-                ip(&format!("{place}address add 10.0.0.{number}/24 dev {name}"));
-                ip(&format!("{place}address add fd00::{number}/64 dev {name} nodad"));
+            run_ip(&format!("netns add {neighbour}"));
+            run_ip(&format!("link add own type veth peer name other netns {neighbour}"));
+            for (netns_option, name, number) in [("", "own", 1), (&*format!("-n {neighbour} "), "other", 2)] {
+                run_ip(&format!("{netns_option}link set {name} up"));
+                run_ip(&format!("{netns_option}address add 10.0.0.{number}/24 dev {name}"));
+                run_ip(&format!("{netns_option}address add fd00::{number}/64 dev {name} nodad"));
             }
             test(&neighbour);
         });
-        let done = done.join();
-        ip(&format!("netns delete {neighbour}"));
-        done.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let result = test_thread.join();
+        run_ip(&format!("netns delete {neighbour}"));
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     });
 }
 
-fn ip(arguments: &str) -> String {
-    let ended = Command::new("ip").args(arguments.split(' ')).output().unwrap();
-    assert!(ended.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&ended.stderr));
-    String::from_utf8_lossy(&ended.stdout).into_owned()
+fn run_ip(arguments: &str) -> String {
+    let output = Command::new("ip").args(arguments.split(' ')).output().unwrap();
+    assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn address(dir: &TempDir, text: &str, prefix: u8, interface: Option<&str>) -> Address {
-    address_until(u64::MAX, dir, text, prefix, interface)
+fn address(dir: &TempDir, ip: &str, prefix: u8, interface: Option<&str>) -> Address {
+    address_with_quorum_until(u64::MAX, dir, ip, prefix, interface)
 }
 
-/// The host has a quorum until then, and it is 0 us now.
-fn address_until(quorum_us: u64, dir: &TempDir, text: &str, prefix: u8, interface: Option<&str>) -> Address {
+/// Creates a driver on a host whose quorum expires at `quorum_us`. The clock is fixed at 0.
+fn address_with_quorum_until(
+    quorum_us: u64,
+    dir: &TempDir,
+    ip: &str,
+    prefix: u8,
+    interface: Option<&str>,
+) -> Address {
     let configured = part::Address {
-        ip: text.parse().unwrap(),
+        ip: ip.parse().unwrap(),
         prefix_len: prefix,
         interface: interface.map(str::to_owned),
     };
-    let quorum = SendDeadline::new(quorum_us, || 0);
-    let options = WorkloadOptions { quorum_deadline: quorum, ..WorkloadOptions::new(dir.path().to_owned()) };
+    let quorum_deadline = SendDeadline::new(quorum_us, || 0);
+    let options = WorkloadOptions { quorum_deadline, ..WorkloadOptions::new(dir.path().to_owned()) };
     Address {
         host: Arc::new(SharedDriverState::new(options)),
         configured,
@@ -65,55 +73,56 @@ fn address_until(quorum_us: u64, dir: &TempDir, text: &str, prefix: u8, interfac
 
 #[test]
 #[ignore = "needs root"]
-fn an_address_is_taken_announced_and_given_up() {
-    on_a_cable(|neighbour| {
+fn an_address_is_added_announced_and_removed() {
+    with_test_network(|neighbour| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
-                // The neighbour believes that another machine has it.
-                ip(&format!(
-                    "-n {neighbour} neigh replace {text} lladdr 02:00:00:00:00:99 dev other nud reachable"
+            for (ip, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
+                // Give the neighbour a stale cache entry, which the announcement has to replace.
+                run_ip(&format!(
+                    "-n {neighbour} neigh replace {ip} lladdr 02:00:00:00:00:99 dev other nud reachable"
                 ));
-                let own = address(&dir, text, prefix, None);
-                assert_eq!(own.status().await, ObservedState::Stopped);
-                assert!(own.start().await.is_ok());
-                assert_eq!(own.status().await, ObservedState::Running);
-                assert!(described(&dir, text).held_for_ms.is_some());
-                while ip(&format!("-n {neighbour} neigh show {text}")).contains("02:00:00:00:00:99") {
+                let driver = address(&dir, ip, prefix, None);
+                assert_eq!(driver.status().await, ObservedState::Stopped);
+                assert!(driver.start().await.is_ok());
+                assert_eq!(driver.status().await, ObservedState::Running);
+                assert!(address_status(&dir, ip).held_for_ms.is_some());
+                while run_ip(&format!("-n {neighbour} neigh show {ip}")).contains("02:00:00:00:00:99") {
                     tokio::task::yield_now().await;
                 }
-                assert!(described(&dir, text).announced_ago_ms.is_some());
-                own.kill().await.unwrap();
-                assert_eq!(described(&dir, text).held_for_ms, None);
-                own.stop().await.unwrap();
-                assert_eq!(own.status().await, ObservedState::Stopped);
+                assert!(address_status(&dir, ip).announced_ago_ms.is_some());
+                driver.kill().await.unwrap();
+                assert_eq!(address_status(&dir, ip).held_for_ms, None);
+                driver.stop().await.unwrap();
+                assert_eq!(driver.status().await, ObservedState::Stopped);
             }
         });
     });
 }
 
-/// The address in `palisade status`.
-fn described(dir: &TempDir, text: &str) -> AddressStatus {
+/// Returns the status of the address as `palisade status` would report it.
+fn address_status(dir: &TempDir, ip: &str) -> AddressStatus {
     let mut status = crate::testing::agent::sample_status();
     let address =
-        AddressStatus { ip: text.parse().unwrap(), site: None, held_for_ms: None, announced_ago_ms: None };
+        AddressStatus { ip: ip.parse().unwrap(), site: None, held_for_ms: None, announced_ago_ms: None };
     status.workloads[0].addresses = vec![address];
     add_address_status(&mut status, dir.path());
     status.workloads[0].addresses.remove(0)
 }
 
-/// As one that hung after it was told to start the workload, and goes on when another host has the address.
+/// A host may hang after being told to start a workload, and resume when another host already has the
+/// address.
 #[test]
 #[ignore = "needs root"]
 fn safe_1_a_host_without_a_quorum_takes_no_address() {
-    on_a_cable(|_| {
+    with_test_network(|_| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            let own = address_until(0, &dir, "10.0.0.50", 24, None);
+            let driver = address_with_quorum_until(0, &dir, "10.0.0.50", 24, None);
             assert!(
-                matches!(own.start().await, Err(StartError::NotBegun(reason)) if reason.contains("lost its quorum"))
+                matches!(driver.start().await, Err(StartError::NotBegun(reason)) if reason.contains("lost its quorum"))
             );
-            assert_eq!(own.status().await, ObservedState::Stopped);
+            assert_eq!(driver.status().await, ObservedState::Stopped);
         });
     });
 }
@@ -121,41 +130,44 @@ fn safe_1_a_host_without_a_quorum_takes_no_address() {
 #[test]
 #[ignore = "needs root"]
 fn an_address_that_another_machine_has_is_not_taken() {
-    on_a_cable(|neighbour| {
+    with_test_network(|neighbour| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
-                ip(&format!("-n {neighbour} address add {text}/{prefix} dev other nodad"));
-                let own = address(&dir, text, prefix, None);
-                let Err(StartError::NotBegun(reason)) = own.start().await else { panic!("{text} was taken") };
-                assert!(reason.starts_with("another machine, with the MAC address "), "{reason}");
-                assert_eq!(own.status().await, ObservedState::Stopped);
-                // An answer from before the parts that start first counts for a moment.
-                let asked = |asked_ms| {
-                    let found = interfaces::choose_interface(&own.configured);
-                    let answer = tokio::spawn(async move {
-                        found.map(|place| UnclaimedAddress { interface: place, probed_at_ms: asked_ms })
-                    });
-                    *lock(&own.conflict_probe) = Some(AddressProbe(answer));
+            for (ip, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
+                run_ip(&format!("-n {neighbour} address add {ip}/{prefix} dev other nodad"));
+                let driver = address(&dir, ip, prefix, None);
+                let Err(StartError::NotBegun(reason)) = driver.start().await else {
+                    panic!("{ip} was taken")
                 };
-                asked(0);
-                assert!(matches!(own.start().await, Err(StartError::NotBegun(_))));
-                asked(boottime_ms());
-                assert!(own.start().await.is_ok());
-                own.stop().await.unwrap();
+                assert!(reason.starts_with("another machine, with the MAC address "), "{reason}");
+                assert_eq!(driver.status().await, ObservedState::Stopped);
+                // The conflict probe may run ahead of time, while earlier parts start. Its result is only
+                // trusted while it is recent.
+                let set_probe_result = |probed_at_ms| {
+                    let chosen = interfaces::choose_interface(&driver.configured);
+                    let probe_task = tokio::spawn(async move {
+                        chosen.map(|interface| UnclaimedAddress { interface, probed_at_ms })
+                    });
+                    *lock(&driver.conflict_probe) = Some(AddressProbe(probe_task));
+                };
+                set_probe_result(0);
+                assert!(matches!(driver.start().await, Err(StartError::NotBegun(_))));
+                set_probe_result(boottime_ms());
+                assert!(driver.start().await.is_ok());
+                driver.stop().await.unwrap();
             }
-            for (text, interface, expected) in [
+            for (ip, interface, expected) in [
                 ("192.168.7.7", None, "no interface of this host has an address in the network"),
                 ("10.0.0.60", Some("br9"), "this host has no interface br9"),
                 ("10.0.0.60", Some("lo"), "is down or has no carrier"),
             ] {
-                let Err(StartError::NotBegun(reason)) = address(&dir, text, 24, interface).start().await else {
-                    panic!("{text} was taken")
+                let Err(StartError::NotBegun(reason)) = address(&dir, ip, 24, interface).start().await else {
+                    panic!("{ip} was taken")
                 };
                 assert!(reason.contains(expected), "{reason}");
             }
             let [inside, outside] = ["10.0.0.60", "192.168.7.7"]
-                .map(|text| wrong_interface_reason(&address(&dir, text, 24, Some("own")).configured));
+                .map(|ip| wrong_interface_reason(&address(&dir, ip, 24, Some("own")).configured));
             assert_eq!(inside, None);
             assert!(outside.unwrap().contains("outside the network of its interface own (10.0.0.1/24)"));
         });
@@ -165,66 +177,67 @@ fn an_address_that_another_machine_has_is_not_taken() {
 #[test]
 #[ignore = "needs root"]
 fn an_address_is_found_again_on_an_interface_that_was_renamed_or_unplugged() {
-    on_a_cable(|neighbour| {
+    with_test_network(|neighbour| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            let own = address(&dir, "10.0.0.50", 24, Some("own"));
-            assert!(own.start().await.is_ok());
+            let driver = address(&dir, "10.0.0.50", 24, Some("own"));
+            assert!(driver.start().await.is_ok());
             for change in ["own down", "own name new", "new up"] {
-                ip(&format!("link set {change}"));
+                run_ip(&format!("link set {change}"));
             }
-            assert_eq!(own.status().await, ObservedState::Running);
-            let troubles = own.host.options.addresses.problems.clone();
-            for (cable, is_alarm) in [("down", true), ("up", false)] {
-                ip(&format!("-n {neighbour} link set other {cable}"));
-                while troubles.alarms().is_empty() == is_alarm {
-                    assert_eq!(own.status().await, ObservedState::Running);
+            assert_eq!(driver.status().await, ObservedState::Running);
+            let problems = driver.host.options.addresses.problems.clone();
+            for (link_state, expect_alarm) in [("down", true), ("up", false)] {
+                run_ip(&format!("-n {neighbour} link set other {link_state}"));
+                while problems.alarms().is_empty() == expect_alarm {
+                    assert_eq!(driver.status().await, ObservedState::Running);
                 }
             }
-            own.stop().await.unwrap();
-            assert!(!ip("address show").contains("10.0.0.50"));
+            driver.stop().await.unwrap();
+            assert!(!run_ip("address show").contains("10.0.0.50"));
             assert!(
-                matches!(own.can_start(), CanStart::No(reason) if reason.contains("this host has no interface own"))
+                matches!(driver.can_start(), CanStart::No(reason) if reason.contains("this host has no interface own"))
             );
         });
     });
 }
 
-/// Clients reach either of the two.
+/// If two machines have the address, clients may reach either of them.
 #[test]
 #[ignore = "needs root"]
-fn another_machine_that_takes_the_address_later_is_an_alarm() {
-    on_a_cable(|neighbour| {
+fn an_alarm_is_raised_if_another_machine_takes_the_address_later() {
+    with_test_network(|neighbour| {
         let dir = TempDir::new();
-        // The neighbour is a switch, too, and this host has two interfaces there.
-        ip(&format!("link add second type veth peer name another netns {neighbour}"));
-        ip("link set second up");
-        ip(&format!("-n {neighbour} link add switch type bridge"));
+        // The neighbour also acts as a switch, to which this host is connected through two interfaces.
+        run_ip(&format!("link add second type veth peer name another netns {neighbour}"));
+        run_ip("link set second up");
+        run_ip(&format!("-n {neighbour} link add switch type bridge"));
         for port in ["other", "another"] {
-            ip(&format!("-n {neighbour} link set {port} master switch up"));
+            run_ip(&format!("-n {neighbour} link set {port} master switch up"));
         }
-        ip(&format!("-n {neighbour} link set switch up"));
+        run_ip(&format!("-n {neighbour} link set switch up"));
         // The kernel may take a second to see that the cable is plugged in.
-        while !ip(&format!("-n {neighbour} link show another")).contains("state UP") {}
+        while !run_ip(&format!("-n {neighbour} link show another")).contains("state UP") {}
         crate::testing::run_async(async {
-            for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
-                let own = address(&dir, text, prefix, Some("own"));
-                let troubles = own.host.options.addresses.problems.clone();
-                assert!(own.start().await.is_ok());
-                // Both interfaces answer for it.
-                let held = interfaces::find_by_address(own.configured.ip).unwrap().unwrap();
-                let neighbours = &own.host.options.addresses.neighbours;
-                let wire = open_packet_socket(&held, own.configured.ip, neighbours.macs_of_off_hosts())
-                    .unwrap()
-                    .unwrap();
-                assert_eq!(wire.find_other_holder(PROBE_TIMEOUT).await.unwrap(), None);
-                ip(&format!("-n {neighbour} address add {text}/{prefix} dev switch nodad"));
-                while troubles.alarms().is_empty() {
+            for (ip, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
+                let driver = address(&dir, ip, prefix, Some("own"));
+                let problems = driver.host.options.addresses.problems.clone();
+                assert!(driver.start().await.is_ok());
+                // Both local interfaces answer for the address, which must not count as a conflict.
+                let interface = interfaces::find_by_address(driver.configured.ip).unwrap().unwrap();
+                let neighbours = &driver.host.options.addresses.neighbours;
+                let socket =
+                    open_packet_socket(&interface, driver.configured.ip, neighbours.macs_of_off_hosts())
+                        .unwrap()
+                        .unwrap();
+                assert_eq!(socket.find_other_holder(PROBE_TIMEOUT).await.unwrap(), None);
+                run_ip(&format!("-n {neighbour} address add {ip}/{prefix} dev switch nodad"));
+                while problems.alarms().is_empty() {
                     tokio::time::sleep(PROBE_TIMEOUT).await;
                 }
-                assert!(troubles.alarms()[0].1.contains(&format!("also uses the address {text}")));
-                own.kill().await.unwrap();
-                assert!(troubles.alarms().is_empty());
+                assert!(problems.alarms()[0].1.contains(&format!("also uses the address {ip}")));
+                driver.kill().await.unwrap();
+                assert!(problems.alarms().is_empty());
             }
         });
     });
@@ -234,176 +247,196 @@ fn another_machine_that_takes_the_address_later_is_an_alarm() {
 #[test]
 #[ignore = "needs root"]
 fn an_address_that_the_agent_has_not_added_is_never_removed() {
-    on_a_cable(|_| {
+    with_test_network(|_| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            for (text, prefix) in [("10.0.0.1", 24), ("fd00::1", 64)] {
-                let own = address(&dir, text, prefix, Some("own"));
+            for (ip, prefix) in [("10.0.0.1", 24), ("fd00::1", 64)] {
+                let driver = address(&dir, ip, prefix, Some("own"));
                 assert!(
-                    matches!(own.status().await, ObservedState::Unknown { reason } if reason.contains("already has the address"))
+                    matches!(driver.status().await, ObservedState::Unknown { reason } if reason.contains("already has the address"))
                 );
-                assert!(matches!(own.start().await, Err(StartError::NotBegun(_))));
-                own.kill().await.unwrap();
-                own.stop().await.unwrap();
-                assert!(ip(&format!("address show to {text}")).contains(text));
-                // A host that joins the cluster kills what it cannot tell, and waits for the end of it.
-                assert_eq!(PartDriver::from(own).kill().await, Ok(ObservedState::Stopped));
+                assert!(matches!(driver.start().await, Err(StartError::NotBegun(_))));
+                driver.kill().await.unwrap();
+                driver.stop().await.unwrap();
+                assert!(run_ip(&format!("address show to {ip}")).contains(ip));
+                // A host that joins the cluster kills workloads in an unknown state and waits for them to
+                // stop, so the kill has to report success.
+                assert_eq!(PartDriver::from(driver).kill().await, Ok(ObservedState::Stopped));
             }
         });
     });
 }
 
-/// As systemd-networkd, NetworkManager and `ifup` do when they configure an interface anew.
+/// systemd-networkd, NetworkManager and `ifup` remove addresses when they reconfigure an interface.
 #[test]
 #[ignore = "needs root"]
-fn an_address_that_another_program_removes_is_back_at_once() {
-    on_a_cable(|neighbour| {
+fn an_address_removed_by_another_program_is_restored() {
+    with_test_network(|neighbour| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
-                let own = address(&dir, text, prefix, None);
-                assert!(own.start().await.is_ok());
-                ip(&format!("address delete {text}/{prefix} dev own"));
-                assert_eq!(own.status().await, ObservedState::Running, "nothing after it is started again");
-                while !ip("address show dev own").contains(text) {
+            for (ip, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
+                let driver = address(&dir, ip, prefix, None);
+                assert!(driver.start().await.is_ok());
+                run_ip(&format!("address delete {ip}/{prefix} dev own"));
+                assert_eq!(
+                    driver.status().await,
+                    ObservedState::Running,
+                    "nothing after it is started again"
+                );
+                while !run_ip("address show dev own").contains(ip) {
                     tokio::task::yield_now().await;
                 }
-                // The neighbour hears of it as of one that has moved.
-                ip(&format!(
-                    "-n {neighbour} neigh replace {text} lladdr 02:00:00:00:00:99 dev other nud reachable"
+                // The restored address is announced to the neighbour, just as after a failover.
+                run_ip(&format!(
+                    "-n {neighbour} neigh replace {ip} lladdr 02:00:00:00:00:99 dev other nud reachable"
                 ));
-                while ip(&format!("-n {neighbour} neigh show {text}")).contains("02:00:00:00:00:99") {
+                while run_ip(&format!("-n {neighbour} neigh show {ip}")).contains("02:00:00:00:00:99") {
                     tokio::task::yield_now().await;
                 }
-                own.stop().await.unwrap();
-                assert_eq!(own.status().await, ObservedState::Stopped);
-                assert!(!ip("address show dev own").contains(text));
+                driver.stop().await.unwrap();
+                assert_eq!(driver.status().await, ObservedState::Stopped);
+                assert!(!run_ip("address show dev own").contains(ip));
             }
-            // The host's own address comes first again: the host would else speak as the workload.
-            let own = address(&dir, "10.0.0.50", 24, None);
-            assert!(own.start().await.is_ok());
-            ip("address flush dev own");
-            ip("link set own down");
+            // The host's own address must become the primary address again. Otherwise the host would send its
+            // traffic from the workload's address.
+            let driver = address(&dir, "10.0.0.50", 24, None);
+            assert!(driver.start().await.is_ok());
+            run_ip("address flush dev own");
+            run_ip("link set own down");
             for _ in 0..100 {
                 tokio::task::yield_now().await;
-                assert_eq!(own.status().await, ObservedState::Running);
+                assert_eq!(driver.status().await, ObservedState::Running);
             }
-            assert!(!ip("address show dev own").contains("inet "));
-            ip("address add 10.0.0.1/24 dev own");
-            ip("link set own up");
-            while !ip("address show dev own").contains("10.0.0.50/24 scope global secondary") {
+            assert!(!run_ip("address show dev own").contains("inet "));
+            run_ip("address add 10.0.0.1/24 dev own");
+            run_ip("link set own up");
+            while !run_ip("address show dev own").contains("10.0.0.50/24 scope global secondary") {
                 tokio::task::yield_now().await;
             }
-            // As systemd-networkd does with `KeepConfiguration=`.
-            ip("address delete 10.0.0.1/24 dev own");
-            ip("address add 10.0.0.1/24 dev own");
-            assert!(ip("address show dev own").contains("10.0.0.1/24 scope global secondary"));
-            while !ip("address show dev own").contains("10.0.0.50/24 scope global secondary") {
+            // systemd-networkd replaces only the host's own address like this when `KeepConfiguration=` is
+            // set.
+            run_ip("address delete 10.0.0.1/24 dev own");
+            run_ip("address add 10.0.0.1/24 dev own");
+            assert!(run_ip("address show dev own").contains("10.0.0.1/24 scope global secondary"));
+            while !run_ip("address show dev own").contains("10.0.0.50/24 scope global secondary") {
                 tokio::task::yield_now().await;
             }
-            own.stop().await.unwrap();
+            driver.stop().await.unwrap();
         });
     });
 }
 
-/// SAFE-1: another host may have the address by then.
+/// SAFE-1: after a loss of quorum or a stop, another host may already have the address.
 #[test]
 #[ignore = "needs root"]
 fn safe_1_an_address_is_added_again_only_with_a_quorum_and_never_after_a_stop() {
-    on_a_cable(|_| {
+    with_test_network(|_| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            let own = address(&dir, "10.0.0.50", 24, None);
-            assert!(own.start().await.is_ok());
-            own.host.options.quorum_deadline.set(0);
-            ip("address delete 10.0.0.50/24 dev own");
+            let driver = address(&dir, "10.0.0.50", 24, None);
+            assert!(driver.start().await.is_ok());
+            driver.host.options.quorum_deadline.set(0);
+            run_ip("address delete 10.0.0.50/24 dev own");
             for _ in 0..100 {
                 tokio::task::yield_now().await;
-                assert!(!ip("address show dev own").contains("10.0.0.50"));
+                assert!(!run_ip("address show dev own").contains("10.0.0.50"));
             }
-            own.host.options.quorum_deadline.set(u64::MAX);
-            while !ip("address show dev own").contains("10.0.0.50") {
+            driver.host.options.quorum_deadline.set(u64::MAX);
+            while !run_ip("address show dev own").contains("10.0.0.50") {
                 tokio::task::yield_now().await;
             }
-            ip("address delete 10.0.0.50/24 dev own");
-            own.kill().await.unwrap();
-            assert_eq!(own.status().await, ObservedState::Stopped);
+            run_ip("address delete 10.0.0.50/24 dev own");
+            driver.kill().await.unwrap();
+            assert_eq!(driver.status().await, ObservedState::Stopped);
             for _ in 0..100 {
                 tokio::task::yield_now().await;
-                assert!(!ip("address show dev own").contains("10.0.0.50"));
+                assert!(!run_ip("address show dev own").contains("10.0.0.50"));
             }
         });
     });
 }
 
-/// An IPv6 address that was added last is the first choice for what the host sends, unless it is deprecated.
+/// Linux prefers the most recently added IPv6 address as the source address, unless it is marked as
+/// deprecated.
 #[test]
 #[ignore = "needs root"]
-fn a_host_does_not_speak_as_its_workload() {
-    on_a_cable(|_| {
+fn the_workload_address_is_not_used_as_the_source_address() {
+    with_test_network(|_| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
             let source = || {
-                ip("route get fd00::2").split("src ").nth(1).unwrap().split(' ').next().unwrap().to_owned()
+                run_ip("route get fd00::2")
+                    .split("src ")
+                    .nth(1)
+                    .unwrap()
+                    .split(' ')
+                    .next()
+                    .unwrap()
+                    .to_owned()
             };
             assert_eq!(source(), "fd00::1");
-            let own = address(&dir, "fd00::50", 64, None);
-            assert!(own.start().await.is_ok());
+            let driver = address(&dir, "fd00::50", 64, None);
+            assert!(driver.start().await.is_ok());
             assert_eq!(source(), "fd00::1");
-            own.stop().await.unwrap();
+            driver.stop().await.unwrap();
         });
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_interface_that_works_is_taken() {
-    on_a_cable(|neighbour| {
-        ip(&format!("link add second type veth peer name another netns {neighbour}"));
-        ip("address add 10.0.0.3/24 dev second");
-        let place =
+fn an_interface_with_a_carrier_is_chosen() {
+    with_test_network(|neighbour| {
+        run_ip(&format!("link add second type veth peer name another netns {neighbour}"));
+        run_ip("address add 10.0.0.3/24 dev second");
+        let choose_interface =
             || interfaces::choose_interface(&address(&TempDir::new(), "10.0.0.50", 24, None).configured);
-        assert_eq!(place().unwrap().name, "own");
-        ip("link set second up");
-        ip(&format!("-n {neighbour} link set another up"));
-        ip("link set own down");
-        while place().is_err() {}
-        assert_eq!(place().unwrap().name, "second");
-        ip("link set second down");
-        assert!(place().unwrap_err().contains("the interfaces own and second are down or have no carrier"));
+        assert_eq!(choose_interface().unwrap().name, "own");
+        run_ip("link set second up");
+        run_ip(&format!("-n {neighbour} link set another up"));
+        run_ip("link set own down");
+        while choose_interface().is_err() {}
+        assert_eq!(choose_interface().unwrap().name, "second");
+        run_ip("link set second down");
+        assert!(
+            choose_interface()
+                .unwrap_err()
+                .contains("the interfaces own and second are down or have no carrier")
+        );
     });
 }
 
-/// A switch with ARP suppression, an access point with proxy ARP.
+/// A switch with ARP suppression, or an access point with proxy ARP, may keep answering on behalf of a
+/// cluster host that no longer has the address.
 #[test]
 #[ignore = "needs root"]
-fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() {
-    on_a_cable(|neighbour| {
+fn a_proxy_reply_for_a_host_without_the_address_is_not_a_conflict() {
+    with_test_network(|neighbour| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
-                ip(&format!("-n {neighbour} address add {text}/{prefix} dev other nodad"));
-                let own = address(&dir, text, prefix, None);
-                let refused = async || match own.start().await {
+            for (ip, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
+                run_ip(&format!("-n {neighbour} address add {ip}/{prefix} dev other nodad"));
+                let driver = address(&dir, ip, prefix, None);
+                let refusal_reason = async || match driver.start().await {
                     Err(StartError::NotBegun(reason)) => reason,
-                    _ => panic!("{text} was taken"),
+                    _ => panic!("{ip} was taken"),
                 };
-                assert!(refused().await.starts_with("another machine, with the MAC address "));
-                let link = ip(&format!("-n {neighbour} -br link show other"));
+                assert!(refusal_reason().await.starts_with("another machine, with the MAC address "));
+                let link = run_ip(&format!("-n {neighbour} -br link show other"));
                 let mac = link.split_whitespace().nth(2).unwrap();
                 let mac = mac.split(':').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
                 let host = NeighbourHost {
                     name: "c".to_owned(),
                     macs: vec![mac],
-                    stray_addresses: vec![own.configured.ip],
+                    stray_addresses: vec![driver.configured.ip],
                     is_off: false,
                 };
-                own.host.options.addresses.neighbours.set_hosts(vec![host.clone()]);
-                assert!(refused().await.starts_with("host c, with the MAC address "));
-                // Somebody has just added it there, and that host says so a moment later.
-                let neighbours = own.host.options.addresses.neighbours.clone();
+                driver.host.options.addresses.neighbours.set_hosts(vec![host.clone()]);
+                assert!(refusal_reason().await.starts_with("host c, with the MAC address "));
+                // The address has just been added on host c, which only reports it a moment later.
+                let neighbours = driver.host.options.addresses.neighbours.clone();
                 neighbours.set_hosts(vec![NeighbourHost { stray_addresses: vec![], ..host.clone() }]);
-                let (reason, ()) = tokio::join!(refused(), async {
+                let (reason, ()) = tokio::join!(refusal_reason(), async {
                     tokio::time::sleep(PROBE_TIMEOUT * 2).await;
                     neighbours.set_hosts(vec![host.clone()]);
                 });
@@ -413,58 +446,59 @@ fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() 
                     is_off: prefix == 24,
                     ..host
                 }]);
-                assert!(own.start().await.is_ok());
-                while described(&dir, text).announced_ago_ms.is_none() {
+                assert!(driver.start().await.is_ok());
+                while address_status(&dir, ip).announced_ago_ms.is_none() {
                     tokio::task::yield_now().await;
                 }
-                assert!(own.host.options.addresses.problems.alarms().is_empty());
-                own.stop().await.unwrap();
-                ip(&format!("-n {neighbour} address delete {text}/{prefix} dev other"));
+                assert!(driver.host.options.addresses.problems.alarms().is_empty());
+                driver.stop().await.unwrap();
+                run_ip(&format!("-n {neighbour} address delete {ip}/{prefix} dev other"));
             }
         });
     });
 }
 
-/// As a bridge gets another one with a new port.
+/// The MAC address of a bridge can change when a port is added.
 #[test]
 #[ignore = "needs root"]
-fn an_address_is_announced_by_the_mac_address_that_its_interface_has_now() {
-    on_a_cable(|neighbour| {
+fn announcements_use_the_current_mac_address() {
+    with_test_network(|neighbour| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            for (text, prefix, mac) in
+            for (ip, prefix, mac) in
                 [("10.0.0.50", 24, "02:00:00:00:00:77"), ("fd00::50", 64, "02:00:00:00:00:78")]
             {
-                let own = address(&dir, text, prefix, None);
-                assert!(own.start().await.is_ok());
-                ip(&format!("link set own address {mac}"));
-                ip(&format!(
-                    "-n {neighbour} neigh replace {text} lladdr 02:00:00:00:00:99 dev other nud reachable"
+                let driver = address(&dir, ip, prefix, None);
+                assert!(driver.start().await.is_ok());
+                run_ip(&format!("link set own address {mac}"));
+                run_ip(&format!(
+                    "-n {neighbour} neigh replace {ip} lladdr 02:00:00:00:00:99 dev other nud reachable"
                 ));
-                while !ip(&format!("-n {neighbour} neigh show {text}")).contains(mac) {
+                while !run_ip(&format!("-n {neighbour} neigh show {ip}")).contains(mac) {
                     tokio::task::yield_now().await;
                 }
-                own.stop().await.unwrap();
+                driver.stop().await.unwrap();
             }
         });
     });
 }
 
-/// Linux deletes the other addresses of a network together with the first one.
+/// By default, Linux deletes the secondary addresses of a subnet together with the primary one.
 #[test]
 #[ignore = "needs root"]
-fn an_address_goes_without_the_others_of_its_network() {
-    on_a_cable(|_| {
+fn removing_an_address_keeps_the_others_in_its_subnet() {
+    with_test_network(|_| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            let [one, two] = ["10.1.0.50", "10.1.0.51"].map(|text| address(&dir, text, 24, Some("own")));
-            assert!(one.start().await.is_ok() && two.start().await.is_ok());
-            one.stop().await.unwrap();
+            let [primary, secondary] =
+                ["10.1.0.50", "10.1.0.51"].map(|ip| address(&dir, ip, 24, Some("own")));
+            assert!(primary.start().await.is_ok() && secondary.start().await.is_ok());
+            primary.stop().await.unwrap();
             assert_eq!(
-                (one.status().await, two.status().await),
+                (primary.status().await, secondary.status().await),
                 (ObservedState::Stopped, ObservedState::Running)
             );
-            two.stop().await.unwrap();
+            secondary.stop().await.unwrap();
         });
     });
 }

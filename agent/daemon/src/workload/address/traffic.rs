@@ -63,8 +63,9 @@ impl TrafficMonitor {
         let mut state = lock(&self.0);
         for workload in &cluster.workloads {
             let is_this_host = |id| cluster.host(id).is_some_and(|host| host.name == status.host);
-            let holder =
-                status.workload_named(&workload.name).and_then(|reported| reachable_holder_at_site(status, reported));
+            let holder = status
+                .workload_named(&workload.name)
+                .and_then(|reported| reachable_holder_at_site(status, reported));
             let Some(holder) = holder else { continue };
             if !workload.hosts.iter().copied().any(is_this_host) {
                 continue;
@@ -131,7 +132,10 @@ fn reachable_holder_at_site(status: &Status, workload: &WorkloadStatus) -> Optio
 /// Tests the network of an address, and returns the name of its interface if the network is silent.
 /// `working_interfaces` collects the indexes of the interfaces that have passed, so that many addresses in
 /// one network need only one test.
-async fn silent_interface(address: &part::Address, working_interfaces: &mut BTreeSet<usize>) -> Option<String> {
+async fn silent_interface(
+    address: &part::Address,
+    working_interfaces: &mut BTreeSet<usize>,
+) -> Option<String> {
     // A /32 or /128 address is routed to its host, so it cannot be probed on the local link.
     if address.prefix_len == interfaces::max_prefix_len(address.ip) {
         return None;

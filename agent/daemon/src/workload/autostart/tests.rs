@@ -18,8 +18,14 @@ fn safe_9_an_enabled_or_unknown_autostart_blocks_a_start_but_a_missing_unit_does
     let unknown = Autostart::Unknown { reason: "no answer".to_owned() };
     for may_run_here in [false, true] {
         assert_eq!(autostart_obstacle("pay", may_run_here, &Autostart::Off), None);
-        assert!(matches!(autostart_obstacle("pay", may_run_here, &on), Some(AutostartObstacle::MustNotStart(_))));
-        assert!(matches!(autostart_obstacle("pay", may_run_here, &unknown), Some(AutostartObstacle::MustNotStart(_))));
+        assert!(matches!(
+            autostart_obstacle("pay", may_run_here, &on),
+            Some(AutostartObstacle::MustNotStart(_))
+        ));
+        assert!(matches!(
+            autostart_obstacle("pay", may_run_here, &unknown),
+            Some(AutostartObstacle::MustNotStart(_))
+        ));
     }
 }
 
@@ -49,6 +55,9 @@ fn on_systemd_an_enabled_unit_is_reported_before_the_agent_starts() {
         let reasons: Vec<String> =
             readings.into_iter().filter_map(|reading| reading.must_not_start_reason).collect();
         assert_eq!(reasons.len(), count, "{reasons:?}");
-        assert!(reasons.iter().all(|reason| reason.starts_with("workload db would start by itself: ")), "{reasons:?}");
+        assert!(
+            reasons.iter().all(|reason| reason.starts_with("workload db would start by itself: ")),
+            "{reasons:?}"
+        );
     }
 }

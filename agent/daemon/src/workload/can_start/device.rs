@@ -24,8 +24,8 @@ pub(super) async fn check(workload: &Workload, host: &SharedDriverState) -> CanS
     for part in &workload.parts {
         for device in devices_of(&part.kind, host).await {
             if host.is_program_missing(device.clone()).await {
-                can_start =
-                    can_start.and(CanStart::Doubtful(format!("the device {} does not exist", device.display())));
+                can_start = can_start
+                    .and(CanStart::Doubtful(format!("the device {} does not exist", device.display())));
             }
         }
         if may_provide_resources(&part.kind) {
@@ -73,14 +73,14 @@ fn device_path(source: &str) -> Option<PathBuf> {
         if let Some(name) = source.strip_prefix(prefix).map(str::trim) {
             // udev escapes other characters in the name of its link.
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-                    if !is_plain {
-                        return None;
-                    }
-                    return Some(format!("/dev/disk/by-{folder}/{name}").into());
-                }
+            if !is_plain {
+                return None;
             }
-            let is_local_path = source.starts_with('/') && !source.starts_with("//");
-            if is_local_path { Some(source.into()) } else { None }
+            return Some(format!("/dev/disk/by-{folder}/{name}").into());
+        }
+    }
+    let is_local_path = source.starts_with('/') && !source.starts_with("//");
+    if is_local_path { Some(source.into()) } else { None }
 }
 
 #[cfg(test)]

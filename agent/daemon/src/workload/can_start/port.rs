@@ -28,7 +28,10 @@ pub(super) fn check(workload: &Workload) -> CanStart {
         Ok(listeners) => listeners,
         Err(error) => return CanStart::Doubtful(format!("the ports in use cannot be read: {error}")),
     };
-    match needed.iter().find(|address| listeners.iter().any(|listener| accepts_connections_to(*listener, **address))) {
+    match needed
+        .iter()
+        .find(|address| listeners.iter().any(|listener| accepts_connections_to(*listener, **address)))
+    {
         Some(address) => {
             CanStart::Doubtful(format!("another program listens on TCP port {}", address.port()))
         }
@@ -142,7 +145,11 @@ mod tests {
             ("0.0.0.0:81", "10.0.0.50:80", false),
             ("10.0.0.51:80", "10.0.0.50:80", false),
         ] {
-            assert_eq!(accepts_connections_to(listener.parse().unwrap(), address.parse().unwrap()), is_covered, "{listener}");
+            assert_eq!(
+                accepts_connections_to(listener.parse().unwrap(), address.parse().unwrap()),
+                is_covered,
+                "{listener}"
+            );
         }
     }
 }

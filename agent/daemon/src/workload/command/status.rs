@@ -46,8 +46,12 @@ impl CommandDriver {
 
         // A part that is not installed on this host, and was never started here, cannot be running.
         let has_never_run_here = match &result {
-            Ok(status) if self.conventions.cannot_run_codes.contains(status) => !self.started_marker().exists(),
-            Err(HelperError::Missing(_)) => !self.was_started_this_boot().await && self.is_start_program_missing().await,
+            Ok(status) if self.conventions.cannot_run_codes.contains(status) => {
+                !self.started_marker().exists()
+            }
+            Err(HelperError::Missing(_)) => {
+                !self.was_started_this_boot().await && self.is_start_program_missing().await
+            }
             Ok(_) | Err(HelperError::Failed(_)) => false,
         };
         if has_never_run_here { ObservedState::Stopped } else { self.interpret_status(result) }
@@ -104,7 +108,10 @@ impl CommandDriver {
             Err(error) => format!("the workload's processes cannot be read: {error}"),
         };
         ObservedState::Unknown {
-            reason: format!("the status program of {} ended with exit status {status}, and {doubt}", self.name),
+            reason: format!(
+                "the status program of {} ended with exit status {status}, and {doubt}",
+                self.name
+            ),
         }
     }
 }

@@ -17,7 +17,8 @@ impl CommandDriver {
         let description = format!("Palisade workload {}", self.name);
         let timeouts = self.timeouts();
         let to_assignment = |(name, value): EnvVar| format!("{name}={value}");
-        let environment: Vec<String> = self.environment_for(timeouts.start).into_iter().map(to_assignment).collect();
+        let environment: Vec<String> =
+            self.environment_for(timeouts.start).into_iter().map(to_assignment).collect();
         // A unit has one environment for both programs, so the stop program gets its own time-out through
         // `env`.
         let mut stop_command = Vec::new();

@@ -1,5 +1,7 @@
-//! The command line of Compose. Compose only creates and starts the containers of a project. The engine reads and stops them, so neither
-//! depends on the Compose file.
+//! Builds Compose command lines.
+//!
+//! Compose is only used to create and start the containers of a project. They are inspected and stopped
+//! through the container engine, so those operations work without the Compose file.
 
 use std::path::Path;
 
@@ -8,11 +10,12 @@ use palisade_config::part::{Compose, ContainerEngine};
 use super::docker::SOCKET;
 use super::podman::PODMAN;
 
-/// The names by which Compose finds its file, the preferred one first.
+/// The file names that Compose looks for by default, in order of preference.
 pub const DEFAULT_FILES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-/// The places of `podman-compose`. It is preferred, because the other provider of `podman compose` needs Podman's socket.
-const PODMAN_COMPOSE: [&str; 2] = ["/usr/bin/podman-compose", "/usr/local/bin/podman-compose"];
+/// Where `podman-compose` may be installed. It is preferred over `podman compose`, which may delegate to
+/// Docker Compose and then needs Podman's API socket.
+const PODMAN_COMPOSE_PATHS: [&str; 2] = ["/usr/bin/podman-compose", "/usr/local/bin/podman-compose"];
 
 /// Whether Compose finds this file by itself. Only then does it also read the override file beside it.
 #[must_use]
@@ -20,28 +23,31 @@ pub fn has_default_name(file: &Path) -> bool {
     DEFAULT_FILES.iter().any(|name| file.ends_with(name))
 }
 
-/// The words that an administrator would type in the folder of the file, up to the subcommand. Without a `project`, Compose chooses the name.
+/// Returns the command line up to the subcommand, as an administrator would type it in the directory of
+/// `file`. If `project` is `None`, Compose chooses the project name.
 #[must_use]
 pub fn base_arguments(engine: ContainerEngine, file: &Path, project: Option<&str>) -> Vec<String> {
-    let mut words = match engine {
+    let mut command = match engine {
         ContainerEngine::Docker => vec!["docker", "compose"],
-        ContainerEngine::Podman => match PODMAN_COMPOSE.into_iter().find(|path| Path::new(path).exists()) {
-            Some(program) => vec![program],
-            None => vec![PODMAN, "compose"],
-        },
+        ContainerEngine::Podman => {
+            match PODMAN_COMPOSE_PATHS.into_iter().find(|path| Path::new(path).exists()) {
+                Some(program) => vec![program],
+                None => vec![PODMAN, "compose"],
+            }
+        }
     };
     let path = file.to_string_lossy();
     if !has_default_name(file) {
-        words.extend(["-f", &path]);
+        command.extend(["-f", &path]);
     }
     if let Some(project) = project {
-        words.extend(["-p", project]);
+        command.extend(["-p", project]);
     }
-    words.into_iter().map(str::to_owned).collect()
+    command.into_iter().map(str::to_owned).collect()
 }
 
-/// The whole command, which runs Compose as root would in the folder of the file. The agent and the commands use the same environment, so
-/// that variables in the file have the same values for both.
+/// Returns the full command line that runs Compose in the directory of `file`. The environment is fixed, so
+/// that variables in the file have the same values for the agent and for CLI commands.
 #[must_use]
 pub fn compose_command(
     engine: ContainerEngine,
@@ -49,12 +55,12 @@ pub fn compose_command(
     project: Option<&str>,
     arguments: &[&str],
 ) -> Vec<String> {
-    let folder = file.parent().unwrap_or(file).display();
+    let directory = file.parent().unwrap_or(file).display();
     let mut command = vec![
         "/usr/bin/env".to_owned(),
         "--ignore-environment".to_owned(),
-        format!("--chdir={folder}"),
-        format!("PWD={folder}"),
+        format!("--chdir={directory}"),
+        format!("PWD={directory}"),
         "HOME=/root".to_owned(),
         "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin".to_owned(),
     ];
@@ -63,7 +69,7 @@ pub fn compose_command(
         command.push(format!("DOCKER_HOST=unix://{SOCKET}"));
     }
     command.extend(base_arguments(engine, file, project));
-    command.extend(arguments.iter().map(|word| (*word).to_owned()));
+    command.extend(arguments.iter().map(|argument| (*argument).to_owned()));
     command
 }
 

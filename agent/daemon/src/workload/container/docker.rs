@@ -1,4 +1,5 @@
-//! Docker, through the API on its socket. A request costs far less than a run of the `docker` command.
+//! A client for the HTTP API on Docker's Unix socket. An API request is far cheaper than running the `docker`
+//! command.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -18,11 +19,12 @@ use super::inspection::Container;
 pub(super) const SOCKET: &str = "/run/docker.sock";
 /// This folder exists if the daemon has run since the host has booted.
 const RUN_DIR: &str = "/run/docker";
-/// The places of the daemon. The `docker` command proves nothing, because Podman can provide it too.
-const DAEMONS: [&str; 4] =
+/// Where the daemon may be installed. The presence of the `docker` command proves nothing, because Podman can
+/// provide that command too.
+const DAEMON_PATHS: [&str; 4] =
     ["/usr/bin/dockerd", "/usr/sbin/dockerd", "/usr/local/bin/dockerd", "/snap/docker"];
-/// The description of a container has about 10 kB.
-const RESPONSE_MAX: u64 = 1 << 20;
+/// The size limit for a response. The description of one container takes about 10 kB.
+const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 
 const NOT_MODIFIED: u16 = 304;
 const NOT_FOUND: u16 = 404;
@@ -32,7 +34,7 @@ pub(super) struct DockerClient {
 }
 
 pub(super) fn is_installed() -> bool {
-    Path::new(RUN_DIR).exists() || DAEMONS.iter().any(|path| Path::new(path).exists())
+    Path::new(RUN_DIR).exists() || DAEMON_PATHS.iter().any(|path| Path::new(path).exists())
 }
 
 #[async_trait]
@@ -41,18 +43,18 @@ impl ContainerClient for DockerClient {
         if is_installed() { None } else { Some(ObservedState::Stopped) }
     }
 
-    /// Docker holds the lock of a container while it starts it, and `inspect` waits for that lock. So no start is under way with a container
-    /// that reads as stopped.
-    async fn containers(&self, limit: Duration) -> Result<Vec<Container>, ContainerEngineError> {
-        within(limit, async {
+    /// Docker locks a container while starting it, and `inspect` waits for that lock. A container that is
+    /// reported as stopped is therefore not in the middle of a start.
+    async fn containers(&self, timeout: Duration) -> Result<Vec<Container>, ContainerEngineError> {
+        with_timeout(timeout, async {
             match &self.container_set {
                 ContainerSet::Single(_, name) => {
                     // Docker also finds a container whose id begins with this name.
-                    Ok(inspect(name).await?.into_iter().filter(|found| found.name == *name).collect())
+                    Ok(inspect(name).await?.into_iter().filter(|container| container.name == *name).collect())
                 }
                 ContainerSet::Project(compose) => {
                     let mut containers = Vec::new();
-                    for id in list(&compose.project).await? {
+                    for id in list_project_containers(&compose.project).await? {
                         containers.extend(inspect(&id).await?);
                     }
                     Ok(containers)
@@ -62,20 +64,20 @@ impl ContainerClient for DockerClient {
         .await
     }
 
-    async fn start(&self, container: &Container, limit: Duration) -> Result<(), ContainerEngineError> {
+    async fn start(&self, container: &Container, timeout: Duration) -> Result<(), ContainerEngineError> {
         let path = format!("/containers/{}/start", container.id);
-        within(limit, request("POST", &path, "")).await?.success("start", &container.name).map(drop)
+        with_timeout(timeout, request("POST", &path, "")).await?.into_body("start", &container.name).map(drop)
     }
 
     async fn stop(
         &self,
         containers: &[&Container],
         grace: Option<Duration>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(), ContainerEngineError> {
         let query = grace.map(|grace| format!("?t={}", whole_seconds(grace))).unwrap_or_default();
         let stops = containers.iter().map(|container| stop(container, &query)).collect::<Vec<_>>();
-        within(limit, async { join_all(stops.into_iter()).await.into_iter().collect() }).await
+        with_timeout(timeout, async { join_all(stops.into_iter()).await.into_iter().collect() }).await
     }
 
     async fn can_change_restart_policy(&self) -> Result<bool, ContainerEngineError> {
@@ -85,26 +87,28 @@ impl ContainerClient for DockerClient {
     async fn remove_restart_policy(&self, container: &Container) -> Result<(), ContainerEngineError> {
         let path = format!("/containers/{}/update", container.id);
         let response =
-            within(STATUS_TIMEOUT, request("POST", &path, r#"{"RestartPolicy":{"Name":"no"}}"#)).await?;
+            with_timeout(STATUS_TIMEOUT, request("POST", &path, r#"{"RestartPolicy":{"Name":"no"}}"#))
+                .await?;
         if response.status == NOT_FOUND {
             return Ok(());
         }
-        response.success("update", &container.name).map(drop)
+        response.into_body("update", &container.name).map(drop)
     }
 }
 
-async fn list(project: &str) -> Result<Vec<String>, ContainerEngineError> {
+async fn list_project_containers(project: &str) -> Result<Vec<String>, ContainerEngineError> {
     #[derive(Deserialize)]
     struct Entry {
         #[serde(rename = "Id")]
         id: String,
     }
-    // The filter is {"label":["LABEL=PROJECT"]}. No character of a project's name needs an escape.
+    // The decoded filter is {"label":["LABEL=PROJECT"]}. Project names contain no characters that need
+    // escaping.
     let path = format!(
         "/containers/json?all=1&filters=%7B%22label%22:%5B%22{}%3D{project}%22%5D%7D",
         Compose::PROJECT_LABEL
     );
-    let body = request("GET", &path, "").await?.success("list", project)?;
+    let body = request("GET", &path, "").await?.into_body("list", project)?;
     let entries: Vec<Entry> = serde_json::from_str(&body).map_err(|error| {
         ContainerEngineError::Failed(format!("Docker's list of containers cannot be read: {error}"))
     })?;
@@ -117,7 +121,7 @@ async fn inspect(name_or_id: &str) -> Result<Option<Container>, ContainerEngineE
     if response.status == NOT_FOUND {
         return Ok(None);
     }
-    let body = response.success("inspect", name_or_id)?;
+    let body = response.into_body("inspect", name_or_id)?;
     Container::parse(ContainerEngine::Docker, &body).map(Some).map_err(ContainerEngineError::Failed)
 }
 
@@ -126,7 +130,7 @@ async fn stop(container: &Container, query: &str) -> Result<(), ContainerEngineE
     if response.status == NOT_FOUND {
         return Ok(());
     }
-    response.success("stop", &container.name).map(drop)
+    response.into_body("stop", &container.name).map(drop)
 }
 
 struct Response {
@@ -135,15 +139,16 @@ struct Response {
 }
 
 impl Response {
-    fn success(self, action: &str, subject: &str) -> Result<String, ContainerEngineError> {
+    /// Returns the body of a successful response. `action` and `subject` describe the request in the error.
+    fn into_body(self, action: &str, subject: &str) -> Result<String, ContainerEngineError> {
         #[derive(Deserialize)]
-        struct Refusal {
+        struct ErrorBody {
             message: String,
         }
         if (200..300).contains(&self.status) || self.status == NOT_MODIFIED {
             return Ok(self.body);
         }
-        let reason = serde_json::from_str::<Refusal>(&self.body).map_or(self.body, |refusal| refusal.message);
+        let reason = serde_json::from_str::<ErrorBody>(&self.body).map_or(self.body, |error| error.message);
         Err(ContainerEngineError::Failed(format!(
             "docker {action} {subject}: status {}: {}",
             self.status,
@@ -152,26 +157,29 @@ impl Response {
     }
 }
 
-/// With HTTP/1.0, the body of the response has no chunks and ends with the connection. Without a version in its path, a request uses the
-/// daemon's own version of the API.
+/// Sends one request to the daemon. HTTP/1.0 keeps parsing simple, because the response body is not chunked
+/// and ends with the connection. The path has no version prefix, so the daemon uses its current API version.
 async fn request(method: &str, path: &str, body: &str) -> Result<Response, ContainerEngineError> {
-    let failed = |error| ContainerEngineError::Failed(format!("Docker does not answer at {SOCKET}: {error}"));
+    let io_error =
+        |error| ContainerEngineError::Failed(format!("Docker does not answer at {SOCKET}: {error}"));
     let mut stream = UnixStream::connect(SOCKET).await.map_err(|error| {
         if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) {
             ContainerEngineError::DaemonNotRunning(
                 "Docker is not running. Run `systemctl enable --now docker`".to_owned(),
             )
         } else {
-            failed(error)
+            io_error(error)
         }
     })?;
+
     let request = format!(
         "{method} {path} HTTP/1.0\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    stream.write_all(request.as_bytes()).await.map_err(failed)?;
+    stream.write_all(request.as_bytes()).await.map_err(io_error)?;
+
     let mut text = String::new();
-    stream.take(RESPONSE_MAX).read_to_string(&mut text).await.map_err(failed)?;
+    stream.take(MAX_RESPONSE_BYTES).read_to_string(&mut text).await.map_err(io_error)?;
     let parse = || {
         let (head, body) = text.split_once("\r\n\r\n")?;
         Some(Response { status: head.split(' ').nth(1)?.parse().ok()?, body: body.to_owned() })
@@ -181,14 +189,14 @@ async fn request(method: &str, path: &str, body: &str) -> Result<Response, Conta
     })
 }
 
-async fn within<T>(
-    limit: Duration,
+async fn with_timeout<T>(
+    timeout: Duration,
     work: impl Future<Output = Result<T, ContainerEngineError>>,
 ) -> Result<T, ContainerEngineError> {
-    let late = || {
+    let timeout_error = || {
         ContainerEngineError::Failed(
             "Docker does not answer in time. See `systemctl status docker`".to_owned(),
         )
     };
-    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(late()))
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| Err(timeout_error()))
 }

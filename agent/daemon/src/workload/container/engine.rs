@@ -1,7 +1,7 @@
 //! The operations that the driver needs from a container engine.
 
+use std::duration::Duration;
 use std::fmt;
-use std::time::Duration;
 
 use async_trait::async_trait;
 
@@ -32,31 +32,33 @@ impl From<ContainerEngineError> for String {
     }
 }
 
-/// An engine, restricted to the containers of one part.
+/// A client for a container engine, restricted to the containers of one workload part.
 #[async_trait]
 pub(super) trait ContainerClient: Send + Sync {
-    /// The state of the containers if the engine is not installed. `None` if it is.
+    /// Returns the state to report if the engine is not installed, or `None` if it is installed.
     fn state_if_not_installed(&self) -> Option<ObservedState>;
 
-    /// All containers of the part, also the stopped ones.
-    async fn containers(&self, limit: Duration) -> Result<Vec<Container>, ContainerEngineError>;
+    /// Returns all containers of the part, including stopped ones.
+    async fn containers(&self, timeout: Duration) -> Result<Vec<Container>, ContainerEngineError>;
 
-    /// Like [`Self::containers`], but may return none if all are stopped. A standby host asks this all the time, so it has to be cheap.
+    /// Like [`Self::containers`], but may return an empty list if all containers are stopped. Standby hosts
+    /// poll this continuously, so it has to be cheap.
     async fn containers_unless_stopped(
         &self,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Container>, ContainerEngineError> {
-        self.containers(limit).await
+        self.containers(timeout).await
     }
 
-    async fn start(&self, container: &Container, limit: Duration) -> Result<(), ContainerEngineError>;
+    async fn start(&self, container: &Container, timeout: Duration) -> Result<(), ContainerEngineError>;
 
-    /// Stops these containers at the same time. Each is killed after `grace`, or else after its own time-out.
+    /// Stops `containers` concurrently. A container is killed if it is still running after `grace` or, if
+    /// that is `None`, after its own stop timeout.
     async fn stop(
         &self,
         containers: &[&Container],
         grace: Option<Duration>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(), ContainerEngineError>;
 
     /// Whether this version of the engine can change the restart policy of a container.
@@ -65,7 +67,7 @@ pub(super) trait ContainerClient: Send + Sync {
     async fn remove_restart_policy(&self, container: &Container) -> Result<(), ContainerEngineError>;
 }
 
-/// A time-out in the whole seconds that both engines take.
-pub(super) fn whole_seconds(time: Duration) -> u128 {
-    time.as_millis().div_ceil(1000)
+/// Rounds a duration up to whole seconds, the unit in which both engines accept timeouts.
+pub(super) fn whole_seconds(duration: Duration) -> u128 {
+    duration.as_millis().div_ceil(1000)
 }

@@ -1,5 +1,7 @@
-//! One container as its engine describes it, and its state on this host. An engine may learn of the end of a container late or never, so
-//! the container's process counts for more than the engine's word.
+//! Parses the output of a container engine's `inspect` command, and determines the state of the container.
+//!
+//! An engine may notice late, or never, that a container has exited. The existence of the container's process
+//! therefore takes precedence over the state that the engine reports.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind::NotFound;
@@ -22,7 +24,8 @@ pub(super) const UNIT_LABEL: &str = "PODMAN_SYSTEMD_UNIT";
 
 /// Docker's time-out for the stop of a container that has none of its own.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// This replaces "no limit", which Docker writes as -1 and Podman as a huge number.
+/// The upper bound for stop timeouts. It also applies to an unlimited timeout, which Docker reports as -1 and
+/// Podman as a huge number.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_hours(24);
 
 palisade_core::states! {
@@ -90,11 +93,11 @@ pub(super) struct Container {
     pub(super) process: ContainerProcess,
     pub(super) exit_code: i64,
     pub(super) stop_timeout: Duration,
-    /// In the form of the option `--restart`. `None` if the engine does not start the container by itself.
+    /// The restart policy in the syntax of `--restart`, or `None` if the engine never restarts the container.
     pub(super) restart_policy: Option<String>,
     /// The service of a Compose project that this container runs.
     pub(super) service: Option<String>,
-    /// The services or ids of the containers that this one needs.
+    /// The service names or IDs of the containers that this container depends on.
     pub(super) dependencies: Vec<String>,
     /// The systemd unit that Podman associates with the container.
     pub(super) unit: Option<String>,
@@ -108,7 +111,7 @@ pub(super) enum ContainerProcess {
         pid: i32,
         cgroup: Option<Cgroup>,
     },
-    /// A process has this number, but is not in a cgroup of the container.
+    /// A process with this PID exists, but is not known to be in one of the container's cgroups.
     PidOutsideContainer(i32),
     Gone,
 }
@@ -138,15 +141,17 @@ impl Container {
             state: state.status,
             exit_code: state.exit_code,
             stop_timeout,
-            restart_policy: host_config.restart_policy.and_then(InspectedPolicy::into_option),
+            restart_policy: host_config.restart_policy.and_then(InspectedPolicy::into_restart_argument),
             service: if is_one_off { None } else { label(SERVICE_LABEL) },
             dependencies,
             unit: label(UNIT_LABEL),
         })
     }
 
-    /// SAFE-1: a cgroup that the agent cannot see, as from another cgroup namespace, would look empty, and a kill there would end no
-    /// process. So only a cgroup that has been seen with processes is returned.
+    /// Returns the container's cgroup, provided that it was seen to contain processes.
+    ///
+    /// SAFE-1: a cgroup that is invisible to the agent, such as one in another cgroup namespace, would look
+    /// empty, and killing it would have no effect.
     pub(super) fn cgroup(&self) -> Option<&Cgroup> {
         match &self.process {
             ContainerProcess::InContainer { cgroup, .. } => cgroup.as_ref(),
@@ -154,7 +159,9 @@ impl Container {
         }
     }
 
-    /// Podman learns of an end from conmon, a process beside the container. If conmon was killed, Podman takes the container for running.
+    /// Combines the state that the engine reports with the state of the process. The two can disagree: Podman
+    /// learns of an exit from conmon, its monitor process, and keeps reporting the container as running if
+    /// conmon was killed.
     pub(super) fn observed_state(&self) -> ObservedState {
         let Self { engine, name, state, .. } = self;
         match (&self.process, state) {
@@ -185,7 +192,7 @@ impl Container {
 }
 
 impl InspectedPolicy {
-    fn into_option(self) -> Option<String> {
+    fn into_restart_argument(self) -> Option<String> {
         match (self.name.as_str(), self.maximum_retry_count) {
             ("" | "no" | "never", _) => None,
             (_, 0) => Some(self.name),
@@ -201,7 +208,7 @@ impl ContainerProcess {
                 Self::InContainer { pid, cgroup: visible_cgroup(id, &cgroups) }
             }
             Err(error) if error.kind() == NotFound || error.raw_os_error() == Some(ESRCH) => Self::Gone,
-            // SAFE-1: a process that cannot be looked at may be the container's.
+            // SAFE-1: a process that cannot be identified may still belong to the container.
             Ok(_) | Err(_) => Self::PidOutsideContainer(pid),
         }
     }
@@ -210,10 +217,11 @@ impl ContainerProcess {
 /// The cgroup of a container, if it has processes. `cgroups` is the content of `/proc/PID/cgroup`.
 pub(super) fn visible_cgroup(id: &str, cgroups: &str) -> Option<Cgroup> {
     let cgroup = Cgroup::new(mount_point()?.join(cgroup_path(id, cgroups)?));
-    cgroup.is_populated().unwrap_or(false).then_some(cgroup)
+    if cgroup.is_populated().unwrap_or(false) { Some(cgroup) } else { None }
 }
 
-/// The path up to the name that contains the id. The container itself may have made the cgroups below.
+/// Returns the cgroup path up to the component that contains the container ID. Any cgroups below that may
+/// have been created by the container itself.
 fn cgroup_path(id: &str, cgroups: &str) -> Option<PathBuf> {
     let path = cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let depth = path.split('/').position(|name| name.contains(id))?;
@@ -234,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_is_read() {
+    fn maps_engine_states_to_observed_states() {
         let observed = |state, pid| inspect(state, pid, "10").observed_state();
         for state in ["created", "exited", "dead", "stopping"] {
             assert_eq!(observed(state, 0), ObservedState::Stopped, "{state}");
@@ -243,29 +251,29 @@ mod tests {
             assert!(matches!(observed(state, 0), ObservedState::StoppedWithLeftovers { .. }), "{state}");
         }
         assert!(matches!(observed("new-word", 0), ObservedState::Unknown { .. }));
-        // SAFE-1: a process that may be the container's is not called gone.
+        // SAFE-1: the container is not reported as stopped while a process exists that may belong to it.
         for state in ["running", "stopping"] {
             assert!(matches!(observed(state, std::process::id()), ObservedState::Unknown { .. }), "{state}");
         }
     }
 
     #[test]
-    fn the_settings_of_a_container_are_read() {
+    fn parses_container_settings() {
         let container = inspect("exited", 0, "null");
         assert_eq!(container.name, "web");
         assert_eq!(container.stop_timeout, DEFAULT_STOP_TIMEOUT);
         assert_eq!(container.restart_policy.as_deref(), Some("on-failure:3"));
         assert_eq!(container.dependencies, ["db", "cache"]);
-        for endless in ["-1", &u64::MAX.to_string()] {
-            assert_eq!(inspect("exited", 0, endless).stop_timeout, STOP_TIMEOUT_MAX);
+        for unlimited in ["-1", &u64::MAX.to_string()] {
+            assert_eq!(inspect("exited", 0, unlimited).stop_timeout, STOP_TIMEOUT_MAX);
         }
     }
 
     #[test]
-    fn the_cgroup_of_a_container_has_its_id() {
+    fn cgroup_path_ends_at_the_container_id() {
         let cgroups = "1:name=systemd:/\n0::/machine.slice/libpod-c0ffee.scope/container\n";
         assert_eq!(cgroup_path("c0ffee", cgroups), Some("machine.slice/libpod-c0ffee.scope".into()));
-        // SAFE-1: a container is never taken for killed in a cgroup that cannot be seen from here.
+        // SAFE-1: an invisible cgroup is not returned, because it would make the container look dead.
         assert!(visible_cgroup("c0ffee", cgroups).is_none());
     }
 }

@@ -1,5 +1,7 @@
-//! How the host started the containers of a part before Palisade took them over. The file serves to hand them back, and to tell a permanent
-//! container from one that runs once.
+//! Records how the host started the containers of a part before Palisade took them over.
+//!
+//! The saved settings are needed to hand the containers back to the host. They also distinguish a
+//! long-running container from one that is meant to run once and exit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,12 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::inspection::Container;
 
-const FOLDER: &str = "/var/lib/palisade/containers";
+const SETTINGS_DIR: &str = "/var/lib/palisade/containers";
 
 /// The settings that Palisade has turned off on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OriginalSettings {
-    /// By the name of the container.
+    /// The removed restart policies, keyed by container name.
     #[serde(default)]
     pub restart_policies: BTreeMap<String, OriginalRestartPolicy>,
     /// The systemd units that were enabled and started the containers.
@@ -33,7 +35,7 @@ pub struct OriginalRestartPolicy {
 }
 
 impl OriginalSettings {
-    /// Reads the settings of these containers. They are empty if Palisade has changed none.
+    /// Reads the saved settings for `set`. The result is empty if Palisade has not changed any.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -45,7 +47,7 @@ impl OriginalSettings {
         }
     }
 
-    /// Changes the file. A file that cannot be read is replaced.
+    /// Applies `change` to the saved settings for `set`. An unreadable file is replaced.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -58,12 +60,12 @@ impl OriginalSettings {
         }
         let path = path(set);
         let json = serde_json::to_vec(&settings).map_err(file::with_path(&path))?;
-        std::fs::create_dir_all(FOLDER).map_err(file::with_path(Path::new(FOLDER)))?;
+        std::fs::create_dir_all(SETTINGS_DIR).map_err(file::with_path(Path::new(SETTINGS_DIR)))?;
         file::replace(&path, &json, FileAccess::Private, Durability::PowerFailure)
             .map_err(file::with_path(&path))
     }
 
-    /// Notes the present policies, and forgets those of containers that have been replaced.
+    /// Records the current restart policies, and drops those of containers that have been replaced.
     pub(super) fn note_policies(&mut self, containers: &[Container]) {
         self.restart_policies
             .retain(|_, original| containers.iter().any(|container| container.id == original.id));
@@ -88,7 +90,7 @@ impl OriginalSettings {
 
 fn path(set: &ContainerSet) -> PathBuf {
     let engine = set.engine().command();
-    Path::new(FOLDER).join(match set {
+    Path::new(SETTINGS_DIR).join(match set {
         ContainerSet::Single(_, name) => format!("{engine}-container-{name}.json"),
         ContainerSet::Project(compose) => format!("{engine}-project-{}.json", compose.project),
     })

@@ -1,4 +1,4 @@
-//! Podman, through its command. Podman has no daemon, and each command may wait for a lock.
+//! A client that runs the `podman` command. Podman has no daemon, and any invocation may block on a lock.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,8 +18,9 @@ use super::inspection::{
 pub(super) const PODMAN: &str = "/usr/bin/podman";
 /// This folder exists if Podman has run since the host has booted.
 const RUN_DIR: &str = "/run/libpod";
-/// The agent keeps only 16 KiB of a program's output.
-const INSPECTED_AT_ONCE: usize = 12;
+/// The number of containers per `inspect` call. It is limited because the agent captures only 16 KiB of a
+/// program's output.
+const INSPECT_BATCH_SIZE: usize = 12;
 
 pub(super) struct PodmanClient {
     pub(super) container_set: ContainerSet,
@@ -30,8 +31,9 @@ pub(super) fn is_installed() -> bool {
     Path::new(PODMAN).exists()
 }
 
-/// With the id of a unit, Podman would leave conmon in that unit's cgroup, and not give it one of its own.
-fn without_unit() -> EnvVar {
+/// Clears systemd's `INVOCATION_ID`. If that variable is set, Podman leaves conmon, the container's monitor
+/// process, in the cgroup of the calling unit instead of giving it a cgroup of its own.
+fn empty_invocation_id() -> EnvVar {
     ("INVOCATION_ID".into(), String::new())
 }
 
@@ -47,42 +49,42 @@ impl ContainerClient for PodmanClient {
         }
     }
 
-    async fn containers(&self, limit: Duration) -> Result<Vec<Container>, ContainerEngineError> {
-        let deadline = Instant::now() + limit;
-        let listed = self.list(limit).await?;
+    async fn containers(&self, timeout: Duration) -> Result<Vec<Container>, ContainerEngineError> {
+        let deadline = Instant::now() + timeout;
+        let listed = self.list(timeout).await?;
         self.inspect(&listed, deadline).await
     }
 
     async fn containers_unless_stopped(
         &self,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Container>, ContainerEngineError> {
-        let deadline = Instant::now() + limit;
-        let listed = self.list(limit).await?;
+        let deadline = Instant::now() + timeout;
+        let listed = self.list(timeout).await?;
         if listed.iter().all(|(_, state)| matches!(state, ContainerState::Created | ContainerState::Exited)) {
             return Ok(Vec::new());
         }
         self.inspect(&listed, deadline).await
     }
 
-    async fn start(&self, container: &Container, limit: Duration) -> Result<(), ContainerEngineError> {
-        self.run(&["start", &container.id], limit).await.map(drop)
+    async fn start(&self, container: &Container, timeout: Duration) -> Result<(), ContainerEngineError> {
+        self.run(&["start", &container.id], timeout).await.map(drop)
     }
 
     async fn stop(
         &self,
         containers: &[&Container],
         grace: Option<Duration>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(), ContainerEngineError> {
-        let time = grace.map(|grace| format!("--time={}", whole_seconds(grace)));
+        let time_option = grace.map(|grace| format!("--time={}", whole_seconds(grace)));
         let mut arguments = vec!["stop", "--ignore"];
-        arguments.extend(time.as_deref());
+        arguments.extend(time_option.as_deref());
         arguments.extend(containers.iter().map(|container| container.id.as_str()));
-        self.run(&arguments, limit).await.map(drop)
+        self.run(&arguments, timeout).await.map(drop)
     }
 
-    /// The option is new in Podman 5.1.
+    /// `podman update --restart` was added in Podman 5.1.
     async fn can_change_restart_policy(&self) -> Result<bool, ContainerEngineError> {
         Ok(self.run(&["update", "--help"], STATUS_TIMEOUT).await?.contains("--restart"))
     }
@@ -93,15 +95,15 @@ impl ContainerClient for PodmanClient {
 }
 
 impl PodmanClient {
-    /// The id and the state of each container.
-    async fn list(&self, limit: Duration) -> Result<Vec<(String, ContainerState)>, ContainerEngineError> {
+    /// Returns the ID and the state of each container of the part.
+    async fn list(&self, timeout: Duration) -> Result<Vec<(String, ContainerState)>, ContainerEngineError> {
         let filter = match &self.container_set {
             ContainerSet::Single(_, name) => format!("name=^{}$", name.replace('.', "[.]")),
             ContainerSet::Project(compose) => format!("label={}={}", Compose::PROJECT_LABEL, compose.project),
         };
         let arguments =
             ["ps", "--all", "--no-trunc", "--filter", &filter, "--format", "listed {{.ID}} {{.State}}"];
-        let output = self.run(&arguments, limit).await?;
+        let output = self.run(&arguments, timeout).await?;
         // The output may also contain warnings.
         let entries = output.lines().filter_map(|line| line.strip_prefix("listed ")?.split_once(' '));
         Ok(entries.map(|(id, state)| (id.to_owned(), state.into())).collect())
@@ -114,12 +116,12 @@ impl PodmanClient {
     ) -> Result<Vec<Container>, ContainerEngineError> {
         let format = inspect_format();
         let mut containers = Vec::new();
-        for chunk in listed.chunks(INSPECTED_AT_ONCE) {
+        for chunk in listed.chunks(INSPECT_BATCH_SIZE) {
             let mut arguments = vec!["container", "inspect", "--format", &format];
             arguments.extend(chunk.iter().map(|(id, _)| id.as_str()));
-            // systemd takes a time-out of zero for none.
-            let limit = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-            let output = self.run(&arguments, limit).await?;
+            // systemd treats a timeout of zero as unlimited.
+            let timeout = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+            let output = self.run(&arguments, timeout).await?;
             for line in output.lines().filter(|line| line.starts_with('{')) {
                 containers.push(
                     Container::parse(ContainerEngine::Podman, line).map_err(ContainerEngineError::Failed)?,
@@ -135,10 +137,11 @@ impl PodmanClient {
         Ok(containers)
     }
 
-    /// Returns the output of a command that has succeeded.
-    async fn run(&self, arguments: &[&str], limit: Duration) -> Result<String, ContainerEngineError> {
-        let argv: Vec<String> = [PODMAN].iter().chain(arguments).map(|word| (*word).to_owned()).collect();
-        let reason = match self.program.run(&argv, &[without_unit()], limit).await {
+    /// Runs `podman` with `arguments`, and returns its output if it succeeds.
+    async fn run(&self, arguments: &[&str], timeout: Duration) -> Result<String, ContainerEngineError> {
+        let argv: Vec<String> =
+            [PODMAN].iter().chain(arguments).map(|argument| (*argument).to_owned()).collect();
+        let reason = match self.program.run(&argv, &[empty_invocation_id()], timeout).await {
             Ok((0, output)) => return Ok(output),
             Ok((status, output)) => format!(
                 "podman {} for {}: exit status {status}: {}",

@@ -10,16 +10,17 @@ use super::inspection::visible_cgroup;
 
 const ID_LENGTH: usize = 64;
 
-/// The id of each container that has a process and may be Docker's, with its cgroup on hosts with cgroup2.
+/// Returns the IDs of all containers that have a process and may belong to Docker. Each ID maps to the
+/// container's cgroup, which is only known on hosts with cgroup2.
 pub(super) fn running_containers() -> Result<BTreeMap<String, Option<Cgroup>>, String> {
-    let mut found = BTreeMap::new();
+    let mut containers = BTreeMap::new();
     for pid in host::process_ids()? {
         let cgroups = host::read_process_file(pid, "cgroup")?;
         if let Some(id) = container_id(&cgroups) {
-            found.entry(id.to_owned()).or_insert_with(|| visible_cgroup(id, &cgroups));
+            containers.entry(id.to_owned()).or_insert_with(|| visible_cgroup(id, &cgroups));
         }
     }
-    Ok(found)
+    Ok(containers)
 }
 
 /// Docker names a cgroup `docker-ID.scope` or `ID`, depending on its cgroup driver.

@@ -3,12 +3,15 @@
 use super::super::ObservedState;
 use super::inspection::{Container, ContainerState};
 
-/// The state of all containers together. `services` are those that have to run, or `None` if each container has to. `is_permanent` says
-/// whether a container's own restart policy would have restarted it after a successful exit.
+/// Combines the states of `containers` into the state of the part.
+///
+/// `services` lists the Compose services that have to run. If it is `None`, all services have to. A container
+/// that has exited successfully is acceptable unless `is_long_running` returns true for it, which means that
+/// its original restart policy would have restarted it.
 pub(super) fn combined_state(
     containers: &[Container],
     services: Option<&[String]>,
-    is_permanent: impl Fn(&Container) -> bool,
+    is_long_running: impl Fn(&Container) -> bool,
 ) -> ObservedState {
     let states: Vec<ObservedState> = containers.iter().map(Container::observed_state).collect();
     if let Some(unknown) = states.iter().find(|state| matches!(state, ObservedState::Unknown { .. })) {
@@ -20,6 +23,7 @@ pub(super) fn combined_state(
             .find(|state| *state != ObservedState::Stopped)
             .unwrap_or(ObservedState::Stopped);
     }
+
     for service in services.unwrap_or_default() {
         if !containers.iter().any(|container| container.service.as_ref() == Some(service)) {
             return ObservedState::PartlyRunning {
@@ -27,21 +31,22 @@ pub(super) fn combined_state(
             };
         }
     }
+
     for (container, state) in containers.iter().zip(&states) {
         let is_required = match (services, &container.service) {
             (Some(services), Some(service)) => services.contains(service),
             (None, Some(_)) => true,
             (_, None) => false,
         };
-        let has_finished = has_succeeded(container) && !is_permanent(container);
+        let has_finished = has_succeeded(container) && !is_long_running(container);
         if is_required && *state != ObservedState::Running && !has_finished {
             let name = &container.name;
-            let what = if container.state == ContainerState::Exited {
+            let description = if container.state == ContainerState::Exited {
                 format!("container {name} has exited with status {}", container.exit_code)
             } else {
                 format!("container {name} does not run")
             };
-            return ObservedState::PartlyRunning { description: what };
+            return ObservedState::PartlyRunning { description };
         }
     }
     ObservedState::Running
@@ -51,7 +56,8 @@ pub(super) fn has_succeeded(container: &Container) -> bool {
     container.state == ContainerState::Exited && container.exit_code == 0
 }
 
-/// The containers that have not stopped, in groups that stop one after the other. A container stops before those that it depends on.
+/// Groups the containers that are not stopped yet, in the order in which the groups must be stopped. A
+/// container is stopped before its dependencies.
 pub(super) fn stop_order(containers: &[Container]) -> Vec<Vec<&Container>> {
     let mut remaining: Vec<&Container> =
         containers.iter().filter(|container| container.observed_state() != ObservedState::Stopped).collect();
@@ -72,7 +78,10 @@ pub(super) fn stop_order(containers: &[Container]) -> Vec<Vec<&Container>> {
 }
 
 fn depends_on(container: &Container, other: &Container) -> bool {
-    container.dependencies.iter().any(|needed| *needed == other.id || Some(needed) == other.service.as_ref())
+    container
+        .dependencies
+        .iter()
+        .any(|dependency| *dependency == other.id || Some(dependency) == other.service.as_ref())
 }
 
 #[cfg(test)]
@@ -112,43 +121,51 @@ mod tests {
     #[test]
     fn a_project_runs_if_each_service_runs_or_has_finished() {
         let services = ["app", "db", "init"].map(str::to_owned);
-        let of = |containers: &[Container]| {
+        let state_of = |containers: &[Container]| {
             combined_state(containers, Some(&services), |container| container.name == "db")
         };
-        let partly = |what: &str| ObservedState::PartlyRunning { description: what.to_owned() };
+        let partly_running =
+            |description: &str| ObservedState::PartlyRunning { description: description.to_owned() };
         let app = || running("app", &[]);
         let db = || running("db", &[]);
-        assert_eq!(of(&[]), ObservedState::Stopped);
-        assert_eq!(of(&[exited("app", 0), exited("db", 137), exited("init", 0)]), ObservedState::Stopped);
+        assert_eq!(state_of(&[]), ObservedState::Stopped);
         assert_eq!(
-            of(&[app(), db(), exited("init", 0), exited("removed-service", 137)]),
+            state_of(&[exited("app", 0), exited("db", 137), exited("init", 0)]),
+            ObservedState::Stopped
+        );
+        assert_eq!(
+            state_of(&[app(), db(), exited("init", 0), exited("removed-service", 137)]),
             ObservedState::Running
         );
-        assert_eq!(of(&[app(), db(), exited("init", 1)]), partly("container init has exited with status 1"));
         assert_eq!(
-            of(&[app(), exited("db", 0), exited("init", 0)]),
-            partly("container db has exited with status 0")
+            state_of(&[app(), db(), exited("init", 1)]),
+            partly_running("container init has exited with status 1")
         );
-        assert_eq!(of(&[app(), exited("init", 0)]), partly("service db has no container"));
+        assert_eq!(
+            state_of(&[app(), exited("db", 0), exited("init", 0)]),
+            partly_running("container db has exited with status 0")
+        );
+        assert_eq!(state_of(&[app(), exited("init", 0)]), partly_running("service db has no container"));
     }
 
     #[test]
     fn safe_1_a_project_is_not_stopped_while_any_container_may_run() {
-        let of = |other: Container| combined_state(&[exited("app", 143), other], None, |_| false);
+        let state_of =
+            |container: Container| combined_state(&[exited("app", 143), container], None, |_| false);
         let one_off = Container { service: None, ..running("shell", &[]) };
-        assert!(matches!(of(one_off), ObservedState::PartlyRunning { .. }));
+        assert!(matches!(state_of(one_off), ObservedState::PartlyRunning { .. }));
         let restarting = Container { state: ContainerState::Restarting, ..exited("db", 1) };
-        assert!(matches!(of(restarting), ObservedState::StoppedWithLeftovers { .. }));
+        assert!(matches!(state_of(restarting), ObservedState::StoppedWithLeftovers { .. }));
         let unreadable =
             Container { process: ContainerProcess::PidOutsideContainer(7), ..running("db", &[]) };
-        assert!(matches!(of(unreadable), ObservedState::Unknown { .. }));
+        assert!(matches!(state_of(unreadable), ObservedState::Unknown { .. }));
     }
 
     #[test]
     fn a_container_stops_before_those_that_it_depends_on() {
         let order = |containers: &[Container]| -> Vec<String> {
             let names = |group: Vec<&Container>| {
-                group.iter().map(|one| one.name.as_str()).collect::<Vec<_>>().join(" ")
+                group.iter().map(|container| container.name.as_str()).collect::<Vec<_>>().join(" ")
             };
             stop_order(containers).into_iter().map(names).collect()
         };

@@ -1,4 +1,5 @@
-//! Starts a container or a Compose project. No container has a restart policy when it starts (SAFE-9).
+//! Starts a container or a Compose project. Restart policies are removed first, so that the engine can never
+//! start a container without the agent (SAFE-9).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,8 +16,9 @@ use super::engine::CLEANUP_TIMEOUT;
 use super::inspection::{Container, ContainerState};
 use super::{ContainerDriver, RETRY_DELAY};
 
-/// How long a start waits for an engine that is starting itself. After that, another host is the better choice.
-const ENGINE_WAIT: Duration = Duration::from_secs(30);
+/// How long a start waits for an engine that is still coming up. After that, it is better to try another
+/// host.
+const ENGINE_STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl ContainerDriver {
     pub(super) async fn start_containers(&self) -> Result<(), StartError> {
@@ -27,9 +29,10 @@ impl ContainerDriver {
                 self.container_set.engine()
             )));
         }
+
         self.cache().running_cgroups.clear();
-        let containers = self.await_engine().await?;
-        // An engine does not start a container that it still takes for running.
+        let containers = self.wait_for_engine().await?;
+        // An engine refuses to start a container that it still believes to be running.
         let stale: Vec<&Container> = containers
             .iter()
             .filter(|container| {
@@ -39,14 +42,15 @@ impl ContainerDriver {
         if !stale.is_empty() {
             self.engine.stop(&stale, Some(Duration::ZERO), CLEANUP_TIMEOUT).await.map_err(String::from)?;
         }
+
         match &self.container_set {
             ContainerSet::Single(..) => self.start_single(&containers, deadline).await,
             ContainerSet::Project(compose) => Ok(self.start_project(compose, deadline).await?),
         }
     }
 
-    async fn await_engine(&self) -> Result<Vec<Container>, String> {
-        let deadline = Instant::now() + ENGINE_WAIT.min(self.start_timeout);
+    async fn wait_for_engine(&self) -> Result<Vec<Container>, String> {
+        let deadline = Instant::now() + ENGINE_STARTUP_TIMEOUT.min(self.start_timeout);
         loop {
             match self.read_containers(STATUS_TIMEOUT).await {
                 Ok(containers) => return Ok(containers),
@@ -62,7 +66,8 @@ impl ContainerDriver {
         };
         if container.state == ContainerState::Stopping {
             let name = &container.name;
-            // SAFE-1: a container that is being stopped by hand has this state too, and still runs.
+            // SAFE-1: a container that an administrator is stopping is also in this state, but is still
+            // running.
             return Err(if container.observed_state() == ObservedState::Stopped {
                 StartError::NotBegun(format!(
                     "Podman cannot start container {name} again, because its conmon process was killed. Remove the container, and create it again"
@@ -78,24 +83,28 @@ impl ContainerDriver {
         Ok(())
     }
 
-    /// The containers are created exactly as the file says, and lose their restart policies afterwards. An override file would be simpler,
-    /// but an administrator's own `docker compose up` would then replace every container.
+    /// Creates the containers exactly as the Compose file specifies, removes their restart policies, and then
+    /// starts them. Disabling the policies in an override file would be simpler, but an administrator's own
+    /// `docker compose up` would then recreate every container.
     async fn start_project(&self, compose: &Compose, deadline: Instant) -> Result<(), String> {
-        // Compose would search the parent folders for another file.
+        // If the file is missing, Compose would search the parent directories for another one.
         if self.host.is_program_missing(compose.file.clone()).await {
             return Err(format!("{} does not exist on this host", compose.file.display()));
         }
+
         let services = self.run_compose(compose, &["config", "--services"], deadline).await?;
-        let created = self.run_compose(compose, &["up", "--no-start"], deadline).await?;
+        let create_output = self.run_compose(compose, &["up", "--no-start"], deadline).await?;
         let containers = self.read_containers(STATUS_TIMEOUT).await?;
         if containers.is_empty() {
-            return Err(format!("Compose has created no container: {}", last_line(&created)));
+            return Err(format!("Compose has created no container: {}", last_line(&create_output)));
         }
+
         self.remove_restart_policies(&containers).await?;
         self.save_services(&services, &containers)?;
         self.cache().is_start_pending = true;
         let output = self.run_compose(compose, start_arguments(compose), deadline).await?;
         self.cache().is_start_pending = false;
+
         // podman-compose exits with 0 even if a container does not start.
         let containers = self.read_settled_containers().await?;
         match self.combined_state(&containers).await {
@@ -113,18 +122,19 @@ impl ContainerDriver {
         }
     }
 
-    /// Saves the services that have to run. The file may have services with a scale of 0, and the engine may have containers of services
-    /// that the file no longer has.
-    fn save_services(&self, listed: &str, containers: &[Container]) -> Result<(), String> {
+    /// Saves the services that have to run, which are those that are in the Compose file and have a
+    /// container. Both conditions matter: a service may be scaled to 0, and a container may be left over from
+    /// a service that was removed from the file.
+    fn save_services(&self, configured_services: &str, containers: &[Container]) -> Result<(), String> {
         let created = containers.iter().filter_map(|container| container.service.as_deref());
         let services: BTreeSet<&str> =
-            created.filter(|service| listed.lines().any(|line| line == *service)).collect();
+            created.filter(|service| configured_services.lines().any(|line| line == *service)).collect();
         let text = Vec::from_iter(services).join("\n");
         file::replace(&self.services_file, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
             .map_err(file::with_path(&self.services_file))
     }
 
-    /// Returns the output of a command that has succeeded.
+    /// Runs Compose with `arguments`, and returns its output if it succeeds.
     async fn run_compose(
         &self,
         compose: &Compose,
@@ -132,31 +142,33 @@ impl ContainerDriver {
         deadline: Instant,
     ) -> Result<String, String> {
         let command = compose_command(compose.engine, &compose.file, Some(&compose.project), arguments);
-        let failed = |reason: &str| {
+        let describe_failure = |reason: &str| {
             format!("`compose {}` failed in {}: {reason}", arguments.join(" "), compose.folder().display())
         };
-        let limit = self.time_left(deadline)?;
+        let timeout = self.time_left(deadline)?;
         self.cache().compose_may_be_running = true;
-        let result = self.compose.run(&command, &[], limit).await;
+        let result = self.compose.run(&command, &[], timeout).await;
         self.cache().compose_may_be_running = result.is_err();
         match result {
             Ok((0, output)) => Ok(output),
-            Ok((status, output)) => Err(failed(&format!("exit status {status}: {}", last_line(&output)))),
-            Err(HelperError::Missing(program)) => Err(failed(&format!("cannot run {program}"))),
-            Err(HelperError::Failed(reason)) => Err(failed(&reason)),
+            Ok((status, output)) => {
+                Err(describe_failure(&format!("exit status {status}: {}", last_line(&output))))
+            }
+            Err(HelperError::Missing(program)) => Err(describe_failure(&format!("cannot run {program}"))),
+            Err(HelperError::Failed(reason)) => Err(describe_failure(&reason)),
         }
     }
 
     fn time_left(&self, deadline: Instant) -> Result<Duration, String> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Err(format!(
                 "{} has not started within {} s",
                 self.container_set,
                 self.start_timeout.as_secs()
             ));
         }
-        Ok(left)
+        Ok(remaining)
     }
 }
 

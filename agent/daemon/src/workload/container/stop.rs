@@ -1,4 +1,4 @@
-//! Stops and kills the containers of a part, also while their engine does not answer.
+//! Stops and kills the containers of a part, even if their engine does not answer.
 
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ impl ContainerDriver {
         if self.engine.state_if_not_installed() == Some(ObservedState::Stopped) {
             return Ok(());
         }
+
         let deadline = self.stop_timeout.map(|timeout| Instant::now() + timeout);
         let result = match self.read_containers(STATUS_TIMEOUT).await {
             Ok(containers) => self.stop_by_engine(&containers, deadline).await,
@@ -46,13 +47,14 @@ impl ContainerDriver {
     ) -> Result<(), ContainerEngineError> {
         for group in project::stop_order(containers) {
             let grace = deadline.map(time_until);
-            let limit = grace.unwrap_or_else(|| longest_stop_timeout(&group)) + CLEANUP_TIMEOUT;
-            self.engine.stop(&group, grace, limit).await?;
+            let timeout = grace.unwrap_or_else(|| longest_stop_timeout(&group)) + CLEANUP_TIMEOUT;
+            self.engine.stop(&group, grace, timeout).await?;
         }
         Ok(())
     }
 
-    /// Sends SIGTERM to the containers that the engine has described last, and waits for their end.
+    /// Stops the containers without the engine: sends SIGTERM to the last known containers, and waits for
+    /// them to exit.
     async fn stop_by_signal(
         &self,
         error: &ContainerEngineError,
@@ -61,15 +63,16 @@ impl ContainerDriver {
         let containers = self.cache().containers.clone().unwrap_or_default();
         for group in project::stop_order(&containers) {
             for container in &group {
-                // The id of a process that has ended may have been given to another one.
+                // Look the process up again, because its PID may have been reused.
                 if let ContainerProcess::InContainer { pid, .. } = container.process
                     && let ContainerProcess::InContainer { pid, .. } =
                         ContainerProcess::find(&container.id, pid)
                 {
-                    // An error means that the process has just ended.
+                    // An error means that the process has just exited.
                     let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
                 }
             }
+
             let deadline = deadline.unwrap_or_else(|| Instant::now() + longest_stop_timeout(&group));
             let has_processes = |cgroup: &Cgroup| cgroup.is_populated().unwrap_or(true);
             while group.iter().filter_map(|container| container.cgroup()).any(has_processes) {
@@ -86,7 +89,8 @@ impl ContainerDriver {
         }
     }
 
-    /// SAFE-3: the processes are killed first, because the engine may hang. The caller reads the state afterwards, and only that counts.
+    /// SAFE-3: kills the processes before contacting the engine, because the engine may hang. `Ok` does not
+    /// prove that the containers are gone, so the caller checks their state afterwards.
     pub(super) async fn kill_containers(&self) -> Result<(), String> {
         self.cache().running_cgroups.clear();
         let known = self.cache().containers.clone().unwrap_or_default();
@@ -95,10 +99,11 @@ impl ContainerDriver {
         if self.engine.state_if_not_installed().is_some() {
             return Ok(());
         }
+
         if let Err(error) = self.kill_by_engine().await {
             tracing::warn!(%error, "{} has not ended {}. Its processes are killed", self.container_set.engine(), self.container_set);
             if self.container_set.engine() == ContainerEngine::Docker {
-                // A container may have started since the engine has last described it.
+                // A container may have started since the engine last reported its state.
                 let mut running = processes::running_containers()?;
                 let cgroups: Vec<Cgroup> =
                     known.iter().filter_map(|container| running.remove(&container.id)?).collect();
@@ -108,7 +113,8 @@ impl ContainerDriver {
         Ok(())
     }
 
-    /// Ends the containers that the agent did not know of, and has the engine clean up after all of them.
+    /// Kills any containers that the agent did not know about, and makes the engine clean up after all of
+    /// them.
     async fn kill_by_engine(&self) -> Result<(), ContainerEngineError> {
         let containers = self.read_containers_unless_stopped(QUERY_TIMEOUT_DURING_KILL).await?;
         let remaining = project::stop_order(&containers).concat();
@@ -117,14 +123,14 @@ impl ContainerDriver {
         }
         let cgroups: Vec<Cgroup> =
             remaining.iter().filter_map(|container| container.cgroup().cloned()).collect();
-        let (_, stopped) = tokio::join!(
+        let (_, stop_result) = tokio::join!(
             kill_cgroups(&cgroups),
             self.engine.stop(&remaining, Some(Duration::ZERO), QUERY_TIMEOUT_DURING_KILL)
         );
-        stopped
+        stop_result
     }
 
-    /// SAFE-1: Compose would go on starting containers after its start was interrupted.
+    /// SAFE-1: kills Compose, which would otherwise keep starting containers after an interrupted start.
     async fn abort_compose(&self) {
         if matches!(self.container_set, ContainerSet::Project(_)) {
             self.compose.abort().await;
@@ -133,11 +139,8 @@ impl ContainerDriver {
 }
 
 async fn kill_cgroups(cgroups: &[Cgroup]) {
-    for error in join_all(cgroups.iter().map(|cgroup| cgroup.kill(EXIT_TIMEOUT)))
-        .await
-        .into_iter()
-        .filter_map(Result::err)
-    {
+    let results = join_all(cgroups.iter().map(|cgroup| cgroup.kill(EXIT_TIMEOUT))).await;
+    for error in results.into_iter().filter_map(Result::err) {
         tracing::warn!(%error, "cannot kill the processes of a container");
     }
 }

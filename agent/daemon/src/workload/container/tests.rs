@@ -1,4 +1,4 @@
-//! The driver with a real Podman. The scenario `containers` tests it with Docker and Compose.
+//! Tests the container driver against a real Podman. The `containers` scenario covers Docker and Compose.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,8 +14,8 @@ use super::podman::PODMAN;
 use super::*;
 use crate::testing::run_async;
 
-/// The settings that Podman needs in a machine that is a container itself.
-const NESTED: [(&str, &str); 2] = [
+/// The configuration files that Podman needs when the test machine is itself a container.
+const NESTED_PODMAN_CONFIG: [(&str, &str); 2] = [
     (
         "storage",
         "[storage]\ndriver = \"vfs\"\nrunroot = \"/run/containers\"\ngraphroot = \"/var/lib/containers\"\n",
@@ -23,20 +23,22 @@ const NESTED: [(&str, &str); 2] = [
     ("containers", "[containers]\ndefault_sysctls = []\npids_limit = 0\nkeyring = false\n"),
 ];
 
-/// It answers each question, and says when it ends gracefully.
+/// The container's program. It renames the file `ask` to `answer` to show that it is alive, and creates the
+/// file `bye` when it receives SIGTERM.
 const SERVICE: &str = "trap 'echo >/data/bye; exit' TERM; while :; do [ ! -e /data/ask ] || mv /data/ask /data/answer; sleep 0.02; done";
 
-/// With the rights of a unit, since a container keeps those that it was created with.
-fn podman(words: &[&str]) -> String {
+/// Runs Podman in a transient systemd unit, as the agent does, because a container keeps the privileges that
+/// it was created with.
+fn podman(arguments: &[&str]) -> String {
     let mut command = Command::new("systemd-run");
-    let output = command.args(["--quiet", "--wait", "--pipe", PODMAN]).args(words).output();
+    let output = command.args(["--quiet", "--wait", "--pipe", PODMAN]).args(arguments).output();
     let output = output.expect("this test needs systemd");
-    assert!(output.status.success(), "podman {words:?}: {output:?}");
+    assert!(output.status.success(), "podman {arguments:?}: {output:?}");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// Creates the container anew, from this machine's own programs.
-fn create(restart: &str) -> String {
+/// Recreates the container `web` from this machine's own `/usr`, and returns its ID.
+fn create_container(restart_policy: &str) -> String {
     let root = Path::new("/srv/palisade-test");
     for folder in
         ["root/usr", "root/data", "root/proc", "root/sys", "root/dev", "root/etc", "root/run", "data"]
@@ -47,18 +49,19 @@ fn create(restart: &str) -> String {
         drop(std::os::unix::fs::symlink(format!("usr/{folder}"), root.join("root").join(folder)));
     }
     podman(&["rm", "--force", "--ignore", "--time", "0", "web"]);
-    let options = ["create", "--name", "web", "--privileged", "--network", "host", "--restart", restart];
+    let options =
+        ["create", "--name", "web", "--privileged", "--network", "host", "--restart", restart_policy];
     let volumes = ["--volume", "/usr:/usr:ro", "--volume", "/srv/palisade-test/data:/data"];
     let program = ["--rootfs", "/srv/palisade-test/root", "/bin/sh", "-c", SERVICE];
     podman(&[&options[..], &volumes, &program].concat())
 }
 
-/// As an agent that was just started has it.
+/// Creates a driver without cached state, like that of a freshly started agent.
 fn driver(container: &str) -> PartDriver {
     let host = Arc::new(SharedDriverState::new(WorkloadOptions::new(std::env::temp_dir())));
     assert!(matches!(host.process_tracking, ProcessTracking::SystemdUnits), "systemd is not PID 1 here");
     fs::create_dir_all("/etc/containers").unwrap();
-    for (name, text) in NESTED {
+    for (name, text) in NESTED_PODMAN_CONFIG {
         fs::write(format!("/etc/containers/{name}.conf"), text).unwrap();
     }
     let kind = PartKind::Podman(part::Podman { container: container.to_owned() });
@@ -70,7 +73,8 @@ fn driver(container: &str) -> PartDriver {
     .unwrap()
 }
 
-fn says(file: &str) -> bool {
+/// Removes a file that the container creates, and returns whether the file existed.
+fn take_marker_file(file: &str) -> bool {
     palisade_testing::remove_file(Path::new("/srv/palisade-test/data").join(file)).is_ok()
 }
 
@@ -87,41 +91,41 @@ fn on_systemd_a_container_starts_answers_stops_and_is_killed() {
             "{error}"
         );
 
-        let id = create("no");
+        let id = create_container("no");
         assert_eq!(driver(&id[..8]).status().await, ObservedState::Stopped, "an id is not a name");
         assert_eq!(web.autostart().await, Autostart::Off);
         assert_eq!(web.start().await, Ok(ObservedState::Running));
         fs::write("/srv/palisade-test/data/ask", "").unwrap();
-        while !says("answer") {
+        while !take_marker_file("answer") {
             tokio::task::yield_now().await;
         }
-        let restarted = driver("web");
-        assert_eq!(restarted.status().await, ObservedState::Running);
-        assert_eq!(restarted.stop().await, Ok(ObservedState::Stopped));
-        assert!(says("bye"), "it was not asked to end");
+        let restarted_driver = driver("web");
+        assert_eq!(restarted_driver.status().await, ObservedState::Running);
+        assert_eq!(restarted_driver.stop().await, Ok(ObservedState::Stopped));
+        assert!(take_marker_file("bye"), "it was not asked to end");
         assert_eq!(web.start().await, Ok(ObservedState::Running));
         assert_eq!(web.kill().await, Ok(ObservedState::Stopped));
-        assert!(!says("bye"), "a kill does not run the stop program");
+        assert!(!take_marker_file("bye"), "a kill does not run the stop program");
 
-        // Podman hangs: the container ends all the same.
+        // The container's processes are killed even if Podman hangs.
         assert_eq!(web.start().await, Ok(ObservedState::Running));
         let cgroup = web.downcast::<ContainerDriver>().cache().running_cgroups[0].clone();
         palisade_testing::rename(PODMAN, "/usr/bin/podman.away").unwrap();
         fs::write(PODMAN, "#!/bin/sh\nexec sleep 1000\n").unwrap();
         fs::set_permissions(PODMAN, fs::Permissions::from_mode(0o755)).unwrap();
-        let killed = web.kill().await;
+        let kill_result = web.kill().await;
         palisade_testing::rename("/usr/bin/podman.away", PODMAN).unwrap();
         assert!(
-            matches!(killed, Err(TaskError { state_after: ObservedState::Unknown { .. }, .. })),
-            "{killed:?}"
+            matches!(kill_result, Err(TaskError { state_after: ObservedState::Unknown { .. }, .. })),
+            "{kill_result:?}"
         );
         assert!(!cgroup.is_populated().unwrap());
-        // The rest of the container is left, because that Podman could not remove it.
-        let left = web.status().await;
-        assert!(matches!(left, ObservedState::StoppedWithLeftovers { .. }), "{left:?}");
+        // Podman still lists the container, because the hanging Podman could not clean it up.
+        let state = web.status().await;
+        assert!(matches!(state, ObservedState::StoppedWithLeftovers { .. }), "{state:?}");
         assert_eq!(web.kill().await, Ok(ObservedState::Stopped));
 
-        // Podman is never told of the end.
+        // With conmon killed, Podman never learns that the container has exited.
         assert_eq!(web.start().await, Ok(ObservedState::Running));
         let conmon = podman(&["container", "inspect", "--format", "{{.State.ConmonPid}}", "web"]);
         kill(Pid::from_raw(conmon.parse().unwrap()), Signal::SIGKILL).unwrap();
@@ -148,30 +152,39 @@ fn on_systemd_safe_9_a_container_that_starts_by_itself_is_found() {
         let policy =
             || podman(&["container", "inspect", "--format", "{{.HostConfig.RestartPolicy.Name}}", "web"]);
         let set = ContainerSet::Single(ContainerEngine::Podman, "web".to_owned());
-        let command = ContainerDriver::new(
+        let cli_driver = ContainerDriver::new(
             Arc::new(SharedDriverState::new(WorkloadOptions::for_command(std::env::temp_dir()))),
             set.clone(),
             "8",
         );
-        for restart in ["always", "on-failure"] {
-            create(restart);
-            assert_eq!(command.autostart().await, Autostart::Off);
-            assert_eq!(policy(), restart, "a command's reading must not change anything");
-            // A command and the agent read at the same time.
-            assert_eq!(tokio::join!(web.autostart(), command.autostart()), (Autostart::Off, Autostart::Off));
+        for restart_policy in ["always", "on-failure"] {
+            create_container(restart_policy);
+            assert_eq!(cli_driver.autostart().await, Autostart::Off);
+            assert_eq!(policy(), restart_policy, "a command's reading must not change anything");
+            // A CLI command and the agent check the container at the same time.
+            assert_eq!(
+                tokio::join!(web.autostart(), cli_driver.autostart()),
+                (Autostart::Off, Autostart::Off)
+            );
             assert_eq!(policy(), "no");
-            assert_eq!(OriginalSettings::read(&set).unwrap().restart_policies["web"].policy, restart);
+            assert_eq!(OriginalSettings::read(&set).unwrap().restart_policies["web"].policy, restart_policy);
         }
-        create("no");
+        create_container("no");
         let unit = "[Service]\nExecStart=/usr/bin/podman start --attach web\n[Install]\nWantedBy=multi-user.target\n";
         fs::write("/etc/systemd/system/container-web.service", unit).unwrap();
         assert!(Command::new("systemctl").args(["enable", "container-web"]).status().unwrap().success());
-        let found = web.autostart().await;
-        let names = |what: &str| what.contains("container-web.service is enabled");
-        assert!(matches!(&found, Autostart::On { description: what } if names(what)), "{found:?}");
-        // As a unit that creates its container when it starts.
+        let autostart = web.autostart().await;
+        let names_unit = |description: &str| description.contains("container-web.service is enabled");
+        assert!(
+            matches!(&autostart, Autostart::On { description } if names_unit(description)),
+            "{autostart:?}"
+        );
+        // The unit is also found without a container, because it might create one when it starts.
         podman(&["rm", "web"]);
-        let found = web.autostart().await;
-        assert!(matches!(&found, Autostart::On { description: what } if names(what)), "{found:?}");
+        let autostart = web.autostart().await;
+        assert!(
+            matches!(&autostart, Autostart::On { description } if names_unit(description)),
+            "{autostart:?}"
+        );
     });
 }

@@ -1,5 +1,8 @@
-//! Recognises systemd units that start containers with the command of Docker, Podman or Compose. Such a unit would start the containers of a
-//! workload beside the agent (SAFE-9). Only the commands in the unit itself are read, not the scripts that they run.
+//! Finds systemd units that wrap containers, meaning that they start them by running Docker, Podman or
+//! Compose.
+//!
+//! Such a unit could start a workload's containers without the agent (SAFE-9). Only the commands in the unit
+//! file itself are examined, not the scripts that they run.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -31,7 +34,7 @@ pub enum WrappedContainers {
 }
 
 impl WrappedContainers {
-    fn is(&self, set: &ContainerSet) -> bool {
+    fn matches(&self, set: &ContainerSet) -> bool {
         match (self, set) {
             (Self::ComposeProject { name: Some(name), .. }, ContainerSet::Project(compose)) => {
                 *name == compose.project
@@ -44,15 +47,15 @@ impl WrappedContainers {
             }
             (
                 Self::StartsExisting(engine, name) | Self::RunsNew(engine, Some(name)),
-                ContainerSet::Single(wanted_engine, wanted),
-            ) => engine == wanted_engine && name == wanted,
+                ContainerSet::Single(wanted_engine, wanted_name),
+            ) => engine == wanted_engine && name == wanted_name,
             (Self::ComposeProject { .. } | Self::RunsNew(_, None), ContainerSet::Single(..))
             | (Self::StartsExisting(..) | Self::RunsNew(..), ContainerSet::Project(_)) => false,
         }
     }
 }
 
-/// The units on this host that start these containers, whether they are enabled or not.
+/// Returns the units on this host that start the containers in `set`, whether or not they are enabled.
 ///
 /// # Errors
 /// The folder of the units cannot be read.
@@ -61,8 +64,8 @@ pub fn wrapping_units(set: &ContainerSet) -> Result<BTreeSet<String>, String> {
     for entry in file::entries(Path::new(UNIT_FOLDER)) {
         let path = match entry {
             Ok(entry) => entry.path(),
-            Err(failed) if failed.error.kind() == std::io::ErrorKind::NotFound => continue,
-            Err(failed) => return Err(failed.into()),
+            Err(read_error) if read_error.error.kind() == std::io::ErrorKind::NotFound => continue,
+            Err(read_error) => return Err(read_error.into()),
         };
         if path.extension().is_some_and(|extension| extension == "wants") && path.is_dir() {
             paths.extend(file::list(&path)?);
@@ -76,16 +79,16 @@ pub fn wrapping_units(set: &ContainerSet) -> Result<BTreeSet<String>, String> {
         if !unit.ends_with(".service") || unit.ends_with("@.service") || !path.is_file() {
             continue;
         }
-        // A user other than root may check a configuration too.
+        // Unreadable files are skipped, because an unprivileged user may be checking a configuration.
         let text = file::read_if_exists(&path).or_else(ReadError::default_if_denied)?.unwrap_or_default();
-        if parse_unit(unit, &String::from_utf8_lossy(&text)).iter().any(|wrapped| wrapped.is(set)) {
+        if parse_unit(unit, &String::from_utf8_lossy(&text)).iter().any(|wrapped| wrapped.matches(set)) {
             units.insert(unit.to_owned());
         }
     }
     Ok(units)
 }
 
-/// The containers that the unit with this name and text starts.
+/// Returns the containers that a unit starts, given the name of the unit and the text of its file.
 #[must_use]
 pub fn parse_unit(unit: &str, text: &str) -> Vec<WrappedContainers> {
     let stem = unit.trim_end_matches(".service");
@@ -100,7 +103,7 @@ pub fn parse_unit(unit: &str, text: &str) -> Vec<WrappedContainers> {
     let mut wrapped = Vec::new();
     for (_, line) in settings().filter(|(key, _)| key.starts_with("ExecStart")) {
         let mut folder = PathBuf::from(working_directory);
-        // The line may be a shell with several commands.
+        // The line may invoke a shell with several commands.
         for command in line.split([';', '&', '|']) {
             let words: Vec<&str> =
                 command.split_whitespace().map(|word| word.trim_matches(['"', '\''])).collect();
@@ -134,7 +137,7 @@ fn wrapped_by_engine(engine: ContainerEngine, arguments: &[&str], folder: &Path)
             names.map(|name| WrappedContainers::StartsExisting(engine, (*name).to_owned())).collect()
         }
         ["run", rest @ ..] => {
-            vec![WrappedContainers::RunsNew(engine, option(rest, &["--name"]).map(str::to_owned))]
+            vec![WrappedContainers::RunsNew(engine, option_value(rest, &["--name"]).map(str::to_owned))]
         }
         _ => Vec::new(),
     }
@@ -142,23 +145,23 @@ fn wrapped_by_engine(engine: ContainerEngine, arguments: &[&str], folder: &Path)
 
 fn wrapped_by_compose(arguments: &[&str], folder: &Path) -> Vec<WrappedContainers> {
     let is_subcommand = |word: &&str| ["up", "start", "exec", "run"].contains(word);
-    let options = match arguments.iter().position(is_subcommand).map(|at| arguments.split_at(at)) {
+    let options = match arguments.iter().position(is_subcommand).map(|index| arguments.split_at(index)) {
         Some((options, ["up" | "start", ..])) => options,
         Some(_) | None => return Vec::new(),
     };
     vec![WrappedContainers::ComposeProject {
-        folder: option(options, &["--project-directory"])
-            .map_or_else(|| folder.to_owned(), |own| folder.join(own)),
-        file: option(options, &["-f", "--file"]).map(|file| folder.join(file)),
-        name: option(options, &["-p", "--project-name"]).map(str::to_owned),
+        folder: option_value(options, &["--project-directory"])
+            .map_or_else(|| folder.to_owned(), |directory| folder.join(directory)),
+        file: option_value(options, &["-f", "--file"]).map(|file| folder.join(file)),
+        name: option_value(options, &["-p", "--project-name"]).map(str::to_owned),
     }]
 }
 
-/// The first value of an option that is written as `--name VALUE` or `--name=VALUE`.
-fn option<'a>(words: &[&'a str], names: &[&str]) -> Option<&'a str> {
-    words.iter().enumerate().find_map(|(at, word)| match word.split_once('=') {
+/// Returns the first value of an option that is written as `--name VALUE` or `--name=VALUE`.
+fn option_value<'a>(words: &[&'a str], names: &[&str]) -> Option<&'a str> {
+    words.iter().enumerate().find_map(|(index, word)| match word.split_once('=') {
         Some((name, value)) if names.contains(&name) => Some(value),
-        None if names.contains(word) => words.get(at + 1).copied(),
+        None if names.contains(word) => words.get(index + 1).copied(),
         Some(_) | None => None,
     })
 }
@@ -169,8 +172,8 @@ mod tests {
 
     use super::*;
 
-    fn starts(unit: &str, text: &str, set: &ContainerSet) -> bool {
-        parse_unit(unit, text).iter().any(|wrapped| wrapped.is(set))
+    fn unit_starts(unit: &str, text: &str, set: &ContainerSet) -> bool {
+        parse_unit(unit, text).iter().any(|wrapped| wrapped.matches(set))
     }
 
     #[test]
@@ -189,7 +192,7 @@ mod tests {
             "ExecStart=docker compose -p wiki start",
             "ExecStart=/bin/sh -c 'cd /opt/wiki && docker compose pull && docker compose up -d'",
         ] {
-            assert!(starts("compose@wiki.service", text, &wiki), "{text}");
+            assert!(unit_starts("compose@wiki.service", text, &wiki), "{text}");
         }
         for text in [
             "WorkingDirectory=/opt/shop\nExecStart=/usr/bin/docker compose up -d",
@@ -197,7 +200,7 @@ mod tests {
             "WorkingDirectory=/opt/wiki\nExecStart=/usr/bin/docker compose exec app backup start",
             "WorkingDirectory=/opt/wiki\n#ExecStart=/usr/bin/docker compose up\nExecStop=/usr/bin/docker compose down",
         ] {
-            assert!(!starts("other.service", text, &wiki), "{text}");
+            assert!(!unit_starts("other.service", text, &wiki), "{text}");
         }
     }
 
@@ -211,7 +214,11 @@ mod tests {
             ("/usr/bin/docker exec web start", false),
             ("/usr/bin/docker run --name db web", false),
         ] {
-            assert_eq!(starts("web.service", &format!("ExecStart={command}"), &web), expected, "{command}");
+            assert_eq!(
+                unit_starts("web.service", &format!("ExecStart={command}"), &web),
+                expected,
+                "{command}"
+            );
         }
     }
 }

@@ -10,9 +10,9 @@ use palisade_proto::WorkloadId;
 
 use super::{FinishedTask, WorkloadEntry, WorkloadExecutor};
 use crate::service_checks::ServiceCheckResult;
+use crate::workload::can_start::LocalActivity;
 use crate::workload::report::{ExecutorReport, migration_report, stop_report};
 use crate::workload::task::{TaskOutcome, WorkloadTask};
-use crate::workload::can_start::LocalActivity;
 use crate::workload::{Autostart, CanStart, ObservedState, TaskError};
 
 /// Since when a workload has been running. Its health checks begin afresh after a start.
@@ -32,7 +32,9 @@ impl WorkloadEntry {
                 let (Ok(state_after) | Err(TaskError { state_after, .. })) = result;
                 self.is_stop_unconfirmed = *state_after != ObservedState::Stopped;
             }
-            TaskOutcome::Polled(ObservedState::Stopped) | TaskOutcome::Started(_) => self.is_stop_unconfirmed = false,
+            TaskOutcome::Polled(ObservedState::Stopped) | TaskOutcome::Started(_) => {
+                self.is_stop_unconfirmed = false
+            }
             TaskOutcome::Polled(_)
             | TaskOutcome::Migrated(_)
             | TaskOutcome::AutostartRead(..)
@@ -45,7 +47,8 @@ impl WorkloadEntry {
 impl WorkloadExecutor {
     /// Processes the result of a task, and begins whatever was waiting for it to finish.
     pub(super) fn handle_finished_task(&mut self, finished: FinishedTask) -> Vec<ExecutorReport> {
-        let FinishedTask { id, task_number, outcome, can_start_before_task, boot_may_still_autostart } = finished;
+        let FinishedTask { id, task_number, outcome, can_start_before_task, boot_may_still_autostart } =
+            finished;
         // The workload may have been removed from the configuration.
         let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
         // The task may have been interrupted just after it finished. Its successor then reports instead.
@@ -57,15 +60,19 @@ impl WorkloadExecutor {
         let has_stopped = matches!(outcome, TaskOutcome::Stopped(_) | TaskOutcome::Killed(_));
 
         let mut reports = match outcome {
-            TaskOutcome::AutostartRead(autostart, can_start) => self.handle_autostart(id, &autostart, can_start),
+            TaskOutcome::AutostartRead(autostart, can_start) => {
+                self.handle_autostart(id, &autostart, can_start)
+            }
             // The poll is outdated, because it began before the queued order.
             TaskOutcome::Polled(_) if queued_action.is_some() => Vec::new(),
             // SAFE-9: if the host joined the cluster now, it would report the workload as stopped just before
             // the boot starts it.
             TaskOutcome::Polled(ObservedState::Stopped) if boot_may_still_autostart => Vec::new(),
-            TaskOutcome::Polled(state) => {
-                self.guest_condition_report(id).into_iter().chain(self.handle_polled_state(id, state)).collect()
-            }
+            TaskOutcome::Polled(state) => self
+                .guest_condition_report(id)
+                .into_iter()
+                .chain(self.handle_polled_state(id, state))
+                .collect(),
             // The queued stop runs next, and its report answers both orders.
             TaskOutcome::Started(_) if queued_action == Some(WorkloadAction::Stop) => Vec::new(),
             TaskOutcome::Started(result) => self.handle_start_result(id, result).into_iter().collect(),
@@ -107,7 +114,12 @@ impl WorkloadExecutor {
         reports
     }
 
-    fn handle_autostart(&mut self, id: WorkloadId, autostart: &Autostart, can_start: CanStart) -> Vec<ExecutorReport> {
+    fn handle_autostart(
+        &mut self,
+        id: WorkloadId,
+        autostart: &Autostart,
+        can_start: CanStart,
+    ) -> Vec<ExecutorReport> {
         let mut reports = self.autostart.update(&self.cluster, self.me, id, autostart);
         if let Some(workload) = self.cluster.workload(id) {
             let activity = self.activity_of(workload.start_after.iter().chain([&id]));
@@ -115,7 +127,9 @@ impl WorkloadExecutor {
             reports.extend(self.can_start.update(workload, can_start, activity));
         }
         // The first polls wait until all autostart settings are known.
-        if self.autostart.are_all_known(&self.cluster) && self.entries.values().any(|entry| !entry.was_state_read) {
+        if self.autostart.are_all_known(&self.cluster)
+            && self.entries.values().any(|entry| !entry.was_state_read)
+        {
             self.poll_workloads();
         }
         reports
@@ -152,13 +166,12 @@ impl WorkloadExecutor {
             GuestCondition::StorageFailed(_)
             | GuestCondition::PausedByHand
             | GuestCondition::SelfSuspended
-             | GuestCondition::SavedToFile => true,
-            };
-            if !should_report
-            {
-                return None;
-            }
-            Some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
+            | GuestCondition::SavedToFile => true,
+        };
+        if !should_report {
+            return None;
+        }
+        Some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
     }
 
     /// SAFE-1: a guest that is stopped after an order may have migrated away just before it. The engine has
@@ -175,9 +188,7 @@ impl WorkloadExecutor {
             ObservedState::Stopped if self.guest_readings.is_first_reading_pending(id) => return None,
             ObservedState::Stopped => WorkloadRunState::Stopped,
             ObservedState::PartlyRunning { description } => WorkloadRunState::PartlyRunning(description),
-            ObservedState::StoppedWithLeftovers { description }
-                if self.service_checks.is_suspended(id) =>
-            {
+            ObservedState::StoppedWithLeftovers { description } if self.service_checks.is_suspended(id) => {
                 WorkloadRunState::PartlyRunning(description)
             }
             // The workload is reported as stopped only after its leftovers have been cleaned up.
@@ -208,17 +219,17 @@ impl WorkloadExecutor {
         }
         if may_run_here || !matches!(run_state, WorkloadRunState::Unknown(_)) {
             let entry = self.entries.get_mut(&id)?;
-                entry.was_state_read = true;
-                entry.was_found_at_last_poll = run_state != WorkloadRunState::Stopped;
-            }
-            // This report asks the engine to order the start of the parts that a reload has added.
-            if let Some(index) = self.entries.get(&id)?.parts.first_added_index_if_due()
-                && run_state == WorkloadRunState::Running
-                && let Ok(first_part) = u8::try_from(index)
-            {
-                return Some(ExecutorReport::Workload(id, WorkloadReport::AddedPartsNotRunning { first_part }));
-            }
-            Some(ExecutorReport::Workload(id, WorkloadReport::StateObserved(run_state)))
+            entry.was_state_read = true;
+            entry.was_found_at_last_poll = run_state != WorkloadRunState::Stopped;
+        }
+        // This report asks the engine to order the start of the parts that a reload has added.
+        if let Some(index) = self.entries.get(&id)?.parts.first_added_index_if_due()
+            && run_state == WorkloadRunState::Running
+            && let Ok(first_part) = u8::try_from(index)
+        {
+            return Some(ExecutorReport::Workload(id, WorkloadReport::AddedPartsNotRunning { first_part }));
+        }
+        Some(ExecutorReport::Workload(id, WorkloadReport::StateObserved(run_state)))
     }
 
     fn handle_start_result(
@@ -257,9 +268,14 @@ impl WorkloadExecutor {
         }
     }
 
-    fn handle_kill_result(&mut self, id: WorkloadId, result: Result<ObservedState, TaskError>) -> WorkloadReport {
+    fn handle_kill_result(
+        &mut self,
+        id: WorkloadId,
+        result: Result<ObservedState, TaskError>,
+    ) -> WorkloadReport {
         let report = stop_report(result);
-        let Some(failed_start_reason) = self.entries.get_mut(&id).map(|entry| &mut entry.failed_start_reason) else {
+        let Some(failed_start_reason) = self.entries.get_mut(&id).map(|entry| &mut entry.failed_start_reason)
+        else {
             return report;
         };
         match (failed_start_reason.take(), report) {
@@ -268,8 +284,9 @@ impl WorkloadExecutor {
             }
             // Something is still running, so the next poll repeats the kill.
             (Some(reason), _) => {
-                let unknown =
-                    format!("the workload failed to start ({reason}), and has not been stopped completely yet");
+                let unknown = format!(
+                    "the workload failed to start ({reason}), and has not been stopped completely yet"
+                );
                 *failed_start_reason = Some(reason);
                 WorkloadReport::StateObserved(WorkloadRunState::Unknown(unknown))
             }
@@ -320,12 +337,12 @@ impl WorkloadExecutor {
         }
         let health = health?;
         if let Some(entry) = self.entries.get_mut(&result.workload) {
-            entry.hung_part_index =
-                if let ServiceHealth::Unresponsive { first_part_to_restart, .. } = health {
-                    Some(first_part_to_restart)
-                } else {
-                    None
-                };
+            entry.hung_part_index = if let ServiceHealth::Unresponsive { first_part_to_restart, .. } = health
+            {
+                Some(first_part_to_restart)
+            } else {
+                None
+            };
         }
         if matches!(health, ServiceHealth::LastCheckFailed(_)) {
             // The check may have failed because the workload's process has exited.

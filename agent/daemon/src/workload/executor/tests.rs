@@ -9,7 +9,7 @@ use palisade_core::guest::{GuestCondition, GuestReport};
 
 use super::super::Autostart;
 use super::super::driver::{PartBackend, StartError};
-use super::super::tests::{Bench, SERVICE, STUBBORN, alive};
+use super::super::tests::{Fixture, SERVICE, STUBBORN_SERVICE, is_alive};
 use super::*;
 use crate::testing::run_async;
 use crate::workload::ObservedState;
@@ -17,10 +17,11 @@ use crate::workload::ObservedState;
 const WORKLOAD: WorkloadId = WorkloadId(1);
 
 /// Writes `script` to a file, and returns the TOML setting of a `command` part that uses it.
-fn command_toml(bench: &Bench, name: &str, script: &str) -> String {
-    fs::create_dir_all(bench.dir.path().join(name)).unwrap();
-    let path = bench.script(&format!("{name}/service"), script);
-    let [start, stop, status] = ["start", "stop", "status"].map(|action| format!("[\"{path}\", \"{action}\"]"));
+fn command_toml(fixture: &Fixture, name: &str, script: &str) -> String {
+    fs::create_dir_all(fixture.dir.path().join(name)).unwrap();
+    let path = fixture.script(&format!("{name}/service"), script);
+    let [start, stop, status] =
+        ["start", "stop", "status"].map(|action| format!("[\"{path}\", \"{action}\"]"));
     format!("command = {{ start = {start}, stop = {stop}, status = {status} }}")
 }
 
@@ -47,16 +48,17 @@ struct ExecutorHarness {
 }
 
 impl ExecutorHarness {
-    fn new(bench: &Bench, workloads: &[String]) -> Self {
+    fn new(fixture: &Fixture, workloads: &[String]) -> Self {
         let (reports, progress_reports) = mpsc::channel(QUEUED_REPORTS_MAX);
         let me = HostId::new(0).unwrap();
-        let (executor, finished_tasks) = WorkloadExecutor::new(bench.host(), cluster(workloads), me, reports);
+        let (executor, finished_tasks) =
+            WorkloadExecutor::new(fixture.host(), cluster(workloads), me, reports);
         Self { executor, finished_tasks, progress_reports, reports: Vec::new() }
     }
 
     /// Creates an executor with one workload, which runs `script`.
-    fn with_script(bench: &Bench, script: &str) -> Self {
-        Self::new(bench, &[command_toml(bench, "1", script)])
+    fn with_script(fixture: &Fixture, script: &str) -> Self {
+        Self::new(fixture, &[command_toml(fixture, "1", script)])
     }
 
     fn collect_reports(&mut self, reports: impl IntoIterator<Item = ExecutorReport>) {
@@ -109,19 +111,19 @@ impl ExecutorHarness {
 #[harness]
 #[ignore = "needs root"]
 fn safe_3_a_kill_interrupts_other_tasks_and_sends_the_only_report() {
-    for bench in [Bench::in_cgroup(), Bench::in_session()] {
+    for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
         run_async(async {
             let slow = SERVICE.replace("> oom\n", "> oom\necho x > begun\nsleep 1000\n");
-            let mut harness = ExecutorHarness::with_script(&bench, &slow).after_initial_polls().await;
+            let mut harness = ExecutorHarness::with_script(&fixture, &slow).after_initial_polls().await;
             harness.order(WorkloadAction::Start);
-            bench.line_in("1/begun").await;
+            fixture.wait_for_line("1/begun").await;
             // The stop is queued behind the start, and the kill then replaces it.
             harness.order(WorkloadAction::Stop);
             assert_eq!(harness.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
             harness.order(WorkloadAction::Kill);
             harness.order(WorkloadAction::Kill);
             assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Stopped]);
-            assert!(!alive(&bench.read("1/pid")));
+            assert!(!is_alive(&fixture.read("1/pid")));
         });
     }
 }
@@ -130,9 +132,9 @@ fn safe_3_a_kill_interrupts_other_tasks_and_sends_the_only_report() {
 #[harness]
 #[ignore = "needs root"]
 fn a_poll_that_a_kill_interrupts_reports_nothing() {
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let mut harness = ExecutorHarness::with_script(&bench, SERVICE).after_initial_polls().await;
+        let mut harness = ExecutorHarness::with_script(&fixture, SERVICE).after_initial_polls().await;
         harness.executor.poll_workloads();
         assert_eq!(harness.task(), Some(WorkloadTask::Order(WorkloadAction::PollState)));
         harness.order(WorkloadAction::Kill);
@@ -154,21 +156,21 @@ fn a_hung_poll_does_not_delay_a_start_or_stop() {
         "status) ",
         "status) if [ -e hang ]; then rm hang; sh -c 'echo $$ > looking; exec sleep 1000'; fi; ",
     );
-    for bench in [Bench::in_cgroup(), Bench::in_session()] {
+    for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
         run_async(async {
-            let mut harness = ExecutorHarness::with_script(&bench, &slow).after_initial_polls().await;
+            let mut harness = ExecutorHarness::with_script(&fixture, &slow).after_initial_polls().await;
             for (action, report) in [
                 (WorkloadAction::Start, WorkloadReport::Started),
                 (WorkloadAction::Stop, WorkloadReport::Stopped),
             ] {
-                drop(palisade_testing::remove_file(bench.dir.path().join("1/looking")));
-                fs::write(bench.dir.path().join("1/hang"), "").unwrap();
+                drop(palisade_testing::remove_file(fixture.dir.path().join("1/looking")));
+                fs::write(fixture.dir.path().join("1/hang"), "").unwrap();
                 harness.executor.poll_workloads();
-                let poll_pid = bench.line_in("1/looking").await;
+                let poll_pid = fixture.wait_for_line("1/looking").await;
                 harness.order(action);
                 assert_eq!(harness.task(), Some(WorkloadTask::Order(action)));
                 assert_eq!(harness.finish_all_tasks().await, [report]);
-                while alive(&poll_pid) {
+                while is_alive(&poll_pid) {
                     tokio::task::yield_now().await;
                 }
             }
@@ -181,20 +183,23 @@ fn a_hung_poll_does_not_delay_a_start_or_stop() {
 #[harness]
 #[ignore = "needs root"]
 fn an_ordered_poll_does_not_reuse_the_result_of_an_earlier_poll() {
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     let slow = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n[ -e runs ]; stopped=$?\necho x > looking\n\
         while [ -e hang ]; do sleep 0.01; done\n[ $stopped = 0 ] || exit 3\n";
-    let path = |name: &str| bench.dir.path().join("1").join(name);
+    let path = |name: &str| fixture.dir.path().join("1").join(name);
     run_async(async {
-        let mut harness = ExecutorHarness::with_script(&bench, slow).after_initial_polls().await;
+        let mut harness = ExecutorHarness::with_script(&fixture, slow).after_initial_polls().await;
         palisade_testing::remove_file(path("looking")).unwrap();
         fs::write(path("hang"), "").unwrap();
         harness.executor.poll_workloads();
-        bench.line_in("1/looking").await;
+        fixture.wait_for_line("1/looking").await;
         fs::write(path("runs"), "").unwrap();
         harness.order(WorkloadAction::PollState);
         palisade_testing::remove_file(path("hang")).unwrap();
-        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
+        assert_eq!(
+            harness.finish_all_tasks().await,
+            [WorkloadReport::StateObserved(WorkloadRunState::Running)]
+        );
     });
 }
 
@@ -202,9 +207,9 @@ fn an_ordered_poll_does_not_reuse_the_result_of_an_earlier_poll() {
 #[harness]
 #[ignore = "needs root"]
 fn a_stop_that_waits_for_a_start_reports_for_both() {
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let mut harness = ExecutorHarness::with_script(&bench, SERVICE).after_initial_polls().await;
+        let mut harness = ExecutorHarness::with_script(&fixture, SERVICE).after_initial_polls().await;
         harness.order(WorkloadAction::Start);
         harness.order(WorkloadAction::Stop);
         assert_eq!(harness.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
@@ -216,18 +221,18 @@ fn a_stop_that_waits_for_a_start_reports_for_both() {
 #[harness]
 #[ignore = "needs root"]
 fn a_failed_start_is_reported_only_after_its_leftovers_are_stopped() {
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     // Like a container, this workload has no processes that the agent could kill. Only its stop program can
     // end it.
     let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase \"$1\" in\nstart) echo x >> starts; touch runs; exit 1 ;;\n\
         stop) [ -e works ] || exit 5; rm -f runs ;;\nstatus) [ -e runs ] || exit 3 ;;\nesac\n";
-    let works_file = bench.dir.path().join("1/works");
+    let works_file = fixture.dir.path().join("1/works");
     run_async(async {
-        let mut harness = ExecutorHarness::with_script(&bench, script).after_initial_polls().await;
+        let mut harness = ExecutorHarness::with_script(&fixture, script).after_initial_polls().await;
         harness.order(WorkloadAction::Start);
         harness.order(WorkloadAction::Restart { first_part: 0 });
         let reports = harness.finish_all_tasks().await;
-        assert_eq!(bench.read("1/starts"), "x", "the second one does not begin");
+        assert_eq!(fixture.read("1/starts"), "x", "the second one does not begin");
         assert!(
             matches!(&reports[..], [WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))] if reason.contains("has not been stopped completely")),
             "{reports:?}"
@@ -259,9 +264,9 @@ fn a_failed_start_is_reported_only_after_its_leftovers_are_stopped() {
 #[harness]
 #[ignore = "needs root"]
 fn safe_9_an_interrupted_autostart_read_is_repeated() {
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let mut harness = ExecutorHarness::with_script(&bench, SERVICE);
+        let mut harness = ExecutorHarness::with_script(&fixture, SERVICE);
         assert_eq!(harness.task(), Some(WorkloadTask::ReadAutostart));
         harness.order(WorkloadAction::Kill);
         harness.finish_all_tasks().await;
@@ -285,35 +290,41 @@ fn safe_9_an_interrupted_autostart_read_is_repeated() {
 #[harness]
 #[ignore = "needs root"]
 fn a_poll_of_the_parts_of_an_earlier_configuration_reports_nothing() {
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     let hangs =
         SERVICE.replace("status) ", "status) echo x > looking; while [ ! -e go ]; do sleep 0.01; done; ");
-    let go_file = bench.dir.path().join("1/go");
+    let go_file = fixture.dir.path().join("1/go");
     run_async(async {
         fs::create_dir(go_file.parent().unwrap()).unwrap();
         fs::write(&go_file, "").unwrap();
-        let mut harness = ExecutorHarness::with_script(&bench, &hangs).after_initial_polls().await;
+        let mut harness = ExecutorHarness::with_script(&fixture, &hangs).after_initial_polls().await;
         palisade_testing::remove_file(&go_file).unwrap();
-        palisade_testing::remove_file(bench.dir.path().join("1/looking")).unwrap();
+        palisade_testing::remove_file(fixture.dir.path().join("1/looking")).unwrap();
         harness.executor.poll_workloads();
-        bench.line_in("1/looking").await;
-        let disk = command_toml(&bench, "1", SERVICE);
-        let db = command_toml(&bench, "db", "#!/bin/sh\nexit 0\n");
-        harness.executor
+        fixture.wait_for_line("1/looking").await;
+        let disk = command_toml(&fixture, "1", SERVICE);
+        let db = command_toml(&fixture, "db", "#!/bin/sh\nexit 0\n");
+        harness
+            .executor
             .reload(cluster(&[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")]), &WorkloadSet::EMPTY);
         fs::write(&go_file, "").unwrap();
         let description = "part 1 (command) has stopped".to_owned();
-        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(description))]);
+        assert_eq!(
+            harness.finish_all_tasks().await,
+            [WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(description))]
+        );
     });
 }
 
 #[harness]
 #[ignore = "needs root"]
 fn each_part_is_reported_when_it_begins_to_start() {
-    let bench = Bench::in_cgroup();
-    let [disk, db] = ["disk", "db"].map(|name| command_toml(&bench, name, SERVICE));
+    let fixture = Fixture::in_cgroup();
+    let [disk, db] = ["disk", "db"].map(|name| command_toml(&fixture, name, SERVICE));
     run_async(async {
-        let mut harness = ExecutorHarness::new(&bench, &[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")]).after_initial_polls().await;
+        let mut harness = ExecutorHarness::new(&fixture, &[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")])
+            .after_initial_polls()
+            .await;
         harness.order(WorkloadAction::Start);
         assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Started]);
         for part in ["part 1 (command)", "part 2 (command)"] {
@@ -329,11 +340,11 @@ fn each_part_is_reported_when_it_begins_to_start() {
 #[harness]
 #[ignore = "needs root"]
 fn a_reload_does_not_interrupt_a_start() {
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let mut harness = ExecutorHarness::with_script(&bench, SERVICE).after_initial_polls().await;
+        let mut harness = ExecutorHarness::with_script(&fixture, SERVICE).after_initial_polls().await;
         harness.order(WorkloadAction::Start);
-        let changed = format!("{}\nstop_timeout = \"40s\"", command_toml(&bench, "1", SERVICE));
+        let changed = format!("{}\nstop_timeout = \"40s\"", command_toml(&fixture, "1", SERVICE));
         harness.executor.reload(cluster(&[changed]), &WorkloadSet::EMPTY);
         assert_eq!(harness.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
         let reports = harness.finish_all_tasks().await;
@@ -341,8 +352,11 @@ fn a_reload_does_not_interrupt_a_start() {
         // A workload that is removed from the configuration is left running.
         harness.executor.reload(cluster(&[]), &WorkloadSet::EMPTY);
         harness.order(WorkloadAction::Stop);
-        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StopFailed("no such workload".to_owned())]);
-        assert!(alive(&bench.read("1/pid")));
+        assert_eq!(
+            harness.finish_all_tasks().await,
+            [WorkloadReport::StopFailed("no such workload".to_owned())]
+        );
+        assert!(is_alive(&fixture.read("1/pid")));
     });
 }
 
@@ -350,10 +364,11 @@ fn a_reload_does_not_interrupt_a_start() {
 #[ignore = "needs root"]
 fn safe_3_all_workloads_are_killed_at_the_same_time() {
     const COUNT: u8 = 20;
-    let bench = Bench::in_cgroup();
-    let workloads: Vec<_> = (1..=COUNT).map(|id| command_toml(&bench, &id.to_string(), STUBBORN)).collect();
+    let fixture = Fixture::in_cgroup();
+    let workloads: Vec<_> =
+        (1..=COUNT).map(|id| command_toml(&fixture, &id.to_string(), STUBBORN_SERVICE)).collect();
     run_async(async {
-        let mut harness = ExecutorHarness::new(&bench, &workloads).after_initial_polls().await;
+        let mut harness = ExecutorHarness::new(&fixture, &workloads).after_initial_polls().await;
         for (action, report) in [
             (WorkloadAction::Start, WorkloadReport::Started),
             (WorkloadAction::Kill, WorkloadReport::Stopped),
@@ -369,7 +384,7 @@ fn safe_3_all_workloads_are_killed_at_the_same_time() {
         }
     });
     for id in 1..=COUNT {
-        assert!(!alive(&bench.read(&format!("{id}/grandchild"))));
+        assert!(!is_alive(&fixture.read(&format!("{id}/grandchild"))));
     }
 }
 
@@ -381,55 +396,71 @@ fn cluster_with_parts(parts: &[&str]) -> Arc<Cluster> {
 #[harness]
 #[ignore = "needs root"]
 fn a_reload_adds_and_removes_parts_while_the_first_part_keeps_running() {
-    let bench = Bench::in_cgroup();
-    let [db, web] = ["db", "web"].map(|name| command_toml(&bench, name, SERVICE));
-    let broken = command_toml(&bench, "broken", "#!/bin/sh\n[ $1 = stop ] || exit 3\n");
+    let fixture = Fixture::in_cgroup();
+    let [db, web] = ["db", "web"].map(|name| command_toml(&fixture, name, SERVICE));
+    let broken = command_toml(&fixture, "broken", "#!/bin/sh\n[ $1 = stop ] || exit 3\n");
     let running = [WORKLOAD].into_iter().collect();
     run_async(async {
-        let mut harness = ExecutorHarness::new(&bench, std::slice::from_ref(&db)).after_initial_polls().await;
+        let mut harness =
+            ExecutorHarness::new(&fixture, std::slice::from_ref(&db)).after_initial_polls().await;
         harness.order(WorkloadAction::Start);
         harness.finish_all_tasks().await;
-        let pid = bench.read("db/pid");
+        let pid = fixture.read("db/pid");
 
         harness.executor.reload(cluster_with_parts(&[&db, &web, &broken]), &running);
-        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]);
+        assert_eq!(
+            harness.finish_all_tasks().await,
+            [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]
+        );
         harness.order(WorkloadAction::Restart { first_part: 1 });
         assert!(
             matches!(&harness.finish_all_tasks().await[..], [WorkloadReport::AddedPartsFailed(reason)] if reason.starts_with("part 3"))
         );
-        assert!(bench.dir.path().join("web/oom").exists() && !bench.dir.path().join("web/pid").exists());
+        assert!(fixture.dir.path().join("web/oom").exists() && !fixture.dir.path().join("web/pid").exists());
         harness.executor.poll_workloads();
-        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
+        assert_eq!(
+            harness.finish_all_tasks().await,
+            [WorkloadReport::StateObserved(WorkloadRunState::Running)]
+        );
 
         harness.executor.reload(cluster_with_parts(&[&db, &web]), &running);
-        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]);
+        assert_eq!(
+            harness.finish_all_tasks().await,
+            [WorkloadReport::AddedPartsNotRunning { first_part: 1 }]
+        );
         harness.order(WorkloadAction::Restart { first_part: 1 });
         assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::Started]);
-        let web_pid = bench.read("web/pid");
-        assert!(alive(&web_pid));
+        let web_pid = fixture.read("web/pid");
+        assert!(is_alive(&web_pid));
 
         harness.executor.reload(cluster_with_parts(&[&db]), &running);
-        assert_eq!(harness.finish_all_tasks().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
-        assert!(!alive(&web_pid) && alive(&pid) && bench.read("db/pid") == pid);
+        assert_eq!(
+            harness.finish_all_tasks().await,
+            [WorkloadReport::StateObserved(WorkloadRunState::Running)]
+        );
+        assert!(!is_alive(&web_pid) && is_alive(&pid) && fixture.read("db/pid") == pid);
     });
 }
 
 #[harness]
 #[ignore = "needs root"]
 fn safe_1_a_kill_ends_a_removed_part_that_is_still_stopping() {
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     let slow = SERVICE.replace("stop) ", "stop) [ -e stopping ] || { echo x > stopping; sleep 1000; }; ");
-    let [db, web] = [("db", SERVICE), ("web", &slow)].map(|(name, script)| command_toml(&bench, name, script));
+    let [db, web] =
+        [("db", SERVICE), ("web", &slow)].map(|(name, script)| command_toml(&fixture, name, script));
     run_async(async {
-        let mut harness = ExecutorHarness::new(&bench, &[format!("parts = [ {{ {db} }}, {{ {web} }} ]")]).after_initial_polls().await;
+        let mut harness = ExecutorHarness::new(&fixture, &[format!("parts = [ {{ {db} }}, {{ {web} }} ]")])
+            .after_initial_polls()
+            .await;
         harness.order(WorkloadAction::Start);
         harness.finish_all_tasks().await;
-        let pids = ["db/pid", "web/pid"].map(|file| bench.read(file));
+        let pids = ["db/pid", "web/pid"].map(|file| fixture.read(file));
         harness.executor.reload(cluster_with_parts(&[&db]), &[WORKLOAD].into_iter().collect());
-        bench.line_in("web/stopping").await;
+        fixture.wait_for_line("web/stopping").await;
         harness.order(WorkloadAction::Kill);
         assert_eq!(harness.finish_all_tasks().await[0], WorkloadReport::Stopped);
-        assert!(!pids.iter().any(|pid| alive(pid)));
+        assert!(!pids.iter().any(|pid| is_alive(pid)));
     });
 }
 
@@ -464,13 +495,13 @@ impl PartBackend for MigratingGuest {
 #[harness]
 #[ignore = "needs root"]
 fn safe_1_each_migration_is_reported_exactly_once() {
-    let bench = Bench::in_session();
+    let fixture = Fixture::in_session();
     run_async(async {
-        let mut harness = ExecutorHarness::with_script(&bench, SERVICE).after_initial_polls().await;
+        let mut harness = ExecutorHarness::with_script(&fixture, SERVICE).after_initial_polls().await;
         let can_start = Arc::new(Mutex::new(false));
         let entry = harness.executor.entries.get_mut(&WORKLOAD).unwrap();
         entry.parts = Arc::new(
-            WorkloadParts::new(&entry.spec, &bench.host())
+            WorkloadParts::new(&entry.spec, &fixture.host())
                 .with_first_driver(MigratingGuest(can_start.clone()).into()),
         );
         let mut migrations = async |orders: &[WorkloadAction]| {

@@ -98,7 +98,12 @@ impl GuestKeeperClient {
         if !guests.is_empty()
             && let Some(requests) = request_receiver.take()
         {
-            tokio::spawn(keep_running(host.clone(), self.config.subscribe(), requests, notifications.clone()));
+            tokio::spawn(keep_running(
+                host.clone(),
+                self.config.subscribe(),
+                requests,
+                notifications.clone(),
+            ));
         }
         guests
     }
@@ -125,10 +130,7 @@ impl GuestKeeperClient {
         }
         let (reply, reply_receiver) = oneshot::channel();
         let round_trip = async {
-            self.requests
-                .send(StepRequest { domain: domain.to_owned(), step, timeout, reply })
-                .await
-                .ok()?;
+            self.requests.send(StepRequest { domain: domain.to_owned(), step, timeout, reply }).await.ok()?;
             reply_receiver.await.ok()
         };
         match tokio::time::timeout(timeout, round_trip).await {
@@ -153,12 +155,18 @@ async fn keep_running(
     notifications: mpsc::Sender<GuestKeeperMessage>,
 ) {
     while config.wait_for(|config| !config.guests.is_empty()).await.is_ok() {
-        let Err(reason) = run_keeper(&host, &mut config, &mut requests, &notifications).await else { continue };
+        let Err(reason) = run_keeper(&host, &mut config, &mut requests, &notifications).await else {
+            continue;
+        };
         tracing::warn!("`palisade keep-guests` starts again: {reason}");
         let guests = config.borrow().guests.clone();
         for GuestSpec { domain, .. } in guests {
             let problem = Some(format!("`palisade keep-guests` does not run: {reason}"));
-            let reading = GuestReading { start_obstacle: problem.clone(), not_saved_reason: problem, ..GuestReading::default() };
+            let reading = GuestReading {
+                start_obstacle: problem.clone(),
+                not_saved_reason: problem,
+                ..GuestReading::default()
+            };
             drop(notifications.send(GuestKeeperMessage::NewReading(domain, Box::new(reading))).await);
         }
         tokio::time::sleep(RESTART_DELAY).await;

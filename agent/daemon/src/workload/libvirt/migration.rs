@@ -51,7 +51,9 @@ impl DomainDriver {
             Err(reason) => MigrateError::NotBegun(reason),
             Ok(_) => match self.run_migration(destination, &destination_uri, progress).await {
                 Ok(()) => return Ok(()),
-                Err(reason) if self.runs_only_on_source(&destination_uri).await => MigrateError::StillRunsOnSource(reason),
+                Err(reason) if self.runs_only_on_source(&destination_uri).await => {
+                    MigrateError::StillRunsOnSource(reason)
+                }
                 Err(reason) => return Err(MigrateError::MayRunOnTarget(reason)),
             },
         };
@@ -70,7 +72,8 @@ impl DomainDriver {
         if self.virsh.uri == SYSTEM_URI && !status.map_or(true, has_backup_job) {
             return;
         }
-        while self.virsh.run_on_domain("backup-dumpxml", &[], STATUS_TIMEOUT).await.is_ok_and(has_backup_job) {
+        while self.virsh.run_on_domain("backup-dumpxml", &[], STATUS_TIMEOUT).await.is_ok_and(has_backup_job)
+        {
             if started_at.elapsed() > BACKUP_TIMEOUT {
                 // If this fails, so does the migration, with libvirt's reason.
                 let _ = self.virsh.run_on_domain("domjobabort", &[], STATUS_TIMEOUT).await;
@@ -81,7 +84,12 @@ impl DomainDriver {
     }
 
     /// Runs the migration, and aborts it once the amount of memory left to send stops shrinking.
-    async fn run_migration(&self, destination: &str, destination_uri: &str, progress: ProgressCallback<'_>) -> Result<(), String> {
+    async fn run_migration(
+        &self,
+        destination: &str,
+        destination_uri: &str,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), String> {
         let stall_timeout = Duration::from_millis(self.settings.migrate_timeout.0);
         let mut arguments = vec!["--live", "--p2p", "--auto-converge", "--desturi", destination_uri];
         if self.settings.xml.is_none() {
@@ -125,9 +133,14 @@ impl DomainDriver {
         while last_progress.elapsed() < stall_timeout {
             sleep(delay.min(stall_timeout / 4).max(POLL_INTERVAL)).await;
             let poll_started_at = Instant::now();
-            let job = self.virsh.run_on_domain("domjobinfo", &["--rawstats"], STATUS_TIMEOUT).await.unwrap_or_default();
+            let job = self
+                .virsh
+                .run_on_domain("domjobinfo", &["--rawstats"], STATUS_TIMEOUT)
+                .await
+                .unwrap_or_default();
             delay = poll_started_at.elapsed() * POLL_BACKOFF_FACTOR;
-            let field = |name: &str| job.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+            let field =
+                |name: &str| job.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
             let Some(total) = field("data_total:") else { continue };
             let Some(remaining) = field("data_remaining:") else { continue };
             progress(total, remaining);
@@ -149,7 +162,8 @@ impl DomainDriver {
         // Pause the guest while the destination is asked, so that two instances cannot write to the same
         // disk.
         let _ = self.virsh.run_on_domain("suspend", &[], STATUS_TIMEOUT).await;
-        let list_command = ["/usr/bin/virsh", "-q", "-c", destination_uri, "list", "--name"].map(str::to_owned);
+        let list_command =
+            ["/usr/bin/virsh", "-q", "-c", destination_uri, "list", "--name"].map(str::to_owned);
         match self.unsandboxed_helper.run(&list_command, &[], STATUS_TIMEOUT).await {
             Ok((0, running)) if !running.lines().any(|name| name.trim() == self.name()) => {
                 self.virsh.run_on_domain("resume", &[], STATUS_TIMEOUT).await.is_ok()

@@ -76,7 +76,9 @@ impl MigrationState {
             }
             (Some(true), false) => logged_state == Some(DomainState::Saved) && !self.was_stopped_by_agent,
             (None, false) => {
-                logged_state == Some(DomainState::Saved) && !self.was_stopped_by_agent && was_saved_in_this_boot(virsh)
+                logged_state == Some(DomainState::Saved)
+                    && !self.was_stopped_by_agent
+                    && was_saved_in_this_boot(virsh)
             }
         };
         let changed_by_migration = match (self.had_process, has_process) {
@@ -124,7 +126,9 @@ pub(super) fn saved_memory_path(virsh: &Virsh) -> PathBuf {
 /// another host may have run the guest in between. If none has, a start on this host still resumes from that
 /// file.
 fn was_saved_in_this_boot(virsh: &Virsh) -> bool {
-    let Ok(saved_at) = saved_memory_path(virsh).metadata().and_then(|file| file.modified()) else { return false };
+    let Ok(saved_at) = saved_memory_path(virsh).metadata().and_then(|file| file.modified()) else {
+        return false;
+    };
     let Ok(age) = saved_at.elapsed() else { return false };
     clock_gettime(ClockId::CLOCK_BOOTTIME).is_ok_and(|uptime| age < uptime.into())
 }

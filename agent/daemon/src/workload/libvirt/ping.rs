@@ -37,9 +37,14 @@ pub(super) async fn is_responsive() -> bool {
 
 async fn run_session(mut stream: UnixStream) -> io::Result<bool> {
     for (serial, procedure) in (0..).zip([AUTH_LIST, CONNECT_CLOSE]) {
-        let header = |kind| [REMOTE_PROGRAM, PROTOCOL_VERSION, procedure, kind, serial, STATUS_OK].map(u32::to_be_bytes).concat();
+        let header = |kind| {
+            [REMOTE_PROGRAM, PROTOCOL_VERSION, procedure, kind, serial, STATUS_OK]
+                .map(u32::to_be_bytes)
+                .concat()
+        };
         stream.write_all(&[EMPTY_MESSAGE_BYTES.to_be_bytes().to_vec(), header(TYPE_CALL)].concat()).await?;
-        let length = u8::try_from(stream.read_u32().await?.saturating_sub(LENGTH_BYTES)).map_err(io::Error::other)?;
+        let length =
+            u8::try_from(stream.read_u32().await?.saturating_sub(LENGTH_BYTES)).map_err(io::Error::other)?;
         let mut reply = vec![0; length.into()];
         stream.read_exact(&mut reply).await?;
         if !reply.starts_with(&header(TYPE_REPLY)) {

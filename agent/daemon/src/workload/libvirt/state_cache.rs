@@ -29,7 +29,11 @@ const LIST_MAX_AGE: Duration = Duration::from_secs(30);
 enum GuestFiles {
     Missing,
     /// The guest has a process. The fields identify the version of its status file.
-    Present { inode: u64, ctime: i64, ctime_nsec: i64 },
+    Present {
+        inode: u64,
+        ctime: i64,
+        ctime_nsec: i64,
+    },
 }
 
 impl GuestFiles {
@@ -43,10 +47,15 @@ impl GuestFiles {
                 if !Path::new(&format!("/proc/{pid}")).exists() {
                     return None;
                 }
-                Some(Self::Present { inode: status.ino(), ctime: status.ctime(), ctime_nsec: status.ctime_nsec() })
+                Some(Self::Present {
+                    inode: status.ino(),
+                    ctime: status.ctime(),
+                    ctime_nsec: status.ctime_nsec(),
+                })
             }
             (Err(pid_error), Err(status_error)) => {
-                let are_missing = pid_error.kind() == ErrorKind::NotFound && status_error.kind() == ErrorKind::NotFound;
+                let are_missing =
+                    pid_error.kind() == ErrorKind::NotFound && status_error.kind() == ErrorKind::NotFound;
                 if are_missing && folder.is_dir() { Some(Self::Missing) } else { None }
             }
             (Ok(_), Err(_)) | (Err(_), Ok(_)) => None,
@@ -196,7 +205,11 @@ mod tests {
         write("erp.pid", "0");
         assert_eq!(poll_with_answer(DomainState::Off), DomainState::Off);
         write("erp.pid", &std::process::id().to_string());
-        assert_eq!(poll_with_answer(DomainState::Other), DomainState::Other, "the files were wrong at the last look");
+        assert_eq!(
+            poll_with_answer(DomainState::Other),
+            DomainState::Other,
+            "the files were wrong at the last look"
+        );
         for (is_logged, expected) in [(false, DomainState::Other), (true, DomainState::Off)] {
             write("erp.pid", &std::process::id().to_string());
             write("erp.xml", running_status);

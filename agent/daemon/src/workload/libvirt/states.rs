@@ -80,7 +80,8 @@ impl SharedDomainQueries {
             })
             .await?;
         let Some(listed) = listed else { return Ok(DomainState::Off) };
-        let needs_reason = matches!(listed, DomainState::Paused(_)) || (listed == DomainState::Off && needs_off_reason);
+        let needs_reason =
+            matches!(listed, DomainState::Paused(_)) || (listed == DomainState::Off && needs_off_reason);
         if !needs_reason {
             return Ok(listed);
         }

@@ -59,7 +59,8 @@ impl TestLibvirt {
         // Wait until the idle client is connected, or libvirt would forget each domain as soon as it is
         // defined.
         std::io::Write::write_all(idle_client.stdin.as_mut().unwrap(), b"domstate test\n").unwrap();
-        let mut output_lines = std::io::BufRead::lines(std::io::BufReader::new(idle_client.stdout.as_mut().unwrap()));
+        let mut output_lines =
+            std::io::BufRead::lines(std::io::BufReader::new(idle_client.stdout.as_mut().unwrap()));
         assert!(output_lines.any(|line| line.unwrap().contains("running")), "virsh has ended");
         Self { dir, daemon, idle_client }
     }

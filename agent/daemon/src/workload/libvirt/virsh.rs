@@ -40,8 +40,11 @@ impl Virsh {
             None => DomainRef::find_in_list(&self.run(&LIST_ALL_ARGS, timeout).await?, &name)
                 .ok_or_else(|| format!("libvirt has no domain named {name}"))?,
         };
-        self.run(&domain.command_args(&[&[command], arguments].concat()), timeout.saturating_sub(started_at.elapsed()))
-            .await
+        self.run(
+            &domain.command_args(&[&[command], arguments].concat()),
+            timeout.saturating_sub(started_at.elapsed()),
+        )
+        .await
     }
 
     pub(super) async fn run(&self, arguments: &[&str], timeout: Duration) -> Result<String, String> {
@@ -70,12 +73,7 @@ impl Virsh {
         if exit.status.success() {
             return Ok(exit.output);
         }
-        Err(format!(
-            "virsh {command} {}: {}: {}",
-            self.name(),
-            exit.describe(),
-            extract_errors(&exit.output)
-        ))
+        Err(format!("virsh {command} {}: {}: {}", self.name(), exit.describe(), extract_errors(&exit.output)))
     }
 
     /// Parses the output of a command line from [`append_list_command`], and returns whether this domain is

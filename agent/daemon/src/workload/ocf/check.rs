@@ -68,7 +68,8 @@ pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), OcfCheckError> {
     };
     let metadata = run("meta-data", base_environment(ocf, name))?;
     let metadata = String::from_utf8_lossy(&metadata.stdout).into_owned();
-    check_against_metadata(&metadata, ocf).map_err(|reason| OcfCheckError::Invalid(format!("{agent}: {reason}")))?;
+    check_against_metadata(&metadata, ocf)
+        .map_err(|reason| OcfCheckError::Invalid(format!("{agent}: {reason}")))?;
     // With replication, `validate-all` of `pgsql` would edit postgresql.conf to include a file that only its
     // start creates.
     if ocf.agent == "pgsql" && ocf.options.get("rep_mode").is_some_and(|mode| mode != "none") {
@@ -95,7 +96,8 @@ pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), OcfCheckError> {
 }
 
 fn run_action(program: &Path, action: &str, mut environment: Vec<EnvVar>) -> std::io::Result<Output> {
-    environment.extend(OCF.timeout_variable.map(|name| (name.into(), ACTION_TIMEOUT.as_millis().to_string())));
+    environment
+        .extend(OCF.timeout_variable.map(|name| (name.into(), ACTION_TIMEOUT.as_millis().to_string())));
     let environment = environment.iter().map(|(name, value)| (&**name, value));
     let limit = ACTION_TIMEOUT.as_secs().to_string();
     let mut command = Process::new("timeout");
@@ -106,7 +108,8 @@ fn run_action(program: &Path, action: &str, mut environment: Vec<EnvVar>) -> std
 /// error lines, and then the last line.
 fn failure_reason(printed: &str) -> Option<String> {
     let lines = || printed.lines().map(str::trim).filter(|line| !line.is_empty());
-    let text_after = |prefix: &'static str| lines().filter_map(move |line| Some(line.split_once(prefix)?.1.trim()));
+    let text_after =
+        |prefix: &'static str| lines().filter_map(move |line| Some(line.split_once(prefix)?.1.trim()));
     let mut reasons: Vec<&str> = text_after("ocf-exit-reason:").collect();
     if reasons.is_empty() {
         reasons = text_after(" ERROR: ").collect();
@@ -144,7 +147,8 @@ fn check_against_metadata(metadata: &str, ocf: &part::Ocf) -> Result<(), String>
                 .to_owned(),
         );
     }
-    let known: Vec<&str> = elements("parameter").filter_map(|parameter| parameter.attribute("name")).collect();
+    let known: Vec<&str> =
+        elements("parameter").filter_map(|parameter| parameter.attribute("name")).collect();
     if let Some(unknown) = ocf.options.keys().find(|name| !known.contains(&name.as_str())) {
         return Err(format!(
             "`{unknown}` is not an option of the resource agent. Valid options are: {}",
@@ -197,8 +201,14 @@ mod tests {
             // database's configuration.
             (ocf("pgsql", &[("pgctl", "/nowhere/pg_ctl"), ("rep_mode", "slave")]), None),
             // These files could be on a file system that an earlier part mounts.
-            (ocf("nginx", &[("configfile", "/nowhere/nginx.conf")]), failed_validation("/nowhere/nginx.conf")),
-            (ocf("anything", &[("binfile", "/nowhere/app")]), failed_validation("binfile /nowhere/app does not exist")),
+            (
+                ocf("nginx", &[("configfile", "/nowhere/nginx.conf")]),
+                failed_validation("/nowhere/nginx.conf"),
+            ),
+            (
+                ocf("anything", &[("binfile", "/nowhere/app")]),
+                failed_validation("binfile /nowhere/app does not exist"),
+            ),
         ] {
             let (is_invalid, reason) = match (check(&ocf, "x"), expected) {
                 (Ok(()), None) => continue,
@@ -206,7 +216,8 @@ mod tests {
                 (Err(OcfCheckError::AgentValidationFailed(reason)), _) => (false, reason),
                 (Ok(()), Some(_)) => panic!("{} has no objection", ocf.agent),
             };
-            let as_expected = expected.is_some_and(|(invalid, part)| invalid == is_invalid && reason.contains(part));
+            let as_expected =
+                expected.is_some_and(|(invalid, part)| invalid == is_invalid && reason.contains(part));
             assert!(as_expected && !reason.contains('\n'), "{}: {is_invalid} {reason}", ocf.agent);
         }
         // The agent of Debian 12 looks for the directory first, and that of Debian 13 for its program.

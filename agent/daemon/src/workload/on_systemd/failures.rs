@@ -1,12 +1,12 @@
-//! Units that end or hang.
+//! Tests how the agent handles systemd units that exit or hang.
 
 use super::*;
 
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_the_end_of_a_unit_is_announced_but_not_a_restart_by_systemd() {
+fn on_systemd_the_exit_watcher_reports_a_stop_but_not_a_restart() {
     let unit = "palisade-test-watched.service";
-    // Its start waits for another unit, so it is inactive for a while in the middle of a restart.
+    // The unit's start waits for another unit, so the unit is inactive for a while during a restart.
     write_unit("palisade-test-before.service", "[Service]\nType=oneshot\nExecStart=/bin/sleep 0.5\n");
     write_unit(
         unit,
@@ -19,7 +19,7 @@ fn on_systemd_the_end_of_a_unit_is_announced_but_not_a_restart_by_systemd() {
         let kind = PartKind::Systemd(part::Systemd { unit: "palisade-test-alias.service".into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        let (ends, mut ended) = tokio::sync::mpsc::unbounded_channel();
+        let (exit_sender, mut exit_receiver) = tokio::sync::mpsc::unbounded_channel();
         let shell = async |script: String| {
             assert!(
                 tokio::process::Command::new("sh").args(["-ec", &script]).status().await.unwrap().success()
@@ -29,17 +29,20 @@ fn on_systemd_the_end_of_a_unit_is_announced_but_not_a_restart_by_systemd() {
             shell(format!("systemctl restart {unit}; systemctl restart --no-block {unit}")).await;
             shell(format!("while systemctl -q is-active {unit}; do :; done")).await;
             assert_eq!(workload.status().await, ObservedState::Running);
-            let runs = format!("until systemctl -q is-active {unit}; do :; done");
-            let has_restarted = format!("until [ $(systemctl show -P NRestarts {unit}) = 1 ]; do :; done");
-            shell(format!("{runs}; systemctl kill -s KILL {unit}; {has_restarted}; {runs}")).await;
-            assert!(ended.is_empty());
+            let wait_until_active = format!("until systemctl -q is-active {unit}; do :; done");
+            let wait_for_restart = format!("until [ $(systemctl show -P NRestarts {unit}) = 1 ]; do :; done");
+            shell(format!(
+                "{wait_until_active}; systemctl kill -s KILL {unit}; {wait_for_restart}; {wait_until_active}"
+            ))
+            .await;
+            assert!(exit_receiver.is_empty());
             shell(format!("systemctl stop {unit}")).await;
-            ended.recv().await;
+            exit_receiver.recv().await;
             assert_eq!(workload.status().await, ObservedState::Stopped);
         };
-        let end = || ends.send(()).unwrap();
+        let on_exit = || exit_sender.send(()).unwrap();
         tokio::select! {
-            () = workload.watch_for_exit(&end) => panic!("the watcher has ended"),
+            () = workload.watch_for_exit(&on_exit) => panic!("the watcher has ended"),
             () = administrator => {}
         }
     });
@@ -48,12 +51,15 @@ fn on_systemd_the_end_of_a_unit_is_announced_but_not_a_restart_by_systemd() {
 #[test]
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_a_hung_unit_is_killed_early_unless_its_stop_is_known_to_take_long() {
-    let (unit, dir) = ("palisade-test-hung.service", TempDir::new());
-    let (flushed, docker) = (dir.path().join("flushed"), dir.path().join("docker"));
+    let unit = "palisade-test-hung.service";
+    let dir = TempDir::new();
+    let flushed = dir.path().join("flushed");
+    let docker = dir.path().join("docker");
     std::os::unix::fs::symlink("/bin/sleep", &docker).unwrap();
-    let (sleep, flush) =
-        (Path::new("/bin/sleep"), format!("/bin/sh -c 'sleep 3; touch {}'", flushed.display()));
-    for (program, more, is_restarting, is_killed) in [
+    let sleep = Path::new("/bin/sleep");
+    // The slow stop command creates the file `flushed` only if it is allowed to finish.
+    let stop_command = format!("/bin/sh -c 'sleep 3; touch {}'", flushed.display());
+    for (program, extra_setting, is_restarting, expect_kill) in [
         (sleep, "", false, true),
         (sleep, "TimeoutStopSec=900", false, false),
         (sleep, "", true, false),
@@ -61,7 +67,10 @@ fn on_systemd_a_hung_unit_is_killed_early_unless_its_stop_is_known_to_take_long(
     ] {
         write_unit(
             unit,
-            &format!("[Service]\nExecStart={} 1000\nExecStop={flush}\n{more}\n", program.display()),
+            &format!(
+                "[Service]\nExecStart={} 1000\nExecStop={stop_command}\n{extra_setting}\n",
+                program.display()
+            ),
         );
         run_async(async {
             let workload = WorkloadParts::new(
@@ -74,12 +83,12 @@ fn on_systemd_a_hung_unit_is_killed_early_unless_its_stop_is_known_to_take_long(
                 while is_active(unit) {}
             }
             drop(palisade_os::destroy::OwnershipCheck::remove(&palisade_os::destroy::PrivateFiles, &flushed));
-            let restarted =
+            let restart_result =
                 workload.restart(0, Some(Duration::from_millis(100)), &|_| {}, StopSignal::new().1).await;
             assert_eq!(
-                (restarted, flushed.exists()),
-                (Ok(ObservedState::Running), !is_killed),
-                "{program:?} {more}"
+                (restart_result, flushed.exists()),
+                (Ok(ObservedState::Running), !expect_kill),
+                "{program:?} {extra_setting}"
             );
             systemctl(&["kill", "--signal=KILL", unit]);
             systemctl(&["stop", unit]);

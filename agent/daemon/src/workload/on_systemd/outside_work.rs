@@ -1,11 +1,14 @@
-//! Units whose work goes on without their processes. A file stands for that work.
+//! Tests units whose work continues outside their own processes, such as containers started by Compose. In
+//! these tests, the work counts as running while the file `work` exists.
 
 use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 
-/// Its stop waits for the file `go`, and fails while the file `refuse` exists. It finds its files by the unit's folder and environment.
-const LAUNCHER: &str = r#"#!/bin/sh
+/// A stand-in for Compose. `up` creates the work file, and then fails if the file `broken` exists. `down`
+/// waits for the file `go`, and fails if the file `refuse` exists. The script relies on the unit's working
+/// directory and environment to find these files.
+const FAKE_COMPOSE: &str = r#"#!/bin/sh
 case $* in
 *up) touch "$WORK"; [ ! -e broken ] ;;
 *down) echo $$ >stopping; until [ -e go ]; do sleep 0.05; done; [ ! -e refuse ] && rm -f "$WORK" ;;
@@ -20,8 +23,9 @@ struct Project {
 impl Project {
     fn new(unit: &str, program: &str) -> Self {
         let project = Self { dir: TempDir::new(), unit: format!("palisade-test-{unit}.service") };
-        let (path, folder) = (project.file(program), project.dir.path().display());
-        fs::write(&path, LAUNCHER).unwrap();
+        let path = project.file(program);
+        let folder = project.dir.path().display();
+        fs::write(&path, FAKE_COMPOSE).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
         fs::write(project.file("environment"), "WORK=work\n").unwrap();
         let path = path.display();
@@ -41,7 +45,7 @@ impl Project {
         fs::write(self.file(name), "").unwrap();
     }
 
-    /// The workload as a new process of the agent has it.
+    /// Creates the workload without cached state, as a freshly started agent would.
     fn workload(&self) -> WorkloadParts {
         WorkloadParts::new(
             &spec(PartKind::Systemd(part::Systemd { unit: self.unit.clone() })),
@@ -49,34 +53,34 @@ impl Project {
         )
     }
 
-    /// Kills the workload as the engine does, until it reads as stopped.
-    async fn end(&self, workload: &WorkloadParts) {
-        let ended = async {
+    /// Kills the workload repeatedly until it is reported as stopped, as the cluster engine does.
+    async fn kill_until_stopped(&self, workload: &WorkloadParts) {
+        let kill_loop = async {
             while workload.status().await != ObservedState::Stopped {
                 drop(workload.kill().await);
             }
         };
-        tokio::time::timeout(LONG_TIMEOUT, ended).await.expect("the workload never reads as stopped");
+        tokio::time::timeout(LONG_TIMEOUT, kill_loop).await.expect("the workload never reads as stopped");
         assert!(!self.file("work").exists(), "the workload reads as stopped while its work goes on");
     }
 }
 
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_safe_1_a_kill_lets_a_slow_stop_of_outside_work_finish() {
+fn on_systemd_safe_1_a_kill_lets_a_slow_stop_of_external_work_finish() {
     for program in ["docker", "wrapper"] {
         let project = Project::new("slow-stop", program);
         run_async(async {
             let workload = project.workload();
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert!(workload.kill().await.is_err(), "{program}");
-            let stopping = fs::read_to_string(project.file("stopping")).unwrap();
+            let stop_command_pid = fs::read_to_string(project.file("stopping")).unwrap();
             assert_eq!(project.workload().status().await, ObservedState::Running);
             project.touch("go");
-            project.end(&workload).await;
+            project.kill_until_stopped(&workload).await;
             assert_eq!(
                 fs::read_to_string(project.file("stopping")).unwrap(),
-                stopping,
+                stop_command_pid,
                 "the stop has run once"
             );
         });
@@ -97,8 +101,8 @@ fn on_systemd_safe_1_a_stop_that_was_killed_is_repeated_until_it_succeeds() {
             systemctl(&["kill", "--signal=KILL", "--kill-whom=control", &project.unit]);
             systemctl(&["stop", &project.unit]);
             let workload = project.workload();
-            let found = workload.status().await;
-            assert!(matches!(found, ObservedState::StoppedWithLeftovers { .. }), "{program}: {found:?}");
+            let state = workload.status().await;
+            assert!(matches!(state, ObservedState::StoppedWithLeftovers { .. }), "{program}: {state:?}");
             let error = workload.kill().await.unwrap_err();
             assert!(error.reason.contains("still stopping"), "{error}");
             project.touch("refuse");
@@ -106,7 +110,7 @@ fn on_systemd_safe_1_a_stop_that_was_killed_is_repeated_until_it_succeeds() {
             let error = workload.kill().await.unwrap_err();
             assert!(error.reason.contains("has not succeeded"), "{error}");
             palisade_testing::remove_file(project.file("refuse")).unwrap();
-            project.end(&workload).await;
+            project.kill_until_stopped(&workload).await;
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
         });

@@ -23,14 +23,14 @@ pub(super) struct PartChanges {
     /// The removed parts that have not stopped yet, in start order.
     pub(super) removed: Vec<Arc<WorkloadPart>>,
     pub(super) added: Option<AddedParts>,
-    }
+}
 
-    /// The added parts that have not been started yet. They are always the last parts of the workload.
-    #[derive(Clone, Copy)]
-    pub(super) struct AddedParts {
-        first_index: usize,
-        next_attempt: Instant,
-    }
+/// The added parts that have not been started yet. They are always the last parts of the workload.
+#[derive(Clone, Copy)]
+pub(super) struct AddedParts {
+    first_index: usize,
+    next_attempt: Instant,
+}
 
 /// The added parts have failed to start.
 pub(in crate::workload) enum AddPartsError {
@@ -109,7 +109,8 @@ impl WorkloadParts {
         let from = self.active_parts().len();
         let added = self.parts.get(from..).unwrap_or_default();
         let retry_later = |reason: String| {
-            self.changes().added = Some(AddedParts { first_index: from, next_attempt: Instant::now() + RETRY_DELAY });
+            self.changes().added =
+                Some(AddedParts { first_index: from, next_attempt: Instant::now() + RETRY_DELAY });
             AddPartsError::AddedPartsStopped(reason)
         };
         self.stop_removed().await.map_err(|error| retry_later(error.reason))?;
@@ -133,7 +134,8 @@ impl WorkloadParts {
             }
             if let Err(error) = part.add_part_name_to_result(started, &ObservedState::Running) {
                 let may_run = error.state_after != ObservedState::Stopped;
-                let rollback = stop_in_reverse(added.get(..index + usize::from(may_run)).unwrap_or_default()).await;
+                let rollback =
+                    stop_in_reverse(added.get(..index + usize::from(may_run)).unwrap_or_default()).await;
                 return Err(match resulting_state(&rollback).clone() {
                     ObservedState::Stopped => retry_later(error.reason),
                     state_after @ (ObservedState::Running

@@ -127,8 +127,9 @@ impl DrbdKeeper {
                 }
             }
         };
-        let result =
-            tokio::time::timeout(COMMAND_BEGIN_TIMEOUT, send_request).await.unwrap_or_else(|error| Err(error.into()));
+        let result = tokio::time::timeout(COMMAND_BEGIN_TIMEOUT, send_request)
+            .await
+            .unwrap_or_else(|error| Err(error.into()));
         Ok(result.map_err(|error| format!("{}: {error}", self.socket.display()))?)
     }
 }
@@ -140,9 +141,13 @@ struct DrbdDriver {
 
 impl PartSettings for part::Drbd {
     fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
-        let keeper = context.host.replica_keepers.drbd.get_or_init(|| Arc::new(DrbdKeeper::new(context.host))).clone();
+        let keeper =
+            context.host.replica_keepers.drbd.get_or_init(|| Arc::new(DrbdKeeper::new(context.host))).clone();
         let replica = ReplicaDriver::new(&context, None);
-        replica.link.set_launcher(KeeperLauncher::SharedDrbd { keeper: keeper.clone(), resource: context.part.kind.instance_name() });
+        replica.link.set_launcher(KeeperLauncher::SharedDrbd {
+            keeper: keeper.clone(),
+            resource: context.part.kind.instance_name(),
+        });
         PartDriver::from(DrbdDriver { replica, keeper })
     }
 }

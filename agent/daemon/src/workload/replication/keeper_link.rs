@@ -262,7 +262,11 @@ impl KeeperLink {
         let state = self.state();
         let server = state.details.server.as_ref()?;
         let is_running_primary = server.started_at_ms.is_some() && server.replay_delay_ms.is_none();
-        if is_running_primary && !state.hangs { Some((state.details.pid, server.finished_task_count)) } else { None }
+        if is_running_primary && !state.hangs {
+            Some((state.details.pid, server.finished_task_count))
+        } else {
+            None
+        }
     }
 
     /// Keeps a connection to the keeper open, and starts the keeper whenever it is not running.
@@ -305,7 +309,9 @@ impl KeeperLink {
         let launcher = self.state().launcher.clone();
         let started = match &launcher {
             Some(KeeperLauncher::Dedicated { driver, .. }) => driver.start().await,
-            Some(KeeperLauncher::SharedDrbd { keeper, resource }) => keeper.add_resource(resource.clone(), &self.socket).await,
+            Some(KeeperLauncher::SharedDrbd { keeper, resource }) => {
+                keeper.add_resource(resource.clone(), &self.socket).await
+            }
             None => Ok(()),
         };
         if let Err(StartError::NotBegun(reason) | StartError::Failed(reason)) = started {
@@ -314,7 +320,8 @@ impl KeeperLink {
             if let Some(KeeperLauncher::Dedicated { required_file: Some(file), .. }) = &launcher
                 && file.try_exists().is_ok_and(|exists| !exists)
             {
-                let absent = ReplicaReport::FoundOnDisk { state: ReplicaState::Absent, sync_set: SyncSet::default() };
+                let absent =
+                    ReplicaReport::FoundOnDisk { state: ReplicaState::Absent, sync_set: SyncSet::default() };
                 self.handle_message(id, ReplicaKeeperMessage::Report(absent), reports).await;
             }
             tokio::time::sleep(FAILED_START_DELAY).await;
@@ -388,7 +395,11 @@ impl KeeperLink {
         }
     }
 
-    async fn send_if_wanted(&self, stream: &UnixStream, command: &ReplicaKeeperCommand) -> std::io::Result<()> {
+    async fn send_if_wanted(
+        &self,
+        stream: &UnixStream,
+        command: &ReplicaKeeperCommand,
+    ) -> std::io::Result<()> {
         let should_send = self.state().orders.should_send(command);
         if should_send { send(stream, command).await } else { Ok(()) }
     }
@@ -440,7 +451,9 @@ impl KeeperLink {
             }
             ReplicaKeeperMessage::CommandStarted(number) => {
                 let mut state = self.state();
-                if let Some(begun) = state.pending_commands.get_mut(&number).and_then(|pending| pending.begun.take()) {
+                if let Some(begun) =
+                    state.pending_commands.get_mut(&number).and_then(|pending| pending.begun.take())
+                {
                     // The caller may have timed out.
                     let _ = begun.send(());
                 }

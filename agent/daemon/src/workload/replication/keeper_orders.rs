@@ -58,7 +58,10 @@ impl KeeperOrders {
             matches!(
                 (open, order),
                 (ReplicaOrder::FollowPrimary(_), ReplicaOrder::WaitForStandbys { .. })
-                    | (ReplicaOrder::WaitForStandbys { .. }, ReplicaOrder::FollowPrimary(_) | ReplicaOrder::OpenForMigration)
+                    | (
+                        ReplicaOrder::WaitForStandbys { .. },
+                        ReplicaOrder::FollowPrimary(_) | ReplicaOrder::OpenForMigration
+                    )
             )
         };
         self.open_orders.retain(|open| std::mem::discriminant(open) != kind && !is_cancelled(open));
@@ -109,7 +112,9 @@ impl KeeperOrders {
 
     pub(super) fn handle_message(&mut self, message: &ReplicaKeeperMessage) {
         match message {
-            ReplicaKeeperMessage::Report(report) => self.open_orders.retain(|order| stays_open(order, report)),
+            ReplicaKeeperMessage::Report(report) => {
+                self.open_orders.retain(|order| stays_open(order, report))
+            }
             ReplicaKeeperMessage::CommandDone(number, result) => {
                 // Only a success counts, because a demotion also fails while an earlier promotion is still
                 // running.
@@ -252,8 +257,11 @@ mod tests {
 
         fn step(&mut self, orders: &mut KeeperOrders, step: u8) {
             match step {
-                ORDER_PRIMARY => self.order_role(orders, ReplicaOrder::WaitForStandbys { hosts: Vec::new(), order_number: 0 }),
-                ORDER_STANDBY => self.order_role(orders, ReplicaOrder::FollowPrimary(HostId::new(1).unwrap())),
+                ORDER_PRIMARY => self
+                    .order_role(orders, ReplicaOrder::WaitForStandbys { hosts: Vec::new(), order_number: 0 }),
+                ORDER_STANDBY => {
+                    self.order_role(orders, ReplicaOrder::FollowPrimary(HostId::new(1).unwrap()))
+                }
                 ORDER_SYNC_SET => {
                     self.wanted_version += 1;
                     let sync_set = SyncSet { version: self.wanted_version, ..SyncSet::default() };
@@ -279,8 +287,11 @@ mod tests {
                 }
             }
             let queued = self.queue.iter().filter(|command| orders.should_send(command));
-            let is_under_way =
-                self.to_keeper.iter().chain(queued).any(|command| matches!(command, ReplicaKeeperCommand::Promote(_)));
+            let is_under_way = self
+                .to_keeper
+                .iter()
+                .chain(queued)
+                .any(|command| matches!(command, ReplicaKeeperCommand::Promote(_)));
             assert!(
                 orders.has_pending_promotion() || !is_under_way,
                 "a promotion is under way, and the agent does not know"

@@ -59,7 +59,9 @@ impl KeeperProgress {
         // `cminflt` is the eleventh field. Counting begins after the second field, the process name, which
         // may contain spaces.
         const CMINFLT_INDEX_AFTER_NAME: usize = 8;
-        let faults = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(CMINFLT_INDEX_AFTER_NAME)?.parse().ok());
+        let faults = stat
+            .rsplit_once(") ")
+            .and_then(|(_, rest)| rest.split(' ').nth(CMINFLT_INDEX_AFTER_NAME)?.parse().ok());
         if faults != self.last_change.map(|(faults, _)| faults) {
             self.last_change = faults.map(|faults| (faults, now));
         }
@@ -78,7 +80,9 @@ mod tests {
     fn a_keeper_makes_progress_while_its_children_keep_exiting() {
         let mut progress = KeeperProgress::default();
         let start = Instant::now();
-        for (second, faults, is_advancing) in [(0, 90, true), (20, 180, true), (40, 180, true), (45, 180, false)] {
+        for (second, faults, is_advancing) in
+            [(0, 90, true), (20, 180, true), (40, 180, true), (45, 180, false)]
+        {
             let now = start + Duration::from_secs(second);
             progress.observe(&format!("7 (a) b) S 1 7 7 0 -1 4194560 {second} {faults} 0 0 3 1"), now);
             assert_eq!(progress.is_advancing(now), is_advancing, "{second}");

@@ -1,4 +1,4 @@
-//! Workloads that outlive their agent or its configuration.
+//! Tests that a workload survives the death of the agent that started it.
 
 use std::os::unix::process::CommandExt;
 
@@ -7,53 +7,59 @@ use super::*;
 #[test]
 #[ignore = "needs root"]
 fn a_workload_outlives_its_agent_and_the_next_agent_finds_and_kills_it() {
-    for bench in [Bench::in_cgroup(), Bench::in_session()] {
-        bench.script("service", SERVICE);
+    for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
+        fixture.script("service", SERVICE);
         let mut agent = std::process::Command::new(std::env::current_exe().unwrap());
         agent.args(["--exact", "--nocapture", "workload::tests::agent::an_agent_to_be_killed"]);
-        agent.env("PALISADE_TEST_DIR", bench.dir.path()).stdout(std::process::Stdio::null());
-        if let Some(cgroup) = &bench.cgroup {
+        agent.env("PALISADE_TEST_DIR", fixture.dir.path()).stdout(std::process::Stdio::null());
+        if let Some(cgroup) = &fixture.cgroup {
             agent.env("PALISADE_TEST_CGROUP", &cgroup.0);
         }
         let mut agent = agent.process_group(0).spawn().unwrap();
         run_async(async {
-            bench.line_in("started").await;
-            // All of the agent's process group, as hard as can be.
+            fixture.wait_for_line("started").await;
+            // Kill the agent's whole process group.
             let group = nix::unistd::Pid::from_raw(i32::try_from(agent.id()).unwrap());
             nix::sys::signal::killpg(group, nix::sys::signal::Signal::SIGKILL).unwrap();
             agent.wait().unwrap();
-            // The workload goes on writing to its output, which would end it by SIGPIPE if that had ended with the agent.
-            let output = bench.dir.path().join("workload-7.out");
-            let written = || fs::metadata(&output).unwrap().len();
-            let before = written();
-            while written() < before + 40 {
+            // The workload keeps writing output. It would die of SIGPIPE if its output were a pipe to the
+            // agent.
+            let output = fixture.dir.path().join("workload-7.out");
+            let output_len = || fs::metadata(&output).unwrap().len();
+            let initial_len = output_len();
+            while output_len() < initial_len + 40 {
                 tokio::task::yield_now().await;
             }
-            let pid = bench.read("pid");
-            assert!(alive(&pid));
-            let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
+            let pid = fixture.read("pid");
+            assert!(is_alive(&pid));
+            let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.host());
             assert_eq!(workload.status().await, ObservedState::Running);
             assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
-            assert!(!alive(&pid));
+            assert!(!is_alive(&pid));
         });
     }
 }
 
-/// Not a test by itself: the process that the test above kills.
+/// Plays the agent that the test above spawns and kills. Does nothing when run as an ordinary test.
 #[test]
 fn an_agent_to_be_killed() {
     let Some(dir) = std::env::var_os("PALISADE_TEST_DIR").map(PathBuf::from) else { return };
-    let place = std::env::var_os("PALISADE_TEST_CGROUP")
-        .map_or(ProcessTracking::Sessions, |path| ProcessTracking::Cgroups(path.into()));
+    let process_tracking = match std::env::var_os("PALISADE_TEST_CGROUP") {
+        Some(path) => ProcessTracking::Cgroups(path.into()),
+        None => ProcessTracking::Sessions,
+    };
     let path = dir.join("service").to_str().unwrap().to_owned();
-    let argv = |word: &str| vec![path.clone(), word.to_owned()];
+    let argv = |action: &str| vec![path.clone(), action.to_owned()];
     let kind =
         PartKind::Command(part::Command { start: argv("start"), stop: argv("stop"), status: argv("status") });
-    let spec = WorkloadSpec::with_single_part(ID, "db", kind, LONG);
+    let spec = WorkloadSpec::with_single_part(ID, "db", kind, LONG_TIMEOUT);
     run_async(async {
         let workload = WorkloadParts::new(
             &spec,
-            &Arc::new(SharedDriverState::with_process_tracking(WorkloadOptions::new(dir.clone()), place)),
+            &Arc::new(SharedDriverState::with_process_tracking(
+                WorkloadOptions::new(dir.clone()),
+                process_tracking,
+            )),
         );
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         fs::write(dir.join("started"), "yes\n").unwrap();

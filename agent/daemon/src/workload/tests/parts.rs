@@ -1,4 +1,5 @@
-//! Workloads of several parts, of which one ends or will not stop.
+//! Tests workloads with several parts or with OCF resources, especially when a part crashes or refuses to
+//! stop.
 
 use std::sync::Mutex;
 
@@ -7,25 +8,27 @@ use super::super::driver::{PartDriver, PartTimeouts};
 use super::super::ocf::OCF;
 use super::*;
 
-/// Writes down each start and stop.
-fn parts(bench: &Bench, scripts: &[(&str, &str)]) -> WorkloadSpec {
+/// Builds a workload with one part for each pair of name and script. The scripts are modified to log every
+/// start and stop, for [`take_log`] to read.
+fn logging_workload(fixture: &Fixture, scripts: &[(&str, &str)]) -> WorkloadSpec {
     let part = |(name, script): &(&str, &str)| {
-        fs::create_dir_all(bench.dir.path().join(name)).unwrap();
-        let tells = "[ \"$1\" = status ] || echo \"$1 ${PWD##*/}\" >>../log\ncase \"$1\" in";
-        let path = bench.script(&format!("{name}/service"), &script.replace("case \"$1\" in", tells));
-        let argv = |word: &str| vec![path.clone(), word.to_owned()];
+        fs::create_dir_all(fixture.dir.path().join(name)).unwrap();
+        let logging_prelude = "[ \"$1\" = status ] || echo \"$1 ${PWD##*/}\" >>../log\ncase \"$1\" in";
+        let path =
+            fixture.script(&format!("{name}/service"), &script.replace("case \"$1\" in", logging_prelude));
+        let argv = |action: &str| vec![path.clone(), action.to_owned()];
         let kind = PartKind::Command(part::Command {
             start: argv("start"),
             stop: argv("stop"),
             status: argv("status"),
         });
-        WorkloadSpec::with_single_part(ID, "shop", kind, LONG).parts.remove(0)
+        WorkloadSpec::with_single_part(ID, "shop", kind, LONG_TIMEOUT).parts.remove(0)
     };
     WorkloadSpec { id: ID, name: "shop".to_owned(), parts: scripts.iter().map(part).collect() }
 }
 
-fn log(bench: &Bench) -> Vec<String> {
-    let path = bench.dir.path().join("log");
+fn take_log(fixture: &Fixture) -> Vec<String> {
+    let path = fixture.dir.path().join("log");
     let lines = fs::read_to_string(&path).unwrap_or_default().lines().map(str::to_owned).collect();
     drop(palisade_testing::remove_file(path));
     lines
@@ -38,35 +41,39 @@ fn kill(pid: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn what_has_ended_starts_again_with_what_comes_after_it() {
-    let bench = Bench::in_cgroup();
+fn a_crashed_part_restarts_together_with_the_later_parts() {
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let spec = parts(&bench, &[("disk", SERVICE), ("db", SERVICE), ("web", SERVICE)]);
-        let workload = WorkloadParts::new(&spec.clone(), &bench.host());
+        let spec = logging_workload(&fixture, &[("disk", SERVICE), ("db", SERVICE), ("web", SERVICE)]);
+        let workload = WorkloadParts::new(&spec.clone(), &fixture.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        assert_eq!(log(&bench), ["start disk", "start db", "start web"]);
-        let pids = || ["disk/pid", "db/pid", "web/pid"].map(|file| bench.read(file));
-        let before = pids();
-        kill(&before[1]);
-        while alive(&before[1]) {
+        assert_eq!(take_log(&fixture), ["start disk", "start db", "start web"]);
+        let pids = || ["disk/pid", "db/pid", "web/pid"].map(|file| fixture.read(file));
+        let pids_before = pids();
+        kill(&pids_before[1]);
+        while is_alive(&pids_before[1]) {
             tokio::task::yield_now().await;
         }
-        let what = "part 2 (command) has stopped".to_owned();
-        assert_eq!(workload.status().await, ObservedState::PartlyRunning { description: what });
-        let begun = Mutex::new(Vec::new());
-        let begins = |part: &str| begun.lock().unwrap().push(part.to_owned());
-        assert_eq!(workload.start(&begins, StopSignal::new().1).await, Ok(ObservedState::Running));
-        assert_eq!(*begun.lock().unwrap(), ["part 2 (command)", "part 3 (command)"]);
-        assert_eq!(log(&bench), ["stop web", "stop db", "start db", "start web"]);
-        let after = pids();
-        assert!(after.iter().all(|pid| alive(pid)) && !alive(&before[2]));
-        assert_eq!(after[0], before[0], "the part before it runs on");
-        // One that does not come back takes the others with it: the next attempt may be on another host.
-        bench.script("db/service", &SERVICE.replace("> oom\n", "> oom\nexit 1\n"));
-        kill(&after[1]);
-        let TaskError { reason, state_after: left } = start(&workload).await.unwrap_err();
-        assert!(reason.starts_with("part 2 (command): ") && left == ObservedState::Stopped, "{reason}: {left:?}");
-        assert!(!after.iter().any(|pid| alive(pid)));
+        let description = "part 2 (command) has stopped".to_owned();
+        assert_eq!(workload.status().await, ObservedState::PartlyRunning { description });
+        let started_parts = Mutex::new(Vec::new());
+        let on_part_start = |part: &str| started_parts.lock().unwrap().push(part.to_owned());
+        assert_eq!(workload.start(&on_part_start, StopSignal::new().1).await, Ok(ObservedState::Running));
+        assert_eq!(*started_parts.lock().unwrap(), ["part 2 (command)", "part 3 (command)"]);
+        assert_eq!(take_log(&fixture), ["stop web", "stop db", "start db", "start web"]);
+        let pids_after = pids();
+        assert!(pids_after.iter().all(|pid| is_alive(pid)) && !is_alive(&pids_before[2]));
+        assert_eq!(pids_after[0], pids_before[0], "the part before it runs on");
+        // If a part fails to restart, all other parts are stopped too, because the next attempt may be on
+        // another host.
+        fixture.script("db/service", &SERVICE.replace("> oom\n", "> oom\nexit 1\n"));
+        kill(&pids_after[1]);
+        let TaskError { reason, state_after } = start(&workload).await.unwrap_err();
+        assert!(
+            reason.starts_with("part 2 (command): ") && state_after == ObservedState::Stopped,
+            "{reason}: {state_after:?}"
+        );
+        assert!(!pids_after.iter().any(|pid| is_alive(pid)));
     });
 }
 
@@ -74,24 +81,32 @@ fn what_has_ended_starts_again_with_what_comes_after_it() {
 #[test]
 #[ignore = "needs root"]
 fn safe_1_a_part_whose_stop_fails_does_not_hide_those_that_run() {
-    let bench = Bench::in_cgroup();
-    let fails = SERVICE.replace("stop) ", "stop) exit 5; ");
-    let immortal = "#!/bin/sh\ncase \"$1\" in\nstop) exit 5 ;;\nesac\n";
+    let fixture = Fixture::in_cgroup();
+    let failing_stop = SERVICE.replace("stop) ", "stop) exit 5; ");
+    let unkillable = "#!/bin/sh\ncase \"$1\" in\nstop) exit 5 ;;\nesac\n";
     run_async(async {
-        // It is killed, and the part before it is stopped all the same.
-        let workload = WorkloadParts::new(&parts(&bench, &[("db", SERVICE), ("web", &fails)]), &bench.host());
+        // The part whose stop fails is killed, and the part before it is still stopped.
+        let workload = WorkloadParts::new(
+            &logging_workload(&fixture, &[("db", SERVICE), ("web", &failing_stop)]),
+            &fixture.host(),
+        );
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        let pids = ["db/pid", "web/pid"].map(|file| bench.read(file));
-        let TaskError { reason, state_after: after } = workload.stop().await.unwrap_err();
+        let pids = ["db/pid", "web/pid"].map(|file| fixture.read(file));
+        let TaskError { reason, state_after } = workload.stop().await.unwrap_err();
         assert!(reason.contains("part 2 (command): ") && reason.contains("exit status 5"), "{reason}");
-        assert!(after == ObservedState::Stopped && !pids.iter().any(|pid| alive(pid)), "{after:?}");
-        // One that runs on after its kill, below one that does not start.
-        let never = "#!/bin/sh\n[ \"$1\" = status ] && exit 3; exit 1\n";
-        let workload =
-            WorkloadParts::new(&parts(&bench, &[("disk", immortal), ("web", never)]), &bench.host());
-        let TaskError { reason, state_after: after } = start(&workload).await.unwrap_err();
+        assert!(
+            state_after == ObservedState::Stopped && !pids.iter().any(|pid| is_alive(pid)),
+            "{state_after:?}"
+        );
+        // The second part fails to start, and the first part keeps running even after a kill.
+        let failing_start = "#!/bin/sh\n[ \"$1\" = status ] && exit 3; exit 1\n";
+        let workload = WorkloadParts::new(
+            &logging_workload(&fixture, &[("disk", unkillable), ("web", failing_start)]),
+            &fixture.host(),
+        );
+        let TaskError { reason, state_after } = start(&workload).await.unwrap_err();
         assert!(reason.contains("part 2 (command): ") && reason.contains("part 1 (command): "), "{reason}");
-        assert!(matches!(after, ObservedState::Unknown { .. }), "{after:?}");
+        assert!(matches!(state_after, ObservedState::Unknown { .. }), "{state_after:?}");
     });
 }
 
@@ -102,79 +117,87 @@ pub(super) fn resource(agent: &str, options: &[(&str, &str)]) -> PartSpec {
     PartSpec { kind, start_timeout: None, stop_timeout: None }
 }
 
-/// `dnsupdate` is such an agent: what it has written into the DNS stays there, and every host sees it.
+/// The `dnsupdate` resource agent behaves like this: its DNS record remains after a stop, and every host can
+/// see it.
 #[test]
 #[ignore = "needs root"]
-fn a_resource_that_every_host_sees_runs_where_it_was_started() {
-    const RECORD: &str = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\necho $1 $OCF_RESKEY_CRM_meta_timeout >>told\n\
+fn a_resource_visible_from_every_host_counts_as_running_only_where_it_was_started() {
+    const RECORD_AGENT: &str = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\necho $1 $OCF_RESKEY_CRM_meta_timeout >>told\n\
         case \"$1\" in\nstart) touch record ;;\n\
         monitor) [ \"$OCF_RESKEY_CRM_meta_interval\" = 10000 ] && [ -e record ] || exit 7 ;;\nesac\n";
-    let bench = Bench::in_cgroup();
-    let path = bench.script("agent", RECORD);
-    let host = bench.host();
+    let fixture = Fixture::in_cgroup();
+    let path = fixture.script("agent", RECORD_AGENT);
+    let host = fixture.host();
     let driver = || {
         let argv = ["start", "stop", "monitor"].map(|action| vec![path.clone(), action.to_owned()]);
-        let [start, stop, look] = [21, 22, 23].map(Duration::from_secs);
-        let limits = PartTimeouts { start, stop, status: look };
+        let timeouts = PartTimeouts {
+            start: Duration::from_secs(21),
+            stop: Duration::from_secs(22),
+            status: Duration::from_secs(23),
+        };
         PartDriver::from(CommandDriver::new(
             host.clone(),
             "7".to_owned(),
             "www",
             argv,
-            limits,
+            timeouts,
             OCF,
             Vec::new(),
         ))
     };
     run_async(async {
-        let one = driver();
-        assert_eq!(one.start().await, Ok(ObservedState::Running));
-        assert_eq!(bench.read("told"), "start 21000\nmonitor 23000", "agents count on their time-outs");
+        let resource = driver();
+        assert_eq!(resource.start().await, Ok(ObservedState::Running));
+        assert_eq!(fixture.read("told"), "start 21000\nmonitor 23000", "agents count on their time-outs");
         assert_eq!(driver().status().await, ObservedState::Running, "also for the next agent");
-        assert_eq!(one.stop().await, Ok(ObservedState::Stopped));
-        assert!(bench.dir.path().join("record").exists() && bench.read("told").contains("\nstop 22000\n"));
-        assert_eq!(one.start().await, Ok(ObservedState::Running));
-        assert_eq!(one.kill().await, Ok(ObservedState::Stopped));
-        assert!(bench.read("told").contains("\nstop 2000\n"), "a kill gives it less");
+        assert_eq!(resource.stop().await, Ok(ObservedState::Stopped));
+        assert!(
+            fixture.dir.path().join("record").exists() && fixture.read("told").contains("\nstop 22000\n")
+        );
+        assert_eq!(resource.start().await, Ok(ObservedState::Running));
+        assert_eq!(resource.kill().await, Ok(ObservedState::Stopped));
+        assert!(fixture.read("told").contains("\nstop 2000\n"), "a kill gives it less");
     });
 }
 
-/// With agents of Debian's package: one whose own check fails, and one that lacks what it needs.
+/// Uses two resource agents from Debian's package: one whose monitor action fails, and one whose
+/// preconditions are not met.
 #[test]
 #[ignore = "needs root"]
 fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
-    let bench = Bench::in_cgroup();
-    let path = |name: &str| bench.dir.path().join(name).display().to_string();
+    let fixture = Fixture::in_cgroup();
+    let path = |name: &str| fixture.dir.path().join(name).display().to_string();
     run_async(async {
-        let serves = format!("test -e {}", path("serves"));
-        let (pid_file, program) = (path("pid"), ("binfile", "/bin/sleep"));
+        let monitor_hook = format!("test -e {}", path("serves"));
+        let pid_file = path("pid");
+        let program = ("binfile", "/bin/sleep");
         let options =
-            [program, ("cmdline_options", "1000"), ("pidfile", &pid_file), ("monitor_hook", &serves)];
+            [program, ("cmdline_options", "1000"), ("pidfile", &pid_file), ("monitor_hook", &monitor_hook)];
         let spec =
             WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![resource("anything", &options)] };
-        let workload = WorkloadParts::new(&spec, &bench.host());
+        let workload = WorkloadParts::new(&spec, &fixture.host());
         fs::write(path("serves"), "").unwrap();
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         palisade_testing::remove_file(path("serves")).unwrap();
-        let what = "its status program reports a failure (exit status 1)".to_owned();
-        assert_eq!(workload.status().await, ObservedState::PartlyRunning { description: what });
-        // It starts again in place, once its own stop has ended it.
-        let before = fs::read_to_string(&pid_file).unwrap();
+        let description = "its status program reports a failure (exit status 1)".to_owned();
+        assert_eq!(workload.status().await, ObservedState::PartlyRunning { description });
+        // The resource restarts on the same host, after its stop action has terminated the old process.
+        let old_pid = fs::read_to_string(&pid_file).unwrap();
         fs::write(path("serves"), "").unwrap();
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        assert!(!alive(before.trim()));
+        assert!(!is_alive(old_pid.trim()));
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
 
-        // `symlink` says OCF_ERR_INSTALLED where a file stands in its way.
+        // The `symlink` agent returns OCF_ERR_INSTALLED if a regular file exists at the path of the link.
         fs::write(path("link"), "").unwrap();
         let link = resource("symlink", &[("link", &path("link")), ("target", "/srv")]);
-        let bench = Bench::in_cgroup();
+        let fixture = Fixture::in_cgroup();
         let spec = WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![link] };
-        let workload = WorkloadParts::new(&spec, &bench.host());
+        let workload = WorkloadParts::new(&spec, &fixture.host());
         assert_eq!(workload.status().await, ObservedState::Stopped, "it was never started here");
-        let TaskError { reason, state_after: after } = start(&workload).await.unwrap_err();
+        let TaskError { reason, state_after } = start(&workload).await.unwrap_err();
         assert!(reason.contains("/symlink: exit status 5: it cannot run on this host"), "{reason}");
-        assert_eq!(after, ObservedState::Stopped);
+        assert_eq!(state_after, ObservedState::Stopped);
         assert_eq!(workload.status().await, ObservedState::Stopped, "another host may start it");
     });
 }
@@ -182,53 +205,55 @@ fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
 #[test]
 #[ignore = "needs root"]
 fn a_resource_whose_monitor_hangs_twice_has_failed() {
-    const HANGS: &str = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n\
+    const HANGING_AGENT: &str = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n\
         case \"$1\" in\nstart) touch runs ;;\nstop) rm -f runs hangs ;;\n\
         monitor) [ ! -e hangs ] || sleep 1000; [ -e runs ] || exit 7 ;;\nesac\n";
-    let bench = Bench::in_cgroup();
-    let path = bench.script("agent", HANGS);
+    let fixture = Fixture::in_cgroup();
+    let path = fixture.script("agent", HANGING_AGENT);
     let argv = ["start", "stop", "monitor"].map(|action| vec![path.clone(), action.to_owned()]);
-    let limits = PartTimeouts { start: LONG, stop: LONG, status: Duration::from_millis(500) };
-    let host = bench.host();
+    let timeouts =
+        PartTimeouts { start: LONG_TIMEOUT, stop: LONG_TIMEOUT, status: Duration::from_millis(500) };
+    let host = fixture.host();
     let resource =
-        PartDriver::from(CommandDriver::new(host, "7".to_owned(), "www", argv, limits, OCF, Vec::new()));
-    let hangs = || fs::write(bench.dir.path().join("hangs"), "").unwrap();
+        PartDriver::from(CommandDriver::new(host, "7".to_owned(), "www", argv, timeouts, OCF, Vec::new()));
+    let make_monitor_hang = || fs::write(fixture.dir.path().join("hangs"), "").unwrap();
     run_async(async {
-        hangs();
+        make_monitor_hang();
         for _ in 0..2 {
-            let seen = resource.status().await;
-            assert!(matches!(seen, ObservedState::Unknown { .. }), "it was not started here: {seen:?}");
+            let state = resource.status().await;
+            assert!(matches!(state, ObservedState::Unknown { .. }), "it was not started here: {state:?}");
         }
-        palisade_testing::remove_file(bench.dir.path().join("hangs")).unwrap();
+        palisade_testing::remove_file(fixture.dir.path().join("hangs")).unwrap();
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
-        hangs();
-        let seen = resource.status().await;
-        assert!(matches!(seen, ObservedState::Unknown { .. }), "the host may be busy: {seen:?}");
-        let what = "its status program did not end within 0.5 s, 2 times in a row".to_owned();
-        assert_eq!(resource.status().await, ObservedState::PartlyRunning { description: what });
+        make_monitor_hang();
+        let state = resource.status().await;
+        assert!(matches!(state, ObservedState::Unknown { .. }), "the host may be busy: {state:?}");
+        let description = "its status program did not end within 0.5 s, 2 times in a row".to_owned();
+        assert_eq!(resource.status().await, ObservedState::PartlyRunning { description });
         assert_eq!(resource.stop().await, Ok(ObservedState::Stopped));
     });
 }
 
-/// A start program is not interrupted, since nobody would know what it has left. What comes after it does not start any more.
+/// A running start program is not interrupted, because it could leave the part in an unknown state. The
+/// remaining parts are not started.
 #[test]
 #[ignore = "needs root"]
-fn a_stop_ends_a_start_between_two_parts() {
-    let bench = Bench::in_cgroup();
-    let slow =
+fn a_stop_request_aborts_a_start_between_two_parts() {
+    let fixture = Fixture::in_cgroup();
+    let slow_start =
         SERVICE.replace("env > environment\n", "echo > begun; while [ ! -e go ]; do sleep 0.01; done\n");
     run_async(async {
-        let spec = parts(&bench, &[("disk", &slow), ("db", SERVICE)]);
-        let workload = WorkloadParts::new(&spec, &bench.host());
-        let (stops, awaits) = StopSignal::new();
+        let spec = logging_workload(&fixture, &[("disk", &slow_start), ("db", SERVICE)]);
+        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let (stop_sender, stop_signal) = StopSignal::new();
         let stop = async {
-            bench.line_in("disk/begun").await;
-            stops.send_replace(true);
-            fs::write(bench.dir.path().join("disk/go"), "").unwrap();
+            fixture.wait_for_line("disk/begun").await;
+            stop_sender.send_replace(true);
+            fs::write(fixture.dir.path().join("disk/go"), "").unwrap();
         };
-        let (started, ()) = tokio::join!(workload.start(&|_: &str| (), awaits), stop);
-        assert!(started.unwrap_err().reason.contains("is to stop"));
-        assert_eq!(log(&bench), ["start disk"]);
+        let (start_result, ()) = tokio::join!(workload.start(&|_: &str| (), stop_signal), stop);
+        assert!(start_result.unwrap_err().reason.contains("is to stop"));
+        assert_eq!(take_log(&fixture), ["start disk"]);
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
 }
@@ -237,56 +262,65 @@ fn mount(arguments: &[&str]) {
     assert!(std::process::Command::new("mount").args(arguments).status().unwrap().success());
 }
 
-/// Below a bind mount is a whole file system, with the agent and the operator's shell.
+/// A bind mount shares its file system with unrelated processes, such as the agent or an operator's shell.
+/// Unmounting it must not kill those.
 #[test]
 #[ignore = "needs root"]
-fn an_unmount_spares_what_does_not_use_the_mount() {
-    // SAFETY: it concerns this thread alone, which ends with the test.
+fn an_unmount_kills_only_processes_that_use_the_mount() {
+    // SAFETY: `unshare` takes no pointers, and affects only this thread, which exits with the test.
     assert_eq!(unsafe { nix::libc::unshare(nix::libc::CLONE_NEWNS) }, 0);
     mount(&["--make-rslave", "/"]);
-    let bench = Bench::in_session();
-    let path = |name: &str| bench.dir.path().join(name).display().to_string();
+    let fixture = Fixture::in_session();
+    let path = |name: &str| fixture.dir.path().join(name).display().to_string();
     let disk = path("disk");
     fs::create_dir(&disk).unwrap();
     mount(&["-t", "tmpfs", "tmpfs", &disk]);
-    ["disk/data", "disk/other", "mounted"].iter().for_each(|name| fs::create_dir(path(name)).unwrap());
-    let (device, directory) = (path("disk/data"), path("mounted"));
+    for name in ["disk/data", "disk/other", "mounted"] {
+        fs::create_dir(path(name)).unwrap();
+    }
+    let device = path("disk/data");
+    let directory = path("mounted");
     let options = [("device", &*device), ("directory", &directory), ("fstype", "none"), ("options", "bind")];
     run_async(async {
         let spec =
             WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![resource("Filesystem", &options)] };
-        let workload = WorkloadParts::new(&spec, &bench.host());
+        let workload = WorkloadParts::new(&spec, &fixture.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        let sleeps = |folder: &str| {
+        let spawn_sleeper_in = |folder: &str| {
             std::process::Command::new("sleep").arg("1000").current_dir(folder).spawn().unwrap()
         };
-        let (mut other, mut user) = (sleeps(&path("disk/other")), sleeps(&directory));
+        let mut unrelated_process = spawn_sleeper_in(&path("disk/other"));
+        let mut mount_user = spawn_sleeper_in(&directory);
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
-        assert!(user.try_wait().unwrap().is_some(), "it would keep the file system mounted");
-        assert_eq!(other.try_wait().unwrap(), None, "it does not use what is unmounted");
-        other.kill().unwrap();
-        other.wait().unwrap();
+        assert!(mount_user.try_wait().unwrap().is_some(), "it would keep the file system mounted");
+        assert_eq!(unrelated_process.try_wait().unwrap(), None, "it does not use what is unmounted");
+        unrelated_process.kill().unwrap();
+        unrelated_process.wait().unwrap();
     });
 }
 
-/// It may run on, and needs the parts before it until it has ended.
+/// A part in an unknown state may still be running, so it needs the earlier parts until it has stopped.
 #[test]
 #[ignore = "needs root"]
-fn a_part_that_may_run_keeps_those_before_it_until_it_is_stopped() {
-    let bench = Bench::in_cgroup();
-    let untold = SERVICE.replace("status) ", "status) [ ! -e pid ] || exit 1; exit 3; ");
+fn earlier_parts_keep_running_until_a_part_in_an_unknown_state_has_stopped() {
+    let fixture = Fixture::in_cgroup();
+    let unknown_status = SERVICE.replace("status) ", "status) [ ! -e pid ] || exit 1; exit 3; ");
     run_async(async {
-        let spec = parts(&bench, &[("disk", SERVICE), ("db", &untold)]);
-        let workload = WorkloadParts::new(&spec, &bench.host());
-        let TaskError { reason, state_after: after } = start(&workload).await.unwrap_err();
-        assert_eq!(log(&bench), ["start disk", "start db", "stop db", "stop disk"]);
-        assert!(reason.contains("part 2 (command): ") && after == ObservedState::Stopped, "{reason}: {after:?}");
-        // Not even a kill ends it.
-        let immortal = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase \"$1\" in\nstart | stop) exit 5 ;;\nesac\n";
-        parts(&bench, &[("disk", SERVICE), ("db", immortal)]);
-        let TaskError { state_after: after, .. } = start(&workload).await.unwrap_err();
-        assert!(matches!(after, ObservedState::Unknown { .. }), "{after:?}");
-        assert_eq!(log(&bench), ["start disk", "start db", "stop db"], "the kill");
-        assert!(alive(&bench.read("disk/pid")));
+        let spec = logging_workload(&fixture, &[("disk", SERVICE), ("db", &unknown_status)]);
+        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let TaskError { reason, state_after } = start(&workload).await.unwrap_err();
+        assert_eq!(take_log(&fixture), ["start disk", "start db", "stop db", "stop disk"]);
+        assert!(
+            reason.contains("part 2 (command): ") && state_after == ObservedState::Stopped,
+            "{reason}: {state_after:?}"
+        );
+        // This part keeps running even after a kill.
+        let unkillable =
+            "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase \"$1\" in\nstart | stop) exit 5 ;;\nesac\n";
+        logging_workload(&fixture, &[("disk", SERVICE), ("db", unkillable)]);
+        let TaskError { state_after, .. } = start(&workload).await.unwrap_err();
+        assert!(matches!(state_after, ObservedState::Unknown { .. }), "{state_after:?}");
+        assert_eq!(take_log(&fixture), ["start disk", "start db", "stop db"], "the kill");
+        assert!(is_alive(&fixture.read("disk/pid")));
     });
 }

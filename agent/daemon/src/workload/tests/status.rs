@@ -1,4 +1,5 @@
-//! Looks at a workload, by status programs of all kinds.
+//! Tests how the agent derives the state of a workload from its status program, including programs that
+//! misbehave.
 
 use super::super::command::CommandDriver;
 use super::super::driver::PartDriver;
@@ -6,19 +7,19 @@ use super::*;
 
 #[test]
 #[ignore = "needs root"]
-fn an_exit_status_is_read_as_the_lsb_says() {
-    for (status, read) in [
+fn exit_statuses_follow_the_lsb_convention() {
+    for (status, expected) in [
         ("exit 0", Some(ObservedState::Running)),
         ("exit 3", Some(ObservedState::Stopped)),
         ("exit 1", None),
         ("kill -9 $$", None),
     ] {
-        let bench = Bench::in_cgroup();
+        let fixture = Fixture::in_cgroup();
         run_async(async {
-            let spec = bench.spec(&format!("#!/bin/sh\n{status}\n"));
-            let observed = PartDriver::new(&spec, 0, &bench.host()).unwrap().status().await;
-            match read {
-                Some(read) => assert_eq!(observed, read),
+            let spec = fixture.spec(&format!("#!/bin/sh\n{status}\n"));
+            let observed = PartDriver::new(&spec, 0, &fixture.host()).unwrap().status().await;
+            match expected {
+                Some(expected) => assert_eq!(observed, expected),
                 None => assert!(matches!(observed, ObservedState::Unknown { .. }), "{observed:?}"),
             }
         });
@@ -27,37 +28,38 @@ fn an_exit_status_is_read_as_the_lsb_says() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_status_program_that_talks_without_end_is_bounded() {
-    let bench = Bench::in_cgroup();
+fn the_captured_output_of_a_status_program_is_bounded() {
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let path = bench.script("yes", "#!/bin/sh\nyes | head -c 10000000\nexit 3\n");
+        let path = fixture.script("yes", "#!/bin/sh\nyes | head -c 10000000\nexit 3\n");
         let program = process::ProgramSpec {
             argv: &[path],
             environment: &[],
             cgroup: None,
             output: process::OutputTarget::CaptureBeginning,
-            timeout: LONG,
+            timeout: LONG_TIMEOUT,
         };
-        let ended = process::run(program).await.unwrap();
-        assert_eq!((ended.status.code(), ended.output.len()), (Some(3), 16 * 1024 - 1));
+        let result = process::run(program).await.unwrap();
+        assert_eq!((result.status.code(), result.output.len()), (Some(3), 16 * 1024 - 1));
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_status_program_that_hangs_is_unknown_and_killed() {
-    let bench = Bench::in_cgroup();
+fn a_hanging_status_program_is_killed_and_the_state_is_unknown() {
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let spec = bench.spec("#!/bin/sh\ncd \"$(dirname \"$0\")\"; sleep 1000 &\necho $! > sleeper; wait\n");
-        let driver = PartDriver::new(&spec, 0, &bench.host()).unwrap();
+        let spec =
+            fixture.spec("#!/bin/sh\ncd \"$(dirname \"$0\")\"; sleep 1000 &\necho $! > sleeper; wait\n");
+        let driver = PartDriver::new(&spec, 0, &fixture.host()).unwrap();
         let command = driver.downcast::<CommandDriver>();
-        let observed = command.read_state(ENOUGH).await;
+        let observed = command.read_state(HANG_TIMEOUT).await;
         assert!(
             matches!(&observed, ObservedState::Unknown { reason } if reason.contains("ran longer than 2000 ms and was killed")),
             "{observed:?}"
         );
-        let sleeper = bench.line_in("sleeper").await;
-        while alive(&sleeper) {
+        let sleeper = fixture.wait_for_line("sleeper").await;
+        while is_alive(&sleeper) {
             tokio::task::yield_now().await;
         }
     });
@@ -65,9 +67,9 @@ fn a_status_program_that_hangs_is_unknown_and_killed() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
-    // A frozen process does not die: as near to a process on a dead NFS mount as a test gets.
-    // Only the freezer of cgroup v1 does that, which Debian does not mount by itself.
+fn a_status_program_that_survives_sigkill_is_not_started_again() {
+    // A frozen process survives SIGKILL, which is the closest a test can get to a process stuck on a dead NFS
+    // mount. Only the cgroup v1 freezer behaves that way, and Debian does not mount it by default.
     let hierarchy = std::env::temp_dir().join(format!("palisade-freezer-{}", std::process::id()));
     fs::create_dir(&hierarchy).unwrap();
     let mut mount = std::process::Command::new("mount");
@@ -75,33 +77,33 @@ fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
     assert!(mounted.unwrap().success(), "this test needs the freezer of cgroup v1");
     let freezer = hierarchy.join(format!("palisade-test-{}", std::process::id()));
     fs::create_dir(&freezer).unwrap();
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     run_async(async {
         let path = freezer.display();
-        let spec = bench.spec(&format!(
+        let spec = fixture.spec(&format!(
             "#!/bin/sh\ncd \"$(dirname \"$0\")\"; echo x >> runs\necho $$ > {path}/cgroup.procs\necho FROZEN > {path}/freezer.state\nexit 3\n"
         ));
-        let driver = PartDriver::new(&spec, 0, &bench.host()).unwrap();
+        let driver = PartDriver::new(&spec, 0, &fixture.host()).unwrap();
         let command = driver.downcast::<CommandDriver>();
-        let observed = command.read_state(ENOUGH).await;
+        let observed = command.read_state(HANG_TIMEOUT).await;
         assert!(
             matches!(&observed, ObservedState::Unknown { reason } if reason.contains("cannot be killed")),
             "{observed:?}"
         );
         for _ in 0..3 {
-            let observed = command.read_state(LONG).await;
+            let observed = command.read_state(LONG_TIMEOUT).await;
             assert!(
                 matches!(&observed, ObservedState::Unknown { reason } if reason.contains("cannot be killed")),
                 "{observed:?}"
             );
         }
-        assert_eq!(bench.read("runs"), "x");
+        assert_eq!(fixture.read("runs"), "x");
         fs::write(freezer.join("freezer.state"), "THAWED").unwrap();
         while fs::read_to_string(freezer.join("cgroup.procs")).is_ok_and(|procs| !procs.is_empty()) {
             tokio::task::yield_now().await;
         }
-        bench.script("service", "#!/bin/sh\nexit 3\n");
-        while command.read_state(LONG).await != ObservedState::Stopped {
+        fixture.script("service", "#!/bin/sh\nexit 3\n");
+        while command.read_state(LONG_TIMEOUT).await != ObservedState::Stopped {
             tokio::task::yield_now().await;
         }
     });
@@ -110,27 +112,29 @@ fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
     palisade_os::destroy::remove_empty_folder(&hierarchy).unwrap();
 }
 
-/// SAFE-12: such looks come again and again, and hold a thread each.
+/// SAFE-12: lookups are repeated periodically and each one occupies a thread, so hanging lookups must not
+/// pile up.
 #[test]
 #[ignore = "needs root"]
-fn while_a_look_for_a_program_hangs_no_other_one_is_begun() {
-    let bench = Bench::in_cgroup();
+fn no_new_program_lookup_starts_while_one_hangs() {
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let host = bench.host();
-        let missing = || host.is_program_missing("/nonexistent/db".into());
-        assert!(missing().await);
-        let (go, hangs) = std::sync::mpsc::channel::<()>();
-        let hanging = tokio::task::spawn_blocking(move || hangs.recv().is_ok());
-        *host.program_lookup.lock().await = Some(hanging);
-        assert!(!missing().await, "nothing is known");
-        go.send(()).unwrap();
-        while !missing().await {
+        let host = fixture.host();
+        let is_missing = || host.is_program_missing("/nonexistent/db".into());
+        assert!(is_missing().await);
+        let (release_sender, release_receiver) = std::sync::mpsc::channel::<()>();
+        let hanging_lookup = tokio::task::spawn_blocking(move || release_receiver.recv().is_ok());
+        *host.program_lookup.lock().await = Some(hanging_lookup);
+        assert!(!is_missing().await, "nothing is known");
+        release_sender.send(()).unwrap();
+        while !is_missing().await {
             tokio::task::yield_now().await;
         }
     });
 }
 
-/// Like Debian's init scripts, it exits with 1 if the process is gone and the pid file is still there.
+/// Returns a service script that behaves like Debian's init scripts: `status` exits with 1 if the process is
+/// gone but the PID file remains.
 fn init_script() -> String {
     SERVICE
         .replace("status) [ -e pid ] &&", "status) [ -e pid ] || exit 3;")
@@ -140,15 +144,15 @@ fn init_script() -> String {
 #[test]
 #[ignore = "needs root"]
 fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
-    for bench in [Bench::in_cgroup(), Bench::in_session()] {
+    for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
         run_async(async {
-            let spec = bench.spec(&init_script());
-            let workload = WorkloadParts::new(&spec, &bench.host());
+            let spec = fixture.spec(&init_script());
+            let workload = WorkloadParts::new(&spec, &fixture.host());
             for _ in 0..2 {
                 assert_eq!(start(&workload).await, Ok(ObservedState::Running));
                 assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
                 assert_eq!(
-                    WorkloadParts::new(&spec, &bench.host()).status().await,
+                    WorkloadParts::new(&spec, &fixture.host()).status().await,
                     ObservedState::Stopped,
                     "for the next agent"
                 );
@@ -160,37 +164,37 @@ fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
 #[test]
 #[ignore = "needs root"]
 fn safe_1_exit_status_1_proves_nothing_while_processes_may_exist() {
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     let is_unknown = |observed: ObservedState| matches!(observed, ObservedState::Unknown { .. });
     run_async(async {
-        let workload = WorkloadParts::new(&bench.spec(&init_script()), &bench.host());
+        let workload = WorkloadParts::new(&fixture.spec(&init_script()), &fixture.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        fs::write(bench.dir.path().join("pid"), "none").unwrap();
+        fs::write(fixture.dir.path().join("pid"), "none").unwrap();
         assert!(is_unknown(workload.status().await));
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
-        // Another program does the work of this service, so its cgroup is always empty.
+        // The work of this service happens outside its own processes, so its cgroup is always empty.
         let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstatus) [ ! -e broken ] ;;\nesac\n";
-        let workload = WorkloadParts::new(&bench.spec(script), &bench.host());
+        let workload = WorkloadParts::new(&fixture.spec(script), &fixture.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        fs::write(bench.dir.path().join("broken"), "").unwrap();
+        fs::write(fixture.dir.path().join("broken"), "").unwrap();
         assert!(is_unknown(workload.status().await));
         assert!(is_unknown(workload.kill().await.unwrap()));
     });
 }
 
-/// The start hands the work to another program, and the status program never works.
+/// The start program hands the work over to another program, and the status program always exits with 1.
 #[test]
 #[ignore = "needs root"]
-fn safe_1_a_start_that_only_ever_reads_as_dead_is_ended_by_its_stop_program() {
+fn safe_1_a_service_never_seen_running_counts_as_stopped_only_after_its_stop_program_succeeds() {
     let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstop) [ -e go ] && rm work ;;\n\
                   status) exit 1 ;;\nesac\n";
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&bench.spec(script), &bench.host());
+        let workload = WorkloadParts::new(&fixture.spec(script), &fixture.host());
         assert!(matches!(start(&workload).await, Ok(ObservedState::Unknown { .. })));
         assert!(workload.kill().await.is_err());
-        fs::write(bench.dir.path().join("go"), "").unwrap();
+        fs::write(fixture.dir.path().join("go"), "").unwrap();
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
-        assert!(!bench.dir.path().join("work").exists());
+        assert!(!fixture.dir.path().join("work").exists());
     });
 }

@@ -1,4 +1,4 @@
-//! Stops and kills: nothing of a workload may be left.
+//! Tests that stopping or killing a workload leaves none of its processes behind.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -9,55 +9,56 @@ use super::*;
 #[test]
 #[ignore = "needs root"]
 fn safe_3_a_kill_ends_every_process_of_a_workload_that_will_not_stop() {
-    for bench in [Bench::in_cgroup(), Bench::in_session()] {
+    for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
         run_async(async {
-            let workload = WorkloadParts::new(&bench.spec(STUBBORN), &bench.host());
+            let workload = WorkloadParts::new(&fixture.spec(STUBBORN_SERVICE), &fixture.host());
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-            let (pid, grandchild) = (bench.read("pid"), bench.read("grandchild"));
-            assert!(alive(&pid) && alive(&grandchild));
+            let pid = fixture.read("pid");
+            let grandchild = fixture.read("grandchild");
+            assert!(is_alive(&pid) && is_alive(&grandchild));
             assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
-            assert!(!alive(&pid) && !alive(&grandchild));
+            assert!(!is_alive(&pid) && !is_alive(&grandchild));
         });
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_a_graceful_stop_leaves_behind_is_swept_up() {
-    let bench = Bench::in_cgroup();
+fn processes_left_by_a_graceful_stop_are_killed() {
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&bench.spec(STUBBORN), &bench.host());
+        let workload = WorkloadParts::new(&fixture.spec(STUBBORN_SERVICE), &fixture.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        let grandchild = bench.read("grandchild");
+        let grandchild = fixture.read("grandchild");
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
-        assert!(!alive(&grandchild));
+        assert!(!is_alive(&grandchild));
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_stop_that_fails_or_hangs_becomes_a_kill_and_says_so() {
-    let short = Duration::from_millis(200);
-    for (stop, stop_timeout, said) in [
-        ("exit 5", LONG, "exit status 5"),
-        ("exec sleep 1000", short, "ran longer than 200 ms and was killed"),
+fn a_stop_that_fails_or_hangs_falls_back_to_a_kill_and_reports_why() {
+    let short_timeout = Duration::from_millis(200);
+    for (stop, stop_timeout, expected_reason) in [
+        ("exit 5", LONG_TIMEOUT, "exit status 5"),
+        ("exec sleep 1000", short_timeout, "ran longer than 200 ms and was killed"),
     ] {
-        let bench = Bench::in_cgroup();
+        let fixture = Fixture::in_cgroup();
         run_async(async {
-            let mut spec = bench.spec(&STUBBORN.replace(r#"exit "${STOP_EXIT:-0}""#, stop));
+            let mut spec = fixture.spec(&STUBBORN_SERVICE.replace(r#"exit "${STOP_EXIT:-0}""#, stop));
             spec.parts[0].stop_timeout = Some(stop_timeout);
-            let workload = WorkloadParts::new(&spec, &bench.host());
+            let workload = WorkloadParts::new(&spec, &fixture.host());
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             let error = workload.stop().await.unwrap_err();
             assert_eq!(error.state_after, ObservedState::Stopped);
-            assert!(error.reason.contains(said), "{error}");
-            assert!(!alive(&bench.read("grandchild")));
+            assert!(error.reason.contains(expected_reason), "{error}");
+            assert!(!is_alive(&fixture.read("grandchild")));
         });
     }
 }
 
-/// Its stop program waits for the end of the process.
-fn patient_service() -> String {
+/// Returns a service script whose stop action waits for the process to exit.
+fn service_with_blocking_stop() -> String {
     SERVICE.replace(
         r#"kill "$(cat pid)"; rm"#,
         r#"kill "$(cat pid)"; while "$0" status; do sleep 0.01; done; rm"#,
@@ -66,13 +67,13 @@ fn patient_service() -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn a_stopped_process_is_continued_for_its_stop_program() {
-    let bench = Bench::in_cgroup();
+fn a_suspended_process_is_resumed_so_that_it_can_be_stopped() {
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&bench.spec(&patient_service()), &bench.host());
+        let workload = WorkloadParts::new(&fixture.spec(&service_with_blocking_stop()), &fixture.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        signal(&bench, Signal::SIGSTOP);
-        while !fs::read_to_string(format!("/proc/{}/status", bench.read("pid").trim()))
+        signal_service(&fixture, Signal::SIGSTOP);
+        while !fs::read_to_string(format!("/proc/{}/status", fixture.read("pid").trim()))
             .unwrap()
             .contains("State:\tT")
         {
@@ -84,59 +85,63 @@ fn a_stopped_process_is_continued_for_its_stop_program() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_service_that_hangs_is_killed_at_its_limit_and_started_again() {
-    let bench = Bench::in_cgroup();
+fn a_restart_kills_a_hung_service_after_the_timeout() {
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let mut spec = bench.spec(&patient_service().replace("(while :", "(trap '' TERM; while :"));
+        let mut spec =
+            fixture.spec(&service_with_blocking_stop().replace("(while :", "(trap '' TERM; while :"));
         spec.parts[0].stop_timeout = Some(Duration::from_hours(1));
-        let workload = WorkloadParts::new(&spec, &bench.host());
+        let workload = WorkloadParts::new(&spec, &fixture.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        let (hung, (_sender, stops)) = (bench.read("pid"), StopSignal::new());
-        let restarted = workload.restart(0, Some(Duration::from_millis(200)), &|_| {}, stops).await;
-        assert_eq!(restarted, Ok(ObservedState::Running));
-        assert!(!alive(&hung) && alive(&bench.read("pid")));
+        let hung_pid = fixture.read("pid");
+        let (_sender, stop_signal) = StopSignal::new();
+        let restart_result =
+            workload.restart(0, Some(Duration::from_millis(200)), &|_| {}, stop_signal).await;
+        assert_eq!(restart_result, Ok(ObservedState::Running));
+        assert!(!is_alive(&hung_pid) && is_alive(&fixture.read("pid")));
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_end_of_the_last_process_is_announced() {
-    let bench = Bench::in_cgroup();
+fn the_exit_watcher_reports_the_exit_of_the_last_process() {
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
+        let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        let ended = tokio::sync::Notify::new();
-        let (end, killed) = (|| ended.notify_one(), async {
-            signal(&bench, Signal::SIGKILL);
-            ended.notified().await;
-        });
+        let exited = tokio::sync::Notify::new();
+        let on_exit = || exited.notify_one();
+        let kill_and_await_exit = async {
+            signal_service(&fixture, Signal::SIGKILL);
+            exited.notified().await;
+        };
         tokio::select! {
             biased;
-            () = workload.watch_for_exit(&end) => panic!("the watcher has ended"),
-            () = killed => assert_eq!(workload.status().await, ObservedState::Stopped),
+            () = workload.watch_for_exit(&on_exit) => panic!("the watcher has ended"),
+            () = kill_and_await_exit => assert_eq!(workload.status().await, ObservedState::Stopped),
         }
     });
 }
 
-fn signal(bench: &Bench, signal: Signal) {
-    kill(Pid::from_raw(bench.read("pid").trim().parse().unwrap()), signal).unwrap();
+fn signal_service(fixture: &Fixture, signal: Signal) {
+    kill(Pid::from_raw(fixture.read("pid").trim().parse().unwrap()), signal).unwrap();
 }
 
 #[test]
 #[ignore = "needs root"]
-fn without_cgroup_kill_every_process_is_met_one_by_one() {
+fn signalling_each_process_also_reaches_child_cgroups() {
     let parent = TestCgroup::new();
-    let below = parent.0.join("below");
-    fs::create_dir(&below).unwrap();
-    let mut sleepers: Vec<_> = [&parent.0, &below]
+    let child_cgroup = parent.0.join("below");
+    fs::create_dir(&child_cgroup).unwrap();
+    let mut sleepers: Vec<_> = [&parent.0, &child_cgroup]
         .map(|cgroup| {
-            let enter = format!("echo 0 > {}/cgroup.procs && exec sleep 1000", cgroup.display());
-            std::process::Command::new("sh").args(["-c", &enter]).spawn().unwrap()
+            let script = format!("echo 0 > {}/cgroup.procs && exec sleep 1000", cgroup.display());
+            std::process::Command::new("sh").args(["-c", &script]).spawn().unwrap()
         })
         .into();
     let cgroup = Cgroup::new(parent.0.clone());
     run_async(async {
-        while !Cgroup::new(below.clone()).is_populated().unwrap()
+        while !Cgroup::new(child_cgroup.clone()).is_populated().unwrap()
             || fs::read(parent.0.join("cgroup.procs")).unwrap().is_empty()
         {
             tokio::task::yield_now().await;
@@ -146,8 +151,10 @@ fn without_cgroup_kill_every_process_is_met_one_by_one() {
             tokio::task::yield_now().await;
         }
     });
-    sleepers.iter_mut().for_each(|sleeper| assert!(!sleeper.wait().unwrap().success()));
-    palisade_os::destroy::remove_empty_folder(&below).unwrap();
+    for sleeper in &mut sleepers {
+        assert!(!sleeper.wait().unwrap().success());
+    }
+    palisade_os::destroy::remove_empty_folder(&child_cgroup).unwrap();
 }
 
 #[test]
@@ -157,28 +164,29 @@ fn an_emptied_cgroup_is_removed_and_one_that_is_gone_counts_as_empty() {
     let cgroup = Cgroup::new(parent.0.join("w"));
     run_async(async {
         assert!(!cgroup.is_populated().unwrap());
-        assert!(cgroup.kill(LONG).await.unwrap());
+        assert!(cgroup.kill(LONG_TIMEOUT).await.unwrap());
         drop(cgroup.open_procs_file().unwrap());
         assert!(parent.0.join("w").exists());
-        assert!(cgroup.kill(LONG).await.unwrap());
+        assert!(cgroup.kill(LONG_TIMEOUT).await.unwrap());
         cgroup.remove();
         assert!(!parent.0.join("w").exists());
     });
 }
 
-/// Another program does the work of this service, and its stop takes longer than a kill may.
+/// The work of this service happens outside its own processes, and its stop program takes longer than a kill
+/// is allowed to.
 #[test]
 #[ignore = "needs root"]
 fn a_stop_program_that_is_too_slow_for_a_kill_gets_its_full_time_afterwards() {
     let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstop) sleep 3; rm work ;;\n\
                   status) [ -e work ] || exit 3 ;;\nesac\n";
-    let bench = Bench::in_cgroup();
+    let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&bench.spec(script), &bench.host());
+        let workload = WorkloadParts::new(&fixture.spec(script), &fixture.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(workload.kill().await.is_err());
-        let ended = async { while workload.kill().await != Ok(ObservedState::Stopped) {} };
-        tokio::time::timeout(LONG, ended).await.expect("each kill interrupts the stop program");
-        assert!(!bench.dir.path().join("work").exists());
+        let kill_loop = async { while workload.kill().await != Ok(ObservedState::Stopped) {} };
+        tokio::time::timeout(LONG_TIMEOUT, kill_loop).await.expect("each kill interrupts the stop program");
+        assert!(!fixture.dir.path().join("work").exists());
     });
 }

@@ -10,7 +10,11 @@ use crate::bus::UnitFileState;
 
 /// SAFE-9: the unit file state alone is not enough. A unit that is not enabled still starts with any unit
 /// that wants, requires, upholds or triggers it. Those are passed in `activating_units`.
-pub(crate) fn classify_autostart(unit: &str, state: &UnitFileState, activating_units: &[String]) -> Autostart {
+pub(crate) fn classify_autostart(
+    unit: &str,
+    state: &UnitFileState,
+    activating_units: &[String],
+) -> Autostart {
     match state {
         UnitFileState::Enabled => Autostart::On {
             description: format!(
@@ -52,8 +56,12 @@ pub(super) fn is_wanted_by_generator(unit: &str) -> bool {
     // Errors are ignored, because not all of these folders exist. They are on a tmpfs, so reading them cannot
     // hang.
     let folders = GENERATOR_FOLDERS.iter().flat_map(|folder| file::entries(Path::new(folder))).flatten();
-    let is_dependency_folder = |path: &Path| path.extension().is_some_and(|extension| extension == "wants" || extension == "requires");
-    folders.map(|folder| folder.path()).any(|folder| is_dependency_folder(&folder) && folder.join(unit).is_symlink())
+    let is_dependency_folder = |path: &Path| {
+        path.extension().is_some_and(|extension| extension == "wants" || extension == "requires")
+    };
+    folders
+        .map(|folder| folder.path())
+        .any(|folder| is_dependency_folder(&folder) && folder.join(unit).is_symlink())
 }
 
 pub(super) fn describe_generator_start(unit: &str) -> String {
@@ -72,7 +80,8 @@ pub(super) fn describe_generator_start(unit: &str) -> String {
 }
 
 fn classify_by_activating_units(unit: &str, activating_units: &[String]) -> Autostart {
-    let is_trigger = |name: &&String| [".socket", ".timer", ".path"].iter().any(|suffix| name.ends_with(suffix));
+    let is_trigger =
+        |name: &&String| [".socket", ".timer", ".path"].iter().any(|suffix| name.ends_with(suffix));
     let (triggers, others): (Vec<&String>, Vec<&String>) = activating_units.iter().partition(is_trigger);
     let join_names = |units: &[&String], separator: &str| {
         units.iter().map(|unit| unit.as_str()).collect::<Vec<_>>().join(separator)
@@ -145,7 +154,10 @@ mod tests {
         }
         for state in ["masked", "masked-runtime"] {
             let autostart = classify_autostart("x.service", &state.into(), &activating_units);
-            assert!(matches!(&autostart, Autostart::StartBlocked { .. }), "nothing can start it: {autostart:?}");
+            assert!(
+                matches!(&autostart, Autostart::StartBlocked { .. }),
+                "nothing can start it: {autostart:?}"
+            );
         }
     }
 }

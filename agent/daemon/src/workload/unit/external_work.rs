@@ -132,9 +132,14 @@ mod tests {
             ("/usr/sbin/exportfs -a", true, true, false, None),
         ] {
             let words: Vec<String> = command.split(' ').map(str::to_owned).collect();
-            let failure =
-                UnitFailure { launcher: Launcher::from_command(&words), is_detached, has_started, was_interrupted };
-            let actual = if failure.may_have_left_work() { Some(failure.needs_successful_stop()) } else { None };
+            let failure = UnitFailure {
+                launcher: Launcher::from_command(&words),
+                is_detached,
+                has_started,
+                was_interrupted,
+            };
+            let actual =
+                if failure.may_have_left_work() { Some(failure.needs_successful_stop()) } else { None };
             assert_eq!(actual, expected, "{command}: {failure:?}");
         }
     }

@@ -47,7 +47,8 @@ impl UnitDriver {
             member_states.push(interpret_state(name, state, inspect_cgroup(cgroup_path, &mut cgroups)));
         }
 
-        let outlives_processes = view.member_names.as_ref().is_some_and(Vec::is_empty) && is_active && !has_processes;
+        let outlives_processes =
+            view.member_names.as_ref().is_some_and(Vec::is_empty) && is_active && !has_processes;
         if is_active {
             let has_detached_work = view.is_detached && !has_processes && member_states.is_empty();
             self.set_external_work_marker(view.runs_container_client || has_detached_work);
@@ -99,7 +100,8 @@ impl UnitDriver {
         let is_between_restarts =
             active_state == ActiveState::Activating && systemd.is_between_restarts(&self.name).await?;
         let has_stop_command = systemd.has_stop_command(&self.name).await?;
-        let runs_container_client = has_stop_command && is_container_client(&systemd.start_command(&self.name).await?);
+        let runs_container_client =
+            has_stop_command && is_container_client(&systemd.start_command(&self.name).await?);
         let is_detached = has_stop_command && systemd.remains_after_exit(&self.name).await?;
         let is_stop_unfinished = active_state == ActiveState::Failed
             && (runs_container_client || self.external_work_marker.exists())
@@ -134,7 +136,11 @@ fn inspect_cgroup(path: &str, cgroups: &mut Vec<Cgroup>) -> bool {
 
 /// Combines the state of a unit with those of its member services. Such a unit stays active when its members
 /// exit, so their states decide.
-fn combine_with_members(own_state: ObservedState, is_active: bool, members: Vec<ObservedState>) -> ObservedState {
+fn combine_with_members(
+    own_state: ObservedState,
+    is_active: bool,
+    members: Vec<ObservedState>,
+) -> ObservedState {
     if members.contains(&ObservedState::Running) {
         return ObservedState::Running;
     }
@@ -176,8 +182,14 @@ mod tests {
         }
         assert_eq!(interpret_state("x.service", &"inactive".into(), false), ObservedState::Stopped);
         assert_eq!(interpret_state("x.service", &"failed".into(), false), ObservedState::Stopped);
-        assert!(matches!(interpret_state("x.service", &"failed".into(), true), ObservedState::Unknown { .. }));
-        assert!(matches!(interpret_state("x.service", &"new-word".into(), false), ObservedState::Unknown { .. }));
+        assert!(matches!(
+            interpret_state("x.service", &"failed".into(), true),
+            ObservedState::Unknown { .. }
+        ));
+        assert!(matches!(
+            interpret_state("x.service", &"new-word".into(), false),
+            ObservedState::Unknown { .. }
+        ));
     }
 
     /// Debian's `postgresql.service` starts `postgresql@15-main.service` and has no process of its own.
