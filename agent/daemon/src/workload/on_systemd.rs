@@ -519,12 +519,16 @@ fn on_systemd_a_resource_runs_from_its_start_to_its_stop() {
     run_async(async {
         let resource = driver();
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
-        assert_eq!(driver().status().await, ObservedState::Running, "also for the next agent");
+        assert_eq!(
+            driver().status().await,
+            ObservedState::Running,
+            "a restarted agent also finds the resource running"
+        );
         assert_eq!(resource.stop().await, Ok(ObservedState::Stopped));
         assert_eq!(
             fs::read_to_string(file("told")).unwrap(),
             "20000\n40000\n",
-            "agents count on their time-outs"
+            "resource agents rely on being told their timeouts"
         );
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
         assert_eq!(resource.kill().await, Ok(ObservedState::Stopped));
@@ -583,7 +587,7 @@ fn on_systemd_a_crashed_part_restarts_without_affecting_earlier_parts() {
         let description = "part 2 (command) has stopped".to_owned();
         assert_eq!(workload.status().await, ObservedState::PartlyRunning { description });
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
-        assert_eq!(main_pid(), first_part_pid, "the part before it runs on");
+        assert_eq!(main_pid(), first_part_pid, "the earlier part keeps running");
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
 }

@@ -543,7 +543,7 @@ mod tests {
         assert_eq!(
             combine(&[&stopped, &leftovers]),
             partly("one has stopped"),
-            "what is left is ended first"
+            "the stopped part is reported, not the leftovers"
         );
     }
 }

@@ -314,11 +314,15 @@ fn a_missing_program_is_reported_by_name() {
         let workload = WorkloadParts::new(&spec, &fixture.host());
         let not_installed = Autostart::NotInstalled { missing: "/nonexistent/db".into() };
         assert_eq!(workload.autostart().await.0, not_installed);
-        assert_eq!(workload.status().await, ObservedState::Stopped, "it was never here");
+        assert_eq!(
+            workload.status().await,
+            ObservedState::Stopped,
+            "the workload has never run on this host"
+        );
         let error = start(&workload).await.unwrap_err();
         assert!(error.reason.starts_with("/nonexistent/db: No such file"), "{error}");
-        assert_eq!(error.state_after, ObservedState::Stopped, "nothing was begun: {error}");
-        assert_eq!(workload.status().await, ObservedState::Stopped, "other hosts may start it");
+        assert_eq!(error.state_after, ObservedState::Stopped, "the start had no effect: {error}");
+        assert_eq!(workload.status().await, ObservedState::Stopped, "other hosts may start the workload");
         // An output file shows that the workload has run on this host since boot, so it may still be running.
         fs::write(fixture.dir.path().join("workload-7.out"), "").unwrap();
         assert_eq!(

@@ -342,7 +342,7 @@ mod tests {
                     assert_eq!(
                         parse_other_holder(ip, &other, other.mac.clone(), &packet.bytes),
                         None,
-                        "our own words"
+                        "a packet from this host is not a conflict"
                     );
                     for length in 0..packet.bytes.len() {
                         let _ = parse_other_holder(ip, &hardware, other.mac.clone(), &packet.bytes[..length]);

@@ -137,7 +137,7 @@ fn an_address_that_another_machine_has_is_not_taken() {
                 run_ip(&format!("-n {neighbour} address add {ip}/{prefix} dev other nodad"));
                 let driver = address(&dir, ip, prefix, None);
                 let Err(StartError::NotBegun(reason)) = driver.start().await else {
-                    panic!("{ip} was taken")
+                    panic!("{ip} was added despite the conflict")
                 };
                 assert!(reason.starts_with("another machine, with the MAC address "), "{reason}");
                 assert_eq!(driver.status().await, ObservedState::Stopped);
@@ -162,7 +162,7 @@ fn an_address_that_another_machine_has_is_not_taken() {
                 ("10.0.0.60", Some("lo"), "is down or has no carrier"),
             ] {
                 let Err(StartError::NotBegun(reason)) = address(&dir, ip, 24, interface).start().await else {
-                    panic!("{ip} was taken")
+                    panic!("{ip} was added without a usable interface")
                 };
                 assert!(reason.contains(expected), "{reason}");
             }
@@ -281,7 +281,7 @@ fn an_address_removed_by_another_program_is_restored() {
                 assert_eq!(
                     driver.status().await,
                     ObservedState::Running,
-                    "nothing after it is started again"
+                    "the address must keep counting as running, or later parts would be restarted"
                 );
                 while !run_ip("address show dev own").contains(ip) {
                     tokio::task::yield_now().await;
@@ -419,7 +419,7 @@ fn a_proxy_reply_for_a_host_without_the_address_is_not_a_conflict() {
                 let driver = address(&dir, ip, prefix, None);
                 let refusal_reason = async || match driver.start().await {
                     Err(StartError::NotBegun(reason)) => reason,
-                    _ => panic!("{ip} was taken"),
+                    _ => panic!("{ip} was added despite the conflict"),
                 };
                 assert!(refusal_reason().await.starts_with("another machine, with the MAC address "));
                 let link = run_ip(&format!("-n {neighbour} -br link show other"));

@@ -92,7 +92,11 @@ fn on_systemd_a_container_starts_answers_stops_and_is_killed() {
         );
 
         let id = create_container("no");
-        assert_eq!(driver(&id[..8]).status().await, ObservedState::Stopped, "an id is not a name");
+        assert_eq!(
+            driver(&id[..8]).status().await,
+            ObservedState::Stopped,
+            "an ID prefix must not match as a container name"
+        );
         assert_eq!(web.autostart().await, Autostart::Off);
         assert_eq!(web.start().await, Ok(ObservedState::Running));
         fs::write("/srv/palisade-test/data/ask", "").unwrap();
@@ -102,10 +106,10 @@ fn on_systemd_a_container_starts_answers_stops_and_is_killed() {
         let restarted_driver = driver("web");
         assert_eq!(restarted_driver.status().await, ObservedState::Running);
         assert_eq!(restarted_driver.stop().await, Ok(ObservedState::Stopped));
-        assert!(take_marker_file("bye"), "it was not asked to end");
+        assert!(take_marker_file("bye"), "the container did not receive SIGTERM");
         assert_eq!(web.start().await, Ok(ObservedState::Running));
         assert_eq!(web.kill().await, Ok(ObservedState::Stopped));
-        assert!(!take_marker_file("bye"), "a kill does not run the stop program");
+        assert!(!take_marker_file("bye"), "a kill must not send SIGTERM");
 
         // The container's processes are killed even if Podman hangs.
         assert_eq!(web.start().await, Ok(ObservedState::Running));
@@ -160,7 +164,7 @@ fn on_systemd_safe_9_a_container_that_starts_by_itself_is_found() {
         for restart_policy in ["always", "on-failure"] {
             create_container(restart_policy);
             assert_eq!(cli_driver.autostart().await, Autostart::Off);
-            assert_eq!(policy(), restart_policy, "a command's reading must not change anything");
+            assert_eq!(policy(), restart_policy, "a check by a CLI command must not change anything");
             // A CLI command and the agent check the container at the same time.
             assert_eq!(
                 tokio::join!(web.autostart(), cli_driver.autostart()),

@@ -67,7 +67,9 @@ impl ExecutorHarness {
                 ExecutorReport::Workload(id, report) => self.reports.push((id, report)),
                 ExecutorReport::NotInstalledAlarms(alarms) => assert_eq!(alarms, [""; 0]),
                 ExecutorReport::StartDoubts(..) => {}
-                ExecutorReport::LastHealthyAt(..) => panic!("only the executor's loop adds this"),
+                ExecutorReport::LastHealthyAt(..) => {
+                    panic!("only the executor's main loop sends this report")
+                }
                 ExecutorReport::GuestMemoryLimit(_) => panic!("no workload here has a guest"),
                 ExecutorReport::Replica(..) | ExecutorReport::ReplicaDetails(..) => {
                     panic!("no workload here copies data")
@@ -232,7 +234,7 @@ fn a_failed_start_is_reported_only_after_its_leftovers_are_stopped() {
         harness.order(WorkloadAction::Start);
         harness.order(WorkloadAction::Restart { first_part: 0 });
         let reports = harness.finish_all_tasks().await;
-        assert_eq!(fixture.read("1/starts"), "x", "the second one does not begin");
+        assert_eq!(fixture.read("1/starts"), "x", "the restart must not run the start program again");
         assert!(
             matches!(&reports[..], [WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))] if reason.contains("has not been stopped completely")),
             "{reports:?}"
@@ -515,7 +517,7 @@ fn safe_1_each_migration_is_reported_exactly_once() {
         assert_eq!(
             migrations(&[WorkloadAction::Start, WorkloadAction::Stop]).await,
             0,
-            "it has not run since"
+            "the workload has not run since it was stopped"
         );
         *can_start.lock().unwrap() = true;
         assert_eq!(migrations(&[WorkloadAction::Start]).await, 0);

@@ -201,14 +201,18 @@ mod tests {
         assert_eq!(poll_with_answer(DomainState::Active), DomainState::Active);
         let running_status = "<domstatus state='running' reason='migrated' pid='1'>";
         write("erp.xml", running_status);
-        assert_eq!(poll_with_answer(DomainState::Other), DomainState::Active, "libvirt has noted the change");
+        assert_eq!(
+            poll_with_answer(DomainState::Other),
+            DomainState::Active,
+            "libvirt's status file reflects the change"
+        );
         write("erp.pid", "0");
         assert_eq!(poll_with_answer(DomainState::Off), DomainState::Off);
         write("erp.pid", &std::process::id().to_string());
         assert_eq!(
             poll_with_answer(DomainState::Other),
             DomainState::Other,
-            "the files were wrong at the last look"
+            "the files disagreed with libvirt at the last poll"
         );
         for (is_logged, expected) in [(false, DomainState::Other), (true, DomainState::Off)] {
             write("erp.pid", &std::process::id().to_string());

@@ -61,7 +61,7 @@ impl TestLibvirt {
         std::io::Write::write_all(idle_client.stdin.as_mut().unwrap(), b"domstate test\n").unwrap();
         let mut output_lines =
             std::io::BufRead::lines(std::io::BufReader::new(idle_client.stdout.as_mut().unwrap()));
-        assert!(output_lines.any(|line| line.unwrap().contains("running")), "virsh has ended");
+        assert!(output_lines.any(|line| line.unwrap().contains("running")), "virsh exited early");
         Self { dir, daemon, idle_client }
     }
 
@@ -132,12 +132,8 @@ fn a_domain_is_created_read_shut_down_and_destroyed() {
     let driver = libvirt.driver(XML);
     run_async(async {
         assert_eq!(driver.status().await, ObservedState::Stopped);
-        assert_eq!(
-            driver.stop().await,
-            Ok(ObservedState::Stopped),
-            "stopping what does not run is no failure"
-        );
-        assert_eq!(driver.kill().await, Ok(ObservedState::Stopped), "nor is killing it");
+        assert_eq!(driver.stop().await, Ok(ObservedState::Stopped), "stopping a stopped guest succeeds");
+        assert_eq!(driver.kill().await, Ok(ObservedState::Stopped), "killing a stopped guest succeeds");
         assert_eq!(driver.start().await, Ok(ObservedState::Running));
         assert_eq!(driver.autostart().await, Autostart::Off);
         let error = driver

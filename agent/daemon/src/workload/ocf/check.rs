@@ -214,7 +214,7 @@ mod tests {
                 (Ok(()), None) => continue,
                 (Err(OcfCheckError::Invalid(reason)), _) => (true, reason),
                 (Err(OcfCheckError::AgentValidationFailed(reason)), _) => (false, reason),
-                (Ok(()), Some(_)) => panic!("{} has no objection", ocf.agent),
+                (Ok(()), Some(_)) => panic!("{} accepted invalid options", ocf.agent),
             };
             let as_expected =
                 expected.is_some_and(|(invalid, part)| invalid == is_invalid && reason.contains(part));
@@ -223,7 +223,7 @@ mod tests {
         // The agent of Debian 12 looks for the directory first, and that of Debian 13 for its program.
         let export = ocf("exportfs", &[("directory", "/nowhere/nfs"), ("clientspec", "*"), ("fsid", "1")]);
         let Err(OcfCheckError::AgentValidationFailed(reason)) = check(&export, "x") else {
-            panic!("exportfs has no doubt")
+            panic!("exportfs accepted a missing directory")
         };
         let reasons = [
             "ocf:heartbeat:exportfs failed on this host: /nowhere/nfs does not exist. The resource may",

@@ -60,8 +60,10 @@ impl Project {
                 drop(workload.kill().await);
             }
         };
-        tokio::time::timeout(LONG_TIMEOUT, kill_loop).await.expect("the workload never reads as stopped");
-        assert!(!self.file("work").exists(), "the workload reads as stopped while its work goes on");
+        tokio::time::timeout(LONG_TIMEOUT, kill_loop)
+            .await
+            .expect("the workload is never reported as stopped");
+        assert!(!self.file("work").exists(), "the workload is reported as stopped while its work continues");
     }
 }
 
@@ -81,7 +83,7 @@ fn on_systemd_safe_1_a_kill_lets_a_slow_stop_of_external_work_finish() {
             assert_eq!(
                 fs::read_to_string(project.file("stopping")).unwrap(),
                 stop_command_pid,
-                "the stop has run once"
+                "the stop command runs only once"
             );
         });
     }

@@ -250,7 +250,10 @@ mod tests {
         fn send_next(&mut self, orders: &KeeperOrders) {
             let next = self.queue.pop_front().filter(|command| orders.should_send(command));
             if let Some(ReplicaKeeperCommand::Promote(number)) = &next {
-                assert!(self.waiting.contains(number), "the promotion of a start that has ended was sent");
+                assert!(
+                    self.waiting.contains(number),
+                    "a promotion was sent for a start that is no longer waiting"
+                );
             }
             self.to_keeper.extend(next);
         }
@@ -294,7 +297,7 @@ mod tests {
                 .any(|command| matches!(command, ReplicaKeeperCommand::Promote(_)));
             assert!(
                 orders.has_pending_promotion() || !is_under_way,
-                "a promotion is under way, and the agent does not know"
+                "the agent does not know about a promotion in progress"
             );
         }
 

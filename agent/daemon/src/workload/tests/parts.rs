@@ -63,7 +63,7 @@ fn a_crashed_part_restarts_together_with_the_later_parts() {
         assert_eq!(take_log(&fixture), ["stop web", "stop db", "start db", "start web"]);
         let pids_after = pids();
         assert!(pids_after.iter().all(|pid| is_alive(pid)) && !is_alive(&pids_before[2]));
-        assert_eq!(pids_after[0], pids_before[0], "the part before it runs on");
+        assert_eq!(pids_after[0], pids_before[0], "the earlier part keeps running");
         // If a part fails to restart, all other parts are stopped too, because the next attempt may be on
         // another host.
         fixture.script("db/service", &SERVICE.replace("> oom\n", "> oom\nexit 1\n"));
@@ -148,15 +148,26 @@ fn a_resource_visible_from_every_host_counts_as_running_only_where_it_was_starte
     run_async(async {
         let resource = driver();
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
-        assert_eq!(fixture.read("told"), "start 21000\nmonitor 23000", "agents count on their time-outs");
-        assert_eq!(driver().status().await, ObservedState::Running, "also for the next agent");
+        assert_eq!(
+            fixture.read("told"),
+            "start 21000\nmonitor 23000",
+            "resource agents rely on being told their timeouts"
+        );
+        assert_eq!(
+            driver().status().await,
+            ObservedState::Running,
+            "a restarted agent also finds the resource running"
+        );
         assert_eq!(resource.stop().await, Ok(ObservedState::Stopped));
         assert!(
             fixture.dir.path().join("record").exists() && fixture.read("told").contains("\nstop 22000\n")
         );
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
         assert_eq!(resource.kill().await, Ok(ObservedState::Stopped));
-        assert!(fixture.read("told").contains("\nstop 2000\n"), "a kill gives it less");
+        assert!(
+            fixture.read("told").contains("\nstop 2000\n"),
+            "a kill gives the stop action a shorter timeout"
+        );
     });
 }
 
@@ -194,11 +205,15 @@ fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
         let fixture = Fixture::in_cgroup();
         let spec = WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![link] };
         let workload = WorkloadParts::new(&spec, &fixture.host());
-        assert_eq!(workload.status().await, ObservedState::Stopped, "it was never started here");
+        assert_eq!(
+            workload.status().await,
+            ObservedState::Stopped,
+            "the resource was never started on this host"
+        );
         let TaskError { reason, state_after } = start(&workload).await.unwrap_err();
         assert!(reason.contains("/symlink: exit status 5: it cannot run on this host"), "{reason}");
         assert_eq!(state_after, ObservedState::Stopped);
-        assert_eq!(workload.status().await, ObservedState::Stopped, "another host may start it");
+        assert_eq!(workload.status().await, ObservedState::Stopped, "another host may start the resource");
     });
 }
 
@@ -221,13 +236,19 @@ fn a_resource_whose_monitor_hangs_twice_has_failed() {
         make_monitor_hang();
         for _ in 0..2 {
             let state = resource.status().await;
-            assert!(matches!(state, ObservedState::Unknown { .. }), "it was not started here: {state:?}");
+            assert!(
+                matches!(state, ObservedState::Unknown { .. }),
+                "the resource was not started on this host: {state:?}"
+            );
         }
         palisade_testing::remove_file(fixture.dir.path().join("hangs")).unwrap();
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
         make_monitor_hang();
         let state = resource.status().await;
-        assert!(matches!(state, ObservedState::Unknown { .. }), "the host may be busy: {state:?}");
+        assert!(
+            matches!(state, ObservedState::Unknown { .. }),
+            "a single timeout may be caused by a busy host: {state:?}"
+        );
         let description = "its status program did not end within 0.5 s, 2 times in a row".to_owned();
         assert_eq!(resource.status().await, ObservedState::PartlyRunning { description });
         assert_eq!(resource.stop().await, Ok(ObservedState::Stopped));
@@ -292,8 +313,12 @@ fn an_unmount_kills_only_processes_that_use_the_mount() {
         let mut unrelated_process = spawn_sleeper_in(&path("disk/other"));
         let mut mount_user = spawn_sleeper_in(&directory);
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
-        assert!(mount_user.try_wait().unwrap().is_some(), "it would keep the file system mounted");
-        assert_eq!(unrelated_process.try_wait().unwrap(), None, "it does not use what is unmounted");
+        assert!(mount_user.try_wait().unwrap().is_some(), "a process that uses the mount must be killed");
+        assert_eq!(
+            unrelated_process.try_wait().unwrap(),
+            None,
+            "a process that does not use the mount must survive"
+        );
         unrelated_process.kill().unwrap();
         unrelated_process.wait().unwrap();
     });
@@ -320,7 +345,11 @@ fn earlier_parts_keep_running_until_a_part_in_an_unknown_state_has_stopped() {
         logging_workload(&fixture, &[("disk", SERVICE), ("db", unkillable)]);
         let TaskError { state_after, .. } = start(&workload).await.unwrap_err();
         assert!(matches!(state_after, ObservedState::Unknown { .. }), "{state_after:?}");
-        assert_eq!(take_log(&fixture), ["start disk", "start db", "stop db"], "the kill");
+        assert_eq!(
+            take_log(&fixture),
+            ["start disk", "start db", "stop db"],
+            "the kill runs the stop program of the second part only"
+        );
         assert!(is_alive(&fixture.read("disk/pid")));
     });
 }

@@ -125,7 +125,7 @@ fn no_new_program_lookup_starts_while_one_hangs() {
         let (release_sender, release_receiver) = std::sync::mpsc::channel::<()>();
         let hanging_lookup = tokio::task::spawn_blocking(move || release_receiver.recv().is_ok());
         *host.program_lookup.lock().await = Some(hanging_lookup);
-        assert!(!is_missing().await, "nothing is known");
+        assert!(!is_missing().await, "a program is not reported as missing while a lookup hangs");
         release_sender.send(()).unwrap();
         while !is_missing().await {
             tokio::task::yield_now().await;
@@ -154,7 +154,7 @@ fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
                 assert_eq!(
                     WorkloadParts::new(&spec, &fixture.host()).status().await,
                     ObservedState::Stopped,
-                    "for the next agent"
+                    "a restarted agent also finds the service stopped"
                 );
             }
         });

@@ -156,7 +156,7 @@ mod tests {
             let autostart = classify_autostart("x.service", &state.into(), &activating_units);
             assert!(
                 matches!(&autostart, Autostart::StartBlocked { .. }),
-                "nothing can start it: {autostart:?}"
+                "a masked unit cannot be started: {autostart:?}"
             );
         }
     }
