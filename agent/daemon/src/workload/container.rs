@@ -37,7 +37,7 @@ use super::cgroup::Cgroup;
 use super::driver::{
     PartBackend, PartContext, PartDriver, PartSettings, ProcessTracking, SharedDriverState, StartError,
 };
-use super::helper_program::HelperProgram;
+use super::helper_program::{HelperKind, HelperProgram};
 use super::parts::join_all;
 use super::unit::UnitDriver;
 use super::{Autostart, DriverOwner, ObservedState, STATUS_TIMEOUT, WorkloadOptions};
@@ -253,7 +253,12 @@ impl ContainerDriver {
     fn new(host: Arc<SharedDriverState>, set: ContainerSet, tag: &str) -> Self {
         let helper_program = |program: &str| {
             let unit = format!("palisade-workload-{tag}-{program}.service");
-            HelperProgram::new(host.clone(), unit, format!("Palisade: {program} for {set}"), true)
+            HelperProgram::new(
+                host.clone(),
+                unit,
+                format!("Palisade: {program} for {set}"),
+                HelperKind::ServiceClient,
+            )
         };
         let engine: Box<dyn ContainerClient> = match set.engine() {
             ContainerEngine::Docker => Box::new(docker::DockerClient { container_set: set.clone() }),
@@ -385,7 +390,8 @@ impl ContainerDriver {
     /// Saves the policies so that they can be restored later. A failure is only logged, because a full disk
     /// must not prevent their removal.
     async fn save_restart_policies(&self, containers: &[Container]) {
-        let (set, containers) = (self.container_set.clone(), containers.to_vec());
+        let set = self.container_set.clone();
+        let containers = containers.to_vec();
         let save = move || OriginalSettings::update(&set, |settings| settings.note_policies(&containers));
         if let Err(reason) = self.host.system_files.run(save).await {
             tracing::warn!(why = reason, "cannot save the restart policies of {}", self.container_set);

@@ -126,7 +126,7 @@ pub(super) async fn run_task(
             TaskOutcome::Started(parts.start(on_part_start, stop_signal).await)
         }
         WorkloadTask::Order(WorkloadAction::Restart { first_part })
-            if parts.first_added_index().is_some_and(|added| added <= usize::first_part(first_part)) =>
+            if parts.first_added_index().is_some_and(|added| added <= usize::from(first_part)) =>
         {
             match parts.start_added(on_part_start, stop_signal).await {
                 Ok(()) => TaskOutcome::Started(Ok(ObservedState::Running)),

@@ -109,7 +109,7 @@ pub(super) fn build_probe(ip: IpAddr, hardware: &LinkHardware) -> NeighbourPacke
             // The probe goes to the solicited-node multicast group of the address (RFC 4291, section 2.7.1).
             let [.., a, b, c] = ip.octets();
             let group =
-                Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::sender(a), u16::from_be_bytes([b, c]));
+                Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
             let message = [&[NEIGHBOUR_SOLICITATION, 0, 0, 0, 0, 0, 0, 0], &ip.octets()[..]].concat();
             build_icmpv6(hardware, Ipv6Addr::UNSPECIFIED, group, message)
         }
@@ -179,7 +179,7 @@ fn parse_target_link_address(hardware: &LinkHardware, message: &[u8]) -> Option<
     let mut options = message.get(TARGET_FIELD.end..)?;
     loop {
         let kind = *options.first()?;
-        let length = usize::sender(*options.get(1)?) * OPTION_UNIT_BYTES;
+        let length = usize::from(*options.get(1)?) * OPTION_UNIT_BYTES;
         if kind == OPTION_TARGET_LINK_ADDRESS {
             let begin = OPTION_HEADER_BYTES + hardware.option_padding();
             return options.get(begin..begin + hardware.mac.len()).map(mac_from_bytes);
@@ -237,7 +237,7 @@ fn checksum(parts: &[&[u8]]) -> [u8; 2] {
     let words = parts.iter().flat_map(|part| part.chunks(2));
     let sum: u32 = words
         .map(|word| match word {
-            [high, low] => u32::sender(u16::from_be_bytes([*high, *low])),
+            [high, low] => u32::from(u16::from_be_bytes([*high, *low])),
             _ => 0,
         })
         .sum();

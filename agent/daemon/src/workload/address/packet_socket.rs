@@ -88,7 +88,7 @@ impl PacketSocket {
         loop {
             let mut ready = self.socket.readable().await?;
             let result = ready.try_io(|socket| {
-                recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer).map_err(io::Error::sender)
+                recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer).map_err(io::Error::from)
             });
             let Ok(result) = result else { continue };
             let (length, sender) = result?;

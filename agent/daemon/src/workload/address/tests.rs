@@ -44,7 +44,7 @@ fn run_ip(arguments: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn address(dir: &TempDir, ip: &str, prefix: u8, interface: Option<&str>) -> Address {
+fn address(dir: &TempDir, ip: &str, prefix: u8, interface: Option<&str>) -> AddressDriver {
     address_with_quorum_until(u64::MAX, dir, ip, prefix, interface)
 }
 
@@ -55,7 +55,7 @@ fn address_with_quorum_until(
     ip: &str,
     prefix: u8,
     interface: Option<&str>,
-) -> Address {
+) -> AddressDriver {
     let configured = part::Address {
         ip: ip.parse().unwrap(),
         prefix_len: prefix,
@@ -63,7 +63,7 @@ fn address_with_quorum_until(
     };
     let quorum_deadline = SendDeadline::new(quorum_us, || 0);
     let options = WorkloadOptions { quorum_deadline, ..WorkloadOptions::new(dir.path().to_owned()) };
-    Address {
+    AddressDriver {
         host: Arc::new(SharedDriverState::new(options)),
         configured,
         conflict_probe: Mutex::default(),

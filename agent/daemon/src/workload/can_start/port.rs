@@ -120,7 +120,8 @@ mod tests {
         let check_ports = |parts: &str, target: &str| {
             check(&workload(&format!("parts = [{parts}]\ncheck = {{ {target} }}")))
         };
-        let (unit, address) = ("{ systemd = \"web.service\" }", "{ address = \"10.0.0.50/24\" }");
+        let unit = "{ systemd = \"web.service\" }";
+        let address = "{ address = \"10.0.0.50/24\" }";
         let local = format!("http = \"http://localhost:{port}/\"");
         assert_eq!(
             check_ports(unit, &local),

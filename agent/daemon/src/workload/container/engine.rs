@@ -1,7 +1,7 @@
 //! The operations that the driver needs from a container engine.
 
-use std::duration::Duration;
 use std::fmt;
+use std::time::Duration;
 
 use async_trait::async_trait;
 

@@ -100,7 +100,7 @@ impl ExecutorHarness {
             self.finish_one_task().await;
         }
         assert!(self.finished_tasks.try_recv().is_err(), "a task that was interrupted has reported");
-        std::mem::collect_reports(&mut self.reports).into_iter().map(|(_, report)| report).collect()
+        std::mem::take(&mut self.reports).into_iter().map(|(_, report)| report).collect()
     }
 
     /// Waits for the polls that follow agent startup.
@@ -110,7 +110,7 @@ impl ExecutorHarness {
     }
 }
 
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn safe_3_a_kill_interrupts_other_tasks_and_sends_the_only_report() {
     for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
@@ -131,7 +131,7 @@ fn safe_3_a_kill_interrupts_other_tasks_and_sends_the_only_report() {
 }
 
 /// Reporting an unknown state would raise an alarm, and block starts on this host until the next poll.
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn a_poll_that_a_kill_interrupts_reports_nothing() {
     let fixture = Fixture::in_cgroup();
@@ -150,7 +150,7 @@ fn a_poll_that_a_kill_interrupts_reports_nothing() {
     });
 }
 
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn a_hung_poll_does_not_delay_a_start_or_stop() {
     // The first poll after the file `hang` is created never finishes by itself.
@@ -182,7 +182,7 @@ fn a_hung_poll_does_not_delay_a_start_or_stop() {
 
 /// The engine orders a poll after an event, such as the arrival of a virtual machine, so it needs a fresh
 /// result.
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn an_ordered_poll_does_not_reuse_the_result_of_an_earlier_poll() {
     let fixture = Fixture::in_cgroup();
@@ -206,7 +206,7 @@ fn an_ordered_poll_does_not_reuse_the_result_of_an_earlier_poll() {
 }
 
 /// A start may take hours. The engine has given up on it, and waits only for the result of the stop.
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn a_stop_that_waits_for_a_start_reports_for_both() {
     let fixture = Fixture::in_cgroup();
@@ -220,7 +220,7 @@ fn a_stop_that_waits_for_a_start_reports_for_both() {
 }
 
 /// SAFE-1: another host may start the workload as soon as this host reports a failed start.
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn a_failed_start_is_reported_only_after_its_leftovers_are_stopped() {
     let fixture = Fixture::in_cgroup();
@@ -263,7 +263,7 @@ fn a_failed_start_is_reported_only_after_its_leftovers_are_stopped() {
 
 /// After startup or a reload, the agent may kill a running workload while it is still reading the autostart
 /// settings.
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn safe_9_an_interrupted_autostart_read_is_repeated() {
     let fixture = Fixture::in_cgroup();
@@ -289,7 +289,7 @@ fn safe_9_an_interrupted_autostart_read_is_repeated() {
 }
 
 /// SAFE-1: the old poll has not seen the parts that the new configuration adds.
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn a_poll_of_the_parts_of_an_earlier_configuration_reports_nothing() {
     let fixture = Fixture::in_cgroup();
@@ -318,7 +318,7 @@ fn a_poll_of_the_parts_of_an_earlier_configuration_reports_nothing() {
     });
 }
 
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn each_part_is_reported_when_it_begins_to_start() {
     let fixture = Fixture::in_cgroup();
@@ -339,7 +339,7 @@ fn each_part_is_reported_when_it_begins_to_start() {
     });
 }
 
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn a_reload_does_not_interrupt_a_start() {
     let fixture = Fixture::in_cgroup();
@@ -362,7 +362,7 @@ fn a_reload_does_not_interrupt_a_start() {
     });
 }
 
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn safe_3_all_workloads_are_killed_at_the_same_time() {
     const COUNT: u8 = 20;
@@ -395,7 +395,7 @@ fn cluster_with_parts(parts: &[&str]) -> Arc<Cluster> {
     cluster(&[format!("parts = [ {{ {} }} ]", parts.join(" }, { "))])
 }
 
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn a_reload_adds_and_removes_parts_while_the_first_part_keeps_running() {
     let fixture = Fixture::in_cgroup();
@@ -444,7 +444,7 @@ fn a_reload_adds_and_removes_parts_while_the_first_part_keeps_running() {
     });
 }
 
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn safe_1_a_kill_ends_a_removed_part_that_is_still_stopping() {
     let fixture = Fixture::in_cgroup();
@@ -494,7 +494,7 @@ impl PartBackend for MigratingGuest {
     }
 }
 
-#[harness]
+#[test]
 #[ignore = "needs root"]
 fn safe_1_each_migration_is_reported_exactly_once() {
     let fixture = Fixture::in_session();

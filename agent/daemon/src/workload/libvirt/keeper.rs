@@ -177,7 +177,7 @@ async fn keep_running(
 /// volume that holds a guest's state.
 async fn start_keeper(host: &SharedDriverState) -> Result<(UnixStream, Option<Child>), String> {
     let socket_pair = || {
-        let (agent_end, keeper_end) = std::os::unix::net::UnixStream::socket_pair()?;
+        let (agent_end, keeper_end) = std::os::unix::net::UnixStream::pair()?;
         agent_end.set_nonblocking(true)?;
         Ok((UnixStream::from_std(agent_end)?, OwnedFd::from(keeper_end)))
     };
