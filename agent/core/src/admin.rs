@@ -1,8 +1,12 @@
-//! The lasting orders of operators: which hosts are drained or in maintenance, which workloads are unmanaged, and for how much longer
-//! fencing is disarmed.
+//! Stores the settings that operators change at run time, and keeps them consistent across the cluster.
 //!
-//! Every host knows it by the heartbeats; the higher version wins. A disarmed cluster arms itself again when its time is over, on each
-//! host by that host's own clock. The other orders last until an operator ends them.
+//! An operator can drain a host (move all workloads off it), put a host into maintenance, leave a workload
+//! *unmanaged* (neither checked nor moved), or *disarm* automatic fencing. Every heartbeat carries these
+//! settings with a version number, and the higher version wins.
+//!
+//! Hosts share no clock, so heartbeats carry remaining durations instead of deadlines. Each host re-arms
+//! fencing by itself when the duration has elapsed. The other settings last until an operator ends them, even
+//! if their planned duration is over.
 
 use std::collections::BTreeMap;
 
@@ -11,90 +15,95 @@ use palisade_proto::wire::{MAINTENANCE_VERSION, UNMANAGED_VERSION};
 use palisade_proto::{Duration, HostId, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
-use crate::record::{self, Event};
+use crate::record::Event;
 use palisade_config::Cluster;
 
-/// The longest that fencing may be disarmed for at once.
+/// The longest time for which one command can disarm fencing.
 pub(crate) const MAX_DISARM_DURATION: Duration = Duration::secs(24 * 3600);
-/// The longest that a maintenance may be said to last, or a workload to stay unmanaged.
+/// The longest planned duration of a maintenance, or of leaving a workload unmanaged.
 pub(crate) const MAX_MAINTENANCE_DURATION: Duration = Duration::secs(31 * 24 * 3600);
-/// Two hosts that tell the same time differ by what a word takes, and by what their clocks do: this much, and a 64th of the time.
-const SAME: Duration = Duration::secs(10);
+/// Two hosts' values for the same remaining duration can differ by this much because of message delays.
+const DELAY_TOLERANCE: Duration = Duration::secs(10);
+/// Clock drift adds a difference of up to the duration divided by this number.
+const DRIFT_TOLERANCE_DIVISOR: u64 = 64;
 
-/// The lasting orders of operators, as one host knows them. They outlive a life in `/run`, and a boot in the journal.
+/// This host's copy of the operators' settings. All times are on this host's boot clock.
+///
+/// The settings are restored from `/run` after the agent restarts, and from the journal (the audit log) after
+/// a reboot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdminState {
-    /// Rises with each change.
+    /// Increases with each change.
     pub version: u64,
-    /// Hosts that are to run nothing: one bit for each host id.
+    /// The drained hosts, as a bitmask with one bit for each host id.
     #[serde(rename = "drained")]
     pub drained_host_mask: u32,
-    /// Until when fencing is disarmed, on this boot's clock.
+    /// The time until which fencing is disarmed.
     pub disarmed_until: Option<Time>,
-    /// For how much longer fencing is disarmed is not known, and taken for not at all, until a peer tells.
+    /// Whether this host may have missed that fencing is disarmed, for example because it has rebooted.
+    /// Fencing counts as armed until a peer reports a remaining time.
     #[serde(rename = "disarm_unknown")]
     pub is_disarm_time_unknown: bool,
-    /// Hosts in maintenance, and until when each was said to be, on this boot's clock.
+    /// The hosts in maintenance, each with the planned end of its maintenance.
     #[serde(rename = "maintenance")]
     pub maintenance_until: BTreeMap<HostId, Time>,
-    /// Unmanaged workloads, and until when each was said to be.
+    /// The unmanaged workloads, each with the time at which it is planned to be managed again.
     #[serde(default)]
     #[serde(rename = "unmanaged")]
     pub unmanaged_until: BTreeMap<WorkloadId, Time>,
 }
 
 impl AdminState {
-    /// The orders from the last [`Event::AdminChange`] in a journal after a boot, at `now`. It does not tell how much longer fencing is disarmed.
+    /// Restores the settings after a reboot from the journal's last [`Event::AdminChange`]. Returns `None` for
+    /// any other event.
+    ///
+    /// The time since the record was written is unknown, so fencing is not restored as disarmed.
     #[must_use]
     pub fn from_record(event: &Event, cluster: &Cluster, now: Time) -> Option<Self> {
-        let Event::AdminChange(record::AdminChange { version, drained, maintenance, unmanaged, .. }) = event
-        else {
-            return None;
-        };
-        let named = |name: &str| cluster.host_named(name).map(|host| host.id);
-        Some(Self {
-            version: *version,
-            drained_host_mask: drained
-                .iter()
-                .filter_map(|name| named(name))
-                .fold(0, |bits, host| bits | host_bit(host)),
-            disarmed_until: None,
-            is_disarm_time_unknown: true,
-            maintenance_until: maintenance
-                .iter()
-                .filter_map(|one| Some((named(&one.host)?, now.after(Duration(one.remaining_ms)))))
-                .collect(),
-            unmanaged_until: unmanaged
-                .iter()
-                .filter_map(|one| {
-                    Some((cluster.workload_named(&one.workload)?.id, now.after(Duration(one.remaining_ms))))
-                })
-                .collect(),
-        })
+        let Event::AdminChange(change) = event else { return None };
+        let mut state = Self { version: change.version, is_disarm_time_unknown: true, ..Self::default() };
+        for host in change.drained.iter().filter_map(|name| cluster.host_named(name)) {
+            state.drained_host_mask |= host_bit(host.id);
+        }
+        for entry in &change.maintenance {
+            if let Some(host) = cluster.host_named(&entry.host) {
+                state.maintenance_until.insert(host.id, now.after(Duration(entry.remaining_ms)));
+            }
+        }
+        for entry in &change.unmanaged {
+            if let Some(workload) = cluster.workload_named(&entry.workload) {
+                state.unmanaged_until.insert(workload.id, now.after(Duration(entry.remaining_ms)));
+            }
+        }
+        Some(state)
     }
 
-    /// For how much longer a workload was said to stay unmanaged; zero: its time is over.
+    /// Returns the rest of the planned duration, which is zero if it is overdue, or `None` if the workload is
+    /// managed.
     pub(crate) fn unmanaged_time_left(&self, id: WorkloadId, now: Time) -> Option<Duration> {
-        self.unmanaged_until.get(&id).map(|until| left(*until, now))
+        self.unmanaged_until.get(&id).map(|until| time_left(*until, now))
     }
 
-    /// For how much longer a maintenance was said to last; zero: it outlasts its time.
+    /// Returns the rest of the planned duration, which is zero if it is overdue, or `None` if the host is not
+    /// in maintenance.
     pub(crate) fn maintenance_time_left(&self, host: HostId, now: Time) -> Option<Duration> {
-        self.maintenance_until.get(&host).map(|until| left(*until, now))
+        self.maintenance_until.get(&host).map(|until| time_left(*until, now))
     }
 
+    /// Returns how much longer fencing is disarmed, or zero if it is armed.
     pub(crate) fn disarm_time_left(&self, now: Time) -> Duration {
-        self.disarmed_until.filter(|until| now < *until).map_or(Duration(0), |until| until.since(now))
+        self.disarmed_until.map_or(Duration(0), |until| time_left(until, now))
     }
 
+    /// Converts the settings to the form that heartbeats carry.
     pub(crate) fn to_admin_orders(&self, now: Time) -> AdminOrders {
         let maintenance = self
             .maintenance_until
             .iter()
-            .map(|(host, until)| HostMaintenance { host: *host, remaining: left(*until, now) });
+            .map(|(host, until)| HostMaintenance { host: *host, remaining: time_left(*until, now) });
         let unmanaged = self.unmanaged_until.iter().map(|(workload, until)| UnmanagedWorkload {
             workload: *workload,
-            remaining_secs: u32::try_from(left(*until, now).0.div_ceil(1000)).unwrap_or(u32::MAX),
+            remaining_secs: u32::try_from(time_left(*until, now).0.div_ceil(1000)).unwrap_or(u32::MAX),
         });
         AdminOrders {
             version: self.version,
@@ -106,86 +115,113 @@ impl AdminState {
         }
     }
 
-    /// Takes in what a peer tells, who reads wire version `speaks`. Whether it is news.
-    pub(crate) fn merge(&mut self, theirs: &AdminOrders, speaks: u8, now: Time) -> bool {
-        let disarmed = theirs.disarmed_for.min(MAX_DISARM_DURATION);
-        let disarmed_until = (disarmed.0 > 0).then(|| now.after(disarmed));
-        let maintenance: BTreeMap<HostId, Time> = if speaks < MAINTENANCE_VERSION {
+    /// Merges the settings from a peer's heartbeat. Returns `true` if this host's settings have changed, apart
+    /// from corrections to planned durations.
+    pub(crate) fn merge(&mut self, peer: &AdminOrders, peer_wire_version: u8, now: Time) -> bool {
+        let peer_disarm_time = peer.disarmed_for.min(MAX_DISARM_DURATION);
+        let is_peer_disarmed = peer_disarm_time.0 > 0;
+        let peer_disarmed_until = if is_peer_disarmed { Some(now.after(peer_disarm_time)) } else { None };
+        // An older agent cannot send these settings, so their absence must not clear ours.
+        let peer_maintenance = if peer_wire_version < MAINTENANCE_VERSION {
             self.maintenance_until.clone()
         } else {
-            let told = theirs.maintenance.iter();
-            told.map(|one| (one.host, now.after(one.remaining.min(MAX_MAINTENANCE_DURATION)))).collect()
+            maintenance_deadlines(peer, now)
         };
-        let unmanaged: BTreeMap<WorkloadId, Time> = if speaks < UNMANAGED_VERSION {
+        let peer_unmanaged = if peer_wire_version < UNMANAGED_VERSION {
             self.unmanaged_until.clone()
         } else {
-            let until = |one: &UnmanagedWorkload| {
-                now.after(Duration::secs(one.remaining_secs.into()).min(MAX_MAINTENANCE_DURATION))
-            };
-            theirs.unmanaged.iter().map(|one| (one.workload, until(one))).collect()
+            unmanaged_deadlines(peer, now)
         };
-        if theirs.version > self.version {
-            self.version = theirs.version;
-            self.drained_host_mask = theirs.drained_hosts_mask;
-            self.disarmed_until = disarmed_until;
-            // It may be a host's that has booted since, and does not know for how much longer.
-            self.is_disarm_time_unknown = disarmed.0 == 0;
-            (self.maintenance_until, self.unmanaged_until) = (maintenance, unmanaged);
+
+        if peer.version > self.version {
+            self.version = peer.version;
+            self.drained_host_mask = peer.drained_hosts_mask;
+            self.disarmed_until = peer_disarmed_until;
+            // The peer may report "armed" only because it has rebooted and forgotten the remaining time.
+            self.is_disarm_time_unknown = !is_peer_disarmed;
+            self.maintenance_until = peer_maintenance;
+            self.unmanaged_until = peer_unmanaged;
             return true;
         }
-        if theirs.version < self.version || theirs.version == 0 {
+        if peer.version < self.version || peer.version == 0 {
             return false;
         }
-        if self.is_disarm_time_unknown && disarmed.0 > 0 {
-            self.disarmed_until = disarmed_until;
+
+        // From here on, both hosts have the same version.
+        if self.is_disarm_time_unknown && is_peer_disarmed {
+            self.disarmed_until = peer_disarmed_until;
             self.is_disarm_time_unknown = false;
             return true;
         }
-        let longer = is_longer(disarmed, self.disarm_time_left(now));
-        let differs = !self.maintenance_until.keys().eq(maintenance.keys())
-            || !self.unmanaged_until.keys().eq(unmanaged.keys());
-        if theirs.drained_hosts_mask != self.drained_host_mask || longer || differs {
-            // Two operators spoke at once, on two hosts: what keeps most from being done is done, and has a version of its own.
+
+        let is_peer_disarmed_longer = is_clearly_longer(peer_disarm_time, self.disarm_time_left(now));
+        let has_conflict = peer.drained_hosts_mask != self.drained_host_mask
+            || is_peer_disarmed_longer
+            || !self.maintenance_until.keys().eq(peer_maintenance.keys())
+            || !self.unmanaged_until.keys().eq(peer_unmanaged.keys());
+        if has_conflict {
+            // Operators have made concurrent changes on two hosts. Keep the restrictions from both, under a
+            // new version that supersedes them.
             self.version = self.version.saturating_add(1);
-            self.drained_host_mask |= theirs.drained_hosts_mask;
-            self.disarmed_until = if longer { disarmed_until } else { self.disarmed_until };
-            unite(&mut self.maintenance_until, maintenance);
-            unite(&mut self.unmanaged_until, unmanaged);
+            self.drained_host_mask |= peer.drained_hosts_mask;
+            if is_peer_disarmed_longer {
+                self.disarmed_until = peer_disarmed_until;
+            }
+            add_missing_deadlines(&mut self.maintenance_until, peer_maintenance);
+            add_missing_deadlines(&mut self.unmanaged_until, peer_unmanaged);
             while self.unmanaged_until.len() > MAX_UNMANAGED {
                 self.unmanaged_until.pop_last();
             }
             return true;
         }
-        shorten(&mut self.maintenance_until, maintenance, now);
-        shorten(&mut self.unmanaged_until, unmanaged, now);
+
+        adopt_earlier_deadlines(&mut self.maintenance_until, peer_maintenance, now);
+        adopt_earlier_deadlines(&mut self.unmanaged_until, peer_unmanaged, now);
         false
     }
 }
 
-fn unite<K: Ord>(ours: &mut BTreeMap<K, Time>, theirs: BTreeMap<K, Time>) {
-    for (key, until) in theirs {
-        ours.entry(key).or_insert(until);
+fn maintenance_deadlines(orders: &AdminOrders, now: Time) -> BTreeMap<HostId, Time> {
+    let deadline = |entry: &HostMaintenance| now.after(entry.remaining.min(MAX_MAINTENANCE_DURATION));
+    orders.maintenance.iter().map(|entry| (entry.host, deadline(entry))).collect()
+}
+
+fn unmanaged_deadlines(orders: &AdminOrders, now: Time) -> BTreeMap<WorkloadId, Time> {
+    let deadline = |entry: &UnmanagedWorkload| {
+        now.after(Duration::secs(entry.remaining_secs.into()).min(MAX_MAINTENANCE_DURATION))
+    };
+    orders.unmanaged.iter().map(|entry| (entry.workload, deadline(entry))).collect()
+}
+
+fn add_missing_deadlines<K: Ord>(local: &mut BTreeMap<K, Time>, peer: BTreeMap<K, Time>) {
+    for (key, deadline) in peer {
+        local.entry(key).or_insert(deadline);
     }
 }
 
-/// A host that was powered off meanwhile does not know how long that took.
-fn shorten<K: Ord>(ours: &mut BTreeMap<K, Time>, theirs: BTreeMap<K, Time>, now: Time) {
-    for (key, until) in theirs {
-        if let Some(ours) = ours.get_mut(&key).filter(|ours| is_longer(left(**ours, now), left(until, now))) {
-            *ours = until;
+/// Replaces each local deadline for which the peer has a clearly earlier one. After a reboot, a host's
+/// deadlines are too late, because it does not know how long it was off.
+fn adopt_earlier_deadlines<K: Ord>(local: &mut BTreeMap<K, Time>, peer: BTreeMap<K, Time>, now: Time) {
+    for (key, peer_deadline) in peer {
+        if let Some(deadline) = local.get_mut(&key)
+            && is_clearly_longer(time_left(*deadline, now), time_left(peer_deadline, now))
+        {
+            *deadline = peer_deadline;
         }
     }
 }
 
-/// Its place in a set of hosts.
+/// Returns the bit that represents `host` in a bitmask of hosts.
 pub(crate) fn host_bit(host: HostId) -> u32 {
     1 << host.number()
 }
 
-fn left(until: Time, now: Time) -> Duration {
+fn time_left(until: Time, now: Time) -> Duration {
     if now < until { until.since(now) } else { Duration(0) }
 }
 
-fn is_longer(one: Duration, other: Duration) -> bool {
-    one.0 > other.0.saturating_add(SAME.0).saturating_add(one.0 / 64)
+/// Whether `duration` exceeds `other` by more than message delays and clock drift can explain.
+fn is_clearly_longer(duration: Duration, other: Duration) -> bool {
+    let drift_tolerance = duration.0 / DRIFT_TOLERANCE_DIVISOR;
+    duration.0 > other.0.saturating_add(DELAY_TOLERANCE.0).saturating_add(drift_tolerance)
 }

@@ -1,4 +1,14 @@
-//! Who is counted (E), who is proven dead (D), whose paths are cut (C). Shrinks by proof alone.
+//! Tracks the voting members of the cluster, and which of them are dead or isolated.
+//!
+//! An *incarnation* is one membership of a host, which lasts until the host reboots or leaves the cluster.
+//! The *electorate* is the set of incarnations whose votes count towards a quorum. A member is *isolated* if
+//! fencing has cut it off from shared storage or the network. An isolated member may still be running, so it
+//! keeps its vote.
+//!
+//! A member is removed from the electorate only after it has been proven dead. If silence were enough, both
+//! sides of a network partition could shrink their electorates until each had a quorum.
+//!
+//! The `Mutant` switches inject deliberate bugs, so that tests can show that the simulation detects them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,216 +19,252 @@ use palisade_proto::{Duration, HostId, Incarnation, Time};
 
 use crate::persisted::SavedDeath;
 
-/// PROTOCOL, "Words": beyond those in E, the 4 last learned deaths of each host are kept.
+/// How many deaths are remembered for each host, not counting those of incarnations that are still voters.
 const DEATHS_KEPT: usize = 4;
 
-/// E, D and C of one host.
+/// Identifies a version of the cluster configuration.
+type ConfigDigest = [u8; 8];
+
+/// Stands in for the digest of an isolation that an earlier release saved without one. This value matches no
+/// real configuration, so nothing is assumed about what the host is isolated from.
+const UNKNOWN_CONFIG_DIGEST: ConfigDigest = [0; 8];
+
+/// This host's knowledge of the voting, dead and isolated incarnations.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Electorate {
-    counted: BTreeSet<Incarnation>,
-    /// In the order learned.
+    #[serde(rename = "counted")]
+    voters: BTreeSet<Incarnation>,
+    /// The known deaths, in the order in which this host learned of them.
     dead: Vec<SavedDeath>,
-    /// With the digest of the configuration that said what a cut of it takes.
-    cut: BTreeMap<Incarnation, [u8; 8]>,
+    /// The isolated voters, each with the configuration under which it was isolated. That configuration
+    /// determines which storage and networks the voter has lost.
+    #[serde(rename = "cut")]
+    isolated: BTreeMap<Incarnation, ConfigDigest>,
 }
 
 impl Electorate {
+    /// Rebuilds the electorate from the state that the previous agent process saved.
     pub(crate) fn restore(
-        counted: &[Incarnation],
+        voters: &[Incarnation],
         dead: &[SavedDeath],
-        cut: &[Incarnation],
-        cut_under: &[(Incarnation, [u8; 8])],
+        isolated: &[Incarnation],
+        isolation_digests: &[(Incarnation, ConfigDigest)],
     ) -> Self {
-        let under = |who: &Incarnation| cut_under.iter().find(|(cut, _)| cut == who);
+        let digest_for = |incarnation: Incarnation| {
+            let entry = isolation_digests.iter().find(|(saved, _)| *saved == incarnation);
+            entry.map_or(UNKNOWN_CONFIG_DIGEST, |(_, digest)| *digest)
+        };
         Self {
-            counted: counted.iter().copied().collect(),
+            voters: voters.iter().copied().collect(),
             dead: dead.to_vec(),
-            // One that an older version wrote down is cut from nothing that is known.
-            cut: cut.iter().map(|who| (*who, under(who).map_or([0; 8], |(_, digest)| *digest))).collect(),
+            isolated: isolated.iter().map(|&incarnation| (incarnation, digest_for(incarnation))).collect(),
         }
     }
 
-    /// E.
+    /// Returns all voters, including dead ones that have not been removed yet.
     pub(crate) fn voters(&self) -> &BTreeSet<Incarnation> {
-        &self.counted
+        &self.voters
     }
 
-    pub(crate) fn is_voter(&self, who: Incarnation) -> bool {
-        self.counted.contains(&who)
+    pub(crate) fn is_voter(&self, incarnation: Incarnation) -> bool {
+        self.voters.contains(&incarnation)
     }
 
-    /// E \ D.
+    /// Returns the voters that are not known to be dead.
     pub(crate) fn living_voters(&self) -> impl Iterator<Item = Incarnation> + '_ {
-        self.counted.iter().copied().filter(|who| !self.is_dead(*who))
+        self.voters.iter().copied().filter(|incarnation| !self.is_dead(*incarnation))
     }
 
-    pub(crate) fn is_living_voter(&self, who: Incarnation) -> bool {
-        self.is_voter(who) && !self.is_dead(who)
+    pub(crate) fn is_living_voter(&self, incarnation: Incarnation) -> bool {
+        self.is_voter(incarnation) && !self.is_dead(incarnation)
     }
 
-    /// The incarnations of one host in E.
+    /// Returns the incarnations of `host` that are voters.
     pub(crate) fn incarnations_of(&self, host: HostId) -> impl Iterator<Item = Incarnation> + '_ {
-        self.counted.iter().copied().filter(move |who| who.host == host)
+        self.voters.iter().copied().filter(move |incarnation| incarnation.host == host)
     }
 
-    /// D, in the order learned.
+    /// Returns the known deaths, in the order in which this host learned of them.
     pub(crate) fn deaths(&self) -> &[SavedDeath] {
         &self.dead
     }
 
-    pub(crate) fn is_dead(&self, who: Incarnation) -> bool {
-        let of_host =
-            |death: &SavedDeath| mutant::is_active(Mutant::LivesAreOne) && death.incarnation.host == who.host;
-        self.dead.iter().any(|death| death.incarnation == who || of_host(death))
+    pub(crate) fn is_dead(&self, incarnation: Incarnation) -> bool {
+        self.dead.iter().any(|death| {
+            death.incarnation == incarnation
+                || (mutant::is_active(Mutant::LivesAreOne) && death.incarnation.host == incarnation.host)
+        })
     }
 
-    /// Whether a vote of `who` may still count on some host: it lives, or its death was learned less than a voter's lease ago.
-    pub(crate) fn may_vote_still_count(&self, who: Incarnation, voter_lease: Duration, now: Time) -> bool {
-        let death = self.dead.iter().find(|death| death.incarnation == who);
-        let learned =
-            death.map(|death| death.learned_at).filter(|_| !mutant::is_active(Mutant::NewcomerSkipsDead));
-        !self.is_dead(who) || learned.is_some_and(|learned| now < learned.after(voter_lease))
+    /// Whether another host may still be counting a vote from `voter`. A vote lasts for `voter_lease`, so it
+    /// can outlive the voter by that long.
+    pub(crate) fn may_vote_still_count(&self, voter: Incarnation, voter_lease: Duration, now: Time) -> bool {
+        let death = self.dead.iter().find(|death| death.incarnation == voter);
+        let has_died_recently = death.is_some_and(|death| {
+            !mutant::is_active(Mutant::NewcomerSkipsDead) && now < death.learned_at.after(voter_lease)
+        });
+        !self.is_dead(voter) || has_died_recently
     }
 
-    /// Somebody says that a fence cut the power of `who`, whose death is known. True if that is news.
-    pub(crate) fn mark_fenced(&mut self, who: Incarnation) -> bool {
-        let unaware = self.dead.iter_mut().find(|death| death.incarnation == who && !death.was_fenced);
-        unaware.map(|death| death.was_fenced = true).is_some()
+    /// Records that an already known death was caused by fencing. Returns `true` if this is new information.
+    pub(crate) fn mark_fenced(&mut self, victim: Incarnation) -> bool {
+        let death = self.dead.iter_mut().find(|death| death.incarnation == victim && !death.was_fenced);
+        let Some(death) = death else { return false };
+        death.was_fenced = true;
+        true
     }
 
-    /// C.
+    /// Returns the isolated voters.
     pub(crate) fn isolated(&self) -> impl Iterator<Item = Incarnation> + '_ {
-        self.cut.keys().copied()
+        self.isolated.keys().copied()
     }
 
-    /// C, each with the digest of the configuration that it is cut under.
-    pub(crate) fn isolated_with_digests(&self) -> Vec<(Incarnation, [u8; 8])> {
-        self.cut.iter().map(|(who, digest)| (*who, *digest)).collect()
+    /// Returns the isolated voters, each with the digest of the configuration under which it was isolated.
+    pub(crate) fn isolated_with_digests(&self) -> Vec<(Incarnation, ConfigDigest)> {
+        self.isolated.iter().map(|(incarnation, digest)| (*incarnation, *digest)).collect()
     }
 
-    /// Whether it is cut, by devices of whichever configuration: nobody opens its paths again.
-    pub(crate) fn is_isolated(&self, who: Incarnation) -> bool {
-        self.cut.contains_key(&who)
+    /// Whether `incarnation` is isolated, under any configuration. Isolation lasts until the incarnation
+    /// ends.
+    pub(crate) fn is_isolated(&self, incarnation: Incarnation) -> bool {
+        self.isolated.contains_key(&incarnation)
     }
 
-    /// Whether it is cut by the devices of this configuration, so that this says from what.
-    pub(crate) fn is_isolated_under(&self, who: Incarnation, digest: [u8; 8]) -> bool {
-        self.cut.get(&who) == Some(&digest)
+    /// Whether `incarnation` was isolated under the configuration with this digest. Only then does that
+    /// configuration describe what the incarnation can no longer reach.
+    pub(crate) fn is_isolated_under(&self, incarnation: Incarnation, digest: ConfigDigest) -> bool {
+        self.isolated.get(&incarnation) == Some(&digest)
     }
 
-    /// Takes a proof of isolation by value: its victim is cut until it leaves E, from what this configuration says. True if that is
-    /// news.
-    pub(crate) fn isolate(&mut self, proof: FenceProof, digest: [u8; 8]) -> bool {
+    /// Marks the target of `proof` as isolated, unless it is a proof of death. Returns `true` if this is new
+    /// information.
+    pub(crate) fn isolate(&mut self, proof: FenceProof, digest: ConfigDigest) -> bool {
         !proof.proves_death() && self.learn_isolation(proof.victim(), digest)
     }
 
-    /// A member of the same configuration says so of one that is counted here, too. True if that is news.
-    pub(crate) fn learn_isolation(&mut self, who: Incarnation, digest: [u8; 8]) -> bool {
-        self.is_living_voter(who) && self.cut.insert(who, digest) != Some(digest)
+    /// Marks a living voter as isolated, for example because a peer with the same configuration reports it.
+    /// Returns `true` if this is new information.
+    pub(crate) fn learn_isolation(&mut self, incarnation: Incarnation, digest: ConfigDigest) -> bool {
+        self.is_living_voter(incarnation) && self.isolated.insert(incarnation, digest) != Some(digest)
     }
 
-    /// Counts `who` from now on. True if it was not counted.
-    pub(crate) fn add_voter(&mut self, who: Incarnation) -> bool {
-        self.counted.insert(who)
+    /// Adds a voter. Returns `true` if it was not a voter before.
+    pub(crate) fn add_voter(&mut self, incarnation: Incarnation) -> bool {
+        self.voters.insert(incarnation)
     }
 
-    /// Takes a proof of death by value and writes the death down. The vote stays counted: see [`Self::remove_expired_dead`].
-    /// True if it was not known. `fenced`: a fence is known to have cut its power, whatever this proof rests on.
-    pub(crate) fn mark_dead(&mut self, proof: FenceProof, fenced: bool, now: Time) -> bool {
-        let who = proof.victim();
-        if !proof.proves_death() || self.is_dead(who) {
+    /// Records the death that `proof` shows. Returns `true` if the death was not known before.
+    ///
+    /// The incarnation remains a voter until [`Self::remove_expired_dead`] removes it. Set `was_fenced` if
+    /// fencing is known to have powered the host off, even if `proof` is based on other evidence.
+    pub(crate) fn mark_dead(&mut self, proof: FenceProof, was_fenced: bool, now: Time) -> bool {
+        let incarnation = proof.victim();
+        if !proof.proves_death() || self.is_dead(incarnation) {
             return false;
         }
         self.dead.push(SavedDeath {
-            incarnation: who,
+            incarnation,
             learned_at: now,
-            was_fenced: fenced || proof.counts_against_budget(),
+            was_fenced: was_fenced || proof.counts_against_budget(),
         });
         if mutant::is_active(Mutant::DeathsForgotten) {
-            self.trim();
+            self.forget_old_deaths();
         }
         true
     }
 
-    /// A newcomer takes an admitted host's whole D ("D(x) |= D(p)"), also what it does not count.
-    pub(crate) fn learn_death(&mut self, who: Incarnation, fenced: bool, from: Incarnation, now: Time) {
-        self.mark_dead(FenceProof::from_gossip(who, from, fenced, now), fenced, now);
-        self.trim();
+    /// Records a death that the member `reporter` has announced. A joining host adopts all deaths known to a
+    /// member, including those of incarnations that are no longer voters.
+    pub(crate) fn learn_death(
+        &mut self,
+        incarnation: Incarnation,
+        was_fenced: bool,
+        reporter: Incarnation,
+        now: Time,
+    ) {
+        self.mark_dead(FenceProof::from_gossip(incarnation, reporter, was_fenced, now), was_fenced, now);
+        self.forget_old_deaths();
     }
 
-    /// PROTOCOL, "Death and shrinking": "x leaves E only vls after h learned it: votes x cast just before it died may still
-    /// be counted elsewhere." Returns who left E.
+    /// Removes and returns the voters that have been known to be dead for at least `voter_lease`.
+    ///
+    /// Removing a voter earlier would be unsafe, because another host may still be counting a vote that it
+    /// cast just before it died.
     pub(crate) fn remove_expired_dead(&mut self, voter_lease: Duration, now: Time) -> Vec<Incarnation> {
         let voter_lease = if mutant::is_active(Mutant::DeadLeaveAtOnce) { Duration(0) } else { voter_lease };
-        let gone: Vec<Incarnation> = self
+        let expired: Vec<Incarnation> = self
             .dead
             .iter()
             .filter(|death| {
-                self.counted.contains(&death.incarnation) && now >= death.learned_at.after(voter_lease)
+                self.voters.contains(&death.incarnation) && now >= death.learned_at.after(voter_lease)
             })
             .map(|death| death.incarnation)
             .collect();
-        for who in &gone {
-            self.counted.remove(who);
-            self.cut.remove(who);
+        for incarnation in &expired {
+            self.voters.remove(incarnation);
+            self.isolated.remove(incarnation);
         }
-        if !gone.is_empty() {
-            self.trim();
+        if !expired.is_empty() {
+            self.forget_old_deaths();
         }
-        gone
+        expired
     }
 
-    /// When [`Self::remove_expired_dead`] has something to do next.
+    /// Returns the time at which [`Self::remove_expired_dead`] can remove the next voter.
     pub(crate) fn next_removal_at(&self, voter_lease: Duration) -> Option<Time> {
         self.dead
             .iter()
-            .filter(|death| self.counted.contains(&death.incarnation))
+            .filter(|death| self.voters.contains(&death.incarnation))
             .map(|death| death.learned_at.after(voter_lease))
             .min()
     }
 
-    fn trim(&mut self) {
-        let (counted, dead) = (&self.counted, &self.dead);
-        let newest = dead.last().copied();
-        let kept = if mutant::is_active(Mutant::DeathsKeptInEOnly) { 0 } else { DEATHS_KEPT };
-        let keep: Vec<SavedDeath> = dead
-            .iter()
-            .enumerate()
-            .filter(|(index, death)| {
-                let later = dead.iter().skip(index + 1);
-                let newer = later
-                    .filter(|other| {
-                        other.incarnation.host == death.incarnation.host
-                            && !counted.contains(&other.incarnation)
-                    })
-                    .count();
-                if mutant::is_active(Mutant::DeathsForgotten) {
-                    return Some(**death) == newest;
-                }
-                counted.contains(&death.incarnation) || newer < kept
-            })
-            .map(|(_, death)| *death)
-            .collect();
-        self.dead = keep;
+    /// Bounds the list of deaths. The death of a voter is always kept, because the voter would otherwise
+    /// count as alive again.
+    fn forget_old_deaths(&mut self) {
+        let limit = if mutant::is_active(Mutant::DeathsKeptInEOnly) { 0 } else { DEATHS_KEPT };
+        let mut retained = Vec::new();
+        for (index, death) in self.dead.iter().enumerate() {
+            let should_keep = if mutant::is_active(Mutant::DeathsForgotten) {
+                Some(death) == self.dead.last()
+            } else {
+                self.is_voter(death.incarnation)
+                    || self.count_later_deaths(death.incarnation.host, index) < limit
+            };
+            if should_keep {
+                retained.push(*death);
+            }
+        }
+        self.dead = retained;
     }
 
-    /// Takes an admission back: what no rule does (see [`Mutant::AdmissionTakenBack`]).
-    pub(crate) fn remove_voter(&mut self, who: Incarnation) {
-        self.counted.remove(&who);
+    /// Counts the deaths of `host` after position `index`, except those of current voters.
+    fn count_later_deaths(&self, host: HostId, index: usize) -> usize {
+        let later_deaths = self.dead.iter().skip(index + 1);
+        later_deaths
+            .filter(|death| death.incarnation.host == host && !self.is_voter(death.incarnation))
+            .count()
     }
 
-    /// Begins another lineage with nothing counted; what is dead stays dead.
+    /// Removes a voter without a proof of death. This is unsafe, and exists only for the injected bug
+    /// [`Mutant::AdmissionTakenBack`].
+    pub(crate) fn remove_voter(&mut self, incarnation: Incarnation) {
+        self.voters.remove(&incarnation);
+    }
+
+    /// Forgets all voters and isolations, so that this host can join a newly formed cluster. Recent deaths
+    /// are kept.
     pub(crate) fn clear_counted(&mut self) {
-        self.counted.clear();
-        self.cut.clear();
-        self.trim();
+        self.voters.clear();
+        self.isolated.clear();
+        self.forget_old_deaths();
     }
 
-    /// The first electorate of a cold start.
+    /// Replaces the voters with the hosts that have just formed the cluster.
     pub(crate) fn set_founding_members(&mut self, members: BTreeSet<Incarnation>) {
-        self.counted = members;
-        self.cut.clear();
-        self.trim();
+        self.voters = members;
+        self.isolated.clear();
+        self.forget_old_deaths();
     }
 }
 
@@ -226,38 +272,46 @@ impl Electorate {
 mod tests {
     use super::*;
 
-    fn life(host: u8, life: u8) -> Incarnation {
-        Incarnation::new(HostId::new(host).unwrap(), [life; 8])
+    fn incarnation(host: u8, number: u8) -> Incarnation {
+        Incarnation::new(HostId::new(host).unwrap(), [number; 8])
     }
 
-    /// Counterexample 1 of PROTOCOL: x removed from E at once, while a vote x cast is still counted elsewhere.
+    /// Covers counterexample 1 in PROTOCOL.md: a dead voter is removed while another host still counts its
+    /// vote.
     #[test]
-    fn ce01_the_dead_stay_counted_for_a_voters_lease() {
+    fn ce01_dead_voter_is_removed_only_after_its_votes_have_expired() {
         let mut electorate = Electorate::default();
-        electorate.add_voter(life(0, 1));
-        electorate.add_voter(life(1, 1));
-        assert!(electorate.mark_dead(FenceProof::from_leave(life(1, 1), Time(5000)), false, Time(5000)));
-        assert!(!electorate.is_living_voter(life(1, 1)));
+        electorate.add_voter(incarnation(0, 1));
+        electorate.add_voter(incarnation(1, 1));
+        assert!(electorate.mark_dead(
+            FenceProof::from_leave(incarnation(1, 1), Time(5000)),
+            false,
+            Time(5000)
+        ));
+        assert!(!electorate.is_living_voter(incarnation(1, 1)));
         assert!(electorate.remove_expired_dead(Duration::ms(1011), Time(6010)).is_empty());
-        assert!(electorate.is_voter(life(1, 1)));
-        assert_eq!(electorate.remove_expired_dead(Duration::ms(1011), Time(6011)), [life(1, 1)]);
-        assert!(!electorate.is_voter(life(1, 1)) && electorate.is_dead(life(1, 1)));
+        assert!(electorate.is_voter(incarnation(1, 1)));
+        assert_eq!(electorate.remove_expired_dead(Duration::ms(1011), Time(6011)), [incarnation(1, 1)]);
+        assert!(!electorate.is_voter(incarnation(1, 1)) && electorate.is_dead(incarnation(1, 1)));
     }
 
-    /// Counterexample 17 of PROTOCOL: D forgotten while still in E.
+    /// Covers counterexample 17 in PROTOCOL.md: a death is forgotten while the incarnation is still a voter.
     #[test]
-    fn ce17_a_death_is_kept_while_counted_and_the_four_last_of_each_host_beyond() {
+    fn ce17_deaths_of_voters_and_four_more_per_host_are_remembered() {
         let mut electorate = Electorate::default();
         for n in 1..=7 {
-            electorate.add_voter(life(1, n));
+            electorate.add_voter(incarnation(1, n));
             electorate.mark_dead(
-                FenceProof::from_leave(life(1, n), Time(u64::from(n))),
+                FenceProof::from_leave(incarnation(1, n), Time(u64::from(n))),
                 false,
                 Time(u64::from(n)),
             );
         }
         electorate.remove_expired_dead(Duration::ms(10), Time(16));
-        assert!(electorate.is_dead(life(1, 7)), "still counted");
-        assert_eq!((1..=6).filter(|n| electorate.is_dead(life(1, *n))).collect::<Vec<u8>>(), [3, 4, 5, 6]);
+        assert!(electorate.is_dead(incarnation(1, 7)), "still counted");
+        assert_eq!(
+            (1..=6).filter(|n| electorate.is_dead(incarnation(1, *n))).collect::<Vec<u8>>(),
+            [3, 4, 5, 6]
+        );
     }
 }

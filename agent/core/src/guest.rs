@@ -1,129 +1,137 @@
-//! What the shell reports about a virtual machine, beyond whether it runs.
+//! Detailed reports about virtual machines, which the daemon passes to the engine.
+//!
+//! A *guest* is a virtual machine under libvirt. Besides its disks, a guest has *saved state*, such as its
+//! libvirt definition, which the host that runs it stores where the other hosts can read it. The engine uses
+//! these reports to decide where a guest can start and how to react to a storage failure.
 
 use serde::{Deserialize, Serialize};
 
-/// A report about the guests of one workload. Recordings number the variants, so a new one comes last.
+/// A report about the guests of one workload.
+///
+/// Recordings of the engine's inputs identify the variants by position, so add new variants at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestReport {
-    /// This host has not read yet what the guest needs.
+    /// This host has not yet determined the guest's requirements.
     #[serde(rename = "Unread")]
     NotReadYet,
-    /// The result of the regular check.
+    /// The result of the periodic check of the guest.
     #[serde(rename = "Read")]
     Reading(Box<GuestReading>),
-    /// libvirt's reason for the state that the next report has.
+    /// The reason that libvirt gives for the guest's state. The state itself follows in the next report.
     Condition(GuestCondition),
-    /// The progress of a live migration from this host, in bytes of memory.
+    /// The progress of a live migration away from this host.
     Migrating {
-        /// All of it.
+        /// The size of the guest's memory.
         #[serde(rename = "total")]
         total_bytes: u64,
-        /// What is still to be sent.
+        /// The amount of memory that has yet to be transferred.
         #[serde(rename = "remaining")]
         remaining_bytes: u64,
     },
 }
 
-/// Whether this host could start a guest, and whether the guest's state is saved.
+/// The result of checking whether this host could start a guest, and whether the guest's state is saved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestReading {
-    /// The memory that the guest may use, in bytes. Zero: it is unknown, or consists of reserved huge pages.
+    /// The memory that the guest may use. Zero if the size is unknown, or if the guest uses reserved huge
+    /// pages.
     #[serde(rename = "memory")]
     pub memory_bytes: u64,
-    /// Why this host could not start the guest, with the way out.
+    /// Why this host could not start the guest, and how to fix that.
     #[serde(rename = "obstacle")]
     pub start_obstacle: Option<String>,
-    /// How the running guest differs from its file `xml`.
+    /// How the running guest differs from the definition in the file named by its `xml` setting.
     #[serde(rename = "differs")]
     pub difference_from_xml: Option<String>,
-    /// Why the guest's newest state does not reach the other hosts.
+    /// Why the guest's latest state is not available to the other hosts.
     #[serde(rename = "unsaved")]
     pub not_saved_reason: Option<String>,
-    /// Where the state is.
+    /// Where the guest's state is saved.
     #[serde(rename = "places")]
     pub state_locations: Vec<GuestStateLocation>,
-    /// The storage that this host cannot read.
+    /// Storage that the guest needs, and that this host cannot read.
     #[serde(default)]
     #[serde(rename = "storage")]
     pub storage_fault: Option<StorageFault>,
-    /// Whether the obstacle is a lock that another host holds on a disk.
+    /// Whether `start_obstacle` is a lock that another host holds on one of the disks.
     #[serde(default)]
     #[serde(rename = "is_locked")]
     pub is_disk_locked_elsewhere: bool,
-    /// The name under which the guest runs here, if it was renamed in libvirt.
+    /// The guest's current name on this host, if it has been renamed in libvirt.
     #[serde(default)]
     pub new_name: Option<String>,
-    /// A CD of the guest that this host cannot read, with the consequence. The guest starts without it.
+    /// A message about a CD image that this host cannot read. The guest can start without the image.
     #[serde(default)]
     pub missing_medium: Option<String>,
 }
 
-/// A storage with a disk or the state of a guest, which this host cannot read.
+/// A failure of the storage that holds a guest's disk or saved state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageFault {
-    /// A folder or a server. It is the same for all guests on that storage.
+    /// The folder or server that has failed. All guests on that storage report the same name.
     pub name: String,
-    /// What the reading has found.
+    /// The error that the check has found.
     #[serde(rename = "why")]
     pub reason: String,
-    /// What that means for the guest.
+    /// How the failure affects the guest.
     pub impact: StorageFaultImpact,
-    /// An unprotected guest whose disks still work, and that a fence of this host would end. Ignored guests do not count.
+    /// The name of a healthy guest on this host that Palisade does not manage, and that would be killed if
+    /// this host were fenced. Guests that an operator has marked as ignored are not considered.
     #[serde(rename = "bystander")]
     pub unprotected_guest: Option<String>,
 }
 
-/// The consequence of a [`StorageFault`], the least one first.
+/// The effect of a [`StorageFault`] on a guest, ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StorageFaultImpact {
-    /// A file or a device does not exist. That may concern this guest alone.
+    /// A file or device does not exist. Other guests on the same storage may be unaffected.
     #[serde(rename = "Missing")]
     FileMissing,
-    /// The guest could not start on this host. If it runs here, its disks work.
+    /// The guest could not be started on this host. If it is already running here, its disks still work.
     #[serde(rename = "NoStart")]
     PreventsStart,
-    /// The guest runs here without a disk, but the other hosts cannot tell yet whether they could read that disk.
+    /// The running guest has lost a disk, but the other hosts cannot yet determine whether they can read it.
     #[serde(rename = "Stalls")]
     IoStalled,
-    /// The guest runs here without a disk, and its writes end with its process.
+    /// The running guest has lost a disk. Its pending writes are discarded when its process ends.
     #[serde(rename = "Fails")]
     IoFails,
-    /// The guest runs here without a disk, and the kernel keeps its writes until the storage returns.
+    /// The running guest has lost a disk. The kernel holds its pending writes until the storage returns.
     #[serde(rename = "Hangs")]
     IoHangs,
 }
 
-/// The place of a guest's saved state. The other hosts learn it from the status.
+/// The location of a guest's saved state, which this host publishes in its status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestStateLocation {
     /// The guest's name in libvirt.
     pub domain: String,
-    /// The folder.
+    /// The folder that contains the state.
     pub folder: String,
-    /// Tells this state from one that another host has at the same path on its own disk.
+    /// An id that distinguishes this state from one that another host keeps at the same path on a local disk.
     #[serde(rename = "series")]
     pub series_id: String,
 }
 
-/// Why a guest is in its state.
+/// The reason why a guest is running, paused or off.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestCondition {
-    /// Nothing to add.
+    /// There is no special reason.
     Ordinary,
-    /// QEMU has paused it after a failed read or write: the disk and the error.
+    /// QEMU has paused the guest after an I/O error. The string names the disk and the error.
     StorageFailed(String),
-    /// A person has paused it.
+    /// An administrator has paused the guest.
     PausedByHand,
-    /// Its system has suspended itself.
+    /// The guest's operating system has suspended itself.
     #[serde(rename = "Asleep")]
     SelfSuspended,
-    /// Its system has shut down and switched it off.
+    /// The guest's operating system has shut down.
     ShutDown,
-    /// It is off here, because it was migrated to another host.
+    /// The guest is off on this host because it has been migrated to another host.
     MigratedAway,
-    /// A migration brings it here, or has brought it here.
+    /// The guest is being migrated to this host, or has been.
     Arrived,
-    /// A person has saved its memory to a file, and it has no process.
+    /// An administrator has saved the guest's memory to a file, and its process has ended.
     #[serde(rename = "Saved")]
     SavedToFile,
 }

@@ -1,6 +1,9 @@
-//! The decisions of the Palisade agent: quorum, view, electorate, fencing, placement. All of it pure.
+//! The decision logic of the Palisade agent: cluster membership, quorum, fencing and workload placement.
 //!
-//! Decides: everything an agent decides, in [`Engine`]. Never: I/O of any kind, a clock, a thread, global randomness.
+//! The daemon passes each [`EngineInput`] to the [`Engine`], and carries out the
+//! [`EngineAction`](action::EngineAction)s that the engine returns. This crate does no I/O, and uses no
+//! clock, thread or global source of randomness. Its decisions are therefore deterministic, so they can be
+//! simulated in tests and replayed from a recording.
 #![forbid(unsafe_code)]
 
 pub mod action;

@@ -1,7 +1,9 @@
-//! The records of what happened. The log, the journal, `palisade why`, telemetry, metrics and replay all use the same records.
+//! The events that the agent records.
 //!
-//! Each kind of record is a struct, which stands with its sentence and its subjects in the file of its topic. A new kind needs that
-//! struct with its [`Record`], and its name as the last entry of `records!`.
+//! The same [`Event`] type is used for the log, the journal (the audit log), `palisade why`, telemetry,
+//! metrics and replay. Each kind of event is a struct that implements [`Record`], and is defined in the
+//! submodule for its topic. To add a kind, define such a struct and append its name to the `records!` call
+//! below.
 
 mod alarm;
 mod fences;
@@ -35,42 +37,48 @@ pub use workloads::{
     ClaimDropped, Claimed, Placed, StartIntended, Workload, WorkloadChangeReason, WorkloadState,
 };
 
-/// The description of a kind of record.
+/// The behaviour that all kinds of record share.
 pub trait Record: Any + fmt::Debug {
-    /// One sentence for the log, for readers of the journal, and for the `text` of telemetry.
+    /// Describes the record in one sentence, for the log, the journal and telemetry.
     fn sentence(&self) -> String;
 
-    /// The sentence for a reader on another host. A sentence whose subject is the host that wrote the record begins with `writer`.
+    /// Describes the record for a reader on another host. If the subject of the sentence is the host that
+    /// wrote the record, the sentence names it as `writer`.
     fn sentence_with_writer(&self, _writer: &str) -> String {
         self.sentence()
     }
 
-    /// The hosts that something happens to, the most affected host first. Empty if it happens to the host that writes the record.
+    /// Returns the affected hosts, most affected first. Empty if the record only concerns the host that wrote
+    /// it.
     fn hosts(&self) -> Vec<&str> {
         Vec::new()
     }
 
-    /// The workload that the record is about.
+    /// Returns the workload that the record is about.
     fn workload(&self) -> Option<&NamedWorkload> {
         None
     }
 
-    /// Removes the sentences and the codes, which each release may word differently, and keeps what was decided.
+    /// Clears the messages and codes that may differ between releases, and keeps only what was decided.
     fn strip_wording(&mut self) {}
 }
 
-/// What a record calls the host that writes it.
+/// The name by which a record refers to the host that writes it.
 const THIS_HOST: &str = "this host";
 
-/// Declares [`Event`] and `with_record!`. A variant and its struct have the same name.
+/// Declares the enum [`Event`], with one variant for each listed struct, and the macro `with_record!`.
+///
+/// The first argument must be a literal `$`, which is needed to declare the parameters of the nested macro.
 macro_rules! records {
-    ($dollar:tt $($(#[$stored:meta])* $kind:ident,)+) => {
-        /// A record of any kind. Its sentences are for people. Programs compare the codes beside them, which the records of the first
-        /// release do not have.
+    ($dollar:tt $($(#[$attribute:meta])* $kind:ident,)+) => {
+        /// A record of any kind.
+        ///
+        /// The messages in a record are meant for people, and may change. Programs should use the
+        /// accompanying codes, which are missing only in records from the first release.
         #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(tag = "kind", rename_all = "snake_case")]
         pub enum Event {
-            $(#[doc = concat!("See [`struct@", stringify!($kind), "`].")] $(#[$stored])* $kind($kind),)+
+            $(#[doc = concat!("See [`struct@", stringify!($kind), "`].")] $(#[$attribute])* $kind($kind),)+
         }
 
         $(impl From<$kind> for Event {
@@ -79,11 +87,12 @@ macro_rules! records {
             }
         })+
 
-        /// Does the same with a record of any kind: `with_record!(event, record => record.sentence())`.
+        /// Evaluates an expression for the struct inside an [`Event`], whatever its type. For example:
+        /// `with_record!(event, record => record.sentence())`.
         #[macro_export]
         macro_rules! with_record {
-            ($dollar of:expr, $dollar record:ident => $dollar then:expr) => {
-                match $dollar of { $( $crate::record::Event::$kind($dollar record) => $dollar then, )+ }
+            ($dollar event:expr, $dollar record:ident => $dollar body:expr) => {
+                match $dollar event { $( $crate::record::Event::$kind($dollar record) => $dollar body, )+ }
             };
         }
     };
@@ -137,14 +146,14 @@ impl Deref for Event {
 }
 
 impl Event {
-    /// The record, if it is of this kind.
+    /// Returns the inner record if it has the type `R`.
     #[must_use]
     pub fn as_kind<R: Record>(&self) -> Option<&R> {
         let record: &dyn Any = &**self;
         record.downcast_ref()
     }
 
-    /// The record without its wording: a replay compares what an earlier release has decided, not its sentences.
+    /// Returns a copy without messages, so that a replay can compare decisions across releases.
     #[must_use]
     pub(crate) fn without_wording(&self) -> Self {
         let mut event = self.clone();
@@ -165,17 +174,18 @@ impl fmt::Debug for Event {
     }
 }
 
-/// A host in one of its lives, as a reader knows it.
+/// An incarnation in human-readable form. An incarnation is one membership of a host, which lasts until the
+/// host reboots or leaves the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedIncarnation {
-    /// The configured name.
+    /// The host's name in the configuration.
     pub host: String,
-    /// The life's name, 16 hexadecimal digits.
+    /// The incarnation's id, as 16 hexadecimal digits.
     pub life: String,
 }
 
 impl NamedIncarnation {
-    /// `incarnation`, with the host's configured name.
+    /// Combines `incarnation` with the configured name of its host.
     #[must_use]
     pub fn new(host: &str, incarnation: Incarnation) -> Self {
         Self { host: host.to_owned(), life: incarnation.id.to_string() }
@@ -188,12 +198,12 @@ impl fmt::Display for NamedIncarnation {
     }
 }
 
-/// A workload as a reader knows it.
+/// A workload's id together with its name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedWorkload {
-    /// The permanent id.
+    /// The id, which stays the same if the workload is renamed.
     pub id: WorkloadId,
-    /// The configured name.
+    /// The name in the configuration.
     pub name: String,
 }
 
@@ -203,14 +213,14 @@ impl fmt::Display for NamedWorkload {
     }
 }
 
-/// Names, separated by commas.
+/// Joins `items` with commas, or returns "none" if there are no items.
 fn join_with_commas<T: fmt::Display>(items: &[T]) -> String {
     join_with_commas_or(items, "none")
 }
 
-fn join_with_commas_or<T: fmt::Display>(items: &[T], none: &str) -> String {
+fn join_with_commas_or<T: fmt::Display>(items: &[T], if_empty: &str) -> String {
     if items.is_empty() {
-        return none.to_owned();
+        return if_empty.to_owned();
     }
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

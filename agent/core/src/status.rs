@@ -1,4 +1,11 @@
-//! The output of `palisade status --json`: the cluster as the agent sees it. Names are the configured ones; times in ms.
+//! The state of the cluster as one agent sees it, which is the output of `palisade status --json`.
+//!
+//! The JSON field names are a stable interface, which is why many fields have a `serde(rename)`. Hosts and
+//! workloads are identified by their configured names.
+//!
+//! An *incarnation* is one membership of a host, which lasts until the host reboots or leaves the cluster.
+//! The *witness* is a tie-breaker on a third machine. A *fence path* is this host's connection to a fence
+//! device.
 
 mod alarms;
 mod changes;
@@ -16,9 +23,7 @@ mod state;
 mod state_ages;
 mod unprotected;
 mod untested;
-
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+mod workloads;
 
 use palisade_proto::{Duration, QuorumThreshold};
 use serde::{Deserialize, Serialize};
@@ -49,139 +54,146 @@ pub use state::{
 };
 pub use state_ages::StateAges;
 pub use unprotected::{HostUnprotectedGuests, UnprotectedGuest, UnprotectedGuestsReading};
+pub use workloads::{AddressStatus, CheckStatus, PeerCheckStatus, PinnedTo, WorkloadStatus};
 
-/// A witness that has answered within this is there. It is asked more often than once a second.
+/// The witness counts as reachable if it has answered within this time, which spans many requests.
 const WITNESS_FRESH_MS: u64 = 30_000;
 
-/// A fence path counts as proven for so long: three rounds of those that are tried most seldom.
+/// How long a successful test of a fence path stays valid. This is three times the longest test interval.
 pub(crate) const FENCE_PATH_TEST_MAX_AGE_MS: u64 = 15 * 60 * 1000;
 
-/// The whole status.
+/// The state of the cluster as this host sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The cluster's name.
     pub cluster: String,
-    /// This host.
+    /// The name of the host that reports this status.
     pub host: String,
     /// The version of Palisade that this host's agent runs. Absent before 0.4.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// This life's name.
+    /// The id of this host's incarnation.
     pub incarnation: String,
-    /// Whether this life is admitted.
+    /// Whether this host has been admitted to the cluster.
     pub admitted: bool,
-    /// Whether this host may act.
+    /// Whether this host has a quorum, which it needs to fence hosts and start workloads.
     pub quorate: bool,
-    /// For how long this host has had no quorum; absent while it has one.
+    /// How long this host has been without a quorum. Absent while it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_quorum_for_ms: Option<u64>,
-    /// Which cold start its electorate stems from.
+    /// Identifies the cold start (the start after all hosts were off) that formed the current cluster.
     #[serde(rename = "found")]
     pub cold_start_id: Option<String>,
-    /// Who acts for the view, if it is quorate.
+    /// The member that fences hosts and assigns workloads. `None` while this host has no quorum.
     pub coordinator: Option<String>,
-    /// With whom it stands.
+    /// The members that this host can reach and that can all reach each other, including this host.
     pub view: Vec<String>,
-    /// Whom it counts.
+    /// The voting members.
     pub electorate: Vec<String>,
-    /// The hosts that it knows to be dead, in the order learned: no life of theirs is left.
+    /// The hosts that have no living incarnation, in the order in which this host learned of their deaths.
     pub dead: Vec<String>,
-    /// Of hosts that live, and of dead ones before their last life: the host once for each earlier life that is known to be over.
+    /// The host name of every other incarnation that is known to have ended. A host can appear several times,
+    /// and may be running again.
     #[serde(default)]
     #[serde(rename = "former_lives")]
     pub former_incarnations: Vec<String>,
-    /// Each configured host.
+    /// All configured hosts.
     pub hosts: Vec<HostStatus>,
-    /// The two sites, if the hosts have any.
+    /// The two sites, or an empty list if no sites are configured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<SiteStatus>,
-    /// Each configured workload.
+    /// All configured workloads.
     pub workloads: Vec<WorkloadStatus>,
-    /// The witness.
+    /// The state of the connection to the witness.
     pub witness: WitnessStatus,
-    /// The workloads on this host that no other host could take if this host were lost now, as far as the configuration counts memory.
+    /// The workloads on this host that no other host could take over if this host failed now. Memory is
+    /// considered only if the configuration specifies it.
     #[serde(default)]
     #[serde(rename = "stranded")]
     pub stranded_workloads: Vec<String>,
-    /// The bytes of memory that the guests of this host may use together, as measured.
+    /// The measured total memory that is available to virtual machines on this host, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_for_guests: Option<u64>,
-    /// Each fence path as this host last proved it.
+    /// The latest test result for each fence path.
     pub fence_paths: Vec<FencePathStatus>,
-    /// One reason for each workload that this host refuses because it may start there without the agent.
+    /// One message for each workload that this host refuses, because it could start here without the agent.
     #[serde(rename = "not_armed")]
     pub not_armed_reasons: Vec<String>,
-    /// The journal.
+    /// The state of the audit log.
     pub journal: JournalStatus,
-    /// For how much longer an operator keeps fencing disarmed; absent while it is armed.
+    /// How much longer automatic fencing is disarmed (suspended by an operator). `None` while it is armed.
     #[serde(default)]
     #[serde(rename = "disarmed_ms")]
     pub disarmed_remaining_ms: Option<u64>,
-    /// The members that have not acknowledged yet that fencing is disarmed. An older agent cannot, and the list is then empty.
+    /// The members that have not yet acknowledged that fencing is disarmed. The list is empty if an older
+    /// agent, which cannot acknowledge this, is present.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "disarm_awaits")]
     pub disarm_unacknowledged_by: Vec<String>,
-    /// The disturbances that stop no workload.
+    /// How long a network outage may last before workloads are stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "bears")]
     pub outage_tolerance: Option<OutageTolerance>,
-    /// Probes of this host that are not healthy.
+    /// The health probes on this host that are not healthy.
     #[serde(default)]
     #[serde(rename = "ills")]
     pub unhealthy_probes: Vec<UnhealthyProbeStatus>,
-    /// The alarms, in words. Read them with [`Status::active_alarms`].
+    /// The messages of the active alarms. Use [`Status::active_alarms`] to get them together with their
+    /// codes.
     pub alarms: Vec<String>,
-    /// For programs: the code and the subject of each of these alarms, in their order.
+    /// The code and subject of each alarm, in the same order as `alarms`.
     #[serde(default)]
     pub alarm_codes: Vec<AlarmStatus>,
-    /// The jobs of this host, such as backups, as their probes last saw them.
+    /// The last known state of this host's background jobs, such as backups.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<palisade_config::job::JobStatus>,
-    /// The state of drills, plans and notifications, as this host's notes have it.
+    /// The state of failover drills, plans and notifications, as stored on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<NoteHead>,
-    /// The host whose fence belongs to a drill at present.
+    /// The target of the current failover drill, whose fencing does not count against the limit on fences.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "exempt")]
     pub budget_exemption: Option<BudgetExemption>,
-    /// Present while this host is about to shut down.
+    /// The progress of a shutdown. Present only while this host is preparing to shut down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub power_down: Option<PowerDownStatus>,
-    /// Whether the loss of any one member is covered. Absent before 0.5.0.
+    /// Whether failover would succeed after the loss of any one member. Absent before 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub coverage: Option<FailoverCoverage>,
-    /// The parts of this host that have lost redundancy or are not being checked. Absent before 0.6.0.
+    /// The components of this host that have lost redundancy or cannot be checked. Absent before 0.6.0.
     #[serde(default, skip_serializing_if = "HostPartsStatus::is_empty")]
     pub host_parts: HostPartsStatus,
 }
 
-/// The longest disturbances that stop no workload.
+/// The longest network outages that do not stop any workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutageTolerance {
-    /// For how long one host may be cut off.
+    /// How long a single host may be disconnected.
     #[serde(rename = "cable_ms")]
     pub one_host_cut_off_ms: u64,
-    /// For how long all hosts may be cut off. `None`: for any time.
+    /// How long all hosts may be disconnected from each other. `None` if there is no limit.
     #[serde(rename = "network_ms")]
     pub all_hosts_cut_off_ms: Option<u64>,
-    /// Both times in words.
+    /// A description of both limits for operators.
     #[serde(rename = "words")]
     pub description: String,
 }
 
-/// How far a host is that is about to shut down.
+/// The progress of a host that is preparing to shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PowerDownStatus {
-    /// In how long it kills the workloads that have not stopped.
+    /// The time until the host kills any workloads that have not stopped.
     #[serde(rename = "left_ms")]
     pub kill_in_ms: u64,
-    /// Whether it may be shut down now.
+    /// Whether the host can be shut down now.
     pub is_ready: bool,
 }
 
 impl Status {
-    /// How many hosts can fall silent at once and leave the others quorate; below zero, as many are missing, or one at least where there
-    /// is no quorum. A witness counts that answers: it is asked for its support only once half are lost.
+    /// Returns how many more hosts could fail at once without the others losing their quorum.
+    ///
+    /// Without a quorum, the result is the negated number of missing votes, and is at most -1. A witness counts
+    /// as long as it answers, because its vote is requested only after half of the hosts have been lost.
     #[must_use]
     pub fn quorum_margin(&self) -> i64 {
         let margin =
@@ -189,135 +201,149 @@ impl Status {
         if self.quorate { margin } else { margin.min(-1) }
     }
 
-    /// How many votes are a quorum if these hosts are the voters.
+    /// Returns the number of votes that a quorum needs if the named hosts are the voting members.
     pub fn needed<'a>(&self, voters: impl Iterator<Item = &'a String> + Clone) -> QuorumThreshold {
-        let [one, other] = self.sites.as_slice() else { return QuorumThreshold::for_hosts(voters.count()) };
-        let at = |site: Option<&str>| voters.clone().filter(|name| self.site_of(name) == site).count();
-        QuorumThreshold::for_sites([at(Some(&one.name)), at(Some(&other.name))], at(None))
+        let [first_site, second_site] = self.sites.as_slice() else {
+            return QuorumThreshold::for_hosts(voters.count());
+        };
+        let voters_at = |site: Option<&str>| voters.clone().filter(|name| self.site_of(name) == site).count();
+        let voters_per_site = [voters_at(Some(&first_site.name)), voters_at(Some(&second_site.name))];
+        QuorumThreshold::for_sites(voters_per_site, voters_at(None))
     }
 
-    /// The host of this name.
+    /// Looks up a host by name.
     #[must_use]
     pub fn host_named(&self, name: &str) -> Option<&HostStatus> {
         self.hosts.iter().find(|host| host.name == name)
     }
 
-    /// The workload of this name.
+    /// Looks up a workload by name.
     #[must_use]
     pub fn workload_named(&self, name: &str) -> Option<&WorkloadStatus> {
         self.workloads.iter().find(|workload| workload.name == name)
     }
 
-    /// Whether the witness has answered lately.
+    /// Whether the witness has answered recently.
     #[must_use]
     pub fn is_witness_answering(&self) -> bool {
         self.witness.answered_ago_ms.is_some_and(|age| age <= WITNESS_FRESH_MS)
     }
 
-    /// The fence paths to the other hosts.
+    /// Returns the paths to the fence devices of the other hosts.
     pub fn fence_paths_to_others(&self) -> impl Iterator<Item = &FencePathStatus> {
         self.fence_paths.iter().filter(|path| path.fenced_host != self.host)
     }
 }
 
-/// How many of the hosts that `stand` together can fall silent before the rest has no quorum.
-pub(crate) fn quorum_margin(needed: QuorumThreshold, stand: usize, witness_answers: bool) -> i64 {
+/// Returns how many of the `reachable` hosts could fail without the others losing their quorum.
+pub(crate) fn quorum_margin(needed: QuorumThreshold, reachable: usize, witness_answers: bool) -> i64 {
     let needed = needed.min_votes(witness_answers);
-    let stand = i64::try_from(stand).unwrap_or(i64::MAX);
-    stand.saturating_sub(i64::try_from(needed).unwrap_or(i64::MAX))
+    let reachable = i64::try_from(reachable).unwrap_or(i64::MAX);
+    reachable.saturating_sub(i64::try_from(needed).unwrap_or(i64::MAX))
 }
 
-/// One host as this one sees it.
+/// The state of one host, as seen by the reporting host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostStatus {
-    /// Its name.
+    /// The host's name in the configuration.
     pub name: String,
-    /// Its id.
+    /// The host's id in the configuration.
     pub id: u8,
-    /// Its site, if the hosts have any.
+    /// The host's site, if sites are configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
-    /// Its state.
+    /// The host's membership state.
     pub state: HostState,
-    /// For how long it has had this state; absent if that began before this host was a member.
+    /// How long the host has been in this state. Absent if the state began before the reporting host joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_for_ms: Option<u64>,
-    /// Whether its last word was that it leaves the cluster. Its state is `dead` once it is silent.
+    /// Whether the host's last heartbeat announced that it was leaving the cluster. Its state becomes `dead`
+    /// once it stops sending heartbeats.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_left: bool,
-    /// Whether it is not a member, and has its power: it was fenced and is expected to boot now, or its BMC reports `on`.
-    /// Its state is `dead` until it is heard.
+    /// Whether the host is not a member but has power, because it was powered on after a fence or its BMC
+    /// reports `on`. Its state remains `dead` until a heartbeat arrives.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rebooting: bool,
-    /// Whether an operator wants it to run nothing.
+    /// Whether an operator has drained the host, so that it should run no workloads.
     #[serde(default)]
     pub drained: bool,
-    /// Whether an operator has put this host into maintenance, and for how much longer it was said to last; zero: it outlasts its time.
+    /// The rest of the planned maintenance, which is zero if it is overdue. `None` if the host is not in
+    /// maintenance.
     #[serde(default)]
     #[serde(rename = "maintenance_ms")]
     pub maintenance_remaining_ms: Option<u64>,
-    /// For how long it has been drained; absent if it is not, or if that began before this host was a member.
+    /// How long the host has been drained. Absent if it is not drained, or was drained before the reporting
+    /// host joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drained_for_ms: Option<u64>,
-    /// For how long it has been in maintenance.
+    /// How long the host has been in maintenance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maintenance_for_ms: Option<u64>,
-    /// Of a lost host: why no fence confirms that it is off, and the way out. Only the coordinator knows.
+    /// Why fencing has not confirmed that this unreachable host is off, and how to fix that. Only the
+    /// coordinator reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "unproven")]
     pub unconfirmed_reason: Option<String>,
-    /// In how long the coordinator tries to fence it again, after an attempt that failed or while the fence budget is spent.
+    /// The time until the coordinator next tries to fence the host, after a failed attempt or after reaching
+    /// the limit on fences.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "next_fence_ms")]
     pub next_fence_in_ms: Option<u64>,
-    /// The last `fence` or `unfence` of this host that an operator has ordered. Only the host that has carried it out knows.
+    /// The last `fence` or `unfence` command for the host. Only the host that executed the command reports
+    /// this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manual_fence: Option<ManualFenceStatus>,
-    /// For how much longer a lost host may return without harm.
+    /// How much longer this unreachable host has to return before it is fenced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "spared_ms")]
     pub fence_delay_remaining_ms: Option<u64>,
-    /// In how long a lost host counts as off, because its hardware watchdog has reset it by then.
+    /// The time until this unreachable host counts as off, because its hardware watchdog must have reset it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "watchdog_ms")]
     pub watchdog_proof_in_ms: Option<u64>,
-    /// How long after its loss the host would count as off, by its last heartbeat. Absent unless its hardware watchdog is armed and can
-    /// serve as a proof.
+    /// How long after becoming unreachable the host would count as off, according to its last heartbeat.
+    /// Absent unless its hardware watchdog is armed and may be relied on for fencing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watchdog_bound_ms: Option<u64>,
-    /// The last life known of it.
+    /// The id of the host's last known incarnation.
     pub incarnation: Option<String>,
-    /// How long ago it was heard.
+    /// The time since the host's last heartbeat.
     #[serde(rename = "heard_ms")]
     pub heard_ago_ms: Option<u64>,
-    /// The workloads that it ran or had claimed, by its last word; empty also if it was never heard.
+    /// The workloads that the host was running or about to start, according to its last heartbeat. Empty if
+    /// no heartbeat has arrived.
     #[serde(default)]
     #[serde(rename = "last_ran")]
     pub last_workloads: Vec<String>,
-    /// Its health, as the host itself reports it.
+    /// The health that the host reports for itself.
     pub health: Option<HostHealth>,
-    /// Whether it runs with the configuration that this host runs with; absent while it is not heard.
+    /// Whether the host has the same configuration as the reporting host. `None` while no heartbeats arrive.
     #[serde(default)]
     pub same_configuration: Option<bool>,
-    /// Whether it says that it has alarms, or that a probe of its fails. Hosts of the first release do not tell their alarms.
+    /// Whether the host reports an alarm or a failing probe. Hosts that run the first release do not report
+    /// alarms.
     #[serde(default)]
     pub needs_attention: bool,
-    /// The guests that run there outside of any workload. Only the host itself knows them, from version 0.5.0 on.
+    /// The virtual machines on the host that belong to no workload. Only the host itself reports these, since
+    /// 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unprotected_guests: Option<UnprotectedGuestsReading>,
 }
 
 impl HostStatus {
-    /// Its state for people.
+    /// Returns the name of the state to show to operators.
     #[must_use]
     pub fn describe_state(&self) -> &str {
         if self.is_rebooting { "rebooting" } else { self.state.name() }
     }
 
-    /// Whether the reporting host receives its heartbeats now, or is this host itself. Such a host is running, even if it is not a member.
+    /// Whether heartbeats currently arrive from the host, or it is the reporting host itself. Such a host is
+    /// running, even if it is not a member.
     #[must_use]
     pub fn is_heard(&self) -> bool {
-        // Every release reports this field for exactly those hosts, and `heard_ago_ms` alone does not tell how long a silence may last.
+        // Every release sets this field for exactly these hosts. `heard_ago_ms` cannot be used instead,
+        // because the status does not include the heartbeat timeout.
         self.same_configuration.is_some()
     }
 
@@ -328,235 +354,60 @@ impl HostStatus {
     }
 }
 
-/// One workload as this host sees it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkloadStatus {
-    /// Its name.
-    pub name: String,
-    /// Its id.
-    pub id: u8,
-    /// The site of the first of its hosts, if the hosts have any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "home")]
-    pub home_site: Option<String>,
-    /// Whether operators want it to run.
-    pub desired: DesiredState,
-    /// For how much longer it was said to stay unmanaged. Zero: its time is over.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "unmanaged_ms")]
-    pub unmanaged_remaining_ms: Option<u64>,
-    /// Who says that it runs or claims it.
-    #[serde(rename = "on")]
-    pub busy_hosts: Vec<String>,
-    /// Those of them who do not run it yet, or no more.
-    #[serde(default)]
-    #[serde(rename = "not_yet_on")]
-    pub transitioning_hosts: Vec<String>,
-    /// Those of `transitioning_hosts` that have claimed it or are starting it.
-    #[serde(default)]
-    pub claimed_on: Vec<String>,
-    /// Lost hosts on which it may still run: no host starts it before each of them is confirmed off.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "waits_for")]
-    pub awaits_fencing_of: Vec<String>,
-    /// Only while this host has no quorum: the silent hosts on which the workload may be running, although `busy_hosts` does not name them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "may_run_on")]
-    pub possibly_running_on: Vec<String>,
-    /// The other members that could run it now, the preferred one first; absent while this host has no quorum.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "can_run_on")]
-    pub takeover_candidates: Option<Vec<String>>,
-    /// Why this host would not start it now. Empty if it would, and absent in the status of an earlier release.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub refusals: Option<Vec<StartRefusal>>,
-    /// What this host lacks for a start, in words.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "lacks")]
-    pub missing_prerequisite: Option<String>,
-    /// Why a start on this host may fail. A doubt does not keep the host from trying.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "doubt")]
-    pub start_warning: Option<String>,
-    /// The doubt that this host had before it started the workload. The workload itself provides what seemed to be missing.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "doubt_before_start")]
-    pub warning_before_start: Option<String>,
-    /// Present if all its `hosts` are one host, or stand at one of two sites.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pinned_to: Option<PinnedTo>,
-    /// For how long it has been down; absent if it is not, or if that began before this host was a member.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub down_for_ms: Option<u64>,
-    /// For how long it has run on its present host; absent if it does not run, or if that began before this host was a member.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub running_for_ms: Option<u64>,
-    /// Its state on this host.
-    #[serde(rename = "here")]
-    pub local_state: LocalWorkloadState,
-    /// Which of several parts starts on this host now.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "part")]
-    pub starting_part: Option<String>,
-    /// How it failed last on this host; absent after ten minutes without a failure.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_failure: Option<String>,
-    /// How long ago its stop on this host last ended with a kill. The daemon fills it in, if it has seen such a stop since it started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "killed_ms")]
-    pub killed_ago_ms: Option<u64>,
-    /// In how long this host starts again what failed too often on it; absent while another host can run it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "next_try_ms")]
-    pub retry_in_ms: Option<u64>,
-    /// By which clients reach it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub addresses: Vec<AddressStatus>,
-    /// Whether it answers; absent unless it runs on this host and has a `check`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub check: Option<CheckStatus>,
-    /// Whether other hosts can connect to it; absent unless it runs on this host and its `check` names a port of its virtual IP.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub peer_check: Option<PeerCheckStatus>,
-    /// When it last ran and answered on each host that has reported this, in ms since 1970. `None`: it has never run there.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub last_runs: BTreeMap<String, Option<u64>>,
-    /// The copies of its data; absent unless its hosts keep any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "copies")]
-    pub replication: Option<ReplicationStatus>,
-    /// Its virtual machine; absent unless it has one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub guest: Option<GuestStatus>,
-}
-
-/// What the configuration does not let a workload leave.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum PinnedTo {
-    /// Its only host.
-    Host,
-    /// The site of all its hosts.
-    Site,
-}
-
-/// The result of the checks of a workload.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CheckStatus {
-    /// Whether the workload answers.
-    pub state: CheckState,
-    /// The last failure.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "why")]
-    pub last_failure: Option<String>,
-}
-
-/// Whether other hosts can connect to a workload.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerCheckStatus {
-    /// The result.
-    pub state: PeerCheckState,
-    /// The hosts that have failed, and an error.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "why")]
-    pub failure: Option<String>,
-}
-
-/// The address of a workload.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddressStatus {
-    /// The address itself.
-    pub ip: IpAddr,
-    /// The site at which alone the workload has it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub site: Option<String>,
-    /// For how long this host has had it; absent if it does not.
-    #[serde(rename = "held_ms")]
-    pub held_for_ms: Option<u64>,
-    /// How long ago this host last announced it.
-    #[serde(rename = "announced_ms")]
-    pub announced_ago_ms: Option<u64>,
-}
-
-impl WorkloadStatus {
-    /// The host that runs it.
-    #[must_use]
-    pub fn running_host(&self) -> Option<&str> {
-        self.busy_hosts.iter().find(|host| !self.transitioning_hosts.contains(host)).map(String::as_str)
-    }
-
-    /// Whether operators want it to run.
-    #[must_use]
-    pub fn should_run(&self) -> bool {
-        self.desired == DesiredState::Running
-    }
-
-    /// Whether it runs on the reporting host, and is paused, hangs or has not answered its `check` yet.
-    #[must_use]
-    pub fn is_unresponsive(&self) -> bool {
-        let waits = |check: &CheckStatus| matches!(check.state, CheckState::Waiting | CheckState::Hangs);
-        self.unmanaged_remaining_ms.is_none()
-            && (self.local_state == LocalWorkloadState::Paused || self.check.as_ref().is_some_and(waits))
-    }
-
-    /// Whether it is to run, and no host that this one hears runs it.
-    #[must_use]
-    pub fn is_down(&self) -> bool {
-        self.should_run() && self.busy_hosts.iter().all(|host| self.transitioning_hosts.contains(host))
-    }
-}
-
-/// The witness as this host sees it.
+/// The state of this host's connection to the witness.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WitnessStatus {
-    /// Whether the configuration names one.
+    /// Whether a witness is configured.
     pub configured: bool,
-    /// How long ago an ask was sent that it answered.
+    /// The time since this host sent the latest request that the witness has answered.
     #[serde(rename = "proven_ms")]
     pub answered_ago_ms: Option<u64>,
-    /// Whether its support counts now.
+    /// Whether the witness's vote currently counts towards this host's quorum.
     pub granting: bool,
-    /// For how long it has owed an answer; absent while nothing is asked of it.
+    /// How long this host has been waiting for an answer. `None` if no request is outstanding.
     #[serde(default)]
     #[serde(rename = "awaited_ms")]
     pub unanswered_for_ms: Option<u64>,
-    /// Whether its last answer was that it cannot serve this cluster: it has another `lease` or `drift`, or no room.
+    /// Whether the witness has rejected this cluster in its last answer, because its `lease` or `drift`
+    /// setting differs or it has no capacity left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "rejects")]
     pub rejects_cluster: bool,
 }
 
 impl WitnessStatus {
-    /// Whether it would answer a request for its vote within a lease, by its last answers.
+    /// Whether the witness's recent answers suggest that it would respond to a request for a vote within
+    /// `lease`, the time for which a vote is valid.
     pub(crate) fn can_vote(&self, lease: Duration) -> bool {
         self.answered_ago_ms.is_some_and(|age| age <= WITNESS_FRESH_MS)
             && self.unanswered_for_ms.is_none_or(|waited| waited <= lease.0)
             && !self.rejects_cluster
     }
 
-    /// Whether it has been asked for so long that it should have answered.
+    /// Whether a request has been unanswered for so long that the witness counts as unreachable.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.configured && self.unanswered_for_ms.is_some_and(|waited| waited > WITNESS_FRESH_MS)
     }
 }
 
-/// One fence path.
+/// The result of testing the connection to one fence device.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencePathStatus {
     /// The device's name.
     pub device: String,
-    /// The host it fences.
+    /// The host that the device controls.
     #[serde(rename = "fences")]
     pub fenced_host: String,
-    /// How long ago it was proven: login, privilege, identity.
+    /// The time since the last successful test, which verifies the login, the privileges and the device's
+    /// identity.
     #[serde(rename = "proven_ms")]
     pub verified_ago_ms: Option<u64>,
-    /// How long ago it was last tested, whatever the result.
+    /// The time since the last test, whether or not it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "tested_ms")]
     pub tested_ago_ms: Option<u64>,
-    /// The problem with it.
+    /// The error from the last test, if it failed.
     pub error: Option<String>,
 }
 
@@ -567,32 +418,32 @@ impl FencePathStatus {
     }
 }
 
-/// A probe of this host that is not healthy.
+/// A health probe on this host whose verdict or latest sample is not healthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnhealthyProbeStatus {
     /// The probe's name.
     pub probe: String,
-    /// Its level.
+    /// The aspect of health that the probe measures, such as liveness or capacity.
     pub level: ProbeLevel,
-    /// Its verdict: still `healthy` while too few looks in a row have failed.
+    /// The verdict, which remains `healthy` until enough consecutive samples have failed.
     pub verdict: ProbeVerdict,
-    /// The reaction to a failure.
+    /// How the agent reacts if the probe fails.
     pub policy: FailurePolicy,
-    /// The result of the last look in words; empty if it was healthy.
+    /// Why the latest sample was not healthy. Empty if it was healthy.
     #[serde(rename = "why")]
     pub reason: String,
-    /// The verdict of the last look alone.
+    /// The grade of the latest sample alone.
     #[serde(default)]
     #[serde(rename = "last")]
     pub last_sample_verdict: Option<ProbeVerdict>,
 }
 
-/// The journal.
+/// The state of the audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalStatus {
-    /// Whether it takes records.
+    /// Whether records can be written.
     #[serde(rename = "ok")]
     pub is_writable: bool,
-    /// Why not.
+    /// The error that prevents writing.
     pub error: Option<String>,
 }

@@ -1,7 +1,14 @@
-//! The support that a host holds for its view: asks sent, grants counted, and until when they make a quorum.
+//! Counts the votes that this host has received, and computes how long they give it a quorum.
 //!
-//! A grant counts from the *sending* of its ask for one lease, on the holder's clock; it counts for the view it was asked
-//! for, and for a larger one, never for another.
+//! The *view* is the group of members that this host can reach. Each heartbeat asks the other hosts to vote
+//! for that view, and separate requests ask the *witness*, a tie-breaker on a third machine. A vote is also
+//! called a *grant*.
+//!
+//! A vote is valid for one lease period, measured on this host's clock from the moment at which the request
+//! was sent. The voter starts its own timer later, so the vote always expires here first. A vote stays valid
+//! if the view grows, and becomes void after any other change of the view.
+//!
+//! The `Mutant` switches inject deliberate bugs, so that tests can show that the simulation detects them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -9,37 +16,50 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Incarnation, QuorumThreshold, Seq, Time};
 
-/// Asks whose answer can still count: a lease's worth at one ask each 10 ms, with a margin for the fast profile.
-const MAX_ASKS: usize = 256;
+/// How many sent requests are remembered. This covers a whole lease at one request every 10 ms, with a margin.
+const MAX_SENT_REQUESTS: usize = 256;
 
-/// The support that a host has from others.
+/// For how many lease periods after its last vote from the witness has expired a host remains the incumbent.
+const INCUMBENCY_LEASES: u64 = 3;
+
+/// The votes for this host's current view, and the requests that may still be answered with a vote.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ViewSupport {
     lease: Duration,
-    asks: VecDeque<SentAsk>,
+    /// The recent heartbeats, oldest first.
+    #[serde(rename = "asks")]
+    requests: VecDeque<SentAsk>,
+    /// The expiry time of each host's latest vote.
     grants: BTreeMap<Incarnation, Time>,
-    witness_asks: VecDeque<SentAsk>,
-    witness_until: Option<Time>,
-    /// When the last grant that the witness ever gave expires or expired; decides whether this host is its incumbent.
-    witness_last: Option<Time>,
+    /// The recent requests to the witness, oldest first.
+    #[serde(rename = "witness_asks")]
+    witness_requests: VecDeque<SentAsk>,
+    /// The expiry time of the witness's vote for the current view.
+    #[serde(rename = "witness_until")]
+    witness_vote_until: Option<Time>,
+    /// The expiry time of the witness's latest vote for any view. See [`Self::is_incumbent`].
+    #[serde(rename = "witness_last")]
+    last_witness_vote_until: Option<Time>,
 }
 
+/// A request for a vote. The answer refers to it by its sequence number.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct SentAsk {
     seq: Seq,
-    sent: Time,
+    #[serde(rename = "sent")]
+    sent_at: Time,
 }
 
-/// The votes that a host has for a quorum.
+/// The result of counting the votes at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Tally {
-    /// The voters whose grants run, in their order.
+    /// The hosts whose votes are valid, ordered by id.
     pub(crate) votes: Vec<Incarnation>,
-    /// Whether the witness's does.
+    /// Whether the witness's vote is valid.
     pub(crate) has_witness_vote: bool,
-    /// n: how many are counted.
+    /// The number of voting members.
     pub(crate) electorate_size: usize,
-    /// The quorum holds strictly before this instant; `None`: there is none.
+    /// The instant at which the quorum ends unless votes are renewed, or `None` if there is no quorum.
     pub(crate) quorum_until: Option<Time>,
 }
 
@@ -47,112 +67,121 @@ impl ViewSupport {
     pub(crate) fn new(lease: Duration) -> Self {
         Self {
             lease,
-            asks: VecDeque::new(),
+            requests: VecDeque::new(),
             grants: BTreeMap::new(),
-            witness_asks: VecDeque::new(),
-            witness_until: None,
-            witness_last: None,
+            witness_requests: VecDeque::new(),
+            witness_vote_until: None,
+            last_witness_vote_until: None,
         }
     }
 
-    /// A heartbeat left as an ask; `sent` was read before it was built.
-    pub(crate) fn note_request_sent(&mut self, seq: Seq, sent: Time) {
-        Self::remember(&mut self.asks, seq, sent);
+    /// Records a heartbeat that asks for votes. The caller must read `sent_at` before it builds the
+    /// heartbeat.
+    pub(crate) fn note_request_sent(&mut self, seq: Seq, sent_at: Time) {
+        Self::remember_request(&mut self.requests, seq, sent_at);
     }
 
-    /// An ask left for the witness.
-    pub(crate) fn note_witness_request(&mut self, seq: Seq, sent: Time) {
-        Self::remember(&mut self.witness_asks, seq, sent);
+    /// Records a request for the witness's vote.
+    pub(crate) fn note_witness_request(&mut self, seq: Seq, sent_at: Time) {
+        Self::remember_request(&mut self.witness_requests, seq, sent_at);
     }
 
-    fn remember(asks: &mut VecDeque<SentAsk>, seq: Seq, sent: Time) {
-        if asks.len() == MAX_ASKS {
-            asks.pop_front();
+    fn remember_request(requests: &mut VecDeque<SentAsk>, seq: Seq, sent_at: Time) {
+        if requests.len() == MAX_SENT_REQUESTS {
+            requests.pop_front();
         }
-        asks.push_back(SentAsk { seq, sent });
+        requests.push_back(SentAsk { seq, sent_at });
     }
 
-    /// PROTOCOL, "Grant rule": "h counts a grant until (send time of that seq) + Ls on its own clock." An unknown or void seq
-    /// counts for nothing, nor does a grant that comes when its time is over.
+    /// Records a host's vote in answer to the heartbeat `seq`. The vote is ignored if that heartbeat is
+    /// unknown, was sent for an earlier view that is now void, or is older than one lease.
     pub(crate) fn note_grant(&mut self, voter: Incarnation, seq: Seq, now: Time) {
-        let Some(mut expires) = Self::expiry(&self.asks, seq, self.lease).filter(|expires| now < *expires)
-        else {
+        let Some(mut expires_at) = Self::vote_expiry(&self.requests, seq, self.lease) else { return };
+        if now >= expires_at {
             return;
-        };
-        if mutant::is_active(Mutant::LeaseFromReceipt) {
-            expires = now.after(self.lease);
         }
-        let held = self.grants.entry(voter).or_insert(expires);
-        *held = (*held).max(expires);
+        if mutant::is_active(Mutant::LeaseFromReceipt) {
+            expires_at = now.after(self.lease);
+        }
+        let latest_expiry = self.grants.entry(voter).or_insert(expires_at);
+        *latest_expiry = (*latest_expiry).max(expires_at);
     }
 
-    /// Whether this heartbeat of this host has left less than a lease ago.
+    /// Whether this host sent the heartbeat `seq` less than one lease ago, and has not voided it since.
     pub(crate) fn is_recent(&self, seq: Seq, now: Time) -> bool {
-        Self::expiry(&self.asks, seq, self.lease).is_some_and(|expires| now < expires)
+        Self::vote_expiry(&self.requests, seq, self.lease).is_some_and(|expires_at| now < expires_at)
     }
 
-    /// Counts a grant of the witness, by the same rule as that of a host.
+    /// Records the witness's vote in answer to the request `seq`.
     pub(crate) fn note_witness_grant(&mut self, seq: Seq) {
-        let Some(expires) = Self::expiry(&self.witness_asks, seq, self.lease) else { return };
-        self.witness_until = self.witness_until.max(Some(expires));
-        self.witness_last = self.witness_last.max(Some(expires));
+        let Some(expires_at) = Self::vote_expiry(&self.witness_requests, seq, self.lease) else { return };
+        self.witness_vote_until = self.witness_vote_until.max(Some(expires_at));
+        self.last_witness_vote_until = self.last_witness_vote_until.max(Some(expires_at));
     }
 
-    fn expiry(asks: &VecDeque<SentAsk>, seq: Seq, lease: Duration) -> Option<Time> {
-        asks.iter().find(|ask| ask.seq == seq).map(|ask| ask.sent.after(lease))
+    fn vote_expiry(requests: &VecDeque<SentAsk>, seq: Seq, lease: Duration) -> Option<Time> {
+        requests.iter().find(|request| request.seq == seq).map(|request| request.sent_at.after(lease))
     }
 
-    /// PROTOCOL, "Grant rule": "When V changes to V': each grant held, and each ask still unanswered, whose view is a subset
-    /// of V' is from now on one for V'; every other one is void for good, also if V returns later."
-    /// Grants and unanswered requests are always for the present view, so `grows` (old view within the new) decides for all.
-    pub(crate) fn note_view_change(&mut self, grows: bool) {
-        if !grows && !mutant::is_active(Mutant::ViewsReturnWithGrants) {
+    /// Handles a change of the view. `has_grown` says whether the new view contains all hosts of the old one.
+    ///
+    /// If it does, all votes and unanswered requests carry over. Otherwise they become void for good, even if
+    /// the old view returns later, because the voters may have voted for another host in the meantime.
+    pub(crate) fn note_view_change(&mut self, has_grown: bool) {
+        if !has_grown && !mutant::is_active(Mutant::ViewsReturnWithGrants) {
             self.void_all();
         }
     }
 
-    /// Voids all that is held and unanswered.
+    /// Discards all votes and unanswered requests.
     pub(crate) fn void_all(&mut self) {
-        self.asks.clear();
+        self.requests.clear();
         self.grants.clear();
-        self.witness_asks.clear();
-        self.witness_until = None;
+        self.witness_requests.clear();
+        self.witness_vote_until = None;
     }
 
-    /// PROTOCOL, "Witness": incumbent is who holds a grant of the witness, or held one that expired less than 3*Ls ago.
+    /// Whether this host holds the witness's vote, or has held it recently. A witness that has just restarted
+    /// serves such an incumbent first, so that its restart does not hand the quorum to the other side.
     pub(crate) fn is_incumbent(&self, now: Time) -> bool {
-        self.witness_last.is_some_and(|last| now < last.after(self.lease.times(3)))
+        self.last_witness_vote_until
+            .is_some_and(|until| now < until.after(self.lease.times(INCUMBENCY_LEASES)))
     }
 
-    /// The grants held, the witness's under `None`, each with the instant before which it counts.
+    /// Returns the voter and expiry time of each stored vote. The voter `None` is the witness.
     pub(crate) fn held_grants(&self) -> impl Iterator<Item = (Option<Incarnation>, Time)> {
         let hosts = self.grants.iter().map(|(voter, until)| (Some(*voter), *until));
-        hosts.chain(self.witness_until.map(|until| (None, until)))
+        hosts.chain(self.witness_vote_until.map(|until| (None, until)))
     }
 
-    /// PROTOCOL, "Quorum": the votes that run, and whether they are enough.
+    /// Counts the valid votes of the voting members in `electorate`, and compares them with `needed`.
     pub(crate) fn tally(
         &self,
         electorate: &BTreeSet<Incarnation>,
         needed: QuorumThreshold,
         now: Time,
     ) -> Tally {
-        let running = self.grants.iter().filter(|(voter, until)| now < **until && electorate.contains(voter));
-        let (votes, mut expiries): (Vec<Incarnation>, Vec<Time>) =
-            running.map(|(voter, until)| (*voter, *until)).unzip();
-        let counted = electorate.len();
+        let (votes, mut expiries): (Vec<Incarnation>, Vec<Time>) = self
+            .grants
+            .iter()
+            .filter(|(voter, until)| now < **until && electorate.contains(voter))
+            .map(|(voter, until)| (*voter, *until))
+            .unzip();
         expiries.sort_unstable_by(|a, b| b.cmp(a));
-        let witness_until = self.witness_until.filter(|until| now < *until);
-        // The quorum lasts as long as the last-but-(k-1) of its k votes.
-        let last_of = |votes: usize| expiries.get(votes.saturating_sub(1)).copied();
-        let by_hosts = last_of(needed.without_witness);
-        let with_witness = needed.with_witness.and_then(last_of).zip(witness_until);
-        let by_witness = with_witness.map(|(hosts, witness)| hosts.min(witness));
+        let witness_vote_until = self.witness_vote_until.filter(|until| now < *until);
+
+        // The expiry times are sorted latest first, so `count` votes are valid until the `count`th entry.
+        let has_votes_until = |count: usize| expiries.get(count.saturating_sub(1)).copied();
+        let until_without_witness = has_votes_until(needed.without_witness);
+        let until_with_witness = match (needed.with_witness.and_then(has_votes_until), witness_vote_until) {
+            (Some(hosts_until), Some(witness_until)) => Some(hosts_until.min(witness_until)),
+            _ => None,
+        };
         Tally {
             votes,
-            has_witness_vote: witness_until.is_some(),
-            electorate_size: counted,
-            quorum_until: by_hosts.max(by_witness),
+            has_witness_vote: witness_vote_until.is_some(),
+            electorate_size: electorate.len(),
+            quorum_until: until_without_witness.max(until_with_witness),
         }
     }
 }
@@ -175,9 +204,9 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_more_than_half_or_half_with_the_witness() {
-        // (counted, votes, witness, quorate)
-        let table = [
+    fn quorum_needs_a_majority_or_half_of_the_votes_and_the_witness() {
+        // The columns are: electorate size, votes from hosts, vote from the witness, expected quorum.
+        let cases = [
             (1, 1, false, true),
             (2, 1, false, false),
             (2, 1, true, true),
@@ -189,25 +218,27 @@ mod tests {
             (4, 1, true, false),
             (5, 3, false, true),
         ];
-        for (counted, votes, witness, quorate) in table {
-            let electorate: BTreeSet<Incarnation> = (0..counted).map(host).collect();
+        for (electorate_size, votes, has_witness_vote, expects_quorum) in cases {
+            let electorate: BTreeSet<Incarnation> = (0..electorate_size).map(host).collect();
             let mut support = support();
             support.note_request_sent(7, Time(100));
             support.note_witness_request(8, Time(100));
-            (0..votes).for_each(|voter| support.note_grant(host(voter), 7, Time(200)));
-            if witness {
+            for voter in 0..votes {
+                support.note_grant(host(voter), 7, Time(200));
+            }
+            if has_witness_vote {
                 support.note_witness_grant(8);
             }
             assert_eq!(
                 tally(&support, &electorate, Time(200)).quorum_until.is_some(),
-                quorate,
-                "{votes} of {counted}, witness {witness}"
+                expects_quorum,
+                "{votes} of {electorate_size}, witness {has_witness_vote}"
             );
         }
     }
 
     #[test]
-    fn a_grant_counts_from_the_sending_of_its_ask() {
+    fn vote_expires_one_lease_after_the_request_was_sent() {
         let electorate: BTreeSet<Incarnation> = [host(0)].into();
         let mut support = support();
         support.note_request_sent(7, Time(100));
@@ -217,16 +248,17 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_outside_the_electorate_does_not_count() {
+    fn vote_from_outside_the_electorate_is_ignored() {
         let mut support = support();
         support.note_request_sent(7, Time(100));
         support.note_grant(host(1), 7, Time(200));
         assert_eq!(tally(&support, &[host(0)].into(), Time(200)).quorum_until, None);
     }
 
-    /// Counterexample 3 of PROTOCOL: a view flapping A-B-A counts a replaced grant.
+    /// Covers counterexample 3 in PROTOCOL.md: the view changes and changes back, and a vote is counted
+    /// although the voter has since replaced it.
     #[test]
-    fn ce03_a_view_that_returns_does_not_bring_back_its_grants() {
+    fn ce03_votes_stay_void_when_an_earlier_view_returns() {
         let electorate: BTreeSet<Incarnation> = [host(0)].into();
         let mut support = support();
         support.note_request_sent(7, Time(100));
@@ -240,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_growing_view_keeps_what_it_has() {
+    fn requests_stay_valid_when_the_view_grows() {
         let electorate: BTreeSet<Incarnation> = [host(0)].into();
         let mut support = support();
         support.note_request_sent(7, Time(100));
@@ -250,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incumbent_stays_one_for_three_leases() {
+    fn host_remains_incumbent_for_three_leases_after_the_witness_vote_expires() {
         let mut support = support();
         assert!(!support.is_incumbent(Time(0)));
         support.note_witness_request(1, Time(0));

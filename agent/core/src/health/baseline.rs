@@ -1,17 +1,20 @@
-//! Learns the usual range of a number, and reports unusual values. It only reports: no order depends on it.
+//! Learns the normal range of a metric, and detects values outside that range.
+//!
+//! Anomalies are only reported to monitoring. No fencing or placement decision depends on them.
 
 use serde::{Deserialize, Serialize};
 
-/// Samples before anything is called unusual.
-const LEARNT: u32 = 30;
-/// Each new sample counts for this share once the baseline is full: the memory is some five hours at one a minute.
-const WEIGHT: f64 = 1.0 / 300.0;
-/// More than so many standard deviations from the mean is unusual.
-const SIGMAS: f64 = 2.0;
-/// A deviation below this share of the mean is nobody's concern, however steady the number was.
-const FLOOR: f64 = 0.05;
+/// The number of samples that are needed before anomalies are reported.
+const WARM_UP_SAMPLES: u32 = 30;
+/// The weight of a new sample in the long run. At one sample per minute, the average covers about five hours.
+const MIN_SAMPLE_WEIGHT: f64 = 1.0 / 300.0;
+/// A value is anomalous only if it is more than this many standard deviations from the mean.
+const ANOMALY_STD_DEVIATIONS: f64 = 2.0;
+/// A value is anomalous only if it differs from the mean by more than this fraction. This keeps a very steady
+/// metric from reporting tiny changes.
+const MIN_RELATIVE_CHANGE: f64 = 0.05;
 
-/// The rolling mean and deviation of one number, in fixed memory.
+/// The exponentially weighted mean and variance of one metric.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct MetricBaseline {
     count: u32,
@@ -19,34 +22,41 @@ pub struct MetricBaseline {
     variance: f64,
 }
 
-/// A number that is not as usual.
+/// A value outside the normal range of its metric.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Anomaly {
-    /// The number.
+    /// The measured value.
     pub value: f64,
-    /// The usual value.
+    /// The mean of the earlier values.
     pub mean: f64,
-    /// The standard deviation of that.
+    /// The standard deviation of the earlier values.
     pub std_deviation: f64,
 }
 
 impl MetricBaseline {
-    /// Takes a number in; what is unusual about it.
+    /// Adds `value` to the baseline, and returns an anomaly if it is unusual compared with the earlier values.
     pub fn observe(&mut self, value: f64) -> Option<Anomaly> {
         if !value.is_finite() {
             return None;
         }
-        let deviation = self.variance.max(0.0).sqrt();
-        let away = (value - self.mean).abs();
-        let unusual = self.count >= LEARNT && away > SIGMAS * deviation && away > FLOOR * self.mean.abs();
-        let found = unusual.then_some(Anomaly { value, mean: self.mean, std_deviation: deviation });
+        let anomaly = self.detect_anomaly(value);
+
         self.count = self.count.saturating_add(1);
-        // The plain mean at first, then one that forgets.
-        let weight = (1.0 / f64::from(self.count)).max(WEIGHT);
-        let from_mean = value - self.mean;
-        self.mean += weight * from_mean;
-        self.variance = (1.0 - weight) * (self.variance + weight * from_mean * from_mean);
-        found
+        // This is an arithmetic mean at first, and an exponential moving average once the minimum is reached.
+        let weight = (1.0 / f64::from(self.count)).max(MIN_SAMPLE_WEIGHT);
+        let difference = value - self.mean;
+        self.mean += weight * difference;
+        self.variance = (1.0 - weight) * (self.variance + weight * difference * difference);
+        anomaly
+    }
+
+    fn detect_anomaly(&self, value: f64) -> Option<Anomaly> {
+        let std_deviation = self.variance.max(0.0).sqrt();
+        let distance = (value - self.mean).abs();
+        let is_anomalous = self.count >= WARM_UP_SAMPLES
+            && distance > ANOMALY_STD_DEVIATIONS * std_deviation
+            && distance > MIN_RELATIVE_CHANGE * self.mean.abs();
+        if is_anomalous { Some(Anomaly { value, mean: self.mean, std_deviation }) } else { None }
     }
 }
 
@@ -57,10 +67,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_far_from_usual_is_found_after_it_has_learnt_what_is() {
+    fn outlier_is_detected_after_the_warm_up() {
         let mut baseline = MetricBaseline::default();
-        for at in 0..LEARNT {
-            assert_eq!(baseline.observe(50.0 + f64::from(at % 3)), None);
+        for index in 0..WARM_UP_SAMPLES {
+            assert_eq!(baseline.observe(50.0 + f64::from(index % 3)), None);
         }
         assert_eq!(baseline.observe(52.0), None);
         let anomaly = baseline.observe(80.0).unwrap();
@@ -68,15 +78,17 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_never_moved_may_move_a_little() {
+    fn small_change_in_a_constant_metric_is_not_an_anomaly() {
         let mut baseline = MetricBaseline::default();
-        (0..100).for_each(|_| assert_eq!(baseline.observe(40.0), None));
+        for _ in 0..100 {
+            assert_eq!(baseline.observe(40.0), None);
+        }
         assert_eq!(baseline.observe(41.0), None);
         assert!(baseline.observe(50.0).is_some());
     }
 
     #[test]
-    fn the_usual_moves_along() {
+    fn baseline_adapts_to_a_lasting_change() {
         let mut baseline = MetricBaseline::default();
         assert!((0..100).all(|_| baseline.observe(10.0).is_none()));
         assert!((0..2000).filter(|_| baseline.observe(90.0).is_some()).count() < 200);
@@ -86,14 +98,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_mean_lies_between_what_was_seen(values in proptest::collection::vec(-1e9..1e9f64, 1..200)) {
+        fn mean_stays_within_the_range_of_the_samples(values in proptest::collection::vec(-1e9..1e9f64, 1..200)) {
             let mut baseline = MetricBaseline::default();
             for value in &values {
                 let _ = baseline.observe(*value);
             }
-            let (least, most) =
-                values.iter().fold((f64::MAX, f64::MIN), |(least, most), value| (least.min(*value), most.max(*value)));
-            prop_assert!(baseline.mean >= least - 1e-3 && baseline.mean <= most + 1e-3);
+            let (min, max) =
+                values.iter().fold((f64::MAX, f64::MIN), |(min, max), value| (min.min(*value), max.max(*value)));
+            prop_assert!(baseline.mean >= min - 1e-3 && baseline.mean <= max + 1e-3);
             prop_assert!(baseline.variance >= -1e-3);
         }
     }

@@ -1,7 +1,10 @@
-//! Whether a workload answers that runs on this host: results of its `check`s in, a verdict out.
+//! Decides whether a running workload is responsive, based on the results of its health checks.
 //!
-//! Decides: how many failures in a row mean that the service hangs, how long a service may take for its first answer, and which results say
-//! nothing, because the host stood still. Never: takes a look, or acts on a verdict; the engine does.
+//! A service gets a grace period for its first answer. After that, it counts as unresponsive once a check has
+//! failed a configured number of times in a row. A result is discarded if the whole host was stalled, because
+//! that makes every check time out.
+//!
+//! The daemon runs the checks, and the engine decides whether to restart the workload.
 
 use palisade_proto::{Duration, Time};
 
@@ -9,185 +12,227 @@ use super::{ProbeSample, ProbeVerdict};
 use crate::action::ServiceHealth;
 use palisade_config::{Probe, ProbeKind, Workload};
 
-/// Until the first answer, a check runs this often, so that a workload counts as started soon after it answers.
-const SOON: Duration = Duration::secs(1);
-/// A guest's `start_timeout` is meant for libvirt. Its system gets this much longer to connect the guest agent.
-const BOOT: Duration = Duration::secs(300);
+/// The interval between checks until the first answer, so that a completed start is noticed quickly. This is
+/// also the shortest interval between retries after a failure.
+const FAST_CHECK_INTERVAL: Duration = Duration::secs(1);
+/// The extra time that a virtual machine gets to boot and connect its QEMU guest agent. Its `start_timeout`
+/// only covers the start in libvirt.
+const GUEST_BOOT_TIME: Duration = Duration::secs(300);
 
-/// One look of a check.
+/// The result of running one health check once.
 #[derive(Clone, Debug)]
 pub struct CheckSample {
-    /// The place of the check among those of its workload.
+    /// The index of the check in the workload's list of checks.
     pub check_index: usize,
-    /// When it began.
+    /// When the check started.
     pub started_at: Time,
-    /// When it ended.
+    /// When the check ended.
     pub ended_at: Time,
-    /// Its result.
+    /// The result of the check.
     pub sample: ProbeSample,
 }
 
-/// The checks of one workload, since it was started here or found to run.
+/// The state of all health checks of one workload, since it was started or found running on this host.
 #[derive(Clone, Debug)]
 pub struct WorkloadChecks {
-    courses: Vec<Course>,
-    told: ServiceHealth,
+    checks: Vec<CheckTracker>,
+    last_reported: ServiceHealth,
 }
 
-/// One of them.
+/// The state of one health check.
 #[derive(Clone, Debug)]
-struct Course {
+struct CheckTracker {
     probe: Probe,
-    from: u8,
-    /// Whether the agent has started it, rather than found it running.
-    started: bool,
-    /// Until then it may be without an answer if it has never answered.
-    first_answer_until: Time,
-    last_ended: Time,
-    answered: bool,
-    /// When it has last succeeded.
-    well: Option<Time>,
-    failures: u32,
-    untold: u32,
-    says: ServiceHealth,
+    first_part_to_restart: u8,
+    /// Whether the agent started the workload, rather than finding it already running.
+    was_started_by_agent: bool,
+    /// Failures before this time are ignored, unless the service has already answered.
+    grace_period_end: Time,
+    last_check_ended_at: Time,
+    has_answered: bool,
+    last_success_at: Option<Time>,
+    consecutive_failures: u32,
+    /// The number of samples in a row that showed neither success nor failure.
+    consecutive_inconclusive: u32,
+    health: ServiceHealth,
 }
 
 impl WorkloadChecks {
-    /// Those of a workload that runs since `now`: because the agent has started it, or as far as the agent knows.
+    /// Starts to track the checks of a workload that the agent has just started, or has just found running.
     #[must_use]
-    pub fn new(workload: &Workload, started: bool, now: Time) -> Self {
-        let course = |check: palisade_config::WorkloadCheck<'_>| Course {
+    pub fn new(workload: &Workload, was_started_by_agent: bool, now: Time) -> Self {
+        let checks = workload.checks().map(|check| CheckTracker {
             probe: check.probe.clone(),
-            from: u8::try_from(check.first_part_to_restart).unwrap_or(u8::MAX),
-            started,
-            first_answer_until: now.after(check.startup_grace),
-            last_ended: now,
-            answered: false,
-            well: None,
-            failures: 0,
-            untold: 0,
-            says: ServiceHealth::AwaitingFirstAnswer,
-        };
-        Self { courses: workload.checks().map(course).collect(), told: ServiceHealth::AwaitingFirstAnswer }
+            first_part_to_restart: u8::try_from(check.first_part_to_restart).unwrap_or(u8::MAX),
+            was_started_by_agent,
+            grace_period_end: now.after(check.startup_grace),
+            last_check_ended_at: now,
+            has_answered: false,
+            last_success_at: None,
+            consecutive_failures: 0,
+            consecutive_inconclusive: 0,
+            health: ServiceHealth::AwaitingFirstAnswer,
+        });
+        Self { checks: checks.collect(), last_reported: ServiceHealth::AwaitingFirstAnswer }
     }
 
-    /// The time from the begin of a look to the next one, after so many `failures` in a row. A failed look is repeated when its
-    /// time-out has passed, and not within a second: a service that restarts refuses looks at once, and must not fail all of them in that moment.
+    /// Returns the time from the start of one check to the start of the next.
+    ///
+    /// A failed check is retried early, but not immediately. A restarting service refuses connections at once,
+    /// and would otherwise reach the failure threshold within milliseconds.
     #[must_use]
-    pub fn interval(probe: &Probe, answered: bool, failures: u32) -> Duration {
-        match answered {
-            false => probe.interval.min(SOON),
-            true if (1..probe.failure_threshold).contains(&failures) => {
-                probe.interval.min(probe.timeout.max(SOON))
-            }
-            true => probe.interval,
+    pub fn interval(probe: &Probe, has_answered: bool, consecutive_failures: u32) -> Duration {
+        if !has_answered {
+            probe.interval.min(FAST_CHECK_INTERVAL)
+        } else if (1..probe.failure_threshold).contains(&consecutive_failures) {
+            probe.interval.min(probe.timeout.max(FAST_CHECK_INTERVAL))
+        } else {
+            probe.interval
         }
     }
 
-    /// The probes, in their order.
+    /// Returns the probe of each check, in the order of [`CheckSample::check_index`].
     pub fn probes(&self) -> impl Iterator<Item = &Probe> {
-        self.courses.iter().map(|course| &course.probe)
+        self.checks.iter().map(|check| &check.probe)
     }
 
-    /// Whether another configuration checks the workload in the same way.
+    /// Whether `workload`, which may come from a new configuration, has the same probes.
     #[must_use]
     pub fn matches_workload(&self, workload: &Workload) -> bool {
         self.probes().eq(workload.checks().map(|check| check.probe))
     }
 
-    /// Takes the result of one look. What the workload is said to do, if that has changed.
-    pub fn add_sample(&mut self, look: &CheckSample) -> Option<ServiceHealth> {
-        self.courses.get_mut(look.check_index)?.take(look);
-        let says = self.says();
-        // The words of one failure are enough.
-        if std::mem::discriminant(&says) == std::mem::discriminant(&self.told) {
+    /// Processes the result of one check. Returns the workload's health if it has changed.
+    pub fn add_sample(&mut self, result: &CheckSample) -> Option<ServiceHealth> {
+        self.checks.get_mut(result.check_index)?.add_sample(result);
+        let health = self.combined_health();
+        // A different error message alone is not worth another report.
+        if std::mem::discriminant(&health) == std::mem::discriminant(&self.last_reported) {
             return None;
         }
-        self.told = says.clone();
-        Some(says)
+        self.last_reported = health.clone();
+        Some(health)
     }
 
-    /// Until when all checks are known to have succeeded.
+    /// Returns the oldest of the checks' latest successes, or `None` if a check has never succeeded.
     #[must_use]
     pub fn last_healthy_at(&self) -> Option<Time> {
-        self.courses.iter().map(|course| course.well).min()?
+        self.checks.iter().map(|check| check.last_success_at).min()?
     }
 
-    /// The result of all checks together: the worst, and of several that hang, the one with the first part.
-    fn says(&self) -> ServiceHealth {
-        let rank = |says: &ServiceHealth| match says {
-            ServiceHealth::Unresponsive { first_part_to_restart: from, .. } => (0, *from),
+    /// Returns the worst result of any check. Among unresponsive checks, the one that restarts the earliest
+    /// part wins, because that restart includes all later parts.
+    fn combined_health(&self) -> ServiceHealth {
+        let rank = |health: &ServiceHealth| match health {
+            ServiceHealth::Unresponsive { first_part_to_restart, .. } => (0, *first_part_to_restart),
             ServiceHealth::LastCheckFailed(_) => (1, 0),
             ServiceHealth::Unknown(_) => (2, 0),
             ServiceHealth::AwaitingFirstAnswer => (3, 0),
             ServiceHealth::Healthy => (4, 0),
         };
-        let worst = self.courses.iter().map(|course| &course.says).min_by_key(|says| rank(says));
+        let worst = self.checks.iter().map(|check| &check.health).min_by_key(|health| rank(health));
         worst.cloned().unwrap_or(ServiceHealth::Healthy)
     }
 }
 
-impl Course {
-    fn take(&mut self, look: &CheckSample) {
-        let (every, timeout) = (self.probe.interval, self.probe.timeout);
-        let paused = look.started_at.since(self.last_ended);
-        let took = look.ended_at.since(look.started_at);
-        self.last_ended = look.ended_at;
-        // A host that stood still finds every time-out exceeded, and has seen nothing of the time before.
-        let stood_still = took.0.saturating_sub(timeout.0).max(paused.0.saturating_sub(every.0));
-        if stood_still > every.0 {
-            (self.failures, self.untold) = (0, 0);
-            self.first_answer_until = self.first_answer_until.after(Duration(stood_still));
+impl CheckTracker {
+    fn add_sample(&mut self, result: &CheckSample) {
+        let now = result.ended_at;
+        let delay = self.unexpected_delay(result);
+        self.last_check_ended_at = now;
+        let was_host_stalled = delay > self.probe.interval;
+        if was_host_stalled {
+            // The service was stalled too, so this sample and the earlier ones say nothing about its health.
+            self.consecutive_failures = 0;
+            self.consecutive_inconclusive = 0;
+            self.grace_period_end = self.grace_period_end.after(delay);
             return;
         }
-        let found = self.probe.grade_as_check(&look.sample);
-        let why = || format!("the {} check failed: {}", self.probe.kind.name(), found.reason);
-        match found.verdict {
-            // A plug-in warns by this status, and most other programs fail by it. Earlier releases took it for an answer, so nothing restarts.
-            ProbeVerdict::Degraded if matches!(look.sample, ProbeSample::Exit { code: Some(1), .. }) => {
-                (self.answered, self.failures, self.untold) = (true, 0, self.untold.saturating_add(1));
-                if self.says == ServiceHealth::AwaitingFirstAnswer && look.ended_at < self.first_answer_until
-                {
-                    return;
-                }
-                self.says = match self.untold < self.probe.failure_threshold {
-                    true => ServiceHealth::LastCheckFailed(why()),
-                    false => ServiceHealth::Unknown(format!(
-                        "{} (with `command`, exit status 1 restarts nothing, and with `exec` it does)",
-                        found.reason
-                    )),
-                };
-            }
-            ProbeVerdict::Healthy | ProbeVerdict::Degraded => {
-                (self.answered, self.failures, self.untold) = (true, 0, 0);
-                (self.says, self.well) = (ServiceHealth::Healthy, Some(look.ended_at));
-            }
-            ProbeVerdict::Unknown => {
-                (self.failures, self.untold) = (0, self.untold.saturating_add(1));
-                // Until a guest has booted, libvirt reports the same as for a guest without an agent.
-                let may_boot = matches!(self.probe.kind, ProbeKind::GuestAgent(_))
-                    && !self.answered
-                    && look.ended_at
-                        < self.first_answer_until.after(if self.started { BOOT } else { Duration(0) });
-                if self.untold >= self.probe.failure_threshold && !may_boot {
-                    self.says = ServiceHealth::Unknown(found.reason);
-                }
-            }
-            ProbeVerdict::Failed if !self.answered && look.ended_at < self.first_answer_until => {}
-            ProbeVerdict::Failed => {
-                (self.failures, self.untold) = (self.failures.saturating_add(1), 0);
-                let never = self.started && !self.answered;
-                self.says = if never || self.failures >= self.probe.failure_threshold {
-                    ServiceHealth::Unresponsive {
-                        first_part_to_restart: self.from,
-                        reason: why(),
-                        has_answered: !never,
-                    }
-                } else {
-                    ServiceHealth::LastCheckFailed(why())
-                };
-            }
+
+        let finding = self.probe.grade_as_check(&result.sample);
+        let has_exit_status_1 = matches!(result.sample, ProbeSample::Exit { code: Some(1), .. });
+        match finding.verdict {
+            ProbeVerdict::Degraded if has_exit_status_1 => self.handle_exit_status_1(&finding.reason, now),
+            ProbeVerdict::Healthy | ProbeVerdict::Degraded => self.handle_success(now),
+            ProbeVerdict::Unknown => self.handle_unknown_result(finding.reason, now),
+            ProbeVerdict::Failed => self.handle_failure(&finding.reason, now),
         }
+    }
+
+    /// Returns by how much the check overran its timeout or started late, whichever is longer.
+    fn unexpected_delay(&self, result: &CheckSample) -> Duration {
+        let run_time = result.ended_at.since(result.started_at);
+        let idle_time = result.started_at.since(self.last_check_ended_at);
+        let overrun_ms = run_time.0.saturating_sub(self.probe.timeout.0);
+        let late_start_ms = idle_time.0.saturating_sub(self.probe.interval.0);
+        Duration(overrun_ms.max(late_start_ms))
+    }
+
+    /// Exit status 1 is ambiguous: it is a warning from a Nagios plug-in, but a failure from most other
+    /// programs. Earlier releases treated it as an answer, so it is reported but never causes a restart.
+    fn handle_exit_status_1(&mut self, reason: &str, now: Time) {
+        self.has_answered = true;
+        self.consecutive_failures = 0;
+        self.consecutive_inconclusive = self.consecutive_inconclusive.saturating_add(1);
+        if self.health == ServiceHealth::AwaitingFirstAnswer && now < self.grace_period_end {
+            return;
+        }
+        self.health = if self.consecutive_inconclusive < self.probe.failure_threshold {
+            ServiceHealth::LastCheckFailed(self.describe_failure(reason))
+        } else {
+            ServiceHealth::Unknown(format!(
+                "{reason} (with `command`, exit status 1 restarts nothing, and with `exec` it does)"
+            ))
+        };
+    }
+
+    fn handle_success(&mut self, now: Time) {
+        self.has_answered = true;
+        self.consecutive_failures = 0;
+        self.consecutive_inconclusive = 0;
+        self.health = ServiceHealth::Healthy;
+        self.last_success_at = Some(now);
+    }
+
+    fn handle_unknown_result(&mut self, reason: String, now: Time) {
+        self.consecutive_failures = 0;
+        self.consecutive_inconclusive = self.consecutive_inconclusive.saturating_add(1);
+        if self.consecutive_inconclusive >= self.probe.failure_threshold && !self.may_guest_be_booting(now) {
+            self.health = ServiceHealth::Unknown(reason);
+        }
+    }
+
+    /// libvirt reports the same error for a virtual machine that is still booting as for one that has no guest
+    /// agent, so only the elapsed time distinguishes them.
+    fn may_guest_be_booting(&self, now: Time) -> bool {
+        let boot_time = if self.was_started_by_agent { GUEST_BOOT_TIME } else { Duration(0) };
+        matches!(self.probe.kind, ProbeKind::GuestAgent(_))
+            && !self.has_answered
+            && now < self.grace_period_end.after(boot_time)
+    }
+
+    fn handle_failure(&mut self, reason: &str, now: Time) {
+        if !self.has_answered && now < self.grace_period_end {
+            return;
+        }
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+        self.consecutive_inconclusive = 0;
+
+        let reason = self.describe_failure(reason);
+        let has_start_failed = self.was_started_by_agent && !self.has_answered;
+        self.health = if has_start_failed || self.consecutive_failures >= self.probe.failure_threshold {
+            ServiceHealth::Unresponsive {
+                first_part_to_restart: self.first_part_to_restart,
+                reason,
+                has_answered: !has_start_failed,
+            }
+        } else {
+            ServiceHealth::LastCheckFailed(reason)
+        };
+    }
+
+    fn describe_failure(&self, reason: &str) -> String {
+        format!("the {} check failed: {reason}", self.probe.kind.name())
     }
 }
 
@@ -198,19 +243,19 @@ mod tests {
     use super::*;
     use palisade_config::Cluster;
 
-    /// A workload that may take 10 s for its first answer, and is checked every 2 s.
-    fn checks(started: bool) -> WorkloadChecks {
+    /// Returns the checks of a workload that has a grace period of 10 s, and is checked every 2 s.
+    fn checks(was_started_by_agent: bool) -> WorkloadChecks {
         let text = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
             [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:1\"]\n\
             [[workload]]\nid = 0\nname = \"w\"\nhosts = [\"a\"]\nstart_timeout = \"10s\"\nparts = [\n\
             { systemd = \"db.service\" },\n\
             { systemd = \"web.service\", check = { tcp = \"127.0.0.1:80\", every = \"2s\", timeout = \"1s\", after = 3 } },\n]\n";
         let cluster = Cluster::parse(text, "t").unwrap();
-        WorkloadChecks::new(cluster.workload(WorkloadId(0)).unwrap(), started, Time(0))
+        WorkloadChecks::new(cluster.workload(WorkloadId(0)).unwrap(), was_started_by_agent, Time(0))
     }
 
     #[test]
-    fn a_failed_look_is_repeated_sooner_until_the_service_counts_as_hung() {
+    fn failed_check_is_retried_early_until_the_threshold_is_reached() {
         let checks = checks(false);
         let probe = checks.probes().next().unwrap();
         let intervals = [0, 1, 2, 3, 4].map(|failures| WorkloadChecks::interval(probe, true, failures).0);
@@ -218,14 +263,19 @@ mod tests {
         assert_eq!(WorkloadChecks::interval(probe, false, 9).0, 1000);
     }
 
-    /// The course of looks that begin every 2 s: `y` an answer, `n` none within 1 s, `r` refused, `1` exit status 1, `?` not to be told, `z` the host stood
-    /// still for 20 s.
-    fn course(mut checks: WorkloadChecks, looks: &str) -> String {
-        let mut now = 0;
-        let mut letter = '.';
-        let mut see = |look| {
-            let begun = now;
-            let (took, sample) = match look {
+    /// Feeds `checks` one sample every 2 s, and returns the workload's health after each sample.
+    ///
+    /// The samples are `y` (answer), `n` (timeout), `r` (connection refused), `1` (exit status 1),
+    /// `?` (inconclusive) and `z` (the host stalls for 20 s).
+    ///
+    /// The results are `.` (awaiting the first answer), `y` (healthy), `f` (last check failed), `?` (unknown),
+    /// `H` (hung) and `S` (start failed).
+    fn health_after(mut checks: WorkloadChecks, samples: &str) -> String {
+        let mut now_ms = 0;
+        let mut health_letter = '.';
+        let mut results = String::new();
+        for sample_letter in samples.chars() {
+            let (took_ms, sample) = match sample_letter {
                 'y' => (1, ProbeSample::Answered { took_us: 1000 }),
                 'n' => (1000, ProbeSample::Refused("no answer".to_owned())),
                 'r' => (1, ProbeSample::Refused("refused".to_owned())),
@@ -233,11 +283,15 @@ mod tests {
                 'z' => (20_000, ProbeSample::Refused("no answer".to_owned())),
                 _ => (1, ProbeSample::NotMeasurable("no such program".to_owned())),
             };
-            now = begun + took.max(2000);
-            let look =
-                CheckSample { check_index: 0, started_at: Time(begun), ended_at: Time(begun + took), sample };
-            letter = match checks.add_sample(&look) {
-                None => letter,
+            let result = CheckSample {
+                check_index: 0,
+                started_at: Time(now_ms),
+                ended_at: Time(now_ms + took_ms),
+                sample,
+            };
+            now_ms += took_ms.max(2000);
+            health_letter = match checks.add_sample(&result) {
+                None => health_letter,
                 Some(ServiceHealth::AwaitingFirstAnswer) => '.',
                 Some(ServiceHealth::Healthy) => 'y',
                 Some(ServiceHealth::LastCheckFailed(_)) => 'f',
@@ -245,45 +299,46 @@ mod tests {
                 Some(ServiceHealth::Unresponsive {
                     first_part_to_restart: 1, has_answered: true, ..
                 }) => 'H',
-                Some(ServiceHealth::Unresponsive { has_answered: answered, .. }) => {
-                    assert!(!answered);
+                Some(ServiceHealth::Unresponsive { has_answered, .. }) => {
+                    assert!(!has_answered);
                     'S'
                 }
             };
-            letter
-        };
-        looks.chars().map(&mut see).collect()
+            results.push(health_letter);
+        }
+        results
     }
 
     #[test]
-    fn a_service_hangs_after_so_many_failures_in_a_row() {
-        for (looks, says) in [
+    fn service_is_unresponsive_after_three_consecutive_failures() {
+        for (samples, expected) in [
             ("yynnny", "yyffHy"),
             ("ynnynn", "yffyff"),
-            // One that does not answer in time has not started, and until then nothing is held against it.
+            // Failures are ignored during the grace period. Without an answer by its end, the start has
+            // failed.
             ("rrrrrr", ".....S"),
             ("rrrryrrr", "....yffH"),
-            // Neither an answer nor a failure.
+            // Inconclusive samples count neither as answers nor as failures.
             ("ynn?nn", "yfffff"),
             ("y???y", "yyy?y"),
             ("y1111y", "yff??y"),
             ("1111111", ".....??"),
-            // Samples from before a standstill of the host do not count.
+            // Samples from before a stall of the host do not count.
             ("ynnznnn", "yfffffH"),
             ("rrrzrrr", "......S"),
         ] {
-            assert_eq!(course(checks(true), looks), says, "{looks}");
+            assert_eq!(health_after(checks(true), samples), expected, "{samples}");
         }
-        // The agent does not know whether it has answered before: it is not taken for a failed start.
-        assert_eq!(course(checks(false), "rrrrrrrr"), ".....ffH");
+        // A workload that was found running may have answered before, so its silence is not a failed start.
+        assert_eq!(health_after(checks(false), "rrrrrrrr"), ".....ffH");
     }
 
     #[test]
-    fn a_guest_has_the_time_of_a_boot_to_connect_its_agent() {
+    fn guest_agent_check_allows_extra_time_for_booting() {
         let mut guest = checks(true);
-        guest.courses[0].probe.kind = ProbeKind::GuestAgent(palisade_config::probe::GuestAgent);
-        assert_eq!(course(guest.clone(), "????y???"), "....yyy?");
-        assert_eq!(course(guest, &"?".repeat(157)), ".".repeat(155) + "??");
-        assert_eq!(course(checks(true), "????"), "..??");
+        guest.checks[0].probe.kind = ProbeKind::GuestAgent(palisade_config::probe::GuestAgent);
+        assert_eq!(health_after(guest.clone(), "????y???"), "....yyy?");
+        assert_eq!(health_after(guest, &"?".repeat(157)), ".".repeat(155) + "??");
+        assert_eq!(health_after(checks(true), "????"), "..??");
     }
 }

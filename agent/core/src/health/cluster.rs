@@ -1,53 +1,57 @@
-//! L4, and the part of L3 that no host can see on itself alone: what this host's own status says of the cluster.
+//! Evaluates the health probes that concern the whole cluster, such as whether the quorum would survive
+//! another failure.
+//!
+//! These probes measure nothing themselves. Their results are derived from this host's [`Status`].
 
 use super::ProbeFinding;
 use crate::status::{FencePathStatus, Status};
 use palisade_config::ClusterProbe;
 
-/// The answer to each question about the cluster on a host that has not joined it.
+/// The reason that every cluster probe gives on a host that has not joined the cluster.
 pub const NOT_A_MEMBER: &str = "this host is not a cluster member yet";
 
 impl Status {
-    /// The answer to a probe's question about the cluster.
+    /// Evaluates `probe` against this status.
     #[must_use]
-    pub fn answer_probe(&self, asked: ClusterProbe) -> ProbeFinding {
-        // A host that is not a member knows too little of the others. That is not a failure of this host.
+    pub fn answer_probe(&self, probe: ClusterProbe) -> ProbeFinding {
+        // A host that is still joining knows too little about the others, which does not make it unhealthy.
         if !self.admitted {
             return ProbeFinding::unknown(NOT_A_MEMBER);
         }
-        match asked {
-            ClusterProbe::FailoverCapacity => fit(self),
-            ClusterProbe::QuorumMargin => quorum(self),
-            ClusterProbe::FencePaths => fence_paths(self),
-            ClusterProbe::Witness => witness(self),
-            ClusterProbe::ConfigurationMatch => configuration(self),
+        match probe {
+            ClusterProbe::FailoverCapacity => check_failover_capacity(self),
+            ClusterProbe::QuorumMargin => check_quorum_margin(self),
+            ClusterProbe::FencePaths => check_fence_paths(self),
+            ClusterProbe::Witness => check_witness(self),
+            ClusterProbe::ConfigurationMatch => check_configuration_match(self),
         }
     }
 }
 
-fn fit(status: &Status) -> ProbeFinding {
+fn check_failover_capacity(status: &Status) -> ProbeFinding {
     if status.stranded_workloads.is_empty() {
         return ProbeFinding::healthy();
     }
-    let (lost, stranded) = (&status.host, status.stranded_workloads.join(", "));
-    ProbeFinding::failed(format!("if {lost} failed now, no other host could run {stranded}"))
+    let host = &status.host;
+    let stranded = status.stranded_workloads.join(", ");
+    ProbeFinding::failed(format!("if {host} failed now, no other host could run {stranded}"))
 }
 
-fn quorum(status: &Status) -> ProbeFinding {
+fn check_quorum_margin(status: &Status) -> ProbeFinding {
     let margin = status.quorum_margin();
     if margin < 0 {
-        ProbeFinding::failed(format!("this host has no quorum: {}", of_electorate(status)))
+        ProbeFinding::failed(format!("this host has no quorum: {}", describe_reachability(status)))
     } else if margin == 0 {
         ProbeFinding::degraded(format!(
             "the loss of one more host would end the quorum: {}",
-            of_electorate(status)
+            describe_reachability(status)
         ))
     } else {
         ProbeFinding::healthy()
     }
 }
 
-fn of_electorate(status: &Status) -> String {
+fn describe_reachability(status: &Status) -> String {
     let witness = match (status.witness.configured, status.is_witness_answering()) {
         (false, _) => "",
         (true, true) => ", and the witness answers",
@@ -56,54 +60,57 @@ fn of_electorate(status: &Status) -> String {
     format!("{} of {} members are reachable{witness}", status.view.len(), status.electorate.len())
 }
 
-/// A host that no sound path leads to cannot be fenced; one of several is a reserve that is gone.
-fn fence_paths(status: &Status) -> ProbeFinding {
+/// Checks the connections to the other hosts' fence devices. The result is degraded if a device is
+/// unverified, and failed if that leaves a host without any verified device.
+fn check_fence_paths(status: &Status) -> ProbeFinding {
     // A host in maintenance is never fenced, and may have no power at all.
-    let is_away = |path: &FencePathStatus| {
+    let is_in_maintenance = |path: &FencePathStatus| {
         status.host_named(&path.fenced_host).is_some_and(|host| host.maintenance_remaining_ms.is_some())
     };
-    let unsound: Vec<&FencePathStatus> = status
+    let unverified: Vec<&FencePathStatus> = status
         .fence_paths_to_others()
-        .filter(|path| !path.is_recently_verified() && !is_away(path))
+        .filter(|path| !path.is_recently_verified() && !is_in_maintenance(path))
         .collect();
-    if unsound.is_empty() {
+    if unverified.is_empty() {
         return ProbeFinding::healthy();
     }
-    let bare = |path: &&&FencePathStatus| {
-        !status
-            .fence_paths_to_others()
-            .any(|other| other.fenced_host == path.fenced_host && other.is_recently_verified())
+    let has_verified_path = |host: &str| {
+        status.fence_paths_to_others().any(|path| path.fenced_host == host && path.is_recently_verified())
     };
-    let mut beyond: Vec<&str> = unsound.iter().filter(bare).map(|path| path.fenced_host.as_str()).collect();
-    beyond.dedup();
-    let names: Vec<&str> = unsound.iter().map(|path| path.device.as_str()).collect();
-    let what = format!("fence devices without a successful test within 15 min: {}", names.join(", "));
-    if beyond.is_empty() {
-        return ProbeFinding::degraded(what);
+    let mut unfenceable_hosts: Vec<&str> = unverified
+        .iter()
+        .map(|path| path.fenced_host.as_str())
+        .filter(|host| !has_verified_path(host))
+        .collect();
+    unfenceable_hosts.dedup();
+    let devices: Vec<&str> = unverified.iter().map(|path| path.device.as_str()).collect();
+    let message = format!("fence devices without a successful test within 15 min: {}", devices.join(", "));
+    if unfenceable_hosts.is_empty() {
+        return ProbeFinding::degraded(message);
     }
-    ProbeFinding::failed(format!("{what}; no way to fence {} is left", beyond.join(", ")))
+    ProbeFinding::failed(format!("{message}; no way to fence {} is left", unfenceable_hosts.join(", ")))
 }
 
-fn witness(status: &Status) -> ProbeFinding {
+fn check_witness(status: &Status) -> ProbeFinding {
     match status.witness.answered_ago_ms {
         Some(_) if status.is_witness_answering() => ProbeFinding::healthy(),
-        Some(age) => ProbeFinding::failed(format!("the witness has not answered for {} s", age / 1000)),
+        Some(age_ms) => ProbeFinding::failed(format!("the witness has not answered for {} s", age_ms / 1000)),
         None if status.witness.is_silent() => ProbeFinding::failed("the witness has never answered"),
         None => ProbeFinding::unknown("the witness has not answered yet"),
     }
 }
 
-fn configuration(status: &Status) -> ProbeFinding {
-    let others: Vec<&str> = status
+fn check_configuration_match(status: &Status) -> ProbeFinding {
+    let mismatched_hosts: Vec<&str> = status
         .hosts
         .iter()
         .filter(|host| host.same_configuration == Some(false))
         .map(|host| host.name.as_str())
         .collect();
-    if others.is_empty() {
+    if mismatched_hosts.is_empty() {
         return ProbeFinding::healthy();
     }
-    ProbeFinding::failed(format!("a different configuration is loaded on {}", others.join(", ")))
+    ProbeFinding::failed(format!("a different configuration is loaded on {}", mismatched_hosts.join(", ")))
 }
 
 #[cfg(test)]
@@ -112,17 +119,17 @@ mod tests {
     use crate::health::ProbeVerdict;
     use crate::status::{HostStatus, JournalStatus, WitnessStatus};
 
-    fn path(device: &str, fences: &str) -> FencePathStatus {
+    fn path(device: &str, fenced_host: &str) -> FencePathStatus {
         FencePathStatus {
             device: device.to_owned(),
-            fenced_host: fences.to_owned(),
+            fenced_host: fenced_host.to_owned(),
             verified_ago_ms: Some(5),
             ..FencePathStatus::default()
         }
     }
 
-    /// A member of three, to whom all is well.
-    fn status() -> Status {
+    /// Returns the status of host `a` in a healthy cluster of three hosts.
+    fn healthy_status() -> Status {
         let names = || ["a", "b", "c"].map(str::to_owned).to_vec();
         let host = |(name, id): (String, u8)| HostStatus {
             name,
@@ -154,9 +161,9 @@ mod tests {
     }
 
     #[test]
-    fn each_question_has_an_answer_of_its_own() {
-        type Spoil = fn(&mut Status);
-        let cases: [(ClusterProbe, ProbeVerdict, &str, Spoil); 13] = [
+    fn each_probe_reports_its_verdict_and_reason() {
+        type ChangeStatus = fn(&mut Status);
+        let cases: [(ClusterProbe, ProbeVerdict, &str, ChangeStatus); 13] = [
             (
                 ClusterProbe::FailoverCapacity,
                 ProbeVerdict::Failed,
@@ -177,7 +184,8 @@ mod tests {
                 "this host has no quorum: 1 of 3 members are reachable, and the witness does not answer",
                 |status| {
                     status.view.truncate(1);
-                    (status.quorate, status.witness.answered_ago_ms) = (false, None);
+                    status.quorate = false;
+                    status.witness.answered_ago_ms = None;
                 },
             ),
             (ClusterProbe::FencePaths, ProbeVerdict::Healthy, "", |status| {
@@ -216,10 +224,12 @@ mod tests {
                 },
             ),
             (ClusterProbe::Witness, ProbeVerdict::Failed, "the witness has never answered", |status| {
-                (status.witness.answered_ago_ms, status.witness.unanswered_for_ms) = (None, Some(31_000));
+                status.witness.answered_ago_ms = None;
+                status.witness.unanswered_for_ms = Some(31_000);
             }),
             (ClusterProbe::Witness, ProbeVerdict::Unknown, "the witness has not answered yet", |status| {
-                (status.witness.answered_ago_ms, status.witness.unanswered_for_ms) = (None, Some(200))
+                status.witness.answered_ago_ms = None;
+                status.witness.unanswered_for_ms = Some(200);
             }),
             (
                 ClusterProbe::ConfigurationMatch,
@@ -235,32 +245,45 @@ mod tests {
                 ProbeVerdict::Unknown,
                 "this host is not a cluster member yet",
                 |status| {
-                    (status.admitted, status.quorate) = (false, false);
+                    status.admitted = false;
+                    status.quorate = false;
                 },
             ),
         ];
-        for (asked, grade, why, spoil) in cases {
-            assert_eq!(status().answer_probe(asked).verdict, ProbeVerdict::Healthy, "{asked:?}");
-            let mut spoilt = status();
-            spoil(&mut spoilt);
-            let finding = spoilt.answer_probe(asked);
-            assert_eq!((finding.verdict, finding.reason.as_str()), (grade, why), "{asked:?}");
+        for (probe, expected_verdict, expected_reason, change) in cases {
+            assert_eq!(healthy_status().answer_probe(probe).verdict, ProbeVerdict::Healthy, "{probe:?}");
+            let mut changed = healthy_status();
+            change(&mut changed);
+            let finding = changed.answer_probe(probe);
+            assert_eq!(
+                (finding.verdict, finding.reason.as_str()),
+                (expected_verdict, expected_reason),
+                "{probe:?}"
+            );
         }
     }
 
     #[test]
-    fn the_margin_is_the_hosts_that_can_be_lost_at_once() {
-        let with = |counted: usize, view: usize, answers: bool, quorate: bool| {
+    fn quorum_margin_is_the_number_of_hosts_that_may_fail_at_once() {
+        let margin = |members: usize, reachable: usize, witness_answers: bool, quorate: bool| {
             let names = |count: usize| (0..count).map(|n| n.to_string()).collect();
-            let mut status = status();
-            (status.electorate, status.view, status.quorate) = (names(counted), names(view), quorate);
-            status.witness.answered_ago_ms = answers.then_some(5);
+            let mut status = healthy_status();
+            status.electorate = names(members);
+            status.view = names(reachable);
+            status.quorate = quorate;
+            status.witness.answered_ago_ms = if witness_answers { Some(5) } else { None };
             status.quorum_margin()
         };
-        assert_eq!([with(3, 3, false, true), with(3, 2, true, true), with(3, 1, true, false)], [1, 0, -1]);
-        assert_eq!([with(2, 2, true, true), with(2, 2, false, true), with(2, 1, true, true)], [1, 0, 0]);
-        // The other half has the witness.
-        assert_eq!([with(2, 1, true, false), with(2, 1, false, false)], [-1, -1]);
-        assert_eq!([with(5, 5, false, true), with(8, 8, true, true)], [2, 4]);
+        assert_eq!(
+            [margin(3, 3, false, true), margin(3, 2, true, true), margin(3, 1, true, false)],
+            [1, 0, -1]
+        );
+        assert_eq!(
+            [margin(2, 2, true, true), margin(2, 2, false, true), margin(2, 1, true, true)],
+            [1, 0, 0]
+        );
+        // The witness answers, but has given its vote to the other host.
+        assert_eq!([margin(2, 1, true, false), margin(2, 1, false, false)], [-1, -1]);
+        assert_eq!([margin(5, 5, false, true), margin(8, 8, true, true)], [2, 4]);
     }
 }

@@ -1,24 +1,33 @@
-//! From grades of single samples to a verdict that does not flap.
+//! Turns the grades of a probe's individual samples into a verdict that does not flap.
+//!
+//! The verdict changes only after several samples in a row disagree with it in the same direction.
 
 use serde::{Deserialize, Serialize};
 
 use super::ProbeVerdict;
 
-/// The course of one probe. A verdict turns for the worse after so many samples in a row that are worse, and back after so many
-/// that are better; a sample that tells nothing breaks either row, and as many of those in a row make the verdict unknown.
+/// The current verdict of one probe, and its progress towards a different verdict.
+///
+/// A sample with the grade `Unknown` interrupts a run of better or worse samples. Enough such samples in a
+/// row make the verdict `Unknown`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hysteresis {
     verdict: ProbeVerdict,
     row: Row,
 }
 
-/// Samples in a row that point the same way, and the least that they all say.
+/// The latest samples in a row that differ from the current verdict in the same direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Row {
+    /// The latest sample agrees with the verdict.
     None,
+    /// The samples are worse than the verdict. The least severe of them becomes the next verdict.
     Worse { count: u32, mildest: ProbeVerdict },
+    /// The samples are better than the verdict. The most severe of them becomes the next verdict.
     Better { count: u32, worst: ProbeVerdict },
-    Untold { count: u32 },
+    /// The samples have the grade `Unknown`.
+    #[serde(rename = "Untold")]
+    Inconclusive { count: u32 },
 }
 
 impl Default for Hysteresis {
@@ -28,74 +37,79 @@ impl Default for Hysteresis {
 }
 
 impl Hysteresis {
-    /// The verdict after the samples so far.
+    /// Returns the current verdict.
     #[must_use]
     pub fn verdict(&self) -> ProbeVerdict {
         self.verdict
     }
 
-    /// Takes one sample's grade; `after` in a row turn the verdict for the worse, `back` for the better. True if it turned.
-    pub fn observe(&mut self, grade: ProbeVerdict, after: u32, back: u32) -> bool {
+    /// Processes the grade of one sample, and returns `true` if the verdict has changed.
+    ///
+    /// The verdict gets worse or becomes unknown after `failure_threshold` samples in a row, and gets better
+    /// after `recovery_threshold` samples in a row.
+    pub fn observe(&mut self, grade: ProbeVerdict, failure_threshold: u32, recovery_threshold: u32) -> bool {
         self.row = match (self.verdict, grade) {
             (ProbeVerdict::Healthy, ProbeVerdict::Healthy)
             | (ProbeVerdict::Degraded, ProbeVerdict::Degraded)
             | (ProbeVerdict::Failed, ProbeVerdict::Failed)
             | (ProbeVerdict::Unknown, ProbeVerdict::Unknown) => Row::None,
-            // Nothing is known yet: that something serves is seen at once, that it does not is seen as often as ever.
+            // Without a verdict, one working sample is enough. A failure still needs the full threshold.
             (ProbeVerdict::Unknown, ProbeVerdict::Healthy | ProbeVerdict::Degraded) => {
-                Row::Better { count: back, worst: grade }
+                Row::Better { count: recovery_threshold, worst: grade }
             }
             (ProbeVerdict::Unknown, ProbeVerdict::Failed)
             | (ProbeVerdict::Healthy, ProbeVerdict::Degraded | ProbeVerdict::Failed)
-            | (ProbeVerdict::Degraded, ProbeVerdict::Failed) => self.row.worse(grade),
+            | (ProbeVerdict::Degraded, ProbeVerdict::Failed) => self.row.with_worse_sample(grade),
             (ProbeVerdict::Degraded, ProbeVerdict::Healthy)
             | (ProbeVerdict::Failed, ProbeVerdict::Healthy | ProbeVerdict::Degraded) => {
-                self.row.better(grade)
+                self.row.with_better_sample(grade)
             }
             (
                 ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Failed,
                 ProbeVerdict::Unknown,
-            ) => self.row.untold(),
+            ) => self.row.with_unknown_sample(),
         };
-        let turned = match self.row {
-            Row::Worse { count, mildest } if count >= after => mildest,
-            Row::Better { count, worst } if count >= back => worst,
-            Row::Untold { count } if count >= after => ProbeVerdict::Unknown,
-            Row::None | Row::Worse { .. } | Row::Better { .. } | Row::Untold { .. } => return false,
+        let new_verdict = match self.row {
+            Row::Worse { count, mildest } if count >= failure_threshold => mildest,
+            Row::Better { count, worst } if count >= recovery_threshold => worst,
+            Row::Inconclusive { count } if count >= failure_threshold => ProbeVerdict::Unknown,
+            Row::None | Row::Worse { .. } | Row::Better { .. } | Row::Inconclusive { .. } => return false,
         };
-        self.verdict = turned;
+        self.verdict = new_verdict;
         self.row = Row::None;
         true
     }
 }
 
 impl Row {
-    fn worse(self, grade: ProbeVerdict) -> Self {
+    fn with_worse_sample(self, grade: ProbeVerdict) -> Self {
         match self {
             Self::Worse { count, mildest } => {
                 let mildest = if mildest == ProbeVerdict::Degraded { mildest } else { grade };
                 Self::Worse { count: count.saturating_add(1), mildest }
             }
-            Self::None | Self::Better { .. } | Self::Untold { .. } => {
+            Self::None | Self::Better { .. } | Self::Inconclusive { .. } => {
                 Self::Worse { count: 1, mildest: grade }
             }
         }
     }
 
-    fn better(self, grade: ProbeVerdict) -> Self {
+    fn with_better_sample(self, grade: ProbeVerdict) -> Self {
         match self {
             Self::Better { count, worst } => {
                 let worst = if worst == ProbeVerdict::Degraded { worst } else { grade };
                 Self::Better { count: count.saturating_add(1), worst }
             }
-            Self::None | Self::Worse { .. } | Self::Untold { .. } => Self::Better { count: 1, worst: grade },
+            Self::None | Self::Worse { .. } | Self::Inconclusive { .. } => {
+                Self::Better { count: 1, worst: grade }
+            }
         }
     }
 
-    fn untold(self) -> Self {
+    fn with_unknown_sample(self) -> Self {
         match self {
-            Self::Untold { count } => Self::Untold { count: count.saturating_add(1) },
-            Self::None | Self::Worse { .. } | Self::Better { .. } => Self::Untold { count: 1 },
+            Self::Inconclusive { count } => Self::Inconclusive { count: count.saturating_add(1) },
+            Self::None | Self::Worse { .. } | Self::Better { .. } => Self::Inconclusive { count: 1 },
         }
     }
 }
@@ -106,9 +120,10 @@ mod tests {
 
     use super::*;
 
-    /// The verdicts after each of a row of samples: `h`, `d`, `f`, `?`.
-    fn course(samples: &str) -> String {
-        let mut course = Hysteresis::default();
+    /// Returns the verdict after each sample. The letters are `h` for healthy, `d` for degraded, `f` for
+    /// failed and `?` for unknown.
+    fn verdicts_after(samples: &str) -> String {
+        let mut hysteresis = Hysteresis::default();
         let letter = |verdict| match verdict {
             ProbeVerdict::Healthy => 'h',
             ProbeVerdict::Degraded => 'd',
@@ -121,15 +136,15 @@ mod tests {
             'f' => ProbeVerdict::Failed,
             _ => ProbeVerdict::Unknown,
         };
-        let mut after = |sample| {
-            course.observe(grade(sample), 3, 2);
-            letter(course.verdict())
+        let mut observe = |sample| {
+            hysteresis.observe(grade(sample), 3, 2);
+            letter(hysteresis.verdict())
         };
-        samples.chars().map(&mut after).collect()
+        samples.chars().map(&mut observe).collect()
     }
 
     #[test]
-    fn three_in_a_row_make_a_verdict_and_two_take_it_back() {
+    fn verdict_worsens_after_three_samples_and_recovers_after_two() {
         for (samples, verdicts) in [
             ("h", "h"),
             ("fff", "??f"),
@@ -137,30 +152,29 @@ mod tests {
             ("hffhff", "hhhhhh"),
             ("hfffhh", "hhhffh"),
             ("hfffhfhh", "hhhffffh"),
-            // The mildest of a row that gets worse, the worst of one that gets better.
+            // Mixed samples change the verdict only as far as all of them agree.
             ("hfdf", "hhhd"),
             ("hfdffff", "hhhdddf"),
             ("hfffdh", "hhhffd"),
-            // An unknown sample counts neither way.
+            // An unknown sample restarts the count in either direction.
             ("hff?f", "hhhhh"),
             ("hfff h?h", "hhhfffff"),
             ("h???", "hhh?"),
             ("hfff???", "hhhfff?"),
             ("?d", "?d"),
         ] {
-            assert_eq!(course(samples), verdicts, "{samples}");
+            assert_eq!(verdicts_after(samples), verdicts, "{samples}");
         }
     }
 
     proptest! {
-        /// Whatever comes before: fewer failures in a row than asked for never make a verdict of failure.
         #[test]
-        fn no_verdict_of_failure_without_its_row(samples in "[hdf?]{0,40}") {
-            let verdicts: Vec<char> = course(&samples).chars().collect();
+        fn verdict_becomes_failed_only_after_three_consecutive_failures(samples in "[hdf?]{0,40}") {
+            let verdicts: Vec<char> = verdicts_after(&samples).chars().collect();
             let samples: Vec<char> = samples.chars().collect();
-            for (at, pair) in verdicts.windows(2).enumerate() {
+            for (index, pair) in verdicts.windows(2).enumerate() {
                 if pair == ['h', 'f'] || pair == ['d', 'f'] || pair == ['?', 'f'] {
-                    prop_assert!(samples[at - 1..=at + 1].iter().all(|sample| *sample == 'f'));
+                    prop_assert!(samples[index - 1..=index + 1].iter().all(|sample| *sample == 'f'));
                 }
             }
         }

@@ -1,27 +1,35 @@
-//! Corrected memory errors: a few are usual, a module that wears out makes more and more.
+//! Detects a failing memory module from the rate of corrected (ECC) errors.
+//!
+//! Occasional corrected errors are normal, but a module that is wearing out produces them at a growing rate.
 
 use palisade_proto::{Duration, Time};
 
 const DAY: Duration = Duration::secs(24 * 3600);
 const HOUR: Duration = Duration::secs(3600);
-/// As many a day are told: `ce-error-threshold` of a module in mcelog's default configuration.
-const TOO_MANY: u64 = 10;
+/// The number of errors per day at which a warning is raised. This is mcelog's default `ce-error-threshold`
+/// for a module.
+const DAILY_ERROR_THRESHOLD: u64 = 10;
 
-/// The count of each hour of the last day.
+/// The history of the corrected-error counter over the last day.
 #[derive(Clone, Debug, Default)]
 pub struct CorrectedMemoryErrors {
-    hours: Vec<(Time, u64)>,
+    /// The time and value of one reading per hour, oldest first.
+    hourly_counts: Vec<(Time, u64)>,
 }
 
 impl CorrectedMemoryErrors {
-    /// Takes the count since the boot in; how many came within a day, if that is too many.
+    /// Records the number of errors since boot. Returns the number of errors within the last day if it has
+    /// reached the threshold.
     pub fn observe(&mut self, now: Time, count: u64) -> Option<u64> {
-        self.hours.retain(|(at, before)| now.since(*at) <= DAY && *before <= count);
-        if self.hours.last().is_none_or(|(at, _)| now.since(*at) >= HOUR) {
-            self.hours.push((now, count));
+        // An earlier reading above the current one means that the counter has been reset.
+        self.hourly_counts
+            .retain(|(read_at, earlier_count)| now.since(*read_at) <= DAY && *earlier_count <= count);
+        if self.hourly_counts.last().is_none_or(|(read_at, _)| now.since(*read_at) >= HOUR) {
+            self.hourly_counts.push((now, count));
         }
-        let more = count - self.hours.first().map_or(count, |(_, before)| *before);
-        (more >= TOO_MANY).then_some(more)
+        let oldest_count = self.hourly_counts.first().map_or(count, |(_, earlier_count)| *earlier_count);
+        let recent_errors = count - oldest_count;
+        if recent_errors >= DAILY_ERROR_THRESHOLD { Some(recent_errors) } else { None }
     }
 }
 
@@ -30,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_within_a_day_are_told_and_old_ones_or_a_few_are_not() {
+    fn errors_are_reported_only_if_ten_occur_within_a_day() {
         let mut errors = CorrectedMemoryErrors::default();
         let hour = |hours: u64| Time(hours * HOUR.0);
         assert_eq!(errors.observe(hour(0), 500), None, "from before anybody looked");
@@ -38,9 +46,9 @@ mod tests {
         assert_eq!(errors.observe(hour(2), 510), Some(10));
         assert_eq!(errors.observe(hour(24), 510), Some(10));
         assert_eq!(errors.observe(hour(26), 510), None, "a day ago");
-        for at in 27..200 {
-            assert_eq!(errors.observe(hour(at), 507 + at / 9), None);
-            assert!(errors.hours.len() <= 25);
+        for hours in 27..200 {
+            assert_eq!(errors.observe(hour(hours), 507 + hours / 9), None);
+            assert!(errors.hourly_counts.len() <= 25);
         }
         assert_eq!(errors.observe(hour(200), 3), None, "somebody has reset the counter");
     }

@@ -1,7 +1,10 @@
-//! This host's own health: samples in, verdicts out.
+//! Evaluates the health of this host and of the workloads that run on it.
 //!
-//! Decides: how many samples in a row make a verdict, and what stands out against the host's own past. What one sample means is in the
-//! file of its kind of probe (`agent/config/src/probe`). Never: takes a sample, knows of other hosts, or acts on a verdict; the engine does, which hears of the others.
+//! A *probe* is a periodic test, such as pinging the gateway. Each run of a probe produces a *sample*, which
+//! the probe's definition in `agent/config/src/probe` grades. This module combines consecutive grades into a
+//! stable *verdict*, and detects anomalies and trends in measured values.
+//!
+//! The daemon runs the probes, and the engine decides how to react to the verdicts.
 
 mod baseline;
 mod check;
@@ -24,27 +27,29 @@ use serde::{Deserialize, Serialize};
 use palisade_config::ProbeId;
 pub use palisade_config::sample::{CapacitySample, MetricName, ProbeFinding, ProbeSample, ProbeVerdict};
 
-/// A probe of this host that is not plainly healthy, as the engine is told.
+/// A probe on this host whose verdict or latest sample is not healthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnhealthyProbe {
-    /// Which probe.
+    /// The probe's id.
     pub probe: ProbeId,
-    /// Its verdict.
+    /// The verdict, which changes only after several consecutive samples agree.
     pub verdict: ProbeVerdict,
-    /// The verdict of the last sample alone.
+    /// The grade of the latest sample alone.
     #[serde(rename = "last")]
     pub last_sample_verdict: ProbeVerdict,
-    /// Whether there was one.
+    /// Whether the probe has produced any sample yet.
     #[serde(rename = "looked")]
     pub has_sample: bool,
-    /// In words.
+    /// Why the latest sample was not healthy. Empty if it was healthy.
     #[serde(rename = "why")]
     pub reason: String,
 }
 
 impl UnhealthyProbe {
-    /// Whether nobody may take it for good: the peers are told. A first failure is enough, and so is that nothing is known: a cause
-    /// common to half of them shows before anybody's verdict stands.
+    /// Whether the probe should be reported to the other hosts as failing.
+    ///
+    /// One failed or inconclusive sample is enough. Reporting early lets the hosts recognise a failure that
+    /// affects many of them, before any of them acts on its own verdict.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         match (self.verdict, self.last_sample_verdict) {

@@ -1,46 +1,92 @@
-//! When a number that grows steadily will reach its limit. One step, such as a copied file, is not a trend.
+//! Predicts when a steadily growing metric, such as disk usage, will reach its limit.
+//!
+//! The metric is sampled on several time scales, from minutes to days. A scale makes a prediction only if the
+//! metric has grown in each of its recent periods, so a single jump, such as copying a large file, is not
+//! mistaken for a trend.
 
 use heapless::Deque;
 use palisade_proto::{Duration, Time};
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
-/// A number must have grown in so many periods in a row.
+/// The number of consecutive periods in which the metric must have grown.
 const PERIODS: usize = 3;
-/// The lengths of periods, and how far ahead each may look, in seconds. The longest one sees what grows once a night.
-const SCALES: [(u64, u64); 5] = [
-    (MINUTE, 20 * MINUTE),
-    (10 * MINUTE, 4 * HOUR),
-    (30 * MINUTE, 12 * HOUR),
-    (2 * HOUR, 48 * HOUR),
-    (24 * HOUR, 48 * HOUR),
+
+/// A time scale on which growth is measured.
+#[derive(Clone, Copy)]
+struct TimeScale {
+    /// The time between two samples.
+    period_secs: u64,
+    /// How far into the future this scale may predict.
+    horizon_secs: u64,
+}
+
+/// The longest scale detects growth that happens only once a day, such as that from a nightly backup.
+const SCALES: [TimeScale; 5] = [
+    TimeScale { period_secs: MINUTE, horizon_secs: 20 * MINUTE },
+    TimeScale { period_secs: 10 * MINUTE, horizon_secs: 4 * HOUR },
+    TimeScale { period_secs: 30 * MINUTE, horizon_secs: 12 * HOUR },
+    TimeScale { period_secs: 2 * HOUR, horizon_secs: 48 * HOUR },
+    TimeScale { period_secs: 24 * HOUR, horizon_secs: 48 * HOUR },
 ];
 
-/// A number's recent past: for each scale, its values at the ends of the last periods.
+/// The recent history of one metric on each time scale.
 #[derive(Clone, Debug, Default)]
-pub struct Trend([Deque<(Time, f64), { PERIODS + 1 }>; SCALES.len()]);
+pub struct Trend([SampleHistory; SCALES.len()]);
 
 impl Trend {
-    /// Takes a value. Returns the time until it reaches `limit` at the pace of its slowest period, if that is soon.
+    /// Records a measurement, and returns the predicted time until the metric reaches `limit`.
+    ///
+    /// Returns `None` if the limit has already been reached, or if no scale expects that within its horizon.
     pub fn observe(&mut self, now: Time, value: f64, limit: f64) -> Option<Duration> {
         if !value.is_finite() {
             return None;
         }
-        let forecasts = self.0.iter_mut().zip(SCALES).filter_map(|(points, (period, horizon))| {
-            if points.back().is_none_or(|(last, _)| now.since(*last) >= Duration::secs(period)) {
-                if points.is_full() {
-                    points.pop_front();
-                }
-                points.push_back((now, value)).ok()?;
-            }
-            let periods = points.iter().zip(points.iter().skip(1));
-            // The casts are exact below 2^53 ms, and the last one saturates.
-            let paces =
-                periods.map(|((from, before), (to, after))| (after - before) / to.since(*from).0 as f64);
-            let pace = paces.reduce(f64::min).filter(|pace| points.is_full() && *pace > 0.0)?;
-            Some(Duration(((limit - value) / pace) as u64)).filter(|left| *left <= Duration::secs(horizon))
+        for (history, scale) in self.0.iter_mut().zip(SCALES) {
+            history.record_if_due(now, value, Duration::secs(scale.period_secs));
+        }
+        if value < limit { self.time_to_grow_by(limit - value) } else { None }
+    }
+
+    /// Returns the earliest prediction of any scale.
+    fn time_to_grow_by(&self, amount: f64) -> Option<Duration> {
+        let predictions = self.0.iter().zip(SCALES).filter_map(|(history, scale)| {
+            // The cast saturates.
+            let time_left = Duration((amount / history.steady_growth_per_ms()?) as u64);
+            if time_left <= Duration::secs(scale.horizon_secs) { Some(time_left) } else { None }
         });
-        forecasts.min().filter(|_| value < limit)
+        predictions.min()
+    }
+}
+
+/// The times and values at the boundaries of the last periods of one scale, oldest first.
+#[derive(Clone, Debug, Default)]
+struct SampleHistory(Deque<(Time, f64), { PERIODS + 1 }>);
+
+impl SampleHistory {
+    fn record_if_due(&mut self, now: Time, value: f64, period: Duration) {
+        let is_due = self.0.back().is_none_or(|(sampled_at, _)| now.since(*sampled_at) >= period);
+        if !is_due {
+            return;
+        }
+        if self.0.is_full() {
+            self.0.pop_front();
+        }
+        // The queue has room now, so this cannot fail.
+        let _ = self.0.push_back((now, value));
+    }
+
+    /// Returns the growth rate of the slowest period, or `None` unless the metric has grown in every period.
+    fn steady_growth_per_ms(&self) -> Option<f64> {
+        if !self.0.is_full() {
+            return None;
+        }
+        let periods = self.0.iter().zip(self.0.iter().skip(1));
+        // The cast is exact below 2^53 ms.
+        let rates = periods.map(|((start, start_value), (end, end_value))| {
+            (end_value - start_value) / end.since(*start).0 as f64
+        });
+        rates.reduce(f64::min).filter(|rate| *rate > 0.0)
     }
 }
 
@@ -48,38 +94,39 @@ impl Trend {
 mod tests {
     use super::*;
 
-    /// The first minute with a forecast, and the hours that it names.
+    /// Samples `percent` once a minute for 20 days. Returns the minute of the first prediction, and the
+    /// predicted number of hours until 100 %.
     fn first_forecast(percent: fn(f64) -> f64) -> Option<(u32, u64)> {
         let mut trend = Trend::default();
         (0..20 * 1440).find_map(|minute| {
-            let left = trend.observe(Time(u64::from(minute) * 60_000), percent(minute.into()), 100.0)?;
-            Some((minute, left.0.div_ceil(3_600_000)))
+            let time_left = trend.observe(Time(u64::from(minute) * 60_000), percent(minute.into()), 100.0)?;
+            Some((minute, time_left.0.div_ceil(3_600_000)))
         })
     }
 
     #[test]
-    fn steady_growth_is_told_in_time() {
+    fn steady_growth_is_predicted_before_the_limit_is_reached() {
         assert_eq!(first_forecast(|minute| 80.0 + minute), Some((3, 1)));
         assert_eq!(first_forecast(|minute| 50.0 + minute / 10.0), Some((90, 7)));
         assert_eq!(first_forecast(|minute| 60.0 + minute / 128.0), Some((2240, 48)));
-        // Each night adds 4 %.
+        // Usage grows by 4 % each night.
         assert_eq!(first_forecast(|minute| 53.0 + 4.0 * (minute / 1440.0).floor()), Some((10 * 1440, 42)));
-        // After ten quiet days.
+        // Usage starts to grow after ten days without change.
         assert_eq!(first_forecast(|minute| 80.0 + (minute - 14_400.0).max(0.0) / 10.0), Some((14_430, 3)));
     }
 
     #[test]
-    fn a_copy_a_swing_and_slow_growth_are_not_told() {
+    fn single_jumps_oscillation_and_slow_growth_give_no_prediction() {
         let harmless: [fn(f64) -> f64; 5] = [
             |_| 50.0,
             |minute| 40.0 + 20.0 * (minute % 2.0),
             |minute| 90.0 - minute / 1000.0,
             |minute| 50.0 + minute / 1000.0,
-            // An hour of copying takes 5 %.
+            // A one-off copy uses up 5 % within an hour.
             |minute| 60.0 + minute / 10_000.0 + (minute - 3000.0).clamp(0.0, 60.0) / 12.0,
         ];
-        for (which, percent) in harmless.into_iter().enumerate() {
-            assert_eq!(first_forecast(percent), None, "{which}");
+        for (index, percent) in harmless.into_iter().enumerate() {
+            assert_eq!(first_forecast(percent), None, "{index}");
         }
     }
 }

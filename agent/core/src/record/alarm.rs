@@ -1,205 +1,217 @@
-//! Alarms for programs: which alarm it is, and what it is about. Its sentence is for people, and may change.
+//! Machine-readable identifiers for alarms.
+//!
+//! An alarm's message is meant for operators, and may be reworded in any release. Programs identify an alarm
+//! by its [`AlarmCode`] and its [`AlarmSubject`]. `agent/manual/reference/alarms.md` explains each alarm.
+//!
+//! A *workload* is a service or virtual machine that runs on one host at a time. A *guest* is a virtual
+//! machine. The *witness* is a tie-breaker on a third machine, which the hosts reach through an MQTT broker.
 
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// Which alarm: `code` in the journal and in telemetry. A code keeps its name and its meaning.
+/// The kind of an alarm, which appears as `code` in the audit log and in telemetry. A code never changes its
+/// serialised name or its meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AlarmCode {
-    /// Another machine has an address of a workload that runs on this host.
+    /// Another machine is using the virtual IP of a workload that runs on this host.
     AddressContested,
-    /// This host has an address of a workload, and the interface has no network.
+    /// The interface that holds a workload's virtual IP has no network connection.
     AddressUnreachable,
-    /// This host has not become a member.
+    /// This host has not been able to join the cluster.
     NotAdmitted,
     /// This host has no connection to the witness's broker.
     WitnessBrokerFailed,
-    /// The fence budget is spent.
+    /// The limit on the number of fences within a period has been reached.
     FenceBudgetSpent,
-    /// Another machine uses a host's name.
+    /// A second machine claims to be one of the configured hosts.
     DuplicateHost,
-    /// A cold start waits for a silent host.
+    /// The cluster cannot be formed, because a host is unreachable and not confirmed off.
     ColdStartWaits,
-    /// A probe fails on many hosts at once.
+    /// A health probe fails on many hosts at once, which suggests a shared cause.
     #[serde(rename = "common_cause")]
     CommonCauseFailure,
-    /// A host runs with another configuration.
+    /// Another host has a different configuration.
     #[serde(rename = "other_configuration")]
     ConfigurationMismatch,
-    /// An operator has disarmed fencing.
+    /// An operator has suspended automatic fencing.
     FencingDisarmed,
-    /// An operator has drained a host.
+    /// An operator has drained a host, so that it runs no workloads.
     HostDrained,
-    /// A workload failed too often on this host.
+    /// A workload has failed too often on this host.
     WorkloadFailed,
-    /// A storage does not work on this host.
+    /// A configured storage has failed on this host.
     StorageFailed,
     /// A host cannot be fenced.
     FenceFailed,
-    /// This host would fence itself, and does not.
+    /// A failed probe requires this host to reboot, but there is a reason not to.
     SelfFenceWithheld,
-    /// This host still uses the previous configuration: the new one was refused.
+    /// The new configuration was rejected, so this host is still using the previous one.
     ConfigurationRefused,
-    /// The configuration has a setting that has turned out to be unsafe.
+    /// The configuration has a setting that an earlier release accepted, but that is now known to be unsafe.
     ConfigurationUnsafe,
     /// An operator has confirmed that a host is dead, and the witness has not agreed yet.
     ConfirmationWaits,
-    /// A host is heard, and its packets cannot be read: another key, cluster name or version.
+    /// A host's packets cannot be decoded, because it uses a different key, cluster name or protocol version.
     HostNotUnderstood,
-    /// An isolation was begun and not ended.
+    /// Cutting a host off from its storage or network was cancelled halfway.
     IsolationUnfinished,
-    /// A workload is held back, since its configuration is unsafe.
+    /// A workload is not started, because its configuration is unsafe.
     WorkloadHeldBack,
-    /// A fence device belongs to another machine.
+    /// A fence device controls a different machine than the configured one.
     #[serde(rename = "device_identity")]
     DeviceIdentityMismatch,
     /// A workload was started without the agent.
     #[serde(rename = "started_outside")]
     StartedOutsideAgent,
-    /// A host cannot be isolated.
+    /// A host cannot be cut off from its storage or network.
     IsolationFailed,
-    /// The journal cannot be written.
+    /// The audit log cannot be written.
     JournalFailed,
-    /// Automatic fencing stands still, since the journal cannot be written.
+    /// Automatic fencing is suspended, because the audit log cannot be written.
     FencingSuspended,
-    /// A link of this host cannot be opened.
+    /// This host cannot open one of its network links for heartbeats.
     LinkClosed,
-    /// A host is silent on some of its links.
+    /// A host's heartbeats are missing on some of the network links.
     LinkSilent,
     /// A host is in maintenance.
     HostInMaintenance,
-    /// This host has no network.
+    /// This host has no network connection.
     NetworkLost,
-    /// A workload may run on this host and is not installed there.
+    /// A workload is configured for this host, but is not installed on it.
     WorkloadNotInstalled,
     /// A fence device cannot be reached or used.
     FencePathFailed,
-    /// A workload runs on no host that can be reached: none may start it, or a lost host is not proven dead.
+    /// A workload is not running on any reachable host. Either no host can start it, or an unreachable host
+    /// has not been proven dead yet.
     RunsNowhere,
-    /// A host stays powered off.
+    /// A fenced host could not be powered on again.
     HostStaysOff,
-    /// The system withholds a privilege from the agent: locked memory, priority or protection.
+    /// The agent lacks a privilege that it needs, such as locking its memory or real-time priority.
     PrivilegeMissing,
-    /// A probe of this host fails.
+    /// A health probe on this host has failed.
     ProbeFailed,
-    /// A host was fenced too often.
+    /// A host has been fenced too often, and stays off until an operator lets it return.
     HostQuarantined,
-    /// A fence device reads off although its host is a member.
+    /// A fence device reports `off`, although its host is a running member.
     DeviceContradicts,
-    /// Nothing is recorded for `palisade replay`.
+    /// The engine's inputs cannot be recorded for `palisade replay`.
     RecordingFailed,
-    /// A host's network cannot be given back.
+    /// A fenced host's network access cannot be restored.
     NetworkNotRestored,
-    /// A host's power cannot be given back.
+    /// A fenced host's power cannot be restored.
     PowerNotRestored,
-    /// A host's storage cannot be given back.
+    /// A fenced host's storage access cannot be restored.
     StorageNotRestored,
-    /// A host was fenced, and has not come back.
+    /// A fenced host has not rejoined the cluster.
     HostNotBack,
-    /// Fencing is in shadow mode.
+    /// Fencing is in shadow mode, in which decisions are recorded but no device is switched.
     FencingShadowed,
-    /// The witness answers too slowly to count.
+    /// The witness answers too slowly for its vote to count.
     WitnessSlow,
-    /// A workload stays on a host that should give it away.
+    /// A workload should move off a host, but remains there.
     #[serde(rename = "workload_stays")]
     WorkloadCannotLeave,
     /// A workload cannot be killed.
     WorkloadNotKilled,
-    /// Events do not reach central monitoring, or are not kept for it.
+    /// Events cannot be delivered to central monitoring, or cannot be stored for later delivery.
     TelemetryFailed,
-    /// This host must not be armed.
+    /// This host refuses a workload, because the workload could start here without the agent.
     HostNotArmed,
-    /// A workload runs that is no longer in the configuration.
+    /// A workload is still running, although it has been removed from the configuration.
     WorkloadUnguarded,
-    /// Whether a workload runs here cannot be told.
+    /// The agent cannot determine whether a workload is running on this host.
     #[serde(rename = "state_unknown")]
     WorkloadStateUnknown,
-    /// This host's firewall does not keep another host out.
+    /// This host's firewall has failed to block a host that must be isolated.
     PeerFirewallFailed,
     /// The hardware watchdog is not armed.
     WatchdogFailed,
     /// The witness does not answer.
     WitnessSilent,
-    /// A workload runs and does not answer, or cannot be asked.
+    /// A running workload fails its health check, or the check cannot be run.
     CheckFailed,
-    /// Each of two hosts has written without the other one, after an operator accepted a loss there.
+    /// Two replicas have each received writes that the other lacks, after an operator accepted a loss of
+    /// data.
     #[serde(rename = "copies_diverged")]
     ReplicasDiverged,
-    /// The program that keeps a copy needs a person.
+    /// A replica has a problem that needs an operator.
     #[serde(rename = "copy_failed")]
     ReplicaFailed,
-    /// No second copy of a workload's data has every acknowledged write.
+    /// Fewer than two replicas of a workload's data have every acknowledged write.
     #[serde(rename = "copy_missing")]
     ReplicaMissing,
-    /// The writes of a workload wait for a copy.
+    /// A workload's writes are blocked until a replica responds.
     #[serde(rename = "copy_waits")]
     WritesWaitForReplica,
-    /// A drill has failed, or a drill of the schedule could not be carried out.
+    /// A failover drill has failed, or a scheduled drill could not be run.
     DrillFailed,
-    /// A plan waits for an operator.
+    /// A plan (an automated runbook) is waiting for an operator.
     PlanWaits,
-    /// A real recovery took longer than the workload's target.
+    /// Recovering from a real failure took longer than the workload's configured target.
     #[serde(rename = "target_missed")]
     RecoveryTargetMissed,
     /// No host of the other site is reachable.
     SiteLost,
-    /// A copy of a workload's data is further behind than the workload's `target.loss` allows.
+    /// A replica is further behind than the workload's `target.loss` allows.
     #[serde(rename = "copy_behind")]
     ReplicaBehind,
     /// This host lacks something that a guest needs, or the guest's saved definition may be older than its disks.
     GuestCannotStart,
     /// A running guest differs from its XML file.
     GuestDiffers,
-    /// The newest state of a guest does not reach its other hosts.
+    /// The latest saved state of a guest is not available to the other hosts.
     GuestNotSaved,
     /// A guest is paused.
     GuestPaused,
-    /// A guest does not start, because no host has memory left for it.
+    /// A guest cannot start, because no host has enough free memory.
     GuestWaitsForMemory,
     /// A guest stays on a drained host, because its live migration has failed.
     MigrationFailed,
     /// Workloads with the same `affinity` run on different hosts.
     WorkloadsApart,
-    /// This host stops its workloads, because it is about to shut down.
+    /// This host is stopping its workloads, because it is about to shut down.
     PowerDown,
-    /// This host has taken a workload over without its last writes.
+    /// This host has taken over a workload whose latest writes it lacks.
     DataLost,
     /// A workload has run on two hosts at the same time, or the hosts have formed two clusters.
     SplitBrain,
-    /// A workload runs outside its `hosts`, or may.
+    /// A workload is running, or may be running, on a host that is not in its `hosts` setting.
     #[serde(rename = "workload_outside")]
     WorkloadOutsideItsHosts,
-    /// A host was lost and has returned again and again.
+    /// A host has repeatedly become unreachable and returned.
     LinkFlaps,
-    /// An operator has taken a workload over.
+    /// An operator has taken a workload out of Palisade's control.
     WorkloadUnmanaged,
-    /// A workload is unmanaged for longer than planned.
+    /// A workload has been unmanaged for longer than planned.
     UnmanagedOverdue,
-    /// The hardware watchdog counts as proof, and has not passed its test on this machine.
+    /// Fencing relies on the hardware watchdog, which has not passed its test on this machine.
     WatchdogUntested,
-    /// By the forecast, the loss of a host would not be followed by a failover.
+    /// The forecast shows that failover would not succeed if a particular host were lost.
     #[serde(rename = "loss_not_covered")]
     HostLossNotCovered,
-    /// A part of this host has a fault, or runs out.
+    /// A component of this host is faulty, or is running out of capacity.
     #[serde(rename = "part_faulty")]
     HostPartFaulty,
-    /// A part of this host shows that the host is about to fail.
+    /// A component of this host shows signs that the host is about to fail.
     HostFailing,
-    /// This host cannot read a storage with the disks or the states of guests.
+    /// This host cannot read storage that holds the disks or saved state of guests.
     GuestStorageLost,
     /// A workload answers on its own host, but another host that used to reach it no longer does.
     UnreachableFromPeer,
-    /// This host cannot read a CD of a guest, which starts with an empty drive here.
+    /// This host cannot read a guest's CD image, so the guest would start here with an empty drive.
     GuestMediumMissing,
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }
 
-/// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 85] = [
+/// The name of each code in the engine snapshots that are stored in recordings.
+///
+/// The entries must be sorted both by code and by name. The first release processed alarms in the order of
+/// these names, and replaying its recordings depends on that order.
+const SNAPSHOT_NAMES: [(AlarmCode, &str); 85] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -263,7 +275,7 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 85] = [
     (AlarmCode::PlanWaits, "workload plan"),
     (AlarmCode::RecoveryTargetMissed, "workload target"),
     (AlarmCode::SiteLost, "zone"),
-    // The names of later codes begin with `~` and a number, so that they come last.
+    // The names of newer codes start with `~` and a number, so that they sort after the existing ones.
     (AlarmCode::ReplicaBehind, "~01 copy behind"),
     (AlarmCode::GuestCannotStart, "~02 guest cannot start"),
     (AlarmCode::GuestDiffers, "~03 guest differs"),
@@ -289,7 +301,7 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 85] = [
 ];
 
 impl AlarmCode {
-    /// The alarms of a host about one of its guests.
+    /// The alarms that a host raises about one of its own guests.
     pub(crate) const GUEST_ALARMS: [Self; 7] = [
         Self::GuestCannotStart,
         Self::GuestMediumMissing,
@@ -300,77 +312,79 @@ impl AlarmCode {
         Self::MigrationFailed,
     ];
 
-    /// The code in stored keys, such as `LinkClosed`. It follows from the name in JSON, which never changes.
+    /// Returns the code in `CamelCase`, such as `LinkClosed`, for use in stored keys. The key is derived from
+    /// the serialised name, so it stays the same if a variant is renamed.
     #[must_use]
     pub fn stored_key(self) -> String {
-        let name = fmt::from_fn(|f| self.serialize(f)).to_string();
-        let capitalised = |word: &str| {
+        let snake_case_name = fmt::from_fn(|f| self.serialize(f)).to_string();
+        let mut key = String::with_capacity(snake_case_name.len());
+        for word in snake_case_name.split('_') {
             let mut letters = word.chars();
-            letters
-                .next()
-                .map(|first| first.to_ascii_uppercase())
-                .into_iter()
-                .chain(letters)
-                .collect::<String>()
-        };
-        name.split('_').map(capitalised).collect()
+            if let Some(first) = letters.next() {
+                key.push(first.to_ascii_uppercase());
+            }
+            key.extend(letters);
+        }
+        key
     }
 
-    /// As snapshots write it.
+    /// Serialises a code as its name in engine snapshots.
     pub(crate) fn to_snapshot<S: Serializer>(code: &Self, serializer: S) -> Result<S::Ok, S::Error> {
-        let name = IN_SNAPSHOTS.iter().find(|(known, _)| known == code).map_or("", |(_, name)| name);
+        let name =
+            SNAPSHOT_NAMES.iter().find(|(candidate, _)| candidate == code).map_or("", |(_, name)| name);
         serializer.serialize_str(name)
     }
 
-    /// As snapshots tell it.
+    /// Deserialises a code from its name in engine snapshots.
     pub(crate) fn of_snapshot<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let name = String::deserialize(deserializer)?;
-        let known = IN_SNAPSHOTS.iter().find(|(_, known)| *known == name);
-        known
+        let entry = SNAPSHOT_NAMES.iter().find(|(_, candidate)| *candidate == name);
+        entry
             .map(|(code, _)| *code)
             .ok_or_else(|| de::Error::custom(format!("{name:?} is not a valid alarm")))
     }
 }
 
-/// The subject of an alarm, by its configured name. Empty: the whole cluster.
+/// The objects that an alarm is about, by their configured names. If no field is set, the alarm is about the
+/// whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlarmSubject {
-    /// The host: the one that is lost or cut off, the one that a device fences, or the one where a workload, storage or probe fails.
+    /// The affected host. For an alarm about a fence device, this is the host that the device controls.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// The workload.
+    /// The affected workload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<String>,
-    /// The fence device.
+    /// The affected fence device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
-    /// The probe.
+    /// The affected health probe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe: Option<String>,
-    /// The storage.
+    /// The affected storage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<String>,
-    /// The site.
+    /// The affected site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
-    /// The note of a plan or a drill.
+    /// The name under which the affected plan or drill is stored, such as `drill-7`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "note")]
     pub plan_or_drill: Option<String>,
-    /// The part of the host, as `palisade health accept` names it.
+    /// The affected component of the host, by the id that `palisade health accept` takes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "part")]
     pub host_part: Option<String>,
 }
 
 impl AlarmSubject {
-    /// Whether it names this host, or the site at which the host stands.
+    /// Whether the subject is `host`, or is the `site` at which that host is located.
     #[must_use]
     pub fn includes_host(&self, host: &str, site: Option<&str>) -> bool {
         self.host.as_deref() == Some(host) || (site.is_some() && self.site.as_deref() == site)
     }
 
-    /// Whether it is the whole cluster.
+    /// Whether the alarm is about the whole cluster rather than a particular object.
     #[must_use]
     pub fn is_whole_cluster(&self) -> bool {
         *self == Self::default()
@@ -381,13 +395,12 @@ impl AlarmSubject {
 mod tests {
     use super::*;
 
-    /// Recordings compare decisions in the order of the old names.
     #[test]
-    fn codes_and_their_names_in_snapshots_have_one_order() {
-        assert!(IN_SNAPSHOTS.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1));
-        let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
+    fn snapshot_names_are_sorted_and_cover_every_code() {
+        assert!(SNAPSHOT_NAMES.is_sorted_by(|previous, next| previous.0 < next.0 && previous.1 < next.1));
+        let last = SNAPSHOT_NAMES.last().map(|(code, _)| *code);
         assert_eq!(
-            (last, IN_SNAPSHOTS.len()),
+            (last, SNAPSHOT_NAMES.len()),
             (Some(AlarmCode::GuestMediumMissing), AlarmCode::Other as usize)
         );
     }

@@ -1,4 +1,8 @@
-//! Records of fences: the decision, the orders to the fence devices, their answers and the proof.
+//! Audit log records about fencing, which powers off or isolates a host so that its workloads can safely
+//! start elsewhere.
+//!
+//! A fence starts with [`FenceDecided`]. Each command to a fence device then produces an [`OrderIntended`]
+//! and an [`OrderAnswered`] record. An attempt ends with [`Dead`], [`Isolated`] or [`FenceFailed`].
 
 use palisade_ladder::DeviceCommand;
 use serde::{Deserialize, Serialize};
@@ -8,15 +12,15 @@ use super::{
     Record, WithheldReason, WithheldStep, join_with_commas_or,
 };
 
-/// The coordinator decided that a host must be fenced.
+/// The coordinator, the member that is in charge of fencing, has decided to fence a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceDecided {
-    /// The host.
+    /// The host to fence.
     pub victim: NamedIncarnation,
-    /// The reason.
+    /// The reason, as a message for the operator.
     #[serde(rename = "because")]
     pub reason_text: String,
-    /// The reason as a code.
+    /// The reason, as a machine-readable code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<FenceReason>,
 }
@@ -36,18 +40,20 @@ impl Record for FenceDecided {
     }
 }
 
-/// This host is about to send an order to a fence device. Nothing has been sent yet (SAFE-5).
+/// This host is about to send a command to a fence device. The command waits until this record is on disk
+/// (SAFE-5).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderIntended {
-    /// The host that is to be fenced.
+    /// The host that is being fenced.
     pub victim: NamedIncarnation,
     /// The configured name of the fence device.
     pub device: String,
-    /// The command.
+    /// The command that will be sent.
     pub command: DeviceCommand,
-    /// The number of this attempt at this device. A reading before the order counts as an attempt.
+    /// The number of this attempt on this device. A status query before the command also counts as an
+    /// attempt.
     pub attempt: u32,
-    /// Whether this order may take power that the host has, and is to get back.
+    /// Whether the command may switch off a running host, which then has to be powered on again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "owes_power")]
     pub owes_power_on: bool,
@@ -56,7 +62,7 @@ pub struct OrderIntended {
 impl Record for OrderIntended {
     fn sentence(&self) -> String {
         let Self { victim, device, command, .. } = self;
-        format!("fence {victim}: this host sends `{}` to {device}", name(*command))
+        format!("fence {victim}: this host sends `{}` to {device}", command_name(*command))
     }
 
     fn strip_wording(&mut self) {
@@ -68,20 +74,20 @@ impl Record for OrderIntended {
     }
 }
 
-/// A fence device answered, or did not answer in time.
+/// A fence device has answered a command, or the command has timed out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderAnswered {
-    /// The host that is to be fenced.
+    /// The host that is being fenced.
     pub victim: NamedIncarnation,
     /// The configured name of the fence device.
     pub device: String,
     /// The command that was sent.
     pub command: DeviceCommand,
-    /// The answer in words.
+    /// The answer, as a message for the operator.
     pub answer: String,
-    /// The time from the order to the answer, in ms.
+    /// The time between the command and the answer.
     pub took_ms: u64,
-    /// The answer as a code.
+    /// The answer, as a machine-readable code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "code")]
     pub answer_code: Option<DeviceAnswerCode>,
@@ -90,7 +96,7 @@ pub struct OrderAnswered {
 impl Record for OrderAnswered {
     fn sentence(&self) -> String {
         let Self { victim, device, command, answer, took_ms, .. } = self;
-        format!("fence {victim}: {device} answers `{}`: {answer} ({took_ms} ms)", name(*command))
+        format!("fence {victim}: {device} answers `{}`: {answer} ({took_ms} ms)", command_name(*command))
     }
 
     fn hosts(&self) -> Vec<&str> {
@@ -103,17 +109,17 @@ impl Record for OrderAnswered {
     }
 }
 
-/// A host is proven dead.
+/// A host has been proven dead, so it cannot be running any workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dead {
-    /// The host.
+    /// The dead host.
     pub victim: NamedIncarnation,
     /// The kind of proof.
     #[serde(rename = "proof")]
     pub proof_kind: String,
-    /// The evidence, or the host that reports the proof.
+    /// A description of the evidence, or of the host that has reported the proof.
     pub evidence: String,
-    /// The evidence as a code.
+    /// The evidence, as a machine-readable code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub basis: Option<ProofBasis>,
 }
@@ -133,30 +139,31 @@ impl Record for Dead {
     }
 }
 
-/// A host is proven to be cut off from its storage or network. It may still run, and its vote still counts.
+/// A host has been proven to be cut off from its storage or network. The host may still be running, and its
+/// vote still counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Isolated {
-    /// The host.
+    /// The isolated host.
     pub victim: NamedIncarnation,
     /// The kind of proof.
     #[serde(rename = "proof")]
     pub proof_kind: String,
-    /// The evidence, or the host that reports the proof.
+    /// A description of the evidence, or of the host that has reported the proof.
     pub evidence: String,
     /// The workloads that other hosts may start because of this proof.
     #[serde(rename = "frees")]
     pub freed_workloads: Vec<NamedWorkload>,
-    /// The evidence as a code.
+    /// The evidence, as a machine-readable code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub basis: Option<ProofBasis>,
 }
 
 impl Record for Isolated {
     fn sentence(&self) -> String {
-        let Self { victim, proof_kind: proof, evidence, freed_workloads: frees, .. } = self;
-        let frees = join_with_commas_or(frees, "no workload");
+        let Self { victim, proof_kind, evidence, freed_workloads, .. } = self;
+        let freed_workloads = join_with_commas_or(freed_workloads, "no workload");
         format!(
-            "{victim} is confirmed isolated by {proof}: {evidence}. It may still run, but other hosts can start {frees}"
+            "{victim} is confirmed isolated by {proof_kind}: {evidence}. It may still run, but other hosts can start {freed_workloads}"
         )
     }
 
@@ -170,21 +177,21 @@ impl Record for Isolated {
     }
 }
 
-/// The fence devices gave no proof. The fence is tried again later.
+/// The fence devices did not confirm that the host is off or isolated. The fence will be retried.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceFailed {
-    /// The host that is to be fenced.
+    /// The host that is being fenced.
     pub victim: NamedIncarnation,
-    /// The reason, and the answer of each device.
+    /// A message with the reason for the failure and each device's answer.
     #[serde(rename = "why")]
     pub reason: String,
-    /// The time until the next attempt, in ms.
+    /// The time until the next attempt.
     pub retry_in_ms: u64,
-    /// The reason as a code.
+    /// The reason, as a machine-readable code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "code")]
     pub reason_code: Option<FenceFailure>,
-    /// The answer of each device that answered.
+    /// The devices' answers alone, without the rest of the message.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "said")]
     pub device_answers: String,
@@ -192,8 +199,8 @@ pub struct FenceFailed {
 
 impl Record for FenceFailed {
     fn sentence(&self) -> String {
-        let Self { victim, reason: why, retry_in_ms, .. } = self;
-        format!("fence {victim}: not confirmed ({why}); next attempt in {retry_in_ms} ms")
+        let Self { victim, reason, retry_in_ms, .. } = self;
+        format!("fence {victim}: not confirmed ({reason}); next attempt in {retry_in_ms} ms")
     }
 
     fn hosts(&self) -> Vec<&str> {
@@ -207,22 +214,22 @@ impl Record for FenceFailed {
     }
 }
 
-/// The agent did not do something, on purpose.
+/// The agent has deliberately skipped a step of fencing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Withheld {
-    /// The action.
+    /// A description of the skipped step.
     #[serde(rename = "what")]
     pub action: String,
-    /// The reason.
+    /// The reason, as a message for the operator.
     #[serde(rename = "why")]
     pub reason_text: String,
-    /// The action as a code.
+    /// The skipped step, as a machine-readable code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<WithheldStep>,
-    /// The reason as a code.
+    /// The reason, as a machine-readable code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<WithheldReason>,
-    /// The host that it is about.
+    /// The affected host.
     #[serde(default, skip_serializing_if = "AlarmSubject::is_whole_cluster")]
     #[serde(rename = "about")]
     pub subject: AlarmSubject,
@@ -238,7 +245,7 @@ impl Record for Withheld {
     }
 }
 
-fn name(command: DeviceCommand) -> &'static str {
+fn command_name(command: DeviceCommand) -> &'static str {
     match command {
         DeviceCommand::Off => "off",
         DeviceCommand::On => "on",

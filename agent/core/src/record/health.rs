@@ -1,4 +1,4 @@
-//! Records of the health of this host, and of alarms.
+//! Audit log records about this host's health probes and alarms.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,28 +6,28 @@ use super::{AlarmCode, AlarmSubject, Record};
 use crate::health::ProbeVerdict;
 use palisade_config::ProbeLevel;
 
-/// The verdict of a probe on this host changed.
+/// The verdict of a health probe on this host has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// The probe's name.
+    /// The probe's name in the configuration.
     pub probe: String,
-    /// The probe's level.
+    /// The aspect of health that the probe measures, such as liveness or capacity.
     pub level: ProbeLevel,
     /// The new verdict.
     pub verdict: ProbeVerdict,
-    /// The reason, unless the verdict is healthy.
+    /// Why the probe is not healthy. Empty if it is healthy.
     #[serde(rename = "why")]
     pub reason: String,
 }
 
 impl Record for Probe {
     fn sentence(&self) -> String {
-        let Self { probe, level, verdict, reason: why } = self;
+        let Self { probe, level, verdict, reason } = self;
         let level = level.name();
         match verdict {
             ProbeVerdict::Healthy => format!("{level} {probe} is healthy again"),
             ProbeVerdict::Unknown | ProbeVerdict::Degraded | ProbeVerdict::Failed => {
-                format!("{level} {probe} is {verdict}: {why}")
+                format!("{level} {probe} is {verdict}: {reason}")
             }
         }
     }
@@ -37,16 +37,16 @@ impl Record for Probe {
     }
 }
 
-/// An alarm was raised: a person should look at something. It is recorded once, when it begins.
+/// A problem needs an operator's attention. Each alarm is recorded once, when it is raised.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarm {
-    /// The alarm's sentence.
+    /// The message for the operator.
     #[serde(rename = "what")]
     pub message: String,
-    /// The alarm's code. `None` in records of the first release.
+    /// The machine-readable code. `None` in records from the first release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<AlarmCode>,
-    /// The subject of the alarm.
+    /// The host, workload or other object that the alarm is about.
     #[serde(default, skip_serializing_if = "AlarmSubject::is_whole_cluster")]
     #[serde(rename = "about")]
     pub subject: AlarmSubject,
@@ -58,16 +58,16 @@ impl Record for Alarm {
     }
 }
 
-/// The cause of an alarm is gone.
+/// The problem that caused an [`Alarm`] has been resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlarmCleared {
-    /// The alarm's sentence.
+    /// The message of the alarm.
     #[serde(rename = "what")]
     pub message: String,
-    /// The alarm's code. `None` in records of the first release.
+    /// The machine-readable code. `None` in records from the first release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<AlarmCode>,
-    /// The subject of the alarm.
+    /// The host, workload or other object that the alarm was about.
     #[serde(default, skip_serializing_if = "AlarmSubject::is_whole_cluster")]
     #[serde(rename = "about")]
     pub subject: AlarmSubject,

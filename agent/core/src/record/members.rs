@@ -1,30 +1,33 @@
-//! Records of the members of the cluster, and of a host that starts, joins and leaves.
+//! Audit log records about cluster membership: hosts that start, form a cluster, join and leave.
+//!
+//! An *incarnation* is one membership of a host, which lasts until the host reboots or leaves the cluster. A
+//! *cold start* is the forming of a cluster after all hosts were off.
 
 use serde::{Deserialize, Serialize};
 
 use super::{NamedIncarnation, Record, THIS_HOST, join_with_commas};
 
-/// The agent's process started.
+/// The agent process has started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Started {
-    /// This host, and its life.
+    /// This host's incarnation.
     #[serde(rename = "me")]
     pub incarnation: NamedIncarnation,
-    /// Whether the process continues the life of an earlier process.
+    /// Whether the process continues the incarnation of an earlier process.
     pub resumed: bool,
 }
 
 impl Record for Started {
     fn sentence(&self) -> String {
-        let Self { incarnation: me, resumed } = self;
-        let life = &me.life;
+        let Self { incarnation, resumed } = self;
+        let id = &incarnation.life;
         if *resumed {
             format!(
-                "the agent on {me} restarted, and the host keeps its identity in the cluster (`life` {life})"
+                "the agent on {incarnation} restarted, and the host keeps its identity in the cluster (`life` {id})"
             )
         } else {
             format!(
-                "the agent on {me} started, and the host gets a new identity in the cluster (`life` {life})"
+                "the agent on {incarnation} started, and the host gets a new identity in the cluster (`life` {id})"
             )
         }
     }
@@ -34,24 +37,25 @@ impl Record for Started {
     }
 }
 
-/// In a cold start, this host chose the host that is to form the cluster, or gave up its choice.
+/// During a cold start, this host has chosen the host that should form the cluster, or has withdrawn its
+/// choice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// The chosen host. `None`: the choice was given up.
+    /// The chosen host, or `None` if the choice has been withdrawn.
     #[serde(rename = "on")]
     pub chosen_host: Option<NamedIncarnation>,
-    /// The reason.
+    /// Why the choice was made or withdrawn.
     #[serde(rename = "why")]
     pub reason: String,
 }
 
 impl Record for Lock {
     fn sentence(&self) -> String {
-        let why = &self.reason;
+        let reason = &self.reason;
         match &self.chosen_host {
-            Some(on) => format!("cold start: host {on} is to form the cluster ({why})"),
+            Some(host) => format!("cold start: host {host} is to form the cluster ({reason})"),
             None => format!(
-                "cold start: this host no longer waits for the chosen host to form the cluster ({why})"
+                "cold start: this host no longer waits for the chosen host to form the cluster ({reason})"
             ),
         }
     }
@@ -61,10 +65,10 @@ impl Record for Lock {
     }
 }
 
-/// This host formed the cluster in a cold start.
+/// This host has formed the cluster in a cold start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founded {
-    /// The first members.
+    /// The initial voting members.
     pub electorate: Vec<NamedIncarnation>,
 }
 
@@ -77,10 +81,10 @@ impl Record for Founded {
     }
 }
 
-/// This host became a member.
+/// This host has become a member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admitted {
-    /// The members.
+    /// The voting members at that time.
     pub electorate: Vec<NamedIncarnation>,
 }
 
@@ -93,33 +97,34 @@ impl Record for Admitted {
     }
 }
 
-/// The members changed.
+/// The set of voting members has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Electorate {
     /// The new members.
     pub joined: Vec<NamedIncarnation>,
     /// The hosts that are no longer members.
     pub removed: Vec<NamedIncarnation>,
-    /// The number of members now.
+    /// The number of members after the change.
     #[serde(rename = "count")]
     pub member_count: usize,
 }
 
 impl Record for Electorate {
     fn sentence(&self) -> String {
-        let named = |title: &str, hosts: &[NamedIncarnation]| match hosts {
+        let format_list = |title: &str, hosts: &[NamedIncarnation]| match hosts {
             [] => String::new(),
             hosts => format!("{title}: {}; ", join_with_commas(hosts)),
         };
-        let (joined, removed) = (named("joined", &self.joined), named("removed", &self.removed));
+        let joined = format_list("joined", &self.joined);
+        let removed = format_list("removed", &self.removed);
         format!("{joined}{removed}members in all: {}", self.member_count)
     }
 }
 
-/// This host leaves the cluster.
+/// This host is leaving the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Left {
-    /// The reason.
+    /// Why the host is leaving.
     #[serde(rename = "why")]
     pub reason: String,
 }
@@ -138,10 +143,10 @@ impl Record for Left {
     }
 }
 
-/// This host fences itself: it reboots at once.
+/// This host is fencing itself by rebooting immediately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reboots {
-    /// The reason.
+    /// Why the host must reboot.
     #[serde(rename = "why")]
     pub reason: String,
 }
@@ -160,7 +165,7 @@ impl Record for Reboots {
     }
 }
 
-/// The agent's process announces its restart.
+/// The agent has announced a planned restart, during which its workloads keep running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Away {}
 

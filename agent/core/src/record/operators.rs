@@ -1,4 +1,4 @@
-//! Records of operators' orders, and of the configuration.
+//! Audit log records about operators' commands, configuration reloads and background jobs.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,12 +7,13 @@ use super::{
     reason,
 };
 
-/// Operators stopped workloads or started them again. After a boot, the last record of this kind in the journal is in force.
+/// An operator has stopped or started a workload. After a reboot, the agent restores the list of stopped
+/// workloads from the last record of this kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Desired {
-    /// Rises with each change.
+    /// Increases with each change.
     pub version: u64,
-    /// The workloads that stay stopped.
+    /// The workloads that must stay stopped.
     pub stopped: Vec<NamedWorkload>,
     /// The operator, or the host that reported the change.
     #[serde(rename = "by")]
@@ -33,14 +34,18 @@ impl Record for Desired {
     }
 }
 
-/// The lasting orders of operators for hosts changed. After a boot, the last record of this kind in the journal is in force.
+/// An operator has drained a host, changed its maintenance state, changed whether a workload is managed, or
+/// armed or disarmed fencing.
+///
+/// The record contains all of these settings. After a reboot, the agent restores them from the last record of
+/// this kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdminChange {
-    /// Rises with each change.
+    /// Increases with each change.
     pub version: u64,
-    /// The names of the drained hosts, which are to run no workloads.
+    /// The names of the drained hosts, which should run no workloads.
     pub drained: Vec<String>,
-    /// For how much longer no host is fenced automatically, in ms. Zero: fencing is armed.
+    /// How much longer automatic fencing is suspended, or zero if it is armed.
     #[serde(rename = "disarmed_ms")]
     pub disarmed_remaining_ms: u64,
     /// The operator, or the host that reported the change.
@@ -54,12 +59,12 @@ pub struct AdminChange {
     pub unmanaged: Vec<UnmanagedEntry>,
 }
 
-/// An unmanaged workload.
+/// A workload that an operator has taken out of Palisade's control.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnmanagedEntry {
     /// The workload's name.
     pub workload: String,
-    /// The rest of the announced time, in ms. Zero: it lasts longer than announced.
+    /// The rest of the planned duration, or zero if that has been exceeded.
     #[serde(rename = "left_ms")]
     pub remaining_ms: u64,
 }
@@ -69,34 +74,32 @@ pub struct UnmanagedEntry {
 pub struct MaintenanceEntry {
     /// The host's name.
     pub host: String,
-    /// The rest of the announced time, in ms. Zero: the maintenance lasts longer than announced.
+    /// The rest of the planned duration, or zero if that has been exceeded.
     #[serde(rename = "left_ms")]
     pub remaining_ms: u64,
 }
 
 impl Record for AdminChange {
     fn sentence(&self) -> String {
-        let Self {
-            drained, disarmed_remaining_ms: disarmed_ms, ordered_by: by, maintenance, unmanaged, ..
-        } = self;
-        let fencing = match disarmed_ms {
+        let Self { drained, disarmed_remaining_ms, ordered_by, maintenance, unmanaged, .. } = self;
+        let fencing = match disarmed_remaining_ms {
             0 => "armed".to_owned(),
             ms => format!("DISARMED for {}", palisade_proto::Duration(*ms)),
         };
-        let hosts: Vec<&str> = maintenance.iter().map(|one| one.host.as_str()).collect();
+        let hosts: Vec<&str> = maintenance.iter().map(|entry| entry.host.as_str()).collect();
         let maintenance = if hosts.is_empty() {
             String::new()
         } else {
             format!(", in MAINTENANCE: {}", join_with_commas(&hosts))
         };
-        let names: Vec<&str> = unmanaged.iter().map(|one| one.workload.as_str()).collect();
-        let unmanaged = if names.is_empty() {
+        let workloads: Vec<&str> = unmanaged.iter().map(|entry| entry.workload.as_str()).collect();
+        let unmanaged = if workloads.is_empty() {
             String::new()
         } else {
-            format!(", UNMANAGED: {}", join_with_commas(&names))
+            format!(", UNMANAGED: {}", join_with_commas(&workloads))
         };
         format!(
-            "automatic fencing is {fencing}, drained: {}{maintenance}{unmanaged}, by {by}",
+            "automatic fencing is {fencing}, drained: {}{maintenance}{unmanaged}, by {ordered_by}",
             join_with_commas(drained)
         )
     }
@@ -106,10 +109,10 @@ impl Record for AdminChange {
     }
 }
 
-/// The agent read the configuration anew, and uses it or rejected it.
+/// The agent has reloaded its configuration, and has either applied or rejected it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configuration {
-    /// The result in words.
+    /// A description of the result.
     pub outcome: String,
 }
 
@@ -123,28 +126,32 @@ impl Record for Configuration {
     }
 }
 
-/// An operator gave an order.
+/// An operator has sent a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operator {
-    /// The operator.
+    /// The operator's name.
     #[serde(rename = "by")]
     pub ordered_by: String,
-    /// The order in words.
+    /// A description of the command.
     #[serde(rename = "asked")]
     pub order_description: String,
-    /// The result: that it was accepted, or why it was rejected.
+    /// A message that says that the command was accepted, or why it was rejected.
     pub outcome: String,
-    /// The signed statement of the operator, with its signature. `ssh-keygen -Y verify` checks it.
+    /// The operator's signed statement, including the signature, which `ssh-keygen -Y verify` can check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statement: Option<String>,
-    /// The order as a code. `None`: the order is not valid, or belongs to a later version.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "reason::known")]
+    /// The kind of command. `None` if the command is invalid, or was introduced by a later release.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "reason::deserialize_order_kind"
+    )]
     pub order: Option<OrderKind>,
-    /// Why the order was rejected. `None`: it was accepted.
+    /// The reason why the command was rejected. `None` if it was accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "refused")]
     pub refusal: Option<RefusalCode>,
-    /// The host or the workload that the order is about.
+    /// The host or workload that the command applies to.
     #[serde(default, skip_serializing_if = "AlarmSubject::is_whole_cluster")]
     #[serde(rename = "about")]
     pub subject: AlarmSubject,
@@ -156,24 +163,28 @@ impl Record for Operator {
     }
 
     fn strip_wording(&mut self) {
-        let Self { ordered_by: by, statement, .. } = std::mem::take(self);
-        *self = Self { ordered_by: by, statement, ..Self::default() };
+        let Self { ordered_by, statement, .. } = std::mem::take(self);
+        *self = Self { ordered_by, statement, ..Self::default() };
     }
 }
 
-/// `palisade-jobs` tells what a drill, a plan or a notification has done. Every member that takes the note of the job records it.
+/// The background service `palisade-jobs` has reported progress on a failover drill, a plan or a
+/// notification.
+///
+/// The progress is stored in a *note*, a small document that is replicated to all members. Each member writes
+/// this record when it receives the note.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// The name of the note, such as `drill-7`.
     #[serde(rename = "note")]
     pub note_name: String,
-    /// What has happened.
+    /// A description of what has happened.
     pub text: String,
-    /// The host that a drill causes its fault on.
+    /// The host on which a drill injects its fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "host")]
     pub fault_host: Option<String>,
-    /// At the end of a drill: its report, as JSON.
+    /// The final report of a drill, as JSON.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<String>,
 }

@@ -1,4 +1,7 @@
-//! Records of the hosts that this host can reach, and of its quorum.
+//! Audit log records about this host's connectivity and quorum.
+//!
+//! The *view* is the group of members that this host can reach, and that can all reach each other. A host has
+//! a quorum while enough members vote for its view. The *witness* is a tie-breaker on a third machine.
 
 use core::fmt::Write as _;
 
@@ -6,55 +9,55 @@ use serde::{Deserialize, Serialize};
 
 use super::{NamedIncarnation, Record, join_with_commas};
 
-/// The view changed: the hosts that this host can reach.
+/// This host's view has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// The hosts in the view.
+    /// The hosts in the new view.
     pub view: Vec<NamedIncarnation>,
-    /// The hosts that fell out of the view.
+    /// The hosts that have dropped out of the view.
     pub lost: Vec<LostHost>,
 }
 
-/// A host that fell out of the view.
+/// A host that has dropped out of the view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostHost {
-    /// The host.
+    /// The host's identity in the cluster.
     #[serde(rename = "who")]
     pub incarnation: NamedIncarnation,
-    /// For how long this host had not heard it, in ms.
+    /// The time since the host's last heartbeat.
     pub silent_ms: u64,
 }
 
 impl Record for View {
     fn sentence(&self) -> String {
         let mut sentence = format!("reachable: {}", join_with_commas(&self.view));
-        for LostHost { incarnation: who, silent_ms } in &self.lost {
+        for LostHost { incarnation, silent_ms } in &self.lost {
             // Writing to a string never fails.
-            let _ = write!(sentence, "; lost: {who} (unreachable for {silent_ms} ms)");
+            let _ = write!(sentence, "; lost: {incarnation} (unreachable for {silent_ms} ms)");
         }
         sentence
     }
 
     fn hosts(&self) -> Vec<&str> {
         let lost = self.lost.iter().map(|lost| &lost.incarnation);
-        lost.chain(&self.view).map(|who| who.host.as_str()).collect()
+        lost.chain(&self.view).map(|incarnation| incarnation.host.as_str()).collect()
     }
 }
 
-/// This host gained or lost its quorum, or its votes changed.
+/// This host has gained or lost its quorum, or its votes have changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quorum {
     /// Whether this host has a quorum.
     pub quorate: bool,
-    /// The hosts that support this host's view.
+    /// The hosts that vote for this host's view.
     pub votes: Vec<NamedIncarnation>,
-    /// Whether the witness supports it.
+    /// Whether the witness votes for this host's view.
     #[serde(rename = "witness")]
     pub has_witness_vote: bool,
-    /// The number of votes that are needed, and of how many members.
+    /// A description of how many votes a quorum needs, and out of how many members.
     #[serde(rename = "needed")]
     pub needed_votes_text: String,
-    /// The number of members.
+    /// The number of voting members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "counted")]
     pub electorate_size: Option<usize>,
@@ -62,10 +65,10 @@ pub struct Quorum {
 
 impl Record for Quorum {
     fn sentence(&self) -> String {
-        let a_quorum = if self.quorate { "a quorum" } else { "NO quorum" };
+        let quorum_text = if self.quorate { "a quorum" } else { "NO quorum" };
         let witness = if self.has_witness_vote { " and the witness" } else { "" };
         format!(
-            "this host has {a_quorum}; votes: {}{witness} ({})",
+            "this host has {quorum_text}; votes: {}{witness} ({})",
             join_with_commas(&self.votes),
             self.needed_votes_text
         )
@@ -76,10 +79,10 @@ impl Record for Quorum {
     }
 }
 
-/// The witness gave another answer than before.
+/// The witness's answer differs from its previous one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {
-    /// The answer in words.
+    /// A description of the answer.
     pub verdict: String,
 }
 
@@ -93,10 +96,10 @@ impl Record for Witness {
     }
 }
 
-/// This host killed all its workloads, because it lost its quorum (SAFE-3).
+/// This host has killed all its workloads, because it has lost its quorum (SAFE-3).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfFenced {
-    /// The reason.
+    /// An explanation for the operator.
     #[serde(rename = "why")]
     pub reason: String,
 }

@@ -1,5 +1,7 @@
-//! Reasons and answers for programs, beside the sentences that tell people the same. A code keeps its name and its meaning; a reader
-//! that does not know one takes it for `other`.
+//! Machine-readable codes that accompany the messages in audit log records.
+//!
+//! Messages may be reworded in any release, but a code never changes its serialised name or its meaning. A
+//! code that was added by a later release is deserialised as `Other`.
 
 use palisade_ladder::{DeviceError, DeviceReading, DeviceResponse};
 use serde::de::{IntoDeserializer, value};
@@ -7,68 +9,68 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use palisade_config::OrderKind;
 
-/// Why a host is to be fenced.
+/// The reason why a host must be fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
 pub enum FenceReason {
-    /// It cannot be reached.
+    /// The host has stopped sending heartbeats.
     Unreachable {
-        /// For how long, in ms.
+        /// How long the host has been unreachable.
         silent_ms: u64,
     },
-    /// It is counted, and this process has never reached it.
+    /// The host is a voting member, but has not been reachable since this agent started.
     NeverReached,
-    /// It did not become a member in time.
+    /// The host did not finish joining the cluster in time.
     NotAdmitted {
-        /// The time it had, in ms.
+        /// The time limit that the host exceeded.
         within_ms: u64,
     },
-    /// It announced a restart of its agent and did not return in time.
+    /// The host announced a restart of its agent, and did not return in time.
     NotReturned {
-        /// The time it had, in ms.
+        /// The time limit that the host exceeded.
         within_ms: u64,
     },
-    /// It can be reached, but not from every member.
+    /// Only some of the members can reach the host.
     #[serde(rename = "not_linked")]
     PartlyConnected,
-    /// Its guests hang on a storage that another host can read.
+    /// The host's virtual machines hang on storage that another host can still read.
     LostStorage,
     /// The host has lost its storage, and no fence device can power it off, so the coordinator orders it to reboot.
     LostStorageWithoutDevice,
-    /// An operator ordered it.
+    /// An operator requested the fence.
     Operator {
-        /// Who.
+        /// The operator's name.
         #[serde(rename = "by")]
         ordered_by: String,
-        /// The operator's words.
+        /// The reason that the operator gave.
         reason: String,
     },
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }
 
-/// The result of an order to a device.
+/// The result of a command to a fence device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceAnswerCode {
-    /// The device took the order.
+    /// The device accepted the command.
     Acknowledged,
-    /// Refused: it was so already.
+    /// The device declined the command, because it was already in the requested state.
     #[serde(rename = "already_so")]
     AlreadyInState,
-    /// It reads on.
+    /// The device reports `on`.
     ReadsOn,
-    /// It reads off.
+    /// The device reports `off`.
     ReadsOff,
-    /// It reads neither on nor off.
+    /// The device reports a state that is neither `on` nor `off`.
     ReadsUnknown,
-    /// The path to it works.
+    /// The test of the connection to the device succeeded.
     #[serde(rename = "works")]
     PathWorks,
-    /// It failed or did not answer.
+    /// The device returned an error, or did not answer.
     Failed,
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }
@@ -87,195 +89,197 @@ impl From<&Result<DeviceResponse, DeviceError>> for DeviceAnswerCode {
     }
 }
 
-/// The evidence of a proof.
+/// The evidence that a host is dead, or is isolated from storage or network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
 pub enum ProofBasis {
-    /// These devices read off after an order.
+    /// The host's fence devices have reported `off`.
     #[serde(rename = "devices")]
     DevicesReadOff {
-        /// By name.
+        /// The names of the devices.
         devices: Vec<String>,
-        /// They read off before anything was ordered.
+        /// Whether the devices already reported `off` before any command was sent.
         #[serde(rename = "was_off")]
         was_already_off: bool,
     },
-    /// The host said that it leaves.
+    /// The host announced that it was leaving the cluster.
     Left {
-        /// The failing probes of the host.
+        /// The health probes that were failing on the host.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         #[serde(rename = "ails")]
         failed_probes: Vec<String>,
     },
-    /// Its machine speaks as another life.
+    /// The host has reappeared under a new identity, so its previous membership has ended.
     Reborn,
-    /// Its hardware watchdog must have reset it.
+    /// The host has been unreachable for so long that its hardware watchdog must have reset it.
     Watchdog {
-        /// For how long it was not in the view, in ms.
+        /// How long the host has been unreachable.
         silent_ms: u64,
-        /// After how long without a quorum the watchdog has reset it, in ms.
+        /// The time within which the watchdog resets the host after it has lost its quorum.
         bound_ms: u64,
     },
-    /// An operator stated it.
+    /// An operator has confirmed that the host is off.
     Operator {
-        /// Who.
+        /// The operator's name.
         #[serde(rename = "by")]
         stated_by: String,
-        /// The statement.
+        /// The text of the confirmation.
         statement: String,
     },
-    /// Another host holds the proof.
+    /// Another member has the proof, and has reported it.
     #[serde(rename = "told")]
     ReportedByPeer {
-        /// Which.
+        /// The name of that member.
         #[serde(rename = "by")]
         reported_by: String,
     },
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }
 
-/// Why a fence came to no proof.
+/// The reason why an attempt to fence a host failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FenceFailure {
-    /// No device confirmed it.
+    /// The devices did not confirm that the host is off or isolated.
     NotConfirmed,
-    /// The time for it was over.
+    /// The attempt exceeded its time limit.
     #[serde(rename = "time_over")]
     TimedOut,
-    /// There is no device to use.
+    /// The host has no usable fence device.
     NoDevice,
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }
 
-/// The action that was not done.
+/// A step of fencing that the agent deliberately skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WithheldStep {
-    /// The rest of a fence.
+    /// Continuing with the fence.
     Fence,
-    /// An order to a device.
+    /// Sending a command to a fence device.
     #[serde(rename = "order")]
     DeviceOrder,
-    /// The off: the device was only read.
+    /// Switching the host off. The agent only read the state of the device.
     #[serde(rename = "off")]
     PowerOff,
-    /// To take the host for dead or cut off.
+    /// Accepting that the host is dead or isolated.
     #[serde(rename = "proof")]
     AcceptProof,
-    /// To give the host its power back.
+    /// Powering the host on again.
     #[serde(rename = "power_back")]
     RestorePower,
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }
 
-/// Why it was not done.
+/// The reason why the agent skipped a [`WithheldStep`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WithheldReason {
-    /// The host is proven dead.
+    /// The target has already been proven dead.
     #[serde(rename = "dead")]
     AlreadyDead,
-    /// The host is back.
+    /// The target is reachable again.
     #[serde(rename = "returned")]
     HostReturned,
-    /// An operator has disarmed fencing.
+    /// An operator has suspended automatic fencing.
     Disarmed,
-    /// Fencing is in shadow mode.
+    /// Fencing is in shadow mode, in which decisions are recorded but no device is switched.
     ShadowMode,
     /// This host has lost its quorum.
     QuorumLost,
-    /// This host does not coordinate any more.
+    /// This host is no longer the coordinator, the member that is in charge of fencing.
     NotCoordinator,
-    /// The journal took too long.
+    /// Writing the intent to the audit log took too long.
     JournalSlow,
-    /// The fence budget is spent.
+    /// The limit on the number of fences within a period has been reached.
     BudgetSpent,
-    /// The devices did not confirm it.
+    /// The evidence that the target is off or isolated is insufficient.
     NotConfirmed,
-    /// The host is in maintenance.
+    /// The target is in maintenance.
     Maintenance,
-    /// The host was fenced too often.
+    /// The target has been fenced too often, and stays off until an operator lets it return.
     Quarantined,
-    /// The host was off before anything was ordered.
+    /// The target was already off before any command was sent.
     #[serde(rename = "was_off")]
     AlreadyOff,
-    /// Each connected host may be about to lose its own power.
+    /// Every reachable host may be about to be powered off itself, so fencing could leave no host running.
     #[serde(rename = "off_under_way")]
     OwnPowerOffPending,
-    /// The host may still return within `fence_delay`.
+    /// The target still has time to return, because `fence_delay` has not elapsed.
     #[serde(rename = "delayed")]
     WithinFenceDelay,
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }
 
-/// An operator's order, unless it is one of a later version.
-pub(super) fn known<'de, D: Deserializer<'de>>(from: D) -> Result<Option<OrderKind>, D::Error> {
-    let name = Option::<String>::deserialize(from)?;
-    Ok(name.and_then(|name| {
-        OrderKind::deserialize(IntoDeserializer::<value::Error>::into_deserializer(name)).ok()
-    }))
+/// Deserialises the kind of an operator's command. An unknown kind becomes `None` instead of an error, so that
+/// records from later releases remain readable.
+pub(super) fn deserialize_order_kind<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<OrderKind>, D::Error> {
+    let Some(name) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
+    let name_deserializer: value::StringDeserializer<value::Error> = name.into_deserializer();
+    Ok(OrderKind::deserialize(name_deserializer).ok())
 }
 
-/// Why an operator's order was refused.
+/// The reason why an operator's command was refused. The *target* is the host that the command acts on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RefusalCode {
     /// This host has no quorum.
     NoQuorum,
-    /// The host can be reached: it is alive.
+    /// The target is reachable, so it cannot be off.
     #[serde(rename = "reachable")]
     HostReachable,
-    /// The host is not counted.
+    /// The target is not a voting member.
     #[serde(rename = "not_counted")]
     NotInElectorate,
-    /// The order is about this host itself.
+    /// The target is the host that received the command.
     #[serde(rename = "itself")]
     TargetsLocalHost,
-    /// No device fences the host.
+    /// The target has no fence device.
     NoDevice,
-    /// The statement or the signed order is not valid.
+    /// The operator's statement or signed command is not valid.
     NotValid,
-    /// An operator has to sign it.
+    /// The command requires an operator's signature.
     NotSigned,
-    /// The journal cannot be written.
+    /// The audit log cannot be written.
     JournalFailed,
-    /// A fence of the host is under way.
+    /// The target is already being fenced.
     #[serde(rename = "under_way")]
     FenceInProgress,
-    /// Another host has to be asked.
+    /// The command must be sent to another host.
     #[serde(rename = "ask_elsewhere")]
     AskAnotherHost,
-    /// The host is still counted.
+    /// The target is still a voting member.
     #[serde(rename = "still_counted")]
     StillInElectorate,
-    /// The host has left and returns by itself.
+    /// The target is leaving the cluster.
     HasLeft,
     /// Fencing is in shadow mode.
     ShadowMode,
-    /// The agent of another host is too old.
+    /// Another host runs an agent that is too old for the command.
     OlderAgents,
-    /// The host is in maintenance.
+    /// The target is in maintenance.
     Maintenance,
-    /// No other host would be left.
+    /// No other member would remain.
     LastHost,
     /// No other host can run the workload.
     NoOtherHost,
-    /// It would last too long.
+    /// The requested duration exceeds the limit.
     #[serde(rename = "too_long")]
     DurationTooLong,
-    /// The copies of the workload's data do not allow it.
+    /// The state of the workload's replicas does not allow the command.
     #[serde(rename = "copy")]
     ReplicaState,
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }

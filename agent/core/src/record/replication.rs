@@ -1,61 +1,66 @@
-//! Records of the copies of workloads' data.
+//! Audit log records about the replicas of a workload's data.
+//!
+//! The *primary* is the replica that accepts writes. A replica is *in sync* if it has every write that has
+//! been acknowledged to a client.
 
 use serde::{Deserialize, Serialize};
 
 use super::{NamedWorkload, Record, join_with_commas};
 
-/// Which copies of a workload's data have every acknowledged write has changed.
+/// The primary or the set of in-sync replicas of a workload has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replicas {
-    /// The workload.
+    /// The workload that owns the data.
     pub workload: NamedWorkload,
-    /// The change.
+    /// The kind of change.
     pub change: ReplicaChange,
-    /// The host whose copy this is about.
+    /// The host of the affected replica.
     pub host: String,
-    /// The host that accepts the writes.
+    /// The host of the primary.
     pub primary: String,
-    /// The hosts whose copies have every acknowledged write from now on.
+    /// The hosts whose replicas are in sync after the change.
     #[serde(rename = "complete")]
     pub in_sync_hosts: Vec<String>,
 }
 
-/// What has changed.
+/// A change to one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaChange {
-    /// The host accepts writes from now on.
+    /// The replica has become the primary.
     #[serde(rename = "taken_over")]
     Promoted,
-    /// The primary goes on without the copy.
+    /// The primary continues without the replica, which is therefore no longer in sync.
     #[serde(rename = "left_out")]
     RemovedFromSyncSet,
-    /// The copy has every acknowledged write again.
+    /// The replica is in sync again.
     #[serde(rename = "complete")]
     BackInSync,
-    /// The copy is made anew.
+    /// The replica is being recreated from the primary.
     #[serde(rename = "made_anew")]
     Rebuilding,
-    /// The data on the host supersedes all other copies.
+    /// The replica's data supersedes that of all other replicas, for example after a restore from a backup.
     NewGeneration,
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }
 
 impl Record for Replicas {
     fn sentence(&self) -> String {
-        let Self { workload, change, host, primary, in_sync_hosts: complete } = self;
-        let complete = join_with_commas(complete);
+        let Self { workload, change, host, primary, in_sync_hosts } = self;
+        let in_sync_hosts = join_with_commas(in_sync_hosts);
         match change {
             ReplicaChange::Promoted => {
-                format!("{host} accepts the writes of {workload}. Replicas in sync: {complete}")
+                format!("{host} accepts the writes of {workload}. Replicas in sync: {in_sync_hosts}")
             }
             ReplicaChange::RemovedFromSyncSet => format!(
-                "{primary} goes on without the replica of {workload} on {host}, which lacks all later writes. Replicas in sync: {complete}"
+                "{primary} goes on without the replica of {workload} on {host}, which lacks all later writes. Replicas in sync: {in_sync_hosts}"
             ),
             ReplicaChange::BackInSync => {
-                format!("the replica of {workload} on {host} is in sync again. Replicas in sync: {complete}")
+                format!(
+                    "the replica of {workload} on {host} is in sync again. Replicas in sync: {in_sync_hosts}"
+                )
             }
             ReplicaChange::Rebuilding => format!("{host} rebuilds its replica of {workload} from {primary}"),
             ReplicaChange::NewGeneration => {
@@ -76,67 +81,75 @@ impl Record for Replicas {
     }
 }
 
-/// A host goes on with a copy that may lack acknowledged writes.
+/// A host has taken over a workload with a replica that may lack acknowledged writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataLoss {
-    /// The workload.
+    /// The workload that owns the data.
     pub workload: NamedWorkload,
-    /// The host that goes on.
+    /// The host that has taken over.
     #[serde(rename = "host")]
     pub surviving_host: String,
-    /// The hosts whose copies had every write.
+    /// The hosts whose replicas were in sync.
     #[serde(rename = "kept_on")]
     pub in_sync_hosts: Vec<String>,
-    /// Where the last primary keeps its old copy, in words.
+    /// A description of where the previous primary will keep its old data.
     #[serde(rename = "kept_in")]
     pub old_replica_location: String,
-    /// The copy has all writes until so long before this record. Absent if the copy does not know how far it is behind.
+    /// How long before this record the period of lost writes began. `None` if the replica's lag is unknown.
     #[serde(rename = "from_ago_ms")]
     pub loss_start_ago_ms: Option<u64>,
-    /// No host has acknowledged a write since so long before this record.
+    /// How long before this record the period of lost writes ended. No host has acknowledged a write since
+    /// then.
     #[serde(rename = "until_ago_ms")]
     pub loss_end_ago_ms: u64,
-    /// An operator has accepted the loss. Otherwise `max_loss` has.
+    /// Whether an operator has accepted the loss. Otherwise the loss is within the `max_loss` setting.
     #[serde(rename = "by_operator")]
     pub is_accepted_by_operator: bool,
-    /// This copy was in sync as far as any reachable host knows. It lacks writes only if an absent host has gone on without it.
+    /// Whether the replica was in sync as far as the reachable hosts know. In that case, writes are lost only
+    /// if an unreachable host has continued without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "may_be_none")]
     pub may_be_lossless: bool,
 }
 
 impl DataLoss {
-    /// The sentence, in which `time` names the moment so many ms before the record.
-    pub fn describe(&self, time: &dyn Fn(u64) -> String) -> String {
+    /// Describes the loss. `format_time` formats the moment that lies the given number of milliseconds before
+    /// the record.
+    pub fn describe(&self, format_time: &dyn Fn(u64) -> String) -> String {
         let Self {
             workload,
-            surviving_host: host,
-            in_sync_hosts: kept_on,
-            old_replica_location: kept_in,
-            loss_start_ago_ms: from_ago_ms,
-            loss_end_ago_ms: until_ago_ms,
-            is_accepted_by_operator: by_operator,
-            may_be_lossless: may_be_none,
+            surviving_host,
+            in_sync_hosts,
+            old_replica_location,
+            loss_start_ago_ms,
+            loss_end_ago_ms,
+            is_accepted_by_operator,
+            may_be_lossless,
         } = self;
-        if *may_be_none {
+        if *may_be_lossless {
             return format!(
-                "{host} takes over {workload} without {0}, as an operator has accepted. No write is lost, unless {workload} has run on {0} without {host} since both were in sync. Then the old replica is kept {kept_in}",
-                join_with_commas(kept_on)
+                "{surviving_host} takes over {workload} without {0}, as an operator has accepted. No write is lost, unless {workload} has run on {0} without {surviving_host} since both were in sync. Then the old replica is kept {old_replica_location}",
+                join_with_commas(in_sync_hosts)
             );
         }
-        let interval = match from_ago_ms {
-            Some(from) => format!("from {} to {}", time(*from), time(*until_ago_ms)),
+        let interval = match loss_start_ago_ms {
+            Some(start_ago_ms) => {
+                format!("from {} to {}", format_time(*start_ago_ms), format_time(*loss_end_ago_ms))
+            }
             None => "since this replica has last followed".to_owned(),
         };
-        let by = if *by_operator { "an operator has accepted" } else { "`max_loss` allows" };
-        let kept = match kept_on.as_slice() {
+        let justification =
+            if *is_accepted_by_operator { "an operator has accepted" } else { "`max_loss` allows" };
+        let recovery_hint = match in_sync_hosts.as_slice() {
             [] => String::new(),
             hosts => format!(
-                ". They are still on {}. When the last primary returns, it keeps its old replica {kept_in}",
+                ". They are still on {}. When the last primary returns, it keeps its old replica {old_replica_location}",
                 join_with_commas(hosts)
             ),
         };
-        format!("{host} takes over {workload} without the writes {interval}, as {by}{kept}")
+        format!(
+            "{surviving_host} takes over {workload} without the writes {interval}, as {justification}{recovery_hint}"
+        )
     }
 }
 

@@ -1,4 +1,9 @@
-//! Records of workloads: where they are to run, and their state on this host.
+//! Audit log records about the placement and state of workloads.
+//!
+//! A *workload* is a service or virtual machine that runs on one host at a time. A start produces these
+//! records in order: the coordinator (the member that assigns workloads) chooses a host ([`Placed`]), that
+//! host announces the start to the others ([`Claimed`]), records its intent ([`StartIntended`]), and then
+//! reports each change of state ([`Workload`]).
 
 use core::fmt;
 
@@ -6,15 +11,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{NamedIncarnation, NamedWorkload, Record, THIS_HOST};
 
-/// The coordinator chose the host that is to run a workload.
+/// The coordinator has chosen the host that should run a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placed {
-    /// The workload.
+    /// The workload to run.
     pub workload: NamedWorkload,
-    /// The host.
+    /// The chosen host.
     #[serde(rename = "on")]
     pub host: NamedIncarnation,
-    /// The reason for this host and this time.
+    /// Why the workload needs a host, and why this one was chosen.
     #[serde(rename = "because")]
     pub reason: String,
 }
@@ -33,10 +38,10 @@ impl Record for Placed {
     }
 }
 
-/// This host announces that it is about to start a workload.
+/// This host has announced that it is about to start a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claimed {
-    /// The workload.
+    /// The workload to start.
     pub workload: NamedWorkload,
 }
 
@@ -54,12 +59,12 @@ impl Record for Claimed {
     }
 }
 
-/// This host does not start a workload that it had announced.
+/// This host has withdrawn its announcement, and will not start the workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimDropped {
-    /// The workload.
+    /// The workload that was announced.
     pub workload: NamedWorkload,
-    /// The reason.
+    /// Why the workload will not be started.
     #[serde(rename = "why")]
     pub reason: String,
 }
@@ -82,12 +87,13 @@ impl Record for ClaimDropped {
     }
 }
 
-/// This host is about to start a workload. Nothing has started yet (SAFE-5).
+/// This host is about to start a workload. The start waits until this record is on disk (SAFE-5).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartIntended {
-    /// The workload.
+    /// The workload to start.
     pub workload: NamedWorkload,
-    /// Why the start is safe: the hosts that do not run the workload, and the hosts that are proven dead (SAFE-1).
+    /// Why the start is safe. The text lists the hosts that do not run the workload, and those that are
+    /// proven dead (SAFE-1).
     #[serde(rename = "cleared_by")]
     pub safety_evidence: String,
 }
@@ -109,23 +115,24 @@ impl Record for StartIntended {
     }
 }
 
-/// The state of a workload on this host changed.
+/// The state of a workload on this host has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Workload {
-    /// The workload.
+    /// The affected workload.
     pub workload: NamedWorkload,
     /// The new state.
     pub state: WorkloadState,
-    /// Details.
+    /// Further information for the operator, which may be empty.
     pub detail: String,
-    /// The reason, if the state alone does not tell it.
+    /// The reason for the change, if it is not evident from the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<WorkloadChangeReason>,
-    /// Whether it leaves by a live migration.
+    /// Whether the workload is leaving this host by live migration.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "migrates")]
     pub is_live_migration: bool,
-    /// If it has failed: how long before this record it was last seen to be well. The agent's shell adds this.
+    /// For a failed workload, how long before this record it was last known to be healthy. The daemon fills
+    /// this in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "well_before_ms")]
     pub last_healthy_ago_ms: Option<u64>,
@@ -144,7 +151,9 @@ impl Record for Workload {
 
     fn strip_wording(&mut self) {
         self.detail.clear();
-        (self.reason, self.is_live_migration, self.last_healthy_ago_ms) = (None, false, None);
+        self.reason = None;
+        self.is_live_migration = false;
+        self.last_healthy_ago_ms = None;
     }
 }
 
@@ -152,15 +161,15 @@ impl Record for Workload {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WorkloadState {
-    /// Its driver starts it.
+    /// The workload is being started.
     Starting,
-    /// It runs.
+    /// The workload is running.
     Running,
-    /// Its driver stops, migrates or kills it.
+    /// The workload is being stopped, migrated or killed.
     Stopping,
-    /// It was stopped.
+    /// The workload has been stopped.
     Stopped,
-    /// It did not start, or ended by itself.
+    /// The workload failed to start, or has ended unexpectedly.
     Failed,
 }
 
@@ -176,100 +185,101 @@ impl fmt::Display for WorkloadState {
     }
 }
 
-/// Why a workload's state changed.
+/// The reason why a workload's state has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "snake_case")]
 pub enum WorkloadChangeReason {
-    /// An operator stopped it.
+    /// An operator has stopped the workload.
     Stopped,
-    /// An operator moves it.
+    /// An operator is moving the workload to another host.
     Moved {
-        /// Who.
+        /// The operator's name.
         #[serde(rename = "by")]
         ordered_by: String,
-        /// The host that takes it, if the operator named one.
+        /// The destination, if the operator named one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[serde(rename = "to")]
         target_host: Option<String>,
     },
-    /// The host leaves.
+    /// The host is leaving the cluster.
     HostLeaves,
-    /// The host cannot serve, or an operator drains it.
+    /// The workload is moving away, because its host is unhealthy or has been drained.
     #[serde(rename = "given_away")]
     Evacuated {
-        /// The problem of the host.
+        /// Why the host cannot keep the workload.
         #[serde(rename = "why")]
         reason: String,
-        /// Whether an operator drains the host.
+        /// Whether an operator has drained the host.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         drained: bool,
     },
-    /// It failed.
+    /// The workload has failed.
     Failed {
-        /// How often so far.
+        /// The number of failures so far.
         count: u32,
     },
-    /// It ran on the host before this agent process began.
+    /// The workload was already running when the agent started.
     #[serde(rename = "found")]
     AlreadyRunning,
-    /// It ran on the host before that was a member.
+    /// The workload was running before its host joined the cluster.
     #[serde(rename = "found_too_early")]
     RanBeforeAdmission,
-    /// It came from another host, or was started by hand.
+    /// The workload has been migrated from another host, or has been started manually.
     #[serde(rename = "arrived")]
     FoundRunning,
-    /// It could not be migrated, and is shut down instead.
+    /// A live migration has failed, so the workload is being shut down instead.
     #[serde(rename = "not_migrated")]
     MigrationFailedStopping,
-    /// Another host may have taken it by a migration whose end is not known, and it is killed here.
+    /// A live migration ended without a clear result. The workload is killed on this host, because it may
+    /// already be running on the other one.
     MayHaveMigrated,
-    /// It runs, and its checks have not succeeded yet.
+    /// The workload is running, but has not passed its health checks yet.
     #[serde(rename = "not_answered")]
     ChecksPending,
-    /// Its checks succeed.
+    /// The workload passes its health checks.
     #[serde(rename = "answers")]
     ChecksPass,
-    /// A drill has killed it.
+    /// A failover drill has killed the workload.
     #[serde(rename = "killed")]
     KilledByDrill {
-        /// The caller that gave the order.
+        /// The user or program that sent the command.
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// It could not be migrated, and goes on running.
+    /// A live migration has failed, and the workload keeps running on this host.
     #[serde(rename = "not_moved")]
     MigrationFailedStillRunning,
-    /// Its guest has shut down from inside, and stays off.
+    /// The virtual machine has been shut down from within, and will stay off.
     #[serde(rename = "shut_down")]
     GuestShutDown,
-    /// One of a later version.
+    /// A code from a later release.
     #[serde(other)]
     Other,
 }
 
-/// The words for a workload's record; what is only known there is added there.
+/// Describes the reason from the point of view of the host that writes the record.
 impl fmt::Display for WorkloadChangeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.write(THIS_HOST, f)
+        self.write_description(THIS_HOST, f)
     }
 }
 
 impl WorkloadChangeReason {
-    /// The words, with the name of the host that wrote the record.
+    /// Describes the reason, using `host` as the name of the host that wrote the record.
     #[must_use]
     pub fn describe(&self, host: &str) -> String {
-        fmt::from_fn(|f| self.write(host, f)).to_string()
+        fmt::from_fn(|f| self.write_description(host, f)).to_string()
     }
 
-    fn write(&self, host: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn write_description(&self, host: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stopped => f.write_str("an operator stopped the workload"),
-            Self::Moved { ordered_by: by, target_host: to } => {
-                let to = to.as_deref().unwrap_or("another host");
-                write!(f, "operator {by} moves the workload: {to} takes it over")
+            Self::Moved { ordered_by, target_host } => {
+                let target_host = target_host.as_deref().unwrap_or("another host");
+                write!(f, "operator {ordered_by} moves the workload: {target_host} takes it over")
             }
             Self::HostLeaves => write!(f, "{host} leaves the cluster"),
-            Self::Evacuated { reason: why, .. } => write!(f, "the workload moves to another host: {why}"),
+            Self::Evacuated { reason, .. } => write!(f, "the workload moves to another host: {reason}"),
             Self::Failed { count } => write!(f, "failure {count}"),
             Self::AlreadyRunning => f.write_str("the workload was already running when the agent started"),
             Self::RanBeforeAdmission => {
@@ -289,8 +299,8 @@ impl WorkloadChangeReason {
             Self::GuestShutDown => f.write_str("the guest has shut down from inside, and stays off"),
             Self::ChecksPending => f.write_str("the service has not answered its check yet"),
             Self::ChecksPass => f.write_str("the service answers its check"),
-            Self::KilledByDrill { ordered_by: by } => {
-                write!(f, "a drill kills the workload, by a command of {by}")
+            Self::KilledByDrill { ordered_by } => {
+                write!(f, "a drill kills the workload, by a command of {ordered_by}")
             }
             Self::Other => f.write_str("another reason"),
         }

@@ -1,7 +1,11 @@
-//! Recorded inputs, fed to the engine again: whether they lead to the same decisions, and what other settings would have
-//! made of them.
+//! Replays recorded inputs through the engine, to reproduce and verify past decisions.
 //!
-//! Decides what counts as the same. Never: reads a recording; the shell takes its steps out of the file.
+//! The agent records each input of its engine, together with a digest of the resulting actions. Because the
+//! engine is deterministic, feeding it the same inputs must produce the same actions. [`replay`] checks this,
+//! and [`replay_what_if`] shows what the engine would have decided with other timing settings.
+//!
+//! A *decision* is an [`Event`] that the engine writes to the audit log. The caller is responsible for
+//! reading the recording from disk.
 
 mod what_if;
 
@@ -14,25 +18,26 @@ use crate::{Engine, EngineInput};
 
 pub use what_if::{ComparedDecision, WhatIfResult, replay_what_if};
 
-/// Eight bytes that differ when the actions that followed from an input differ.
+/// A truncated SHA-256 hash of all actions that resulted from one input.
 pub type ActionDigest = [u8; 8];
 
-/// One input of a recording, and what came of it.
+/// One recorded input and its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordedStep {
-    /// When it was taken, on the engine's clock.
+    /// When the engine received the input, on the engine's clock.
     pub time: Time,
     /// The recorded input.
     pub input: EngineInput,
     /// The recorded result.
     pub outcome: StepOutcome,
-    /// An earlier release recorded it, whose actions serialise otherwise: what is compared are its records, where each order of a fence
-    /// and each start of a workload stands.
+    /// Whether to compare only the decisions and ignore the digest. This is set for recordings from an
+    /// earlier release, which serialised its actions differently. The decisions still include every fence
+    /// command and workload start.
     pub compares_records_only: bool,
 }
 
 impl RecordedStep {
-    /// The decisions that the recording has for this input.
+    /// Returns the decisions that were recorded for this input.
     pub fn recorded_decisions(&self) -> impl Iterator<Item = TimedDecision> {
         self.outcome.events.iter().map(|event| TimedDecision { time: self.time, event: event.clone() })
     }
@@ -41,40 +46,41 @@ impl RecordedStep {
 /// The result of one input.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StepOutcome {
-    /// Of every action in its order; `None`: there was none.
+    /// The digest of all actions in order, or `None` if there were no actions.
     pub digest: Option<ActionDigest>,
-    /// The records among them.
+    /// The events that the actions write to the audit log.
     pub events: Vec<Event>,
 }
 
 impl StepOutcome {
-    /// Of the input that `engine` took last, while none of its actions has been polled.
+    /// Captures the result of the engine's latest input. Call this before polling any of its actions.
     #[must_use]
     pub fn from_engine(engine: &Engine) -> Self {
         let mut events = Vec::new();
-        let (mut hash, mut bytes, mut some) = (Sha256::new(), Vec::new(), false);
+        let mut hasher = Sha256::new();
+        let mut buffer = Vec::new();
+        let mut has_actions = false;
         for action in engine.pending_actions() {
-            some = true;
-            bytes.clear();
-            bytes = match postcard::to_extend(action, bytes) {
-                Ok(bytes) => bytes,
-                // An action is plain data and always serialises; were one not to, it would at least be counted.
-                Err(_) => vec![u8::MAX],
-            };
-            hash.update(&bytes);
+            has_actions = true;
+            buffer.clear();
+            // Serialising plain data cannot fail. If it did, the placeholder would still change the digest.
+            buffer = postcard::to_extend(action, buffer).unwrap_or_else(|_| vec![u8::MAX]);
+            hasher.update(&buffer);
             if let EngineAction::Record { event, .. } = action {
                 events.push(Event::clone(event));
             }
         }
-        let digest = some.then(|| {
-            let mut digest = ActionDigest::default();
-            digest.iter_mut().zip(hash.finalize()).for_each(|(byte, hashed)| *byte = hashed);
-            digest
-        });
-        Self { digest, events }
+        if !has_actions {
+            return Self { digest: None, events };
+        }
+
+        let mut digest = ActionDigest::default();
+        for (byte, hash_byte) in digest.iter_mut().zip(hasher.finalize()) {
+            *byte = hash_byte;
+        }
+        Self { digest: Some(digest), events }
     }
 
-    /// Whether it is what was recorded.
     fn matches_recorded(&self, step: &RecordedStep) -> bool {
         if step.compares_records_only {
             self.decisions().eq(step.outcome.decisions())
@@ -83,91 +89,93 @@ impl StepOutcome {
         }
     }
 
-    /// The decisions in the records, without alarms: a later release has other words, and more alarms.
+    /// Returns the events in a form that can be compared across releases. Alarms and message texts are left
+    /// out, because releases add alarms and reword messages.
     fn decisions(&self) -> impl Iterator<Item = Event> {
         let is_alarm = |event: &&Event| matches!(event, Event::Alarm { .. } | Event::AlarmCleared { .. });
         self.events.iter().filter(move |event| !is_alarm(event)).map(Event::without_wording)
     }
 }
 
-/// Where a recording and the engine part.
+/// The first input for which the replay produced a different result than the recording.
 #[derive(Clone, Debug)]
 pub struct ReplayDivergence {
-    /// When the input was taken, on the engine's clock.
+    /// When the engine received the input, on the engine's clock.
     pub time: Time,
-    /// Which input of the recording, from 1.
+    /// The position of the input in the recording, starting at 1.
     pub input_number: u64,
-    /// The input.
+    /// The input that led to different results.
     pub input: EngineInput,
-    /// The recorded decisions.
+    /// The decisions in the recording.
     pub recorded_events: Vec<Event>,
-    /// The decisions of this engine.
+    /// The decisions in the replay.
     pub replayed_events: Vec<Event>,
-    /// Everything that this engine does, records included, one line each.
+    /// All actions in the replay, in their `Debug` form.
     pub replayed_actions: Vec<String>,
-    /// The recorded decisions from this input to the end of the recording. The engine has not repeated them.
+    /// The recorded decisions from this input to the end of the recording, which the replay has not verified.
     pub remaining_decisions: Vec<TimedDecision>,
 }
 
-/// One decision and its time.
+/// A decision and the time at which it was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimedDecision {
-    /// When, on the engine's clock.
+    /// The time on the engine's clock.
     pub time: Time,
-    /// What.
+    /// The event that describes the decision.
     pub event: Event,
 }
 
 /// The result of a replay.
 #[derive(Clone, Debug, Default)]
 pub struct ReplayResult {
-    /// Inputs that were fed.
+    /// The number of inputs that were replayed.
     pub input_count: u64,
     /// The decisions up to the first difference.
     pub decisions: Vec<TimedDecision>,
-    /// Where the recording says something else first, if anywhere. Nothing is fed after that.
+    /// The first difference from the recording, if there is one. The replay stops there.
     pub divergence: Option<ReplayDivergence>,
 }
 
-/// Feeds `steps` to `engine`, which stands where the recording began, and compares each outcome with the recorded one.
+/// Feeds `steps` to `engine`, and compares each result with the recorded one. `engine` must be in the state
+/// in which the recording began.
 #[must_use]
 pub fn replay(mut engine: Engine, steps: impl IntoIterator<Item = RecordedStep>) -> ReplayResult {
-    let mut replayed = ReplayResult::default();
+    let mut result = ReplayResult::default();
     let mut steps = steps.into_iter();
     while let Some(step) = steps.next() {
-        replayed.input_count += 1;
-        // The answer to an operator is in the record, too.
+        result.input_count += 1;
+        // The reply to an operator's command is not needed, because it also appears in an event.
         drop(engine.handle_input(step.input.clone(), step.time));
         let outcome = StepOutcome::from_engine(&engine);
         if !outcome.matches_recorded(&step) {
-            replayed.divergence = Some(build_divergence(&engine, replayed.input_count, step, outcome, steps));
+            result.divergence = Some(build_divergence(&engine, result.input_count, step, outcome, steps));
             break;
         }
         while engine.poll_action().is_some() {}
-        let at = step.time;
-        replayed.decisions.extend(outcome.events.into_iter().map(|event| TimedDecision { time: at, event }));
+        let time = step.time;
+        result.decisions.extend(outcome.events.into_iter().map(|event| TimedDecision { time, event }));
     }
-    replayed
+    result
 }
 
 fn build_divergence(
     engine: &Engine,
-    number: u64,
+    input_number: u64,
     step: RecordedStep,
     outcome: StepOutcome,
     later_steps: impl Iterator<Item = RecordedStep>,
 ) -> ReplayDivergence {
-    let mut remaining: Vec<TimedDecision> = step.recorded_decisions().collect();
-    for later in later_steps {
-        remaining.extend(later.recorded_decisions());
+    let mut remaining_decisions: Vec<TimedDecision> = step.recorded_decisions().collect();
+    for later_step in later_steps {
+        remaining_decisions.extend(later_step.recorded_decisions());
     }
     ReplayDivergence {
         time: step.time,
-        input_number: number,
+        input_number,
         input: step.input,
         recorded_events: step.outcome.events,
         replayed_events: outcome.events,
         replayed_actions: engine.pending_actions().map(|action| format!("{action:?}")).collect(),
-        remaining_decisions: remaining,
+        remaining_decisions,
     }
 }

@@ -1,15 +1,22 @@
-//! Finds the decisions that other settings would have led to with the same inputs.
+//! Shows what the engine would have decided during a recorded incident with different timing settings.
 //!
-//! Two engines run side by side: one as recorded, one with the other settings. The inputs are those of the recorded world:
-//! peers and devices do not react to what the second one does. Only what would be an artefact of the replay is put right:
-//! peers' echoes and grants name the heartbeat that this host would have sent by then, the timer rings when the second engine
-//! wants it, its own journal answers at once after the two have parted, and a device's answer counts only for the same order.
+//! Two engines process the recording side by side. The *original* engine has the recorded settings, and the
+//! *what-if* engine has the changed ones. Peers and fence devices cannot react to the what-if engine, so the
+//! result is an approximation.
+//!
+//! To avoid differences that are only artefacts of the replay, the inputs of the what-if engine are adjusted
+//! in four ways:
+//!
+//! - Acknowledgements and votes refer to the message that the what-if engine had sent at that time.
+//! - The timer fires whenever the what-if engine has asked for it.
+//! - Once the engines have diverged, writes to the journal (the audit log) complete immediately.
+//! - A fence device's answer is delivered only if both engines sent the same command.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use palisade_ladder::{DeviceCommand, DeviceId};
-use palisade_proto::{HostId, Incarnation, Seq, Time};
+use palisade_proto::{HostId, Seq, Time};
 
 use super::{RecordedStep, ReplayDivergence, StepOutcome, TimedDecision, build_divergence};
 use crate::action::{DeviceOrderId, EngineAction, JournalTicket};
@@ -17,144 +24,177 @@ use crate::record::Event;
 use crate::{Engine, EngineInput};
 use palisade_config::{ConfigError, TimingOverride};
 
-/// Own heartbeats whose answers are still looked for; a lease's worth is far less.
-const SENT_MAX: usize = 4096;
-/// Ticks between two recorded inputs. A recording has an input at least each heartbeat interval.
-const TICKS_MAX: usize = 10_000;
+/// How many sent messages are remembered. This is far more than are sent during the lifetime of a vote.
+const MAX_SENT_MESSAGES: usize = 4096;
+/// The limit on extra timer ticks between two recorded inputs, which are at most a heartbeat interval apart.
+const MAX_EXTRA_TICKS: usize = 10_000;
 
-/// One line of the two time lines.
+/// A decision, classified by the settings under which it is made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ComparedDecision {
-    /// Decided either way.
+    /// The decision is made with both the recorded and the changed settings.
     Both(TimedDecision),
-    /// Decided then; not so, or not then, with the other settings.
+    /// With the changed settings, the decision is not made, or is made at another time.
     OnlyRecorded(TimedDecision),
-    /// Only with the other settings.
+    /// The decision is made only with the changed settings.
     OnlyWhatIf(TimedDecision),
 }
 
-/// The decisions with other settings, beside the recorded ones.
+/// A comparison of the recorded decisions with those under the changed settings.
 #[derive(Clone, Debug, Default)]
 pub struct WhatIfResult {
-    /// Inputs that were fed.
+    /// The number of inputs that were replayed.
     pub input_count: u64,
-    /// Both time lines.
+    /// The decisions of both engines, in chronological order.
     pub decisions: Vec<ComparedDecision>,
-    /// Where this program parts from the recording already without other settings, if anywhere. Nothing is fed after that.
+    /// The first point at which even the original engine differs from the recording, if there is one. The
+    /// replay stops there.
     pub divergence: Option<ReplayDivergence>,
 }
 
-/// Feeds `steps` to `was`, as recorded, and to `would`, the same engine under the other settings.
+/// Feeds `steps` to both engines, and compares their decisions. Both must be in the state in which the
+/// recording began, and `what_if` must already have `overrides` applied.
 ///
 /// # Errors
-/// A configuration that was loaded on the way contradicts the other settings.
+/// Fails if the recording contains a configuration reload that is invalid in combination with `overrides`.
 pub fn replay_what_if(
-    was: Engine,
-    would: Engine,
+    original: Engine,
+    what_if: Engine,
     overrides: &[TimingOverride],
     steps: impl IntoIterator<Item = RecordedStep>,
 ) -> Result<WhatIfResult, ConfigError> {
-    let mut sides = Sides { was: Side::new(was), would: Side::new(would), apart: false };
-    let mut told = WhatIfResult::default();
+    let mut pair = EnginePair {
+        original: TrackedEngine::new(original),
+        what_if: TrackedEngine::new(what_if),
+        has_diverged: false,
+    };
+    let mut result = WhatIfResult::default();
     let mut steps = steps.into_iter();
     while let Some(step) = steps.next() {
-        told.input_count += 1;
-        let at = step.time;
-        sides.tick_until(at, &mut told.decisions);
-        let other = if let EngineInput::ConfigReloaded(written) = &step.input {
-            Some(EngineInput::ConfigReloaded(written.with_overrides(overrides)?))
+        result.input_count += 1;
+        let now = step.time;
+        pair.run_extra_ticks(now, &mut result.decisions);
+        let what_if_input = if let EngineInput::ConfigReloaded(config) = &step.input {
+            Some(EngineInput::ConfigReloaded(config.with_overrides(overrides)?))
         } else {
-            sides.as_it_would_be(&step.input)
+            pair.adapt_input(&step.input)
         };
         if let EngineInput::RecordDurable(ticket) = step.input {
-            sides.was.intents.retain(|other| *other != ticket);
-            sides.would.intents.retain(|other| *other != ticket || sides.apart);
+            pair.note_record_durable(ticket);
         }
-        drop(sides.was.engine.handle_input(step.input.clone(), at));
-        let outcome = StepOutcome::from_engine(&sides.was.engine);
-        if !outcome.matches_recorded(&step) {
-            told.divergence =
-                Some(build_divergence(&sides.was.engine, told.input_count, step, outcome, steps));
+
+        drop(pair.original.engine.handle_input(step.input.clone(), now));
+        let original_outcome = StepOutcome::from_engine(&pair.original.engine);
+        if !original_outcome.matches_recorded(&step) {
+            let engine = &pair.original.engine;
+            result.divergence =
+                Some(build_divergence(engine, result.input_count, step, original_outcome, steps));
             break;
         }
-        sides.was.drain(at);
-        if let Some(other) = other {
-            drop(sides.would.engine.handle_input(other, at));
+        pair.original.drain_actions(now);
+
+        if let Some(input) = what_if_input {
+            drop(pair.what_if.engine.handle_input(input, now));
         }
-        let would = StepOutcome::from_engine(&sides.would.engine);
-        sides.would.drain(at);
-        sides.apart |= would.digest != outcome.digest;
-        let more = sides.answer_intents(at);
-        compare(at, outcome.events, would.events.into_iter().chain(more).collect(), &mut told.decisions);
+        let what_if_outcome = StepOutcome::from_engine(&pair.what_if.engine);
+        pair.what_if.drain_actions(now);
+        pair.has_diverged |= what_if_outcome.digest != original_outcome.digest;
+
+        let mut what_if_events = what_if_outcome.events;
+        what_if_events.extend(pair.complete_journal_writes(now));
+        compare_events(now, original_outcome.events, what_if_events, &mut result.decisions);
     }
-    Ok(told)
+    Ok(result)
 }
 
-fn compare(at: Time, recorded: Vec<Event>, would: Vec<Event>, lines: &mut Vec<ComparedDecision>) {
-    let decision = |event| TimedDecision { time: at, event };
-    let mut would = would;
+/// Pairs up equal events of the two engines, and appends the result to `decisions`.
+fn compare_events(
+    time: Time,
+    recorded: Vec<Event>,
+    mut what_if: Vec<Event>,
+    decisions: &mut Vec<ComparedDecision>,
+) {
+    let timed = |event| TimedDecision { time, event };
     for event in recorded {
-        match would.iter().position(|other| *other == event) {
-            Some(same) => {
-                would.remove(same);
-                lines.push(ComparedDecision::Both(decision(event)));
+        match what_if.iter().position(|candidate| *candidate == event) {
+            Some(index) => {
+                what_if.remove(index);
+                decisions.push(ComparedDecision::Both(timed(event)));
             }
-            None => lines.push(ComparedDecision::OnlyRecorded(decision(event))),
+            None => decisions.push(ComparedDecision::OnlyRecorded(timed(event))),
         }
     }
-    lines.extend(would.into_iter().map(|event| ComparedDecision::OnlyWhatIf(decision(event))));
+    decisions.extend(what_if.into_iter().map(|event| ComparedDecision::OnlyWhatIf(timed(event))));
 }
 
-struct Sides {
-    was: Side,
-    would: Side,
-    /// Whether they have decided differently; from then on a number of one is not the other's.
-    apart: bool,
+struct EnginePair {
+    original: TrackedEngine,
+    what_if: TrackedEngine,
+    /// Whether the engines have acted differently. From then on, their journal tickets no longer correspond.
+    has_diverged: bool,
 }
 
-impl Sides {
-    /// Lets time pass for the second engine as it wants, where that is not as recorded.
-    fn tick_until(&mut self, at: Time, lines: &mut Vec<ComparedDecision>) {
-        for _ in 0..TICKS_MAX {
-            let wake = self.would.engine.next_wakeup();
-            if wake >= at || wake == self.was.engine.next_wakeup() || wake <= self.would.last {
+impl EnginePair {
+    /// Fires the timers of the what-if engine that are due before `until`, and that the recording lacks.
+    fn run_extra_ticks(&mut self, until: Time, decisions: &mut Vec<ComparedDecision>) {
+        for _ in 0..MAX_EXTRA_TICKS {
+            let wakeup = self.what_if.engine.next_wakeup();
+            let is_in_recording = wakeup == self.original.engine.next_wakeup();
+            if wakeup >= until || is_in_recording || wakeup <= self.what_if.last_input_at {
                 return;
             }
-            drop(self.would.engine.handle_input(EngineInput::Tick, wake));
-            let outcome = StepOutcome::from_engine(&self.would.engine);
-            self.would.drain(wake);
-            self.apart |= outcome.digest.is_some();
-            let more = self.answer_intents(wake);
-            compare(wake, Vec::new(), outcome.events.into_iter().chain(more).collect(), lines);
+            drop(self.what_if.engine.handle_input(EngineInput::Tick, wakeup));
+            let outcome = StepOutcome::from_engine(&self.what_if.engine);
+            self.what_if.drain_actions(wakeup);
+            self.has_diverged |= outcome.digest.is_some();
+
+            let mut events = outcome.events;
+            events.extend(self.complete_journal_writes(wakeup));
+            compare_events(wakeup, Vec::new(), events, decisions);
         }
     }
 
-    /// The recorded input as the second engine would meet it; `None`: not at all.
-    fn as_it_would_be(&self, input: &EngineInput) -> Option<EngineInput> {
-        let me = self.would.engine.me();
+    fn note_record_durable(&mut self, ticket: JournalTicket) {
+        self.original.pending_tickets.retain(|pending| *pending != ticket);
+        if !self.has_diverged {
+            self.what_if.pending_tickets.retain(|pending| *pending != ticket);
+        }
+    }
+
+    /// Adapts a recorded input for the what-if engine. Returns `None` if that engine would not have received
+    /// it.
+    fn adapt_input(&self, input: &EngineInput) -> Option<EngineInput> {
+        let me = self.what_if.engine.me();
         match input {
             EngineInput::Heartbeat(heartbeat) => {
                 let mut heartbeat = Arc::clone(heartbeat);
-                let ours = |of: Incarnation| of == me;
-                if heartbeat.echoes.iter().any(|echo| ours(echo.sender)) {
+                // Avoid copying a heartbeat that does not acknowledge this host.
+                if heartbeat.echoes.iter().any(|echo| echo.sender == me) {
                     let heartbeat = Arc::make_mut(&mut heartbeat);
-                    for echo in heartbeat.echoes.iter_mut().filter(|echo| ours(echo.sender)) {
-                        echo.seq = self.would.sent.then(echo.seq, &self.was.sent);
+                    for echo in heartbeat.echoes.iter_mut().filter(|echo| echo.sender == me) {
+                        echo.seq = self.what_if.heartbeats.translate(echo.seq, &self.original.heartbeats);
                     }
-                    for grant in heartbeat.grants.iter_mut().filter(|grant| ours(grant.grantee)) {
-                        grant.seq = self.would.sent.then(grant.seq, &self.was.sent);
+                    for grant in heartbeat.grants.iter_mut().filter(|grant| grant.grantee == me) {
+                        grant.seq = self.what_if.heartbeats.translate(grant.seq, &self.original.heartbeats);
                     }
                 }
                 Some(EngineInput::Heartbeat(heartbeat))
             }
             EngineInput::WitnessAnswer(answer) => {
                 let mut answer = *answer;
-                answer.request_seq = self.would.asked.then(answer.request_seq, &self.was.asked);
+                answer.request_seq = self
+                    .what_if
+                    .witness_requests
+                    .translate(answer.request_seq, &self.original.witness_requests);
                 Some(EngineInput::WitnessAnswer(answer))
             }
-            // Answered by `answer_intents`.
-            EngineInput::RecordDurable(_) if self.apart => None,
-            EngineInput::DeviceAnswer(id, _) if self.was.orders.get(id) != self.would.orders.get(id) => None,
+            // After a divergence, `complete_journal_writes` confirms the writes instead.
+            EngineInput::RecordDurable(_) if self.has_diverged => None,
+            EngineInput::DeviceAnswer(id, _)
+                if self.original.device_orders.get(id) != self.what_if.device_orders.get(id) =>
+            {
+                None
+            }
             EngineInput::Tick
             | EngineInput::HostSlept
             | EngineInput::RecordDurable(_)
@@ -184,53 +224,54 @@ impl Sides {
         }
     }
 
-    /// The second engine's journal, once its intents are not the recorded ones.
-    fn answer_intents(&mut self, at: Time) -> Vec<Event> {
+    /// Once the engines have diverged, confirms all pending journal writes of the what-if engine. Returns the
+    /// resulting events.
+    fn complete_journal_writes(&mut self, now: Time) -> Vec<Event> {
         let mut events = Vec::new();
-        while self.apart
-            && let Some(ticket) = self.would.intents.pop_front()
+        while self.has_diverged
+            && let Some(ticket) = self.what_if.pending_tickets.pop_front()
         {
-            drop(self.would.engine.handle_input(EngineInput::RecordDurable(ticket), at));
-            events.extend(StepOutcome::from_engine(&self.would.engine).events);
-            self.would.drain(at);
+            drop(self.what_if.engine.handle_input(EngineInput::RecordDurable(ticket), now));
+            events.extend(StepOutcome::from_engine(&self.what_if.engine).events);
+            self.what_if.drain_actions(now);
         }
         events
     }
 }
 
-/// One of the two engines, and what it has done so far.
-struct Side {
+/// An engine, with a history of the actions to which later inputs can refer.
+struct TrackedEngine {
     engine: Engine,
-    last: Time,
-    sent: Sent,
-    asked: Sent,
-    orders: BTreeMap<DeviceOrderId, (DeviceId, HostId, DeviceCommand)>,
-    /// Waiting for the journal.
-    intents: VecDeque<JournalTicket>,
+    last_input_at: Time,
+    heartbeats: SentMessages,
+    witness_requests: SentMessages,
+    device_orders: BTreeMap<DeviceOrderId, (DeviceId, HostId, DeviceCommand)>,
+    /// The journal writes that have not been confirmed yet.
+    pending_tickets: VecDeque<JournalTicket>,
 }
 
-impl Side {
+impl TrackedEngine {
     fn new(engine: Engine) -> Self {
         Self {
             engine,
-            last: Time(0),
-            sent: Sent::default(),
-            asked: Sent::default(),
-            orders: BTreeMap::new(),
-            intents: VecDeque::new(),
+            last_input_at: Time(0),
+            heartbeats: SentMessages::default(),
+            witness_requests: SentMessages::default(),
+            device_orders: BTreeMap::new(),
+            pending_tickets: VecDeque::new(),
         }
     }
 
-    fn drain(&mut self, at: Time) {
-        self.last = self.last.max(at);
+    fn drain_actions(&mut self, now: Time) {
+        self.last_input_at = self.last_input_at.max(now);
         while let Some(action) = self.engine.poll_action() {
             match action {
-                EngineAction::SendHeartbeat(heartbeat) => self.sent.note(heartbeat.seq, at),
-                EngineAction::AskWitness(ask) => self.asked.note(ask.seq, at),
+                EngineAction::SendHeartbeat(heartbeat) => self.heartbeats.insert(heartbeat.seq, now),
+                EngineAction::AskWitness(request) => self.witness_requests.insert(request.seq, now),
                 EngineAction::SendDeviceOrder(order) | EngineAction::ReadDeviceVia { order, .. } => {
-                    self.orders.insert(order.id, (order.device, order.host, order.command));
+                    self.device_orders.insert(order.id, (order.device, order.host, order.command));
                 }
-                EngineAction::Record { ticket: Some(ticket), .. } => self.intents.push_back(ticket),
+                EngineAction::Record { ticket: Some(ticket), .. } => self.pending_tickets.push_back(ticket),
                 EngineAction::Record { ticket: None, .. }
                 | EngineAction::SaveState(_)
                 | EngineAction::CancelDeviceOrder(_)
@@ -248,22 +289,24 @@ impl Side {
     }
 }
 
-/// The packets that a side has sent since the recording began, by seq, and when.
+/// The send times of an engine's recent messages, by sequence number.
 #[derive(Default)]
-struct Sent(BTreeMap<Seq, Time>);
+struct SentMessages(BTreeMap<Seq, Time>);
 
-impl Sent {
-    fn note(&mut self, seq: Seq, at: Time) {
-        self.0.insert(seq, at);
-        while self.0.len() > SENT_MAX {
+impl SentMessages {
+    fn insert(&mut self, seq: Seq, now: Time) {
+        self.0.insert(seq, now);
+        while self.0.len() > MAX_SENT_MESSAGES {
             self.0.pop_first();
         }
     }
 
-    /// The packet of this side that a peer would speak of where it spoke of `seq` of `other`'s: the last one sent by then.
-    fn then(&self, seq: Seq, other: &Self) -> Seq {
-        // One sent before the recording began is the same for both.
-        let Some(at) = other.0.get(&seq) else { return seq };
-        self.0.iter().rev().find(|(_, sent)| *sent <= at).map_or(seq, |(own, _)| *own)
+    /// Translates the sequence number of a message in `original` to that of the last message that this engine
+    /// had sent by the same time.
+    fn translate(&self, seq: Seq, original: &Self) -> Seq {
+        // A message from before the recording has the same number in both engines.
+        let Some(original_sent_at) = original.0.get(&seq) else { return seq };
+        let latest = self.0.iter().rev().find(|(_, sent_at)| *sent_at <= original_sent_at);
+        latest.map_or(seq, |(own_seq, _)| *own_seq)
     }
 }

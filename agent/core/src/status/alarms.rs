@@ -1,12 +1,15 @@
-//! The alarms in a status. JSON has their sentences and their codes in two lists, because the first release had no codes.
+//! The alarms in a [`Status`].
+//!
+//! The first release reported only the alarms' messages. To stay compatible, the JSON keeps the messages and
+//! the codes in two parallel lists. The methods here hide that from callers, and keep the lists aligned.
 
 use serde::{Deserialize, Serialize};
 
 use super::Status;
 use crate::record::{AlarmCode, AlarmSubject};
 
-/// The subject of an alarm of the first release.
-static CLUSTER: AlarmSubject = AlarmSubject {
+/// The subject to use for an alarm from the first release, which reported no subjects.
+static WHOLE_CLUSTER: AlarmSubject = AlarmSubject {
     host: None,
     workload: None,
     device: None,
@@ -17,36 +20,37 @@ static CLUSTER: AlarmSubject = AlarmSubject {
     host_part: None,
 };
 
-/// Which alarm stands. Its words may change, these do not.
+/// The machine-readable part of an active alarm, which is stable across releases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlarmStatus {
-    /// Which alarm.
+    /// The kind of alarm.
     pub code: AlarmCode,
-    /// The subject; absent for the whole cluster.
+    /// What the alarm is about. Omitted from the JSON if the alarm is about the whole cluster.
     #[serde(default, skip_serializing_if = "AlarmSubject::is_whole_cluster")]
     #[serde(rename = "about")]
     pub subject: AlarmSubject,
-    /// For how long it has stood; absent if it began before this host was a member.
+    /// How long the alarm has been active. Absent if it began before this host joined the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "for_ms")]
     pub active_for_ms: Option<u64>,
 }
 
-/// One active alarm, with its sentence and its code.
+/// An active alarm with both its message and its code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ActiveAlarm<'a> {
-    /// The sentence for people.
+    /// The message for the operator.
     pub message: &'a str,
-    /// Which alarm. An agent of the first release reports no codes, so its alarms have [`AlarmCode::Other`].
+    /// The kind of alarm. This is [`AlarmCode::Other`] for an agent of the first release, which reports no
+    /// codes.
     pub code: AlarmCode,
-    /// The subject.
+    /// What the alarm is about.
     pub subject: &'a AlarmSubject,
-    /// For how long it has been active, if that is known.
+    /// How long the alarm has been active, if that is known.
     pub active_for_ms: Option<u64>,
 }
 
 impl ActiveAlarm<'_> {
-    /// Whether the alarm is about this workload.
+    /// Whether the alarm is about the workload `name`.
     #[must_use]
     pub fn is_about_workload(&self, name: &str) -> bool {
         self.subject.workload.as_deref() == Some(name)
@@ -54,42 +58,43 @@ impl ActiveAlarm<'_> {
 }
 
 impl Status {
-    /// The active alarms.
+    /// Returns the active alarms.
     pub fn active_alarms(&self) -> impl Iterator<Item = ActiveAlarm<'_>> + Clone {
-        self.alarms.iter().enumerate().map(|(index, what)| {
-            let coded = self.alarm_codes.get(index);
+        self.alarms.iter().enumerate().map(|(index, message)| {
+            let details = self.alarm_codes.get(index);
             ActiveAlarm {
-                message: what,
-                code: coded.map_or(AlarmCode::Other, |alarm| alarm.code),
-                subject: coded.map_or(&CLUSTER, |alarm| &alarm.subject),
-                active_for_ms: coded.and_then(|alarm| alarm.active_for_ms),
+                message,
+                code: details.map_or(AlarmCode::Other, |alarm| alarm.code),
+                subject: details.map_or(&WHOLE_CLUSTER, |alarm| &alarm.subject),
+                active_for_ms: details.and_then(|alarm| alarm.active_for_ms),
             }
         })
     }
 
-    /// The first active alarm with this code.
+    /// Returns the first active alarm with the given code.
     #[must_use]
     pub fn alarm(&self, code: AlarmCode) -> Option<ActiveAlarm<'_>> {
         self.active_alarms().find(|alarm| alarm.code == code)
     }
 
     /// Adds an alarm about this host.
-    pub fn add_alarm(&mut self, code: AlarmCode, what: String) {
+    pub fn add_alarm(&mut self, code: AlarmCode, message: String) {
         self.add_alarm_about(
             code,
             AlarmSubject { host: Some(self.host.clone()), ..AlarmSubject::default() },
-            what,
+            message,
         );
     }
 
-    /// Adds an alarm. A lost network explains the others, so it comes first.
-    pub fn add_alarm_about(&mut self, code: AlarmCode, about: AlarmSubject, what: String) {
+    /// Adds an alarm about `subject`. An alarm about a lost network is listed first, because it is the likely
+    /// cause of the others.
+    pub fn add_alarm_about(&mut self, code: AlarmCode, subject: AlarmSubject, message: String) {
         let index = if code == AlarmCode::NetworkLost { 0 } else { self.alarms.len() };
-        self.alarms.insert(index, what);
+        self.alarms.insert(index, message);
         // The codes of earlier alarms may be missing, and the two lists must stay aligned.
-        let uncoded =
+        let placeholder =
             AlarmStatus { code: AlarmCode::Other, subject: AlarmSubject::default(), active_for_ms: None };
-        self.alarm_codes.resize(self.alarms.len() - 1, uncoded);
-        self.alarm_codes.insert(index, AlarmStatus { code, subject: about, active_for_ms: None });
+        self.alarm_codes.resize(self.alarms.len() - 1, placeholder);
+        self.alarm_codes.insert(index, AlarmStatus { code, subject, active_for_ms: None });
     }
 }

@@ -1,6 +1,8 @@
-//! Whether the loss of any one member is covered: the forecast of each crash, as the verdict needs it.
+//! Summarises whether the cluster would survive the crash of any one member.
 //!
-//! Decides: which objections of the forecast need a person, and which are limits that the configuration has chosen.
+//! A [`Forecast`] predicts the effect of one crash. The loss of a host is *covered* if all its workloads
+//! would recover without an operator. This module groups the problems from all forecasts into *gaps*, which
+//! an operator should fix. Limitations that follow from the chosen configuration are listed separately.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,181 +11,196 @@ use super::{
     WorkloadForecast, join_with_and, join_with_or,
 };
 
-/// So many different reasons of one gap are told.
-const REASONS_MAX: usize = 3;
+/// The maximum number of reasons that are listed for one gap.
+const MAX_REASONS: usize = 3;
 
-/// The last forecast of an agent.
+/// The summary of an agent's latest forecasts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverCoverage {
-    /// The age of the forecast. `None`: there is none for the present members.
+    /// The age of the forecasts. `None` if there are none for the current members.
     pub age_ms: Option<u64>,
-    /// Why the loss of some member is not covered.
+    /// The problems that would prevent a failover.
     pub gaps: Vec<CoverageGap>,
-    /// The running workloads whose configuration rules a failover without an operator out.
+    /// The running workloads whose configuration does not allow an automatic failover.
     #[serde(rename = "limits")]
     pub manual_failover_workloads: Vec<String>,
 }
 
-/// One reason why a loss is not covered.
+/// A problem that would prevent a failover after the loss of certain hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoverageGap {
-    /// What is missing.
+    /// The kind of problem.
     pub cause: CoverageGapCause,
-    /// The loss of each of these hosts is not covered. For [`CoverageGapCause::MemberUnreported`], these are the hosts that do not report.
+    /// The hosts whose loss is not covered. For [`CoverageGapCause::MemberUnreported`], these are the hosts
+    /// whose status is missing.
     pub hosts: Vec<String>,
-    /// The workloads that would not run, if the cause concerns only some.
+    /// The workloads that would stay down, if the problem affects only some of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub workloads: Vec<String>,
-    /// The reasons, in words.
+    /// Explanations for the operator.
     pub reasons: Vec<String>,
 }
 
-/// What is missing for a failover.
+/// The kind of problem that would prevent a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CoverageGapCause {
-    /// The status of a member.
+    /// A member has not reported its status, so the forecast is incomplete.
     #[serde(rename = "unreported")]
     MemberUnreported,
-    /// A quorum of the hosts that stay.
+    /// The remaining hosts would have no quorum.
     #[serde(rename = "quorum")]
     NoQuorum,
-    /// A way to confirm that the host is off.
+    /// The remaining hosts could not confirm that the lost host is off.
     #[serde(rename = "proof")]
     NoFenceProof,
-    /// A fence within the budget. This ends by itself.
+    /// The limit on the number of fences within a period has been reached. This resolves itself over time.
     #[serde(rename = "budget")]
     FenceBudgetSpent,
-    /// Something that a member needs for a workload.
+    /// A remaining host lacks something that a workload needs.
     #[serde(rename = "workload")]
     WorkloadPrerequisite,
-    /// One more member, or one with more room.
+    /// There are too few remaining hosts, or they have too little capacity.
     #[serde(rename = "room")]
     NoCapacity,
-    /// Anything else.
+    /// Any other problem, including a code from a later release.
     #[serde(other)]
     Other,
 }
 
 impl FailoverCoverage {
-    /// `predictions` has the crash of each member. `reports` has the status of this host first, then that of each member that has answered.
+    /// Summarises `forecasts`, which has one entry for the crash of each member.
+    ///
+    /// `reports` must start with this host's status, followed by that of each member that has answered.
     #[must_use]
-    pub fn from_forecasts(predictions: &[Forecast], reports: &[Status]) -> Self {
+    pub fn from_forecasts(forecasts: &[Forecast], reports: &[Status]) -> Self {
         let mut coverage = Self { age_ms: Some(0), ..Self::default() };
-        let Some(own) = reports.first().filter(|own| own.hosts.len() > 1) else {
-            let workloads = predictions.iter().flat_map(|one| &one.workloads);
-            return Self {
-                manual_failover_workloads: workloads.map(|one| one.name.clone()).collect(),
-                ..coverage
-            };
+        let Some(own_status) = reports.first().filter(|status| status.hosts.len() > 1) else {
+            // A cluster with a single host is not expected to fail over.
+            let workloads = forecasts.iter().flat_map(|forecast| &forecast.workloads);
+            coverage.manual_failover_workloads = workloads.map(|workload| workload.name.clone()).collect();
+            return coverage;
         };
-        for host in own.view.iter().filter(|host| reports.iter().all(|report| report.host != **host)) {
-            coverage.add(CoverageGapCause::MemberUnreported, host, None, None);
+        for host in &own_status.view {
+            let has_reported = reports.iter().any(|report| report.host == *host);
+            if !has_reported {
+                coverage.add_gap(CoverageGapCause::MemberUnreported, host, None, None);
+            }
         }
-        for prediction in predictions {
-            coverage.add_loss(prediction, own, reports);
+        for forecast in forecasts {
+            coverage.add_forecast(forecast, own_status, reports);
         }
         coverage
     }
 
-    /// Whether the loss of this member is known to be covered.
+    /// Whether the loss of `host` is known to be covered.
     #[must_use]
     pub fn covers(&self, host: &str) -> bool {
-        let spoils = |gap: &CoverageGap| {
-            gap.cause == CoverageGapCause::MemberUnreported || gap.hosts.iter().any(|one| one == host)
+        let affects_host = |gap: &CoverageGap| {
+            gap.cause == CoverageGapCause::MemberUnreported || gap.hosts.iter().any(|name| name == host)
         };
-        self.age_ms.is_some() && !self.gaps.iter().any(spoils)
+        self.age_ms.is_some() && !self.gaps.iter().any(affects_host)
     }
 
-    fn add_loss(&mut self, prediction: &Forecast, own: &Status, reports: &[Status]) {
-        let Some(host) = prediction.departing_hosts.first() else { return };
-        if !prediction.quorum.is_quorate() {
-            self.add(CoverageGapCause::NoQuorum, host, None, Some(prediction.describe_quorum()));
+    fn add_forecast(&mut self, forecast: &Forecast, own_status: &Status, reports: &[Status]) {
+        let Some(host) = forecast.departing_hosts.first() else { return };
+        if !forecast.quorum.is_quorate() {
+            self.add_gap(CoverageGapCause::NoQuorum, host, None, Some(forecast.describe_quorum()));
         }
-        for fence in prediction.fences.iter().filter(|fence| !fence.would_succeed(prediction.departure)) {
-            let is_budget = fence.obstacle == Some(FenceObstacle::BudgetSpent);
-            let cause =
-                if is_budget { CoverageGapCause::FenceBudgetSpent } else { CoverageGapCause::NoFenceProof };
-            self.add(cause, host, None, Some(fence.describe()));
+        for fence in forecast.fences.iter().filter(|fence| !fence.would_succeed(forecast.departure)) {
+            let cause = if fence.obstacle == Some(FenceObstacle::BudgetSpent) {
+                CoverageGapCause::FenceBudgetSpent
+            } else {
+                CoverageGapCause::NoFenceProof
+            };
+            self.add_gap(cause, host, None, Some(fence.describe()));
         }
-        for workload in prediction.workloads.iter().filter(|workload| !workload.would_recover()) {
-            match why_not_taken(workload, reports) {
-                Some((cause, why)) => self.add(cause, host, Some(&workload.name), Some(why)),
+        for workload in forecast.workloads.iter().filter(|workload| !workload.would_recover()) {
+            match find_workload_gap(workload, reports) {
+                Some((cause, reason)) => self.add_gap(cause, host, Some(&workload.name), Some(reason)),
                 None => self.manual_failover_workloads.push(workload.name.clone()),
             }
         }
-        let has_two_copies = |name: &str| {
-            let copies = own.workload_named(name).and_then(|workload| workload.replication.as_ref());
-            copies.is_some_and(|copies| copies.replicas.len() <= 2)
-        };
-        for concern in prediction.concerns.iter().filter(|concern| concern.is_blocking(prediction.departure))
-        {
-            match concern {
-                // The verdict tells what is down now.
-                ClusterConcern::WorkloadDown(_) => {}
-                ClusterConcern::WritesWouldBlock(name) if has_two_copies(name) => {
-                    self.manual_failover_workloads
-                        .extend((!self.manual_failover_workloads.contains(name)).then(|| name.clone()));
+        for concern in forecast.concerns.iter().filter(|concern| concern.is_blocking(forecast.departure)) {
+            self.add_concern(concern, host, forecast, own_status);
+        }
+    }
+
+    fn add_concern(
+        &mut self,
+        concern: &ClusterConcern,
+        host: &str,
+        forecast: &Forecast,
+        own_status: &Status,
+    ) {
+        match concern {
+            // A workload that is already down is a current fault, which is reported elsewhere.
+            ClusterConcern::WorkloadDown(_) => {}
+            // With only two replicas, blocked writes are the intended effect of `synchronous_strict`.
+            ClusterConcern::WritesWouldBlock(workload) if has_at_most_two_replicas(own_status, workload) => {
+                if !self.manual_failover_workloads.contains(workload) {
+                    self.manual_failover_workloads.push(workload.clone());
                 }
-                ClusterConcern::WritesWouldBlock(name) | ClusterConcern::NeedsDepartingDisk(name) => {
-                    self.add(
-                        CoverageGapCause::NoCapacity,
-                        host,
-                        Some(name),
-                        Some(prediction.describe_concern(concern)),
-                    );
-                }
-                ClusterConcern::AlreadyOut(_)
-                | ClusterConcern::NotMember(_)
-                | ClusterConcern::LostHostUnconfirmed(_)
-                | ClusterConcern::HostUnsettled(_)
-                | ClusterConcern::ConfigurationsDiffer
-                | ClusterConcern::GraceTooShort
-                | ClusterConcern::LastInSyncReplica { .. }
-                | ClusterConcern::NoQuorumMargin { .. }
-                | ClusterConcern::CannotRejoin(_)
-                | ClusterConcern::HostUnreported(_) => {
-                    self.add(CoverageGapCause::Other, host, None, Some(prediction.describe_concern(concern)));
-                }
+            }
+            ClusterConcern::WritesWouldBlock(workload) | ClusterConcern::NeedsDepartingDisk(workload) => {
+                let reason = forecast.describe_concern(concern);
+                self.add_gap(CoverageGapCause::NoCapacity, host, Some(workload), Some(reason));
+            }
+            ClusterConcern::AlreadyOut(_)
+            | ClusterConcern::NotMember(_)
+            | ClusterConcern::LostHostUnconfirmed(_)
+            | ClusterConcern::HostUnsettled(_)
+            | ClusterConcern::ConfigurationsDiffer
+            | ClusterConcern::GraceTooShort
+            | ClusterConcern::LastInSyncReplica { .. }
+            | ClusterConcern::NoQuorumMargin { .. }
+            | ClusterConcern::CannotRejoin(_)
+            | ClusterConcern::HostUnreported(_) => {
+                self.add_gap(CoverageGapCause::Other, host, None, Some(forecast.describe_concern(concern)));
             }
         }
     }
 
-    /// Hosts share a gap by its cause, and workloads by their reason.
-    fn add(
+    /// Adds a problem to the gap with the same cause, or creates that gap. Problems of workloads share a gap
+    /// only if they also have the same reason.
+    fn add_gap(
         &mut self,
         cause: CoverageGapCause,
         host: &str,
-        workload: Option<&String>,
+        workload: Option<&str>,
         reason: Option<String>,
     ) {
-        let is_same = |gap: &CoverageGap| {
+        let is_same_gap = |gap: &CoverageGap| {
             gap.cause == cause && (workload.is_none() || gap.reasons.first() == reason.as_ref())
         };
-        let at = self.gaps.iter().position(is_same).unwrap_or_else(|| {
-            self.gaps.push(CoverageGap {
-                cause,
-                hosts: Vec::new(),
-                workloads: Vec::new(),
-                reasons: Vec::new(),
-            });
-            self.gaps.len() - 1
-        });
-        let Some(gap) = self.gaps.get_mut(at) else { return };
-        let add = |all: &mut Vec<String>, one: Option<String>| {
-            let new = one.filter(|one| !all.contains(one));
-            all.extend(new);
+        let index = match self.gaps.iter().position(is_same_gap) {
+            Some(index) => index,
+            None => {
+                self.gaps.push(CoverageGap {
+                    cause,
+                    hosts: Vec::new(),
+                    workloads: Vec::new(),
+                    reasons: Vec::new(),
+                });
+                self.gaps.len() - 1
+            }
         };
-        add(&mut gap.hosts, Some(host.to_owned()));
-        add(&mut gap.workloads, workload.cloned());
-        add(&mut gap.reasons, reason);
-        gap.reasons.truncate(REASONS_MAX);
+        let Some(gap) = self.gaps.get_mut(index) else { return };
+        push_unique(&mut gap.hosts, host.to_owned());
+        if let Some(workload) = workload {
+            push_unique(&mut gap.workloads, workload.to_owned());
+        }
+        if let Some(reason) = reason {
+            push_unique(&mut gap.reasons, reason);
+        }
+        gap.reasons.truncate(MAX_REASONS);
     }
 }
 
 impl std::fmt::Display for CoverageGap {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (hosts, reasons) = (join_with_or(&self.hosts), self.reasons.join("; "));
+        let hosts = join_with_or(&self.hosts);
+        let reasons = self.reasons.join("; ");
         match self.cause {
             CoverageGapCause::MemberUnreported => write!(
                 f,
@@ -203,50 +220,72 @@ impl std::fmt::Display for CoverageGap {
     }
 }
 
-/// `None`: the configuration wants it so, or the workload only follows another one.
-fn why_not_taken(workload: &WorkloadForecast, reports: &[Status]) -> Option<(CoverageGapCause, String)> {
-    let trouble = workload.problem.as_ref()?;
+fn push_unique(list: &mut Vec<String>, item: String) {
+    if !list.contains(&item) {
+        list.push(item);
+    }
+}
+
+fn has_at_most_two_replicas(status: &Status, workload: &str) -> bool {
+    let replication = status.workload_named(workload).and_then(|workload| workload.replication.as_ref());
+    replication.is_some_and(|replication| replication.replicas.len() <= 2)
+}
+
+/// Returns the cause and the reason why `workload` would not recover.
+///
+/// Returns `None` if there is nothing to fix, because the configuration rules out a failover or the workload
+/// only waits for another one.
+fn find_workload_gap(workload: &WorkloadForecast, reports: &[Status]) -> Option<(CoverageGapCause, String)> {
+    let problem = workload.problem.as_ref()?;
     match &workload.fate {
         WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_) | WorkloadFate::WaitsForDependency(_) => None,
         WorkloadFate::LacksMemory | WorkloadFate::AntiAffinityConflict(_) => {
-            Some((CoverageGapCause::NoCapacity, trouble.clone()))
+            Some((CoverageGapCause::NoCapacity, problem.clone()))
         }
         WorkloadFate::StartMayFail(_) => Some((
             CoverageGapCause::WorkloadPrerequisite,
-            format!("{trouble}. If the workload works there all the same, a switchover ends this alarm"),
+            format!("{problem}. If the workload works there all the same, a switchover ends this alarm"),
         )),
-        WorkloadFate::Stranded(obstacles) => {
-            let told = |(host, obstacle): &(String, TakeoverObstacle)| {
-                let report = reports.iter().find(|report| report.host == *host);
-                match report
-                    .and_then(|report| report.workload_named(&workload.name)?.missing_prerequisite.as_ref())
-                {
-                    Some(lacks) => format!("on {host}, {lacks}"),
-                    None => obstacle.describe(host),
-                }
-            };
-            let faults = || {
-                obstacles.iter().filter(|(_, obstacle)| !matches!(obstacle, TakeoverObstacle::KeptAtSite(_)))
-            };
-            let lacks_room = faults().all(|(_, obstacle)| {
-                matches!(
-                    obstacle,
-                    TakeoverObstacle::Maintenance
-                        | TakeoverObstacle::NotMember
-                        | TakeoverObstacle::AntiAffinity
-                        | TakeoverObstacle::Refuses(StartRefusal::LacksMemory | StartRefusal::Leaving)
-                )
-            });
-            let why =
-                faults().take(REASONS_MAX).map(told).reduce(|first, next| format!("{first}, and {next}"))?;
-            Some((
-                if lacks_room {
-                    CoverageGapCause::NoCapacity
-                } else {
-                    CoverageGapCause::WorkloadPrerequisite
-                },
-                why,
-            ))
-        }
+        WorkloadFate::Stranded(obstacles) => find_stranded_workload_gap(&workload.name, obstacles, reports),
     }
+}
+
+/// Handles a workload that no other host could take over. `obstacles` has one entry for each of these hosts.
+fn find_stranded_workload_gap(
+    workload: &str,
+    obstacles: &[(String, TakeoverObstacle)],
+    reports: &[Status],
+) -> Option<(CoverageGapCause, String)> {
+    // Keeping a workload at one site is a deliberate setting, not a fault.
+    let faults =
+        || obstacles.iter().filter(|(_, obstacle)| !matches!(obstacle, TakeoverObstacle::KeptAtSite(_)));
+    let cause = if faults().all(|(_, obstacle)| is_lack_of_capacity(obstacle)) {
+        CoverageGapCause::NoCapacity
+    } else {
+        CoverageGapCause::WorkloadPrerequisite
+    };
+    let reason = faults()
+        .take(MAX_REASONS)
+        .map(|(host, obstacle)| match missing_prerequisite(reports, host, workload) {
+            Some(missing) => format!("on {host}, {missing}"),
+            None => obstacle.describe(host),
+        })
+        .reduce(|first, next| format!("{first}, and {next}"))?;
+    Some((cause, reason))
+}
+
+fn is_lack_of_capacity(obstacle: &TakeoverObstacle) -> bool {
+    matches!(
+        obstacle,
+        TakeoverObstacle::Maintenance
+            | TakeoverObstacle::NotMember
+            | TakeoverObstacle::AntiAffinity
+            | TakeoverObstacle::Refuses(StartRefusal::LacksMemory | StartRefusal::Leaving)
+    )
+}
+
+/// Returns what `host` itself reports that it lacks for `workload`.
+fn missing_prerequisite<'a>(reports: &'a [Status], host: &str, workload: &str) -> Option<&'a str> {
+    let report = reports.iter().find(|report| report.host == host)?;
+    report.workload_named(workload)?.missing_prerequisite.as_deref()
 }

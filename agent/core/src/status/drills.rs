@@ -1,15 +1,17 @@
-//! What the engine tells a drill.
+//! The status of a failover drill, in which a host is fenced deliberately to test recovery.
 
 use serde::{Deserialize, Serialize};
 
-/// The host whose fence counts neither in the budget nor towards a quarantine.
+/// The target of a drill. Fencing it does not count against the limit on fences, and cannot cause the host to
+/// be quarantined for being fenced too often.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetExemption {
-    /// Its name.
+    /// The name of the host.
     pub host: String,
-    /// Only a fence of this life does not count.
+    /// The host's identity in the cluster. This changes when the host reboots, so later fences count as
+    /// usual.
     pub incarnation: String,
-    /// For how much longer.
+    /// The time until the exemption expires.
     #[serde(rename = "left_ms")]
     pub remaining_ms: u64,
 }

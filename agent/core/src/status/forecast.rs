@@ -1,6 +1,11 @@
-//! The answer to "what happens if these hosts go?", as [`Engine::forecast`](crate::Engine::forecast) gives it.
+//! The result of [`Engine::forecast`](crate::Engine::forecast), which predicts what would happen if some
+//! hosts were drained, shut down or lost.
 //!
-//! Commands, drills and the page print it, and add no rule. A fact that a host has not reported never counts as a "yes".
+//! These hosts are called the *departing* hosts, and the other members are the *survivors*. The survivors
+//! need a quorum, and a *proof* that each crashed host is off, before they may restart its workloads.
+//!
+//! The forecast is conservative: anything that a host has not reported is assumed not to work. The command
+//! line and the web UI only display the forecast, using the messages from the `wording` submodule.
 
 mod wording;
 
@@ -9,28 +14,29 @@ use serde::{Deserialize, Serialize};
 use super::HostUnprotectedGuests;
 pub use wording::{FindingTopic, ForecastFinding, join_with_and, join_with_or};
 
-/// How hosts go.
+/// The way in which hosts depart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DepartureKind {
-    /// They give their workloads away, and stay members.
+    /// The hosts hand over their workloads, and remain members.
     Drain,
-    /// They stop their workloads and leave the cluster, as for a reboot or a maintenance.
+    /// The hosts stop their workloads and leave the cluster, for example for a reboot or maintenance.
     Leave,
-    /// They hang or lose their power without a warning. Their fence devices go on working.
+    /// The hosts hang or lose power without warning. Their fence devices keep working.
     Crash,
-    /// A crash in a drill. It needs no fence budget, and must lose no write.
+    /// A failover drill crashes the hosts deliberately. A drill is exempt from the limit on fences, and must
+    /// not lose any write.
     Drill,
-    /// They lose their power together with their fence devices, as a whole site does.
+    /// The hosts and their fence devices lose power together, as in an outage of a whole site.
     #[serde(rename = "outage")]
     PowerOutage,
 }
 
 impl DepartureKind {
-    /// Every way.
+    /// All kinds of departure.
     pub const ALL: [Self; 5] = [Self::Drain, Self::Leave, Self::Crash, Self::Drill, Self::PowerOutage];
 
-    /// Its word in JSON and in a query.
+    /// Returns the name that is used in JSON and in API queries.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -49,30 +55,33 @@ impl DepartureKind {
     }
 }
 
-/// What happens if some hosts go now.
+/// The predicted effect of some hosts departing now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forecast {
-    /// The hosts that go.
+    /// The names of the departing hosts.
     #[serde(rename = "hosts")]
     pub departing_hosts: Vec<String>,
-    /// How they go.
+    /// The way in which the hosts depart.
     pub departure: DepartureKind,
-    /// The quorum of the other hosts.
+    /// Whether the survivors would have a quorum.
     pub quorum: QuorumForecast,
-    /// How each of the hosts that may be running would be proven off. A host that leaves needs this only if it hangs meanwhile.
+    /// How each departing host that may be running would be confirmed off. In a planned departure, this
+    /// matters only if the host hangs while it shuts down.
     pub fences: Vec<FenceForecast>,
-    /// The workloads that may run on the hosts, in the order in which they are placed.
+    /// The workloads that may be running on the departing hosts, in the order in which they would be
+    /// reassigned.
     pub workloads: Vec<WorkloadForecast>,
-    /// Everything else that an operator should know.
+    /// Other facts about the cluster that affect the outcome.
     pub concerns: Vec<ClusterConcern>,
-    /// The unprotected guests of the hosts that go. The engine knows none, and the local API adds them.
+    /// The virtual machines on the departing hosts that belong to no workload. The engine does not know
+    /// these, so the daemon adds them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "unprotected")]
     pub unprotected_guests: Vec<HostUnprotectedGuests>,
 }
 
 impl Forecast {
-    /// Whether the other hosts keep their quorum and run every workload, without an operator.
+    /// Whether the survivors would keep their quorum and run every workload, without help from an operator.
     #[must_use]
     pub fn is_safe(&self) -> bool {
         self.quorum.is_quorate()
@@ -82,18 +91,19 @@ impl Forecast {
             && self.unprotected_objections().next().is_none()
     }
 
-    /// Whether an operator chooses to take the power from the hosts. A drain stops no guest, and a failure asks no operator.
+    /// Whether an operator deliberately powers the hosts off, and could therefore move their virtual machines
+    /// first. A drain leaves them running, and a failure cannot be postponed.
     fn stops_guests_by_choice(&self) -> bool {
         matches!(self.departure, DepartureKind::Leave | DepartureKind::Drill)
     }
 
-    /// Whether the other hosts would get the proof that they need before they start a workload.
+    /// Whether the survivors would get the proof that they need before they can start the workloads.
     #[must_use]
     pub fn would_get_proof(&self) -> bool {
         self.departure.is_planned() || self.fences.iter().all(|fence| fence.would_succeed(self.departure))
     }
 
-    /// Whether only the hosts that go have every acknowledged write of this workload.
+    /// Whether only the departing hosts have every acknowledged write of the workload `name`.
     #[must_use]
     pub fn loses_last_replica_of(&self, name: &str) -> bool {
         self.concerns
@@ -102,21 +112,21 @@ impl Forecast {
     }
 }
 
-/// The quorum without the hosts.
+/// The predicted quorum of the survivors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumForecast {
-    /// The members that stay.
+    /// The members that remain.
     pub survivors: Vec<String>,
-    /// Whether their votes are enough.
+    /// Whether the survivors have enough votes.
     pub votes: VoteSufficiency,
-    /// How many more hosts could fall silent. Below zero, so many votes are missing.
+    /// How many more hosts could fail after the departure. A negative value is the number of missing votes.
     pub margin: i64,
-    /// How many more hosts could fall silent while these hosts are still there.
+    /// How many hosts could fail now, before the departure.
     pub margin_before: i64,
 }
 
 impl QuorumForecast {
-    /// Whether the hosts that stay have a quorum.
+    /// Whether the survivors would have a quorum.
     #[must_use]
     pub fn is_quorate(&self) -> bool {
         matches!(
@@ -126,48 +136,53 @@ impl QuorumForecast {
     }
 }
 
-/// Whether the hosts that stay have enough votes.
+/// Whether the survivors have enough votes, possibly with that of the witness, the tie-breaker on a third
+/// machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VoteSufficiency {
-    /// The hosts that go have no vote now.
+    /// The departing hosts have no vote, so nothing changes.
     Unaffected,
-    /// Their own votes are a quorum.
+    /// The survivors' own votes form a quorum.
     Enough,
-    /// They need the witness, and it answers each of them.
+    /// The survivors need the witness's vote, and the witness answers each of them.
     WithWitness,
-    /// They need the witness, and it does not answer these hosts in time, or rejects them.
+    /// The survivors need the witness's vote, but the witness rejects the listed hosts or answers them too
+    /// late.
     WitnessFails(Vec<String>),
-    /// They need the witness, and these hosts have not reported whether it answers.
+    /// The survivors need the witness's vote, but the listed hosts have not reported whether they can reach
+    /// it.
     WitnessUnreported(Vec<String>),
-    /// They are fewer than this number, which a quorum needs.
+    /// There are fewer survivors than the given number, which a quorum requires.
     TooFew(usize),
-    /// This host was asked, and has no quorum.
+    /// The named host was asked for the forecast, but cannot make one because it has no quorum.
     #[serde(rename = "unknown_on")]
     AskedHostNotQuorate(String),
 }
 
-/// How a host would be proven off.
+/// How a departing host would be confirmed off.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceForecast {
-    /// The host that goes.
+    /// The departing host.
     pub host: String,
-    /// The member that would switch its power.
+    /// The member that would power the host off.
     #[serde(rename = "by")]
     pub fenced_by: Option<String>,
-    /// The power devices that have passed their last test on that member.
+    /// The host's power devices that have passed their last test from that member.
     pub devices: Vec<String>,
-    /// Why the host would not be confirmed off by its power devices.
+    /// Why the power devices could not confirm that the host is off.
     pub obstacle: Option<FenceObstacle>,
-    /// After this time, the host counts as reset by its hardware watchdog.
+    /// The time after which the host's hardware watchdog must have reset it, if the watchdog can be relied
+    /// on.
     #[serde(rename = "watchdog_ms")]
     pub watchdog_bound_ms: Option<u64>,
-    /// Whether the host can be isolated, and that is enough for all workloads.
+    /// Whether the host can be cut off from storage or the network, and that is enough for all workloads.
     pub isolation_suffices: bool,
 }
 
 impl FenceForecast {
-    /// Whether a proof would come without an operator. A drill has to switch the power.
+    /// Whether a proof would be obtained without an operator. A drill accepts only a power-off, not the
+    /// watchdog or isolation.
     #[must_use]
     pub fn would_succeed(&self, departure: DepartureKind) -> bool {
         let has_fallback = self.watchdog_bound_ms.is_some() || self.isolation_suffices;
@@ -175,89 +190,90 @@ impl FenceForecast {
     }
 }
 
-/// Why a host would not be powered off.
+/// The reason why a host could not be powered off.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FenceObstacle {
-    /// Its devices lose their power with it.
+    /// The host's fence devices lose power together with the host.
     #[serde(rename = "unpowered")]
     DeviceLosesPower,
-    /// The configuration has no power device for it.
+    /// No power device is configured for the host.
     NoDevice,
-    /// Only hosts at its own site reach its devices, and none of them stays.
+    /// The devices can only be reached from the host's own site, where no member would remain.
     OutOfReach,
-    /// Fencing is in shadow mode.
+    /// Fencing is in shadow mode, in which decisions are recorded but no device is switched.
     #[serde(rename = "shadow")]
     ShadowMode,
-    /// An operator has disarmed fencing.
+    /// An operator has suspended automatic fencing.
     Disarmed,
-    /// The fence budget is spent.
+    /// The limit on the number of fences within a period has been reached.
     #[serde(rename = "budget")]
     BudgetSpent,
-    /// The member that would switch the power cannot write its journal.
+    /// The fencing member cannot write its audit log, which it must do before each command.
     #[serde(rename = "journal")]
     JournalFailed,
-    /// That member has not reported its fence devices.
+    /// The fencing member has not reported the state of its fence devices.
     #[serde(rename = "unreported")]
     DevicesUnreported,
-    /// That member has not tested this device lately.
+    /// The fencing member has not tested the named device recently.
     #[serde(rename = "untested")]
     DeviceUntested(String),
-    /// This device has failed its last test on that member.
+    /// The named device has failed its last test from the fencing member.
     #[serde(rename = "fails")]
     DeviceFailedTest(String),
 }
 
-/// One workload of the hosts that go.
+/// The prediction for one workload of the departing hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkloadForecast {
-    /// Its name.
+    /// The workload's name.
     pub name: String,
-    /// The host that takes it over.
+    /// The host that would take over the workload.
     pub starts_on: Option<String>,
-    /// For people: why no host does, or why that host should not.
+    /// A message that explains why no host would take over, or what could go wrong on `starts_on`.
     #[serde(rename = "trouble")]
     pub problem: Option<String>,
-    /// For programs: what becomes of the workload.
+    /// The predicted outcome.
     pub fate: WorkloadFate,
 }
 
 impl WorkloadForecast {
-    /// Whether it runs on another host, with the memory that it needs.
+    /// Whether the workload is expected to run on another host, with enough memory.
     #[must_use]
     pub fn would_recover(&self) -> bool {
         matches!(self.fate, WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_))
     }
 }
 
-/// What becomes of a workload.
+/// The predicted outcome for a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WorkloadFate {
-    /// It starts on another host.
+    /// The workload starts on another host.
     Starts,
-    /// It starts on another host, and may lose the writes of so many ms (`max_loss`).
+    /// The workload starts on another host, but may lose the given number of milliseconds of writes, as its
+    /// `max_loss` setting allows.
     StartsWithLoss(u64),
-    /// It starts on a host that has too little memory left for it.
+    /// The workload starts on a host that has too little free memory for it.
     LacksMemory,
-    /// A host would try to start it, and has this doubt whether it can.
+    /// A host would try to start the workload, but reports this reason why the start may fail.
     #[serde(rename = "in_doubt")]
     StartMayFail(String),
-    /// It has no host if this workload with the same `anti_affinity` is placed before it.
+    /// The named workload has the same `anti_affinity`, and may take the last suitable host first.
     #[serde(rename = "contested")]
     AntiAffinityConflict(String),
-    /// It starts after this workload, which would not run.
+    /// The workload depends on the named workload, which would not run.
     #[serde(rename = "waits")]
     WaitsForDependency(String),
-    /// None of its other hosts can run it. Each of them has its reason.
+    /// No other host can run the workload. The list has the obstacle on each of its other hosts.
     Stranded(Vec<(String, TakeoverObstacle)>),
 }
 
-/// Why a host would not take over a workload.
+/// The reason why a host would not take over a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TakeoverObstacle {
-    /// The workload leaves this site only by an operator's order.
+    /// The workload is configured to leave the named site only on an operator's command.
     #[serde(rename = "kept_at")]
     KeptAtSite(String),
     /// The host is in maintenance.
@@ -270,43 +286,44 @@ pub enum TakeoverObstacle {
     AntiAffinity,
     /// The host reports that it cannot start the workload.
     Refuses(StartRefusal),
-    /// The host has every write, and the program that keeps its copy reports this fault.
+    /// The host's replica is in sync, but could not become the primary because of this error.
     TakeoverFails(String),
-    /// The host has not reported whether its copy can take over.
+    /// The host has not reported whether its replica could become the primary.
     #[serde(rename = "unreported")]
     ReplicaUnreported,
-    /// The copy on the host lacks the writes of so many ms by the time of the proof, which is more than `max_loss`.
+    /// By the time of the failover, the host's replica could lack the given number of milliseconds of writes,
+    /// which exceeds `max_loss`.
     BeyondMaxLoss(u64),
 }
 
-/// Why a host does not start a workload now. Only that host knows it, and reports it in its status.
+/// The reason why a host would not start a workload now. Each host reports its own reasons in its status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StartRefusal {
-    /// The host leaves the cluster, or its agent restarts.
+    /// The host is leaving the cluster, or its agent is restarting.
     Leaving,
-    /// An operator moves the workload away from the host.
+    /// An operator is moving the workload away from the host.
     Moving,
-    /// The workload may start on the host without the agent.
+    /// The workload could start on the host without the agent, for example at boot.
     #[serde(rename = "not_armed")]
     MayStartWithoutAgent,
-    /// The host cannot write its journal.
+    /// The host cannot write its audit log.
     #[serde(rename = "journal")]
     JournalFailed,
-    /// The host is drained. It still takes a workload that no other host can run.
+    /// The host is drained. A drained host still accepts a workload that no other host can run.
     Drained,
-    /// A probe that drains or fences the host fails, or has no result yet.
+    /// A health probe whose failure would drain or fence the host is failing, or has no result yet.
     #[serde(rename = "probe")]
     ProbeNotHealthy,
-    /// A storage of the workload is not known to be healthy on the host.
+    /// Storage that the workload needs is not known to be healthy on the host.
     #[serde(rename = "storage")]
     StorageNotHealthy,
     /// The configuration of the workload is unsafe.
     #[serde(rename = "held_back")]
     UnsafeConfiguration,
-    /// The agent cannot find out whether the workload runs on the host.
+    /// The agent cannot determine whether the workload is already running on the host.
     StateUnknown,
-    /// The copy on the host may lack acknowledged writes.
+    /// The host's replica may lack acknowledged writes.
     #[serde(rename = "lacks_writes")]
     ReplicaOutOfSync,
     /// The host has neither the primary nor a standby that is recent enough for `reads_from`.
@@ -317,82 +334,85 @@ pub enum StartRefusal {
     /// The host lacks something that the workload needs, such as a unit, a disk or a bridge.
     #[serde(rename = "lacks")]
     MissingPrerequisite,
-    /// The host has not read yet what the guest needs.
+    /// The host has not yet determined the requirements of the workload's virtual machine.
     #[serde(rename = "unread")]
     GuestNeedsUnknown,
-    /// The host has too little memory left for the guest.
+    /// The host has too little free memory for the workload's virtual machine.
     #[serde(rename = "memory")]
     LacksMemory,
-    /// An operator has taken the workload over.
+    /// An operator has taken the workload out of Palisade's control.
     Unmanaged,
-    /// The host has not reported its reason, or has one of a later release.
+    /// The host has not reported a reason, or has reported one from a later release.
     #[serde(other)]
     Other,
 }
 
-/// A fact about the whole cluster.
+/// A fact about the cluster that affects the forecast.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClusterConcern {
-    /// This host, which is to go, already runs no workloads and does not vote.
+    /// The named departing host already runs no workloads and has no vote.
     AlreadyOut(String),
-    /// This host, which is to go as planned, is not a member, and may still run workloads.
+    /// The named host should depart in a planned way, but is not a member and may still be running workloads.
     NotMember(String),
-    /// This other host is lost, and is not confirmed off.
+    /// The named host, which is not departing, is unreachable and has not been confirmed off.
     #[serde(rename = "unconfirmed")]
     LostHostUnconfirmed(String),
-    /// This other host is joining, leaving or restarting, or is not connected with all hosts that stay.
+    /// The named host, which is not departing, is joining, leaving or restarting, or cannot reach all
+    /// survivors.
     #[serde(rename = "unsettled")]
     HostUnsettled(String),
     /// The hosts do not all have the same configuration.
     ConfigurationsDiffer,
-    /// The hosts that stay would kill their workloads before they have a quorum again.
+    /// The `grace` setting is so short that the survivors would kill their workloads before they regain a
+    /// quorum.
     GraceTooShort,
-    /// This workload is down already. For a planned departure, it may also run without answering.
+    /// The named workload is already down. For a planned departure, this includes a workload that is running
+    /// but unresponsive.
     #[serde(rename = "down")]
     WorkloadDown(String),
-    /// Writes to this workload would wait, because of `synchronous_strict`.
+    /// Writes to the named workload would block for lack of a standby, because of `synchronous_strict`.
     #[serde(rename = "writes_wait")]
     WritesWouldBlock(String),
-    /// No host that stays has every acknowledged write of a workload.
+    /// No survivor has every acknowledged write of a workload.
     #[serde(rename = "last_copy")]
     LastInSyncReplica {
-        /// The workload.
+        /// The workload's name.
         workload: String,
-        /// Whether another host would start it, and lose these writes.
+        /// Whether a survivor would start the workload anyway, and so lose the missing writes.
         #[serde(rename = "is_lost")]
         would_lose_writes: bool,
     },
-    /// After the hosts have left, no other host may fail.
+    /// After the departure, one more failure would end the quorum.
     #[serde(rename = "no_margin")]
     NoQuorumMargin {
         /// The configured hosts that are not members now.
         #[serde(rename = "missing")]
         missing_hosts: Vec<String>,
-        /// Those of them that are in maintenance.
+        /// The `missing_hosts` that are in maintenance.
         in_maintenance: Vec<String>,
     },
-    /// A host that leaves would not be admitted again. This is its alarm about that.
+    /// A departing host would not be admitted to the cluster again. The string is that host's alarm message.
     CannotRejoin(String),
-    /// This host, which is to leave, has not reported its status. It may have such an alarm.
+    /// The named departing host has not reported its status, so it is unknown whether it could rejoin.
     #[serde(rename = "unreported")]
     HostUnreported(String),
-    /// The disk of this workload has failed on its host, so it reads and writes the disk of a host that goes.
+    /// The named workload's local disk has failed, so it is using the replica on a departing host instead.
     #[serde(rename = "needs_disk")]
     NeedsDepartingDisk(String),
 }
 
 impl ClusterConcern {
-    /// Whether it makes the answer a "no".
+    /// Whether this concern makes the departure unsafe, rather than being only informational.
     #[must_use]
     pub fn is_blocking(&self, departure: DepartureKind) -> bool {
         match self {
             Self::AlreadyOut(_) => false,
-            // `max_loss` accepts the loss of writes in an incident, and not in planned work.
-            Self::LastInSyncReplica { would_lose_writes: is_lost, .. } => {
-                departure == DepartureKind::Drill || (*is_lost && departure.is_planned())
+            // `max_loss` allows writes to be lost in a real failure, but not in planned work or a drill.
+            Self::LastInSyncReplica { would_lose_writes, .. } => {
+                departure == DepartureKind::Drill || (*would_lose_writes && departure.is_planned())
             }
-            Self::NoQuorumMargin { missing_hosts: missing, .. } => !missing.is_empty(),
+            Self::NoQuorumMargin { missing_hosts, .. } => !missing_hosts.is_empty(),
             Self::NotMember(_)
             | Self::LostHostUnconfirmed(_)
             | Self::HostUnsettled(_)

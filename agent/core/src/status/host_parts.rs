@@ -1,35 +1,35 @@
-//! What the status tells about the parts of the reporting host, such as its drives, in addition to their alarms.
+//! The status of the reporting host's components, such as its drives. This supplements the alarms about them.
 
 use serde::{Deserialize, Serialize};
 
-/// The parts that have lost redundancy, and those that cannot be read.
+/// The components that have lost redundancy, and those that cannot be checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostPartsStatus {
-    /// The ids of the parts whose alarm is about a lost redundancy.
+    /// The ids of the components that have an alarm about lost redundancy.
     pub lost_redundancy: Vec<String>,
-    /// One entry for each check that cannot read some of its parts.
+    /// One entry for each check that cannot read some of its components.
     pub not_checked: Vec<UncheckedParts>,
 }
 
 impl HostPartsStatus {
-    /// Whether there is nothing to tell.
+    /// Whether there is nothing to report.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lost_redundancy.is_empty() && self.not_checked.is_empty()
     }
 }
 
-/// The parts that one check cannot read.
+/// The components that one check cannot read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UncheckedParts {
     /// The name of the check, such as `smart`.
     pub check: String,
-    /// The groups of the parts, such as `drives`.
+    /// The categories of the components, such as `drives`.
     pub groups: Vec<String>,
-    /// Why the first of the parts cannot be read.
+    /// Why the first of the components cannot be read.
     pub reason: String,
-    /// How many further parts cannot be read, for reasons of their own.
+    /// The number of further components that cannot be read, possibly for other reasons.
     pub more: usize,
 }

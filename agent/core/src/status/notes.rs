@@ -1,65 +1,71 @@
-//! The heads of notes. A note is a small document of `palisade-jobs` that every member keeps on its disk, such as the progress of a plan.
+//! The status of background activities, such as failover drills and plans (automated runbooks).
+//!
+//! The service `palisade-jobs` stores the progress of each activity in a *note*, a small versioned document
+//! that every member keeps on disk. The agent understands only the note's header, which it includes in the
+//! status.
 
 use serde::{Deserialize, Serialize};
 
 use super::{NoteState, Status};
 use crate::record::{AlarmCode, AlarmSubject};
 
-/// All that the agent knows of a note.
+/// The header of a note.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NoteHead {
-    /// Such as `drill-7` or `plan-power-down`.
+    /// The note's name, such as `drill-7` or `plan-power-down`.
     pub name: String,
-    /// Rises with each change.
+    /// Increases with each change.
     pub version: u64,
-    /// The host that made this version.
+    /// The host that wrote this version.
     #[serde(rename = "by")]
     pub written_by: String,
-    /// When, in ms since 1970.
+    /// When this version was written, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The state in one word.
+    /// The state of the activity.
     pub state: NoteState,
-    /// The state in a sentence.
+    /// A one-sentence description of the state.
     pub summary: String,
-    /// The host that has to do the work now.
+    /// The host that is responsible for the next step.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runs_on: Option<String>,
-    /// The alarm that the summary is.
+    /// The alarm to raise, if any. `summary` is used as its message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alarm: Option<AlarmCode>,
-    /// The hosts that a plan has drained, and not undrained.
+    /// The hosts that a plan has drained and not yet returned to service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "drains")]
     pub drained_hosts: Vec<String>,
 }
 
 impl NoteHead {
-    /// The name of the note of a drill is this, followed by its number.
+    /// The prefix of a drill's note, which is followed by the drill's number.
     pub const DRILL_PREFIX: &str = "drill-";
-    /// The name of the note of a plan's last run is this, followed by the plan's name.
+    /// The prefix of the note about a plan's latest run, which is followed by the plan's name.
     pub const PLAN_PREFIX: &str = "plan-";
 
-    /// Whether this version replaces the other one. Hosts that could not reach each other may have made versions with one number, and so
-    /// may two programs of one host.
+    /// Whether this version supersedes `other`.
+    ///
+    /// Two hosts that cannot reach each other, or two programs on one host, can write the same version
+    /// number. The host name and the time break such ties.
     #[must_use]
     pub fn is_newer_than(&self, other: &Self) -> bool {
         (self.version, &self.written_by, self.time_ms) > (other.version, &other.written_by, other.time_ms)
     }
 
-    /// The number of the drill that the note is about.
+    /// Returns the drill's number if the note is about a drill.
     #[must_use]
     pub fn drill_number(&self) -> Option<u32> {
         self.name.strip_prefix(Self::DRILL_PREFIX)?.parse().ok()
     }
 
-    /// The name of the plan that the note is about.
+    /// Returns the plan's name if the note is about a plan.
     #[must_use]
     pub fn plan_name(&self) -> Option<&str> {
         self.name.strip_prefix(Self::PLAN_PREFIX)
     }
 
-    /// Whether it is about a drill that was carried out to its end.
+    /// Whether the note is about a drill that has run to completion.
     #[must_use]
     pub fn is_complete_drill(&self) -> bool {
         self.drill_number().is_some() && self.runs_on.is_none() && self.state != NoteState::Aborted
@@ -67,27 +73,26 @@ impl NoteHead {
 }
 
 impl Status {
-    /// Adds the heads of the notes with their alarms. Of the drills, these are the newest one and the newest complete one.
-    pub fn add_notes(&mut self, all: &[NoteHead]) {
-        let newest = all.iter().filter_map(NoteHead::drill_number).max();
-        let complete =
-            all.iter().filter(|head| head.is_complete_drill()).filter_map(NoteHead::drill_number).max();
-        self.notes = all
-            .iter()
-            .filter(|head| [None, newest, complete].contains(&head.drill_number()))
-            .cloned()
-            .collect();
+    /// Sets the notes of this status, and adds their alarms. The only drills that are included are the latest
+    /// one and the latest completed one.
+    pub fn add_notes(&mut self, notes: &[NoteHead]) {
+        let latest_drill = notes.iter().filter_map(NoteHead::drill_number).max();
+        let latest_complete_drill =
+            notes.iter().filter(|note| note.is_complete_drill()).filter_map(NoteHead::drill_number).max();
+        let is_included = |note: &NoteHead| {
+            let drill = note.drill_number();
+            drill.is_none() || drill == latest_drill || drill == latest_complete_drill
+        };
+        self.notes = notes.iter().filter(|note| is_included(note)).cloned().collect();
+
         for NoteHead { name, summary, alarm, .. } in self.notes.clone() {
             let Some(code) = alarm else { continue };
-            self.add_alarm_about(
-                code,
-                AlarmSubject { plan_or_drill: Some(name), ..AlarmSubject::default() },
-                summary,
-            );
+            let subject = AlarmSubject { plan_or_drill: Some(name), ..AlarmSubject::default() };
+            self.add_alarm_about(code, subject, summary);
         }
     }
 
-    /// The newest drill, which may be running.
+    /// Returns the latest drill, which may still be running.
     #[must_use]
     pub fn newest_drill(&self) -> Option<&NoteHead> {
         self.notes.iter().filter(|head| head.drill_number().is_some()).max_by_key(|head| head.drill_number())

@@ -1,4 +1,11 @@
-//! The copies of a workload's data, for `palisade status --json`.
+//! The status of a workload's replicated data.
+//!
+//! The *primary* replica accepts writes, and sends them to the standbys. A replica is *in sync* if it has
+//! every write that has been acknowledged to a client. A new *generation* of the data begins whenever the
+//! data is replaced, for example by a restore.
+//!
+//! Many details are known only to the host that holds a replica. [`Status::merge_replicas_from`] combines the
+//! reports of several hosts.
 
 use std::collections::BTreeMap;
 
@@ -7,175 +14,185 @@ use serde::{Deserialize, Serialize};
 
 use super::{ReplicaRole, Status};
 
-/// A takeover that takes no longer than this is not worth a word.
-const PROMPT_TAKEOVER_MS: u64 = 5000;
+/// A takeover that would take longer than this is reported as slow.
+const SLOW_TAKEOVER_THRESHOLD_MS: u64 = 5000;
 
-/// The copies of one workload's data.
+/// The state of all replicas of one workload's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationStatus {
-    /// One for each host that has a copy, or is to have one.
+    /// One entry for each host that has a replica, or is configured to have one.
     #[serde(rename = "hosts")]
     pub replicas: Vec<ReplicaStatus>,
-    /// For how long no second copy has had every acknowledged write; absent while there is one, or if that began before this host was a
-    /// member.
+    /// How long fewer than two replicas have been in sync. Absent if two are in sync, or if redundancy was
+    /// lost before the reporting host joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "single_for_ms")]
     pub no_redundancy_for_ms: Option<u64>,
-    /// Why no host may start the workload now, with the way out. Absent while it runs, or can start.
+    /// Why no host may start the workload now, and how to fix that. Absent while the workload is running or
+    /// can start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "waits")]
     pub start_obstacle: Option<String>,
-    /// The host that is or last was the primary. A stopped workload starts there again.
+    /// The host of the current or most recent primary. A stopped workload is started there again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_primary: Option<String>,
-    /// Whether writes wait whenever there is no second copy.
+    /// Whether writes are blocked while no standby is available.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub synchronous_strict: bool,
-    /// The number of the newest generation of the data. Absent if the data has not been replaced since release 0.5 or earlier set it up.
+    /// The number of the latest generation. Absent if the data was set up by release 0.5 or earlier, and has
+    /// not been replaced since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "generation")]
     pub data_generation: Option<u64>,
-    /// The members with a copy that do not know this generation yet.
+    /// The members with a replica that have not learned of the latest generation yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unaware_of_generation: Vec<String>,
 }
 
-/// The copy on one host.
+/// The state of the replica on one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaStatus {
-    /// The host.
+    /// The host that holds the replica.
     pub host: String,
-    /// Its state.
+    /// The replica's role.
     pub state: ReplicaRole,
-    /// Whether it has every acknowledged write, as far as this host knows.
+    /// Whether the replica is in sync, as far as the reporting host knows.
     #[serde(rename = "complete")]
     pub is_in_sync: bool,
-    /// For how long it has lacked acknowledged writes.
+    /// How long the replica has been out of sync.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "incomplete_for_ms")]
     pub out_of_sync_for_ms: Option<u64>,
-    /// For data whose writes do not wait for this copy: how old its newest data are at most.
+    /// For an asynchronous replica, an upper bound on the age of its latest data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "age_ms")]
     pub data_age_ms: Option<u64>,
-    /// How many bytes it has not received from the primary. Only the primary's host knows.
+    /// The amount of data that the replica has not received yet. Only the primary's host reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind_bytes: Option<u64>,
-    /// What happens to the copy now, in words. Only its own host knows.
+    /// A description of what the replica is currently doing. Only its own host reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "does")]
     pub activity: Option<String>,
-    /// Until when a standby has all writes, in ms since 1970. Only its own host knows.
+    /// The time up to which a standby has all writes, in milliseconds since the Unix epoch. Only its own host
+    /// reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_write_ms: Option<u64>,
-    /// Folders with writes that only this copy had, and that are in no copy now. Only its own host knows.
+    /// Folders with old data that was set aside, because it contains writes that no current replica has. Only
+    /// the replica's own host reports these.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "kept_aside")]
     pub set_aside_folders: Vec<String>,
-    /// Whether its own host has answered. Otherwise the following fields are not known.
+    /// Whether the replica's own host has contributed to this entry. If not, the following fields are
+    /// unknown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "answered")]
     pub has_host_answered: bool,
-    /// How many bytes a standby has received, and not applied yet.
+    /// The amount of data that a standby has received but not applied yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay_behind_bytes: Option<u64>,
-    /// How long a takeover by this standby would take at most.
+    /// An upper bound on the time that this standby would need to take over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "takeover_ms")]
     pub max_takeover_ms: Option<u64>,
-    /// Why a takeover by this standby would fail now, even if it has every write.
+    /// Why this standby would fail to take over now, even if it is in sync.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "cannot_take_over")]
     pub takeover_obstacle: Option<String>,
-    /// What takes effect only with a restart, such as a setting or a new program.
+    /// The changes that need a restart to take effect, such as a setting or an upgraded program.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restart_pending: Vec<String>,
-    /// What an operator should know, and what is not a fault.
+    /// Remarks for the operator that do not indicate a fault.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The database server that has this copy.
+    /// The database server that uses this replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<DatabaseServerStatus>,
-    /// The process that keeps this copy.
+    /// The process that manages this replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeper: Option<KeeperStatus>,
-    /// The generation of the data on its disk. Only its own host knows.
+    /// The generation of the data on the replica's disk. Only its own host reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "generation")]
     pub data_generation: Option<u64>,
 }
 
-/// The process that keeps a copy. It goes on when the agent restarts, so it may be of another version.
+/// The process that manages a replica. This process outlives restarts of the agent, so its version may differ
+/// from the agent's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeeperStatus {
-    /// Its process id.
+    /// The process id.
     pub pid: i32,
-    /// Its version of Palisade. Absent before 0.4.0.
+    /// The version of Palisade that the process runs. Absent before 0.4.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
 }
 
-/// The newest reading of a database server. Restarts and reloads are confirmed by it.
+/// The result of the latest poll of a database server. Commands use this to confirm that a restart or reload
+/// has completed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DatabaseServerStatus {
-    /// The number of this reading. There is at least one each second.
+    /// The sequence number of this poll. The server is polled at least once per second.
     #[serde(rename = "reading")]
     pub reading_number: u64,
-    /// When the server has started, in ms since 1970. Absent if it does not answer.
+    /// When the server started, in milliseconds since the Unix epoch. `None` if the server does not answer.
     #[serde(rename = "started_ms")]
     pub started_at_ms: Option<u64>,
-    /// The version of the running program.
+    /// The version of the running server.
     pub version: String,
     /// Why the server does not answer.
     #[serde(rename = "silent_because")]
     pub no_answer_reason: Option<String>,
-    /// The error with which the server has ended, if it does not run.
+    /// The error with which the server exited, if it is not running.
     #[serde(rename = "ended_with")]
     pub exit_error: Option<String>,
-    /// On a standby: for how long the oldest write that it has received has been waiting to be applied.
+    /// On a standby, how long the oldest received write has been waiting to be applied.
     pub replay_delay_ms: Option<u64>,
-    /// The faults in its configuration files.
+    /// The errors in the server's configuration files.
     #[serde(rename = "file_errors")]
     pub config_file_errors: Vec<String>,
-    /// The settings that a restart would lower, and that a standby must not have lower than its primary.
+    /// The settings that a restart would lower, among those that must not be lower on a standby than on its
+    /// primary.
     #[serde(rename = "lowered")]
     pub lowered_settings: Vec<String>,
-    /// How many reloads and checkpoints that operators have ordered have ended.
+    /// The number of reloads and checkpoints that operators have requested and that have finished.
     #[serde(rename = "tasks_ended")]
     pub finished_task_count: u64,
-    /// Why the last of them has failed.
+    /// The error from the latest of these tasks, if it failed.
     pub task_error: Option<String>,
-    /// The WAL that this copy has seen on other hosts, by their ids. A host that has less now was rolled back.
+    /// The furthest write-ahead log (WAL) position that this replica has seen on each other host. A host that
+    /// is now behind that position has been rolled back.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "seen_on")]
     pub wal_seen_by_host: BTreeMap<HostId, WalPosition>,
     /// The server has not read its WAL to the end yet, so `wal_seen_by_host` may still grow.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_reading_wal: bool,
-    /// This copy cannot join its primary, because clients use all connections there.
+    /// Whether this replica cannot connect to its primary, because clients occupy all connection slots there.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "needs_connection")]
     pub lacks_connection_slot: bool,
-    /// This previous primary is still archiving its WAL, and cannot follow a new one until then.
+    /// Whether this former primary is still archiving its WAL, which it must finish before it can follow the
+    /// new primary.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_archiving: bool,
 }
 
-/// A position in the WAL of one database.
+/// A position in the write-ahead log of a PostgreSQL database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalPosition {
-    /// The system identifier, which all copies of a database share.
+    /// The system identifier, which all replicas of a database share.
     #[serde(rename = "system")]
     pub system_identifier: String,
-    /// Each promotion begins a timeline with a higher number.
+    /// The timeline id, which increases each time that a standby is promoted.
     pub timeline: u32,
     /// The log sequence number, in bytes.
     pub lsn: u64,
 }
 
 impl WalPosition {
-    /// Whether both belong to one database, and this one is earlier.
+    /// Whether both positions belong to the same database, and `self` is the earlier one.
     #[must_use]
     pub fn is_before(&self, other: &Self) -> bool {
         self.system_identifier == other.system_identifier
@@ -183,18 +200,18 @@ impl WalPosition {
     }
 }
 
-/// Whether a copy could take over now.
+/// Whether a replica could become the primary now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TakeoverReadiness<'a> {
-    /// It could within a few seconds, or it is the primary.
+    /// The replica could take over within a few seconds, or is already the primary.
     Ready,
-    /// It could within so many ms.
+    /// The replica could take over, but may need the given number of milliseconds.
     Slow(u64),
-    /// It may lack acknowledged writes.
+    /// The replica may lack acknowledged writes.
     OutOfSync,
-    /// It has every write, and its host has not told more.
+    /// The replica is in sync, but its host has not reported whether it could take over.
     Unknown,
-    /// It has every write, and would fail for this reason.
+    /// The replica is in sync, but a takeover would fail for the given reason.
     WouldFail(&'a str),
 }
 
@@ -210,26 +227,36 @@ impl TakeoverReadiness<'_> {
 }
 
 impl ReplicaStatus {
-    /// Whether this copy could take over now. Ask its own host first: see [`Status::merge_replicas_from`].
+    /// Returns whether this replica could become the primary now. The result depends on details from the
+    /// replica's own host, so call [`Status::merge_replicas_from`] first.
     #[must_use]
     pub fn takeover_readiness(&self) -> TakeoverReadiness<'_> {
-        match (&self.takeover_obstacle, self.max_takeover_ms) {
-            _ if !self.is_in_sync => TakeoverReadiness::OutOfSync,
-            _ if !self.has_host_answered || self.state == ReplicaRole::Unknown => TakeoverReadiness::Unknown,
-            (Some(why), _) => TakeoverReadiness::WouldFail(why),
-            (None, Some(ms)) if ms > PROMPT_TAKEOVER_MS => TakeoverReadiness::Slow(ms),
-            (None, Some(_) | None) => TakeoverReadiness::Ready,
+        if !self.is_in_sync {
+            return TakeoverReadiness::OutOfSync;
+        }
+        if !self.has_host_answered || self.state == ReplicaRole::Unknown {
+            return TakeoverReadiness::Unknown;
+        }
+        if let Some(obstacle) = &self.takeover_obstacle {
+            return TakeoverReadiness::WouldFail(obstacle);
+        }
+        match self.max_takeover_ms {
+            Some(takeover_ms) if takeover_ms > SLOW_TAKEOVER_THRESHOLD_MS => {
+                TakeoverReadiness::Slow(takeover_ms)
+            }
+            Some(_) | None => TakeoverReadiness::Ready,
         }
     }
 
-    /// How many bytes of the primary's writes it has not applied, whether it has received them or not.
+    /// Returns how many bytes of the primary's writes this replica has not applied, whether or not it has
+    /// received them.
     #[must_use]
     pub fn unapplied_bytes(&self) -> Option<u64> {
-        let known = [self.behind_bytes, self.replay_behind_bytes.filter(|bytes| *bytes > 0)];
-        known.into_iter().flatten().reduce(u64::saturating_add)
+        let known_amounts = [self.behind_bytes, self.replay_behind_bytes.filter(|bytes| *bytes > 0)];
+        known_amounts.into_iter().flatten().reduce(u64::saturating_add)
     }
 
-    /// Whether it accepts the writes.
+    /// Whether this replica accepts writes.
     #[must_use]
     pub fn is_primary(&self) -> bool {
         self.state == ReplicaRole::Primary
@@ -237,55 +264,60 @@ impl ReplicaStatus {
 }
 
 impl Status {
-    /// Adds what only another host knows: the state of its own copies, and how far the standbys of its primaries are behind.
-    pub fn merge_replicas_from(&mut self, other: &Self) {
+    /// Adds the details that only `peer` knows: the state of its own replicas, and the lag of the standbys
+    /// whose primary it runs.
+    pub fn merge_replicas_from(&mut self, peer: &Self) {
         for workload in &mut self.workloads {
-            let there = other.workloads.iter().find(|there| there.name == workload.name);
-            if let Some((copies, there)) =
-                workload.replication.as_mut().zip(there.and_then(|one| one.replication.as_ref()))
+            if let Some(replication) = &mut workload.replication
+                && let Some(peer_workload) = peer.workload_named(&workload.name)
+                && let Some(peer_replication) = &peer_workload.replication
             {
-                copies.add(there, &other.host);
+                replication.add(peer_replication, &peer.host);
             }
         }
     }
 }
 
 impl ReplicationStatus {
-    /// Adds what only the agent of `host` knows.
-    pub fn add(&mut self, there: &Self, host: &str) {
-        for copy in &mut self.replicas {
-            let Some(known) = there.replica_on(&copy.host) else { continue };
-            let behind_bytes = copy.behind_bytes.or(known.behind_bytes);
-            if copy.host == host {
-                *copy = ReplicaStatus {
-                    state: std::mem::take(&mut copy.state),
-                    // The host refuses a takeover until it has heard itself that its copy counts.
-                    is_in_sync: copy.is_in_sync && known.is_in_sync,
-                    out_of_sync_for_ms: copy.out_of_sync_for_ms,
-                    // An agent of version 0.3 tells only what its copy does.
-                    has_host_answered: known.has_host_answered || known.activity.is_some(),
-                    ..known.clone()
+    /// Adds the details that only `peer_host` knows, from that host's own report `peer`.
+    pub fn add(&mut self, peer: &Self, peer_host: &str) {
+        for replica in &mut self.replicas {
+            let Some(reported) = peer.replica_on(&replica.host) else { continue };
+            let behind_bytes = replica.behind_bytes.or(reported.behind_bytes);
+            if replica.host == peer_host {
+                *replica = ReplicaStatus {
+                    state: std::mem::take(&mut replica.state),
+                    // The host refuses to take over until it has learned for itself that its replica is in
+                    // sync.
+                    is_in_sync: replica.is_in_sync && reported.is_in_sync,
+                    out_of_sync_for_ms: replica.out_of_sync_for_ms,
+                    // An agent of version 0.3 does not set `has_host_answered`, but does report an activity.
+                    has_host_answered: reported.has_host_answered || reported.activity.is_some(),
+                    ..reported.clone()
                 };
             }
-            copy.behind_bytes = behind_bytes;
+            replica.behind_bytes = behind_bytes;
         }
     }
 
-    /// Whether a generation has begun since `previous` was the newest. An agent that leaves the cluster forgets one that it has not stored.
+    /// Whether a generation newer than `previous` has begun.
+    ///
+    /// This can become false again, because an agent that leaves the cluster forgets a generation that it has
+    /// not stored yet.
     #[must_use]
     pub fn has_generation_after(&self, previous: Option<u64>) -> bool {
         self.data_generation > previous
     }
 
-    /// Whether two copies have every acknowledged write.
+    /// Whether at least two replicas are in sync.
     #[must_use]
     pub fn has_two_in_sync(&self) -> bool {
-        self.replicas.iter().filter(|copy| copy.is_in_sync).count() > 1
+        self.replicas.iter().filter(|replica| replica.is_in_sync).count() > 1
     }
 
-    /// The copy of this host.
+    /// Returns the replica on `host`.
     #[must_use]
     pub fn replica_on(&self, host: &str) -> Option<&ReplicaStatus> {
-        self.replicas.iter().find(|copy| copy.host == host)
+        self.replicas.iter().find(|replica| replica.host == host)
     }
 }

@@ -1,52 +1,68 @@
-//! Whether `palisade restore` may replace the data of a workload on this host.
+//! Decides whether `palisade restore` may replace a workload's data on this host.
+//!
+//! A restore is refused if another host may be running the workload, or if another replica could later take
+//! over with the old data and so undo the restore.
 
 use super::{ReplicaRole, ReplicationStatus, WorkloadStatus};
 
-/// What restored data becomes when it takes the place of the present data.
+/// The role that restored data will have once it replaces the current data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoredDataRole {
-    /// The data with which the workload starts on this host.
+    /// The workload will next start on this host, with the restored data.
     LiveData,
-    /// No host has a usable copy of the database, so the restored data becomes the origin of all copies.
+    /// No other host has a usable replica, so all replicas will be created from the restored data.
     SeedsAllReplicas,
 }
 
 impl WorkloadStatus {
-    /// What restored data would become on the host `here`. `is_copied`: the backup has the data of which each host keeps a copy.
+    /// Checks whether the workload's data may be replaced on `local_host`, and returns the role that the
+    /// restored data would have. `restores_replicated_data` is `false` for a backup that only contains data
+    /// outside the replicas.
     ///
     /// # Errors
-    /// Why the data must not be replaced on this host, with the way out.
-    pub fn check_restore_on(&self, here: &str, is_copied: bool) -> Result<RestoredDataRole, String> {
+    /// Returns a message that explains why the restore is unsafe on this host, and how to proceed.
+    pub fn check_restore_on(
+        &self,
+        local_host: &str,
+        restores_replicated_data: bool,
+    ) -> Result<RestoredDataRole, String> {
         let name = &self.name;
-        if let Some(host) = self.busy_hosts.iter().chain(&self.awaits_fencing_of).find(|host| *host != here) {
+        let mut possibly_running_on = self.busy_hosts.iter().chain(&self.awaits_fencing_of);
+        if let Some(host) = possibly_running_on.find(|host| *host != local_host) {
             return Err(format!("workload {name} is running on {host}. Run this command there"));
         }
-        let Some(copies) = self.replication.as_ref().filter(|_| is_copied) else {
-            return Ok(RestoredDataRole::LiveData);
-        };
-        // SAFE-13: the workload starts where it last ran, and a copy that nobody knows of could take over later with the previous data.
-        if copies.last_primary.as_deref() == Some(here) && is_usable(copies, here) {
+        if !restores_replicated_data {
             return Ok(RestoredDataRole::LiveData);
         }
-        let others = || copies.replicas.iter().filter(|copy| copy.host != here);
-        if let Some(other) = others().find(|copy| is_usable(copies, &copy.host)) {
+        let Some(replication) = &self.replication else { return Ok(RestoredDataRole::LiveData) };
+
+        // SAFE-13: the workload starts on its last primary, so restoring there is safe. Anywhere else, the
+        // restore is safe only if no other host can have a replica that could take over with the old data.
+        if replication.last_primary.as_deref() == Some(local_host)
+            && has_usable_replica(replication, local_host)
+        {
+            return Ok(RestoredDataRole::LiveData);
+        }
+        let other_replicas = || replication.replicas.iter().filter(|replica| replica.host != local_host);
+        if let Some(replica) = other_replicas().find(|replica| has_usable_replica(replication, &replica.host))
+        {
             return Err(format!(
                 "{} has a usable replica of {name}. Start the workload, and run this command on the host that runs it",
-                other.host
+                replica.host
             ));
         }
-        match others().find(|copy| copy.state == ReplicaRole::Unknown) {
-            Some(other) => Err(format!(
+        if let Some(replica) = other_replicas().find(|replica| replica.state == ReplicaRole::Unknown) {
+            return Err(format!(
                 "{0} does not tell whether it has a replica of {name}. Start {0}, or take it out of the workload's `hosts`",
-                other.host
-            )),
-            None => Ok(RestoredDataRole::SeedsAllReplicas),
+                replica.host
+            ));
         }
+        Ok(RestoredDataRole::SeedsAllReplicas)
     }
 }
 
-fn is_usable(copies: &ReplicationStatus, host: &str) -> bool {
-    copies.replica_on(host).is_some_and(|copy| copy.state.is_usable())
+fn has_usable_replica(replication: &ReplicationStatus, host: &str) -> bool {
+    replication.replica_on(host).is_some_and(|replica| replica.state.is_usable())
 }
 
 #[cfg(test)]
@@ -56,33 +72,36 @@ mod tests {
     use crate::status::ReplicaStatus;
 
     #[test]
-    fn safe_13_restored_data_replaces_only_the_copy_that_starts_next() {
-        let usable = Err("b has a usable replica");
-        // The copies on a and b, and the last primary. The restore is on a.
+    fn safe_13_restore_is_allowed_only_on_the_replica_that_starts_next() {
+        let refused_for_usable_replica = Err("b has a usable replica");
+        // Each case has the states of the replicas on hosts a and b, the last primary, and the expected
+        // result of a restore on host a.
         for (states, last_primary, expected) in [
             (["primary", "standby"], Some("a"), Ok(LiveData)),
             (["standby", "unknown"], Some("a"), Ok(LiveData)),
-            (["standby", "standby"], Some("b"), usable),
-            (["standby", "standby"], None, usable),
-            (["absent", "standby"], Some("a"), usable),
+            (["standby", "standby"], Some("b"), refused_for_usable_replica),
+            (["standby", "standby"], None, refused_for_usable_replica),
+            (["absent", "standby"], Some("a"), refused_for_usable_replica),
             (["absent", "unknown"], Some("a"), Err("b does not tell")),
             (["standby", "unknown"], Some("b"), Err("b does not tell")),
             (["absent", "partial"], Some("a"), Ok(SeedsAllReplicas)),
             (["standby", "absent"], Some("b"), Ok(SeedsAllReplicas)),
         ] {
-            let copy = |(host, state): (&str, &str)| ReplicaStatus {
+            let replica = |(host, state): (&str, &str)| ReplicaStatus {
                 host: host.to_owned(),
                 state: state.into(),
                 ..ReplicaStatus::default()
             };
-            let hosts = ["a", "b"].into_iter().zip(states).map(copy).collect();
+            let replicas = ["a", "b"].into_iter().zip(states).map(replica).collect();
             let last_primary = last_primary.map(str::to_owned);
-            let copies =
-                Some(ReplicationStatus { replicas: hosts, last_primary, ..ReplicationStatus::default() });
-            let workload = WorkloadStatus { replication: copies, ..WorkloadStatus::default() };
+            let replication =
+                Some(ReplicationStatus { replicas, last_primary, ..ReplicationStatus::default() });
+            let workload = WorkloadStatus { replication, ..WorkloadStatus::default() };
             match (workload.check_restore_on("a", true), expected) {
-                (Err(why), Err(words)) => assert!(why.starts_with(words), "{states:?}: {why}"),
-                (found, _) => assert_eq!(found.ok(), expected.ok(), "{states:?}"),
+                (Err(message), Err(expected_prefix)) => {
+                    assert!(message.starts_with(expected_prefix), "{states:?}: {message}")
+                }
+                (result, _) => assert_eq!(result.ok(), expected.ok(), "{states:?}"),
             }
             assert_eq!(workload.check_restore_on("a", false), Ok(LiveData), "files beside the database");
         }
@@ -90,10 +109,10 @@ mod tests {
 
     #[test]
     fn safe_1_no_data_is_replaced_while_another_host_may_run_the_workload() {
-        let b = || vec!["b".to_owned()];
+        let host_b = || vec!["b".to_owned()];
         for workload in [
-            WorkloadStatus { busy_hosts: b(), ..WorkloadStatus::default() },
-            WorkloadStatus { awaits_fencing_of: b(), ..WorkloadStatus::default() },
+            WorkloadStatus { busy_hosts: host_b(), ..WorkloadStatus::default() },
+            WorkloadStatus { awaits_fencing_of: host_b(), ..WorkloadStatus::default() },
         ] {
             assert!(workload.check_restore_on("a", false).unwrap_err().contains("is running on b"));
             assert_eq!(workload.check_restore_on("b", false), Ok(LiveData));

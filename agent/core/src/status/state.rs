@@ -1,32 +1,33 @@
-//! The states in a status. Each one is a word in JSON, in metrics and in tables.
+//! The state enums that appear in a status. Each state has a fixed name in JSON, metrics and tables.
 //!
-//! A host of a later release may report a word that this release does not know. That word is kept and written again, and it never counts
-//! as one of the known states.
+//! During an upgrade, a host with a later release may report a state that this release does not know. Such a
+//! state is preserved as `Other`, so that it can be displayed and passed on, and never equals a known state.
 
-/// Declares an enum of states with their words, and a variant `Other` for any other word.
+/// Declares an enum whose variants are serialised as the given names, with an extra variant `Other` for any
+/// unknown name.
 #[macro_export]
 macro_rules! states {
-    ($(#[$about:meta])* $visibility:vis $name:ident { $($(#[$meaning:meta])* $state:ident = $word:literal,)+ }) => {
-        $(#[$about])*
+    ($(#[$enum_attribute:meta])* $visibility:vis $name:ident { $($(#[$variant_attribute:meta])* $state:ident = $serialised_name:literal,)+ }) => {
+        $(#[$enum_attribute])*
         #[derive(Clone, Debug, PartialEq, Eq)]
         $visibility enum $name {
-            $($(#[$meaning])* $state,)+
-            /// A state that this release does not know, with its word.
+            $($(#[$variant_attribute])* $state,)+
+            /// A state that this release does not know, with its serialised name.
             Other(String),
         }
 
         impl $name {
-            /// The word for this state.
+            /// Returns the serialised name of the state.
             #[must_use]
             $visibility fn name(&self) -> &str {
                 match self {
-                    $(Self::$state => $word,)+
-                    Self::Other(word) => word,
+                    $(Self::$state => $serialised_name,)+
+                    Self::Other(serialised_name) => serialised_name,
                 }
             }
         }
 
-        /// No state has been reported.
+        /// The default is an empty name, which means that no state has been reported.
         impl Default for $name {
             fn default() -> Self {
                 Self::Other(String::new())
@@ -34,9 +35,9 @@ macro_rules! states {
         }
 
         impl From<&str> for $name {
-            fn from(word: &str) -> Self {
-                match word {
-                    $($word => Self::$state,)+
+            fn from(serialised_name: &str) -> Self {
+                match serialised_name {
+                    $($serialised_name => Self::$state,)+
                     other => Self::Other(other.to_owned()),
                 }
             }
@@ -56,8 +57,8 @@ macro_rules! states {
 
         impl<'de> ::serde::Deserialize<'de> for $name {
             fn deserialize<D: ::serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                let word: String = ::serde::Deserialize::deserialize(deserializer)?;
-                Ok(Self::from(word.as_str()))
+                let serialised_name: String = ::serde::Deserialize::deserialize(deserializer)?;
+                Ok(Self::from(serialised_name.as_str()))
             }
         }
     };
@@ -66,25 +67,25 @@ macro_rules! states {
 states! {
     /// The state of a host, as the reporting host sees it.
     pub HostState {
-        /// It is in the view of the reporting host.
+        /// The host is a reachable member of the cluster.
         Member = "member",
-        /// Its agent runs, and has not been admitted yet.
+        /// The host's agent is running, but has not been admitted to the cluster yet.
         Joining = "joining",
-        /// It is unreachable, and may still run workloads.
+        /// The host is unreachable, and may still be running workloads.
         Suspect = "suspect",
-        /// The reporting host is fencing it.
+        /// The host is being fenced.
         Fencing = "fencing",
-        /// It is cut off from storage or network. Its power is not proven off yet.
+        /// The host has been cut off from storage or the network, but is not confirmed off yet.
         Isolated = "isolated",
-        /// It is proven to run nothing.
+        /// The host is confirmed to be running no workloads.
         Dead = "dead",
-        /// It has reported that it left the cluster.
+        /// The host has announced that it has left the cluster.
         Left = "left",
-        /// Its agent restarts, and its workloads keep running.
+        /// The host's agent is restarting, and its workloads keep running.
         Away = "away",
-        /// The reporting host has never heard it.
+        /// No heartbeat has ever arrived from the host.
         Unheard = "unheard",
-        /// It is out of the cluster for a maintenance.
+        /// An operator has taken the host out of the cluster for maintenance.
         Maintenance = "maintenance",
     }
 }
@@ -96,7 +97,7 @@ impl HostState {
         matches!(self, Self::Dead | Self::Left | Self::Maintenance)
     }
 
-    /// Whether the host was a member, is unreachable, and is not proven off yet.
+    /// Whether the host is an unreachable member that has not been confirmed off yet.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         matches!(self, Self::Suspect | Self::Fencing | Self::Isolated)
@@ -106,9 +107,9 @@ impl HostState {
 states! {
     /// The health of a host, as that host reports it.
     pub HostHealth {
-        /// No probe fails.
+        /// No health probe is failing.
         Healthy = "healthy",
-        /// A probe is degraded, or the agent gets too little processor time.
+        /// A probe is degraded, or the agent is not getting enough CPU time.
         Degraded = "degraded",
         /// A probe has failed.
         Failed = "failed",
@@ -116,11 +117,11 @@ states! {
 }
 
 states! {
-    /// The state that operators have ordered for a workload.
+    /// The state that operators have requested for a workload.
     pub DesiredState {
-        /// One host is to run it.
+        /// The workload should run on one host.
         Running = "running",
-        /// No host is to run it.
+        /// The workload should not run on any host.
         Stopped = "stopped",
     }
 }
@@ -128,23 +129,23 @@ states! {
 states! {
     /// The state of a workload on the reporting host.
     pub LocalWorkloadState {
-        /// It does not run on this host.
+        /// The workload is not running on this host.
         Stopped = "stopped",
-        /// This host has told the others that it is going to start it.
+        /// This host has announced to the others that it is about to start the workload.
         Claimed = "claimed",
-        /// This host is starting it.
+        /// This host is starting the workload.
         Starting = "starting",
-        /// It runs on this host.
+        /// The workload is running on this host.
         Running = "running",
-        /// Its guest is on this host, and is paused.
+        /// The workload's virtual machine is on this host, and is paused.
         Paused = "paused",
-        /// This host is stopping it.
+        /// This host is stopping the workload.
         Stopping = "stopping",
-        /// It has failed on this host, and does not run there.
+        /// The workload has failed too often on this host, and is not running here.
         Failed = "failed",
-        /// The agent has just started, and has not read the state yet.
+        /// The agent has just started, and has not checked the workload yet.
         Unread = "not looked at",
-        /// The agent cannot find out whether it runs.
+        /// The agent cannot determine whether the workload is running.
         Unknown = "unknown",
     }
 }
@@ -152,29 +153,29 @@ states! {
 states! {
     /// Whether other hosts can connect to a running workload.
     pub PeerCheckState {
-        /// No other host has been asked since the start.
+        /// No other host has tried to connect since the workload started.
         Waiting = "waiting",
-        /// Another host connects, and so does each one that used to.
+        /// At least one other host can connect, including every host that could connect before.
         Reached = "reached",
-        /// No other host connects, and none ever has.
+        /// No other host has ever been able to connect.
         NeverReached = "never_reached",
-        /// A host that used to connect has just failed, which may pass.
+        /// A host that could connect before has just failed to, which may be temporary.
         Failing = "failing",
-        /// A host that used to connect no longer does.
+        /// A host that could connect before no longer can.
         Lost = "lost",
     }
 }
 
 states! {
-    /// The result of the checks of a running workload.
+    /// The result of a running workload's health checks.
     pub CheckState {
-        /// It has not answered since its start.
+        /// The workload has not answered since it started.
         Waiting = "waiting",
-        /// It has passed its last check.
+        /// The workload has passed its last check.
         Answers = "answers",
-        /// It has failed its last check, but too few checks in a row to count as hung.
+        /// The workload has failed its last check, but has not reached the failure threshold.
         Failing = "failing",
-        /// It has failed too many checks in a row.
+        /// The workload has failed too many checks in a row.
         Hangs = "hangs",
         /// The check itself does not work.
         Unknown = "unknown",
@@ -182,23 +183,23 @@ states! {
 }
 
 states! {
-    /// The state of one host's copy of a workload's data.
+    /// The state of one host's replica of a workload's data.
     pub ReplicaRole {
-        /// It accepts the writes.
+        /// The replica accepts writes.
         Primary = "primary",
-        /// It is consistent, and accepts no writes.
+        /// The replica is consistent, and does not accept writes.
         Standby = "standby",
-        /// It is being made.
+        /// The replica is still being created.
         Partial = "partial",
-        /// The host has no copy.
+        /// The host has no replica.
         Absent = "absent",
-        /// The host does not report its copy.
+        /// The host has not reported the state of its replica.
         Unknown = "unknown",
     }
 }
 
 impl ReplicaRole {
-    /// Whether a workload could start with the copy, even if the copy lacks the newest writes.
+    /// Whether a workload could start from the replica, even though it may lack the latest writes.
     #[must_use]
     pub fn is_usable(&self) -> bool {
         matches!(self, Self::Primary | Self::Standby)
@@ -206,35 +207,36 @@ impl ReplicaRole {
 }
 
 states! {
-    /// The state in the head of a note.
+    /// The state of a background activity: a failover drill, a plan (an automated runbook), notifications or
+    /// backup retention.
     pub NoteState {
-        /// A drill or a plan is under way.
+        /// A drill or plan is in progress.
         Running = "running",
-        /// A plan or a notification waits for an operator.
+        /// A plan or notification is waiting for an operator.
         Waiting = "waiting",
         /// All steps of a plan are done.
         Done = "done",
-        /// All steps of a plan were taken back.
+        /// All steps of a plan have been rolled back.
         Undone = "undone",
-        /// An operator has ended a plan.
+        /// An operator has stopped a plan.
         Stopped = "stopped",
         /// A drill has passed.
         Passed = "passed",
-        /// No client could measure a drill.
+        /// A drill has no result, because no client was able to measure the outage.
         NoData = "no data",
         /// A drill has failed.
         Failed = "failed",
         /// A drill was ended early, or did not begin.
         Aborted = "aborted",
-        /// The time of the next drill is set.
+        /// The next drill has been scheduled.
         Scheduled = "scheduled",
         /// No drill is scheduled.
         Unscheduled = "none",
-        /// No notification waits for an acknowledgement.
+        /// No notification is waiting to be acknowledged.
         Quiet = "quiet",
         /// An operator has muted the notifications.
         Muted = "muted",
-        /// No old backup is removed until an operator accepts that the backups have shrunk.
+        /// Backups have shrunk unexpectedly, so old ones are kept until an operator accepts the new size.
         Held = "held",
         /// Old backups are removed as configured.
         Normal = "normal",
@@ -246,9 +248,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_of_a_later_release_keeps_its_word_and_proves_nothing() {
-        let later = HostState::from("hibernating");
-        assert_eq!(format!("{later:>12}"), " hibernating");
-        assert!(!later.is_out_of_cluster() && !ReplicaRole::from("witness").is_usable());
+    fn unknown_state_keeps_its_name_and_is_not_treated_as_safe() {
+        let unknown_state = HostState::from("hibernating");
+        assert_eq!(format!("{unknown_state:>12}"), " hibernating");
+        assert!(!unknown_state.is_out_of_cluster() && !ReplicaRole::from("witness").is_usable());
     }
 }

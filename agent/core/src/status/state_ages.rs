@@ -1,135 +1,188 @@
-//! Since when things are as a status tells them: alarms, the states of hosts, drains, maintenances, and workloads that run or are down.
+//! Tracks how long each condition in a status has lasted, such as an alarm, a host's state or a workload's
+//! outage.
 //!
-//! The engine does not know this, because it begins anew with each process. The agent keeps this memory for as long as the host is up.
+//! The engine reports only the current state. The daemon passes each status to [`StateAges`], which remembers
+//! when each condition first appeared and fills in the durations. The daemon saves these times, so that they
+//! survive a restart of the agent, but not a reboot.
 
 use std::collections::BTreeMap;
 
 use palisade_proto::{Duration, Time};
 use serde::{Deserialize, Serialize};
 
-use super::{AlarmStatus, Status};
+use super::{AlarmStatus, HostStatus, Status, WorkloadStatus};
 use crate::record::AlarmCode;
 
-/// After a restart, an agent may take so long to find out again what was wrong: it tests each fence device at least every five minutes.
-const FOUND_AGAIN: Duration = Duration::secs(360);
+/// How long a restarted agent may need to raise an existing alarm again. The slowest case is the test of a
+/// fence device, which runs at least every five minutes.
+const ALARM_REDETECTION_TIME: Duration = Duration::secs(360);
 
-/// The memory. It is told each status that is made, and completes it.
+/// The start time of each condition that currently holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateAges {
-    /// By a name of its own. `None`: it began before this host was a member.
+    /// The start times, by a key that describes the condition. `None` if the condition began before this host
+    /// joined the cluster.
     began: BTreeMap<String, Option<Time>>,
-    /// Whether this host has had a quorum in this boot. Before, it does not know what the others know.
+    /// Whether this host has had a quorum since it booted. Until then, it knows little about the cluster.
     was_quorate: bool,
-    /// Until when an alarm of the previous process counts as one that still stands.
+    /// After a restart of the agent, the time until which alarms keep their start times while they are inactive.
     #[serde(skip)]
-    kept_until: Option<Time>,
+    keep_alarms_until: Option<Time>,
+}
+
+/// The start of a condition, which is recorded if the condition is new.
+#[derive(Clone, Copy)]
+enum Onset {
+    /// The condition is known to have begun at this time.
+    At(Time),
+    /// The condition is part of the cluster's state. If this host has only just joined, the start is unknown.
+    /// Otherwise the condition has begun now.
+    JustObserved,
 }
 
 impl StateAges {
-    /// The memory of the previous process.
+    /// Prepares the times that the previous agent process saved for use by this process.
     #[must_use]
     pub fn resumed(self, now: Time) -> Self {
-        Self { kept_until: Some(now.after(FOUND_AGAIN)), ..self }
+        Self { keep_alarms_until: Some(now.after(ALARM_REDETECTION_TIME)), ..self }
     }
 
-    /// Notes what began and what ended, and writes the times into `status`. True if the memory has changed.
+    /// Records which conditions have begun or ended, and writes their durations into `status`. Returns `true`
+    /// if `self` has changed and needs to be saved.
     pub fn update_status(&mut self, status: &mut Status, now: Time) -> bool {
         let before = self.clone();
-        let mut stand = Vec::new();
-        for (at, alarm) in status.alarm_codes.iter_mut().enumerate() {
-            let name = name_of(alarm, status.alarms.get(at));
-            if status.quorate || !is_shared(alarm.code) {
-                alarm.active_for_ms = self.note(&name, now, status.quorate);
-            }
-            stand.push(name);
-        }
-        // A host without a quorum may have missed the beginning and the end.
+        let mut update = AgeUpdate { ages: self, now, active_keys: Vec::new() };
+        update.track_alarms(status);
+        // A host without a quorum has an outdated picture of the other hosts and their workloads.
         if status.quorate {
             for host in &mut status.hosts {
-                let (drained, maintained) =
-                    (format!("drained {}", host.name), format!("maintenance {}", host.name));
-                let state = format!("state {} {}", host.name, host.state);
-                host.state_for_ms = self.note(&state, now, true);
-                stand.push(state);
-                if host.drained && host.maintenance_remaining_ms.is_none() {
-                    host.drained_for_ms = self.note(&drained, now, true);
-                    stand.push(drained);
-                }
-                if host.maintenance_remaining_ms.is_some() {
-                    host.maintenance_for_ms = self.note(&maintained, now, true);
-                    stand.push(maintained);
-                }
-            }
-            let hosts = &status.hosts;
-            for workload in status.workloads.iter_mut().filter(|workload| workload.is_down()) {
-                // It went down with the host on which it ran.
-                let lost = hosts.iter().filter(|host| workload.awaits_fencing_of.contains(&host.name));
-                let ran = lost.filter(|host| host.last_workloads.contains(&workload.name));
-                let ago = ran.filter_map(|host| host.heard_ago_ms).min().unwrap_or(0);
-                let name = format!("down {}", workload.name);
-                workload.down_for_ms = self.note_at(&name, now, Time(now.0.saturating_sub(ago)), ago == 0);
-                stand.push(name);
+                update.track_host(host);
             }
             for workload in &mut status.workloads {
-                if let Some(name) =
-                    workload.running_host().map(|host| format!("runs {} {host}", workload.name))
-                {
-                    workload.running_for_ms = self.note(&name, now, true);
-                    stand.push(name);
-                }
-                let Some(copies) = &mut workload.replication else { continue };
-                if !copies.has_two_in_sync() {
-                    let name = format!("single copy {}", workload.name);
-                    copies.no_redundancy_for_ms = self.note(&name, now, true);
-                    stand.push(name);
-                }
-                for copy in copies.replicas.iter_mut().filter(|copy| !copy.is_in_sync) {
-                    let name = incomplete_copy(&workload.name, &copy.host);
-                    copy.out_of_sync_for_ms = self.note(&name, now, true);
-                    stand.push(name);
-                }
+                update.track_outage(workload, &status.hosts);
             }
-            self.was_quorate = true;
+            for workload in &mut status.workloads {
+                update.track_uptime(workload);
+                update.track_replicas(workload);
+            }
+            update.ages.was_quorate = true;
         }
-        stand.sort_unstable();
-        let kept = self.kept_until.is_some_and(|until| now < until);
-        self.began.retain(|name, _| {
-            let is_alarm = name.starts_with(ALARM);
-            stand.binary_search(name).is_ok() || if is_alarm { kept } else { !status.quorate }
-        });
+        update.forget_ended_conditions(status);
         *self != before
     }
 
-    /// For how long a copy that is incomplete now has been so. `None`: since before this host was a member.
+    /// Returns how long the replica on `host`, which must currently be out of sync, has been out of sync.
+    /// Returns `None` if that began before this host joined the cluster.
     #[must_use]
     pub fn out_of_sync_for_ms(&self, workload: &str, host: &str, now: Time) -> Option<u64> {
-        let began = self.began.get(&incomplete_copy(workload, host)).copied().unwrap_or(Some(now));
+        let began = self.began.get(&out_of_sync_key(workload, host)).copied().unwrap_or(Some(now));
         began.map(|began| now.since(began).0)
-    }
-
-    fn note(&mut self, name: &str, now: Time, quorate: bool) -> Option<u64> {
-        self.note_at(name, now, now, quorate)
-    }
-
-    /// What a new member finds has an unknown beginning.
-    fn note_at(&mut self, name: &str, now: Time, began: Time, found: bool) -> Option<u64> {
-        let unknown = found && !self.was_quorate;
-        let known = self.began.entry(name.to_owned()).or_insert((!unknown).then_some(began));
-        known.map(|began| now.since(began).0)
     }
 }
 
-fn incomplete_copy(workload: &str, host: &str) -> String {
+/// One pass over the conditions in a status.
+struct AgeUpdate<'a> {
+    ages: &'a mut StateAges,
+    now: Time,
+    /// The keys of the conditions that the status contains.
+    active_keys: Vec<String>,
+}
+
+impl AgeUpdate<'_> {
+    fn track_alarms(&mut self, status: &mut Status) {
+        for (index, alarm) in status.alarm_codes.iter_mut().enumerate() {
+            let key = alarm_key(alarm, status.alarms.get(index));
+            if status.quorate {
+                alarm.active_for_ms = self.track(key, Onset::JustObserved);
+            } else if is_about_operator_setting(alarm.code) {
+                self.active_keys.push(key);
+            } else {
+                alarm.active_for_ms = self.track(key, Onset::At(self.now));
+            }
+        }
+    }
+
+    fn track_host(&mut self, host: &mut HostStatus) {
+        host.state_for_ms = self.track(format!("state {} {}", host.name, host.state), Onset::JustObserved);
+        if host.maintenance_remaining_ms.is_some() {
+            host.maintenance_for_ms = self.track(format!("maintenance {}", host.name), Onset::JustObserved);
+        } else if host.drained {
+            host.drained_for_ms = self.track(format!("drained {}", host.name), Onset::JustObserved);
+        }
+    }
+
+    fn track_outage(&mut self, workload: &mut WorkloadStatus, hosts: &[HostStatus]) {
+        if !workload.is_down() {
+            return;
+        }
+        // If the workload went down together with its host, the outage began at that host's last heartbeat.
+        let host_silent_ms = hosts
+            .iter()
+            .filter(|host| workload.awaits_fencing_of.contains(&host.name))
+            .filter(|host| host.last_workloads.contains(&workload.name))
+            .filter_map(|host| host.heard_ago_ms)
+            .min();
+        let onset = match host_silent_ms {
+            None | Some(0) => Onset::JustObserved,
+            Some(silent_ms) => Onset::At(Time(self.now.0.saturating_sub(silent_ms))),
+        };
+        workload.down_for_ms = self.track(format!("down {}", workload.name), onset);
+    }
+
+    fn track_uptime(&mut self, workload: &mut WorkloadStatus) {
+        if let Some(host) = workload.running_host() {
+            let key = format!("runs {} {host}", workload.name);
+            workload.running_for_ms = self.track(key, Onset::JustObserved);
+        }
+    }
+
+    fn track_replicas(&mut self, workload: &mut WorkloadStatus) {
+        let Some(replication) = &mut workload.replication else { return };
+        if !replication.has_two_in_sync() {
+            let key = format!("single copy {}", workload.name);
+            replication.no_redundancy_for_ms = self.track(key, Onset::JustObserved);
+        }
+        for replica in replication.replicas.iter_mut().filter(|replica| !replica.is_in_sync) {
+            let key = out_of_sync_key(&workload.name, &replica.host);
+            replica.out_of_sync_for_ms = self.track(key, Onset::JustObserved);
+        }
+    }
+
+    /// Marks a condition as active, and returns its age in milliseconds if its start is known.
+    fn track(&mut self, key: String, onset: Onset) -> Option<u64> {
+        let start_if_new = match onset {
+            Onset::At(time) => Some(time),
+            Onset::JustObserved if self.ages.was_quorate => Some(self.now),
+            Onset::JustObserved => None,
+        };
+        let began = *self.ages.began.entry(key.clone()).or_insert(start_if_new);
+        self.active_keys.push(key);
+        began.map(|began| self.now.since(began).0)
+    }
+
+    fn forget_ended_conditions(mut self, status: &Status) {
+        self.active_keys.sort_unstable();
+        let has_just_restarted = self.ages.keep_alarms_until.is_some_and(|until| self.now < until);
+        self.ages.began.retain(|key, _| {
+            let is_active = self.active_keys.binary_search(key).is_ok();
+            let may_still_hold =
+                if key.starts_with(ALARM_KEY_PREFIX) { has_just_restarted } else { !status.quorate };
+            is_active || may_still_hold
+        });
+    }
+}
+
+fn out_of_sync_key(workload: &str, host: &str) -> String {
     format!("incomplete copy {workload} {host}")
 }
 
-/// How the names of alarms begin.
-const ALARM: &str = "alarm ";
+const ALARM_KEY_PREFIX: &str = "alarm ";
 
-/// Two alarms with one code and one subject differ in their words.
-fn name_of(alarm: &AlarmStatus, what: Option<&String>) -> String {
-    let AlarmStatus { code, subject: about, .. } = alarm;
-    let is_one_of_several = matches!(
+/// Returns the key of an alarm. For codes that can be active several times with the same subject, the key
+/// includes the message.
+fn alarm_key(alarm: &AlarmStatus, message: Option<&String>) -> String {
+    let AlarmStatus { code, subject, .. } = alarm;
+    let can_occur_repeatedly = matches!(
         code,
         AlarmCode::LinkClosed
             | AlarmCode::PrivilegeMissing
@@ -140,14 +193,18 @@ fn name_of(alarm: &AlarmStatus, what: Option<&String>) -> String {
             | AlarmCode::PlanWaits
             | AlarmCode::RecoveryTargetMissed
     );
-    let words = what.filter(|_| is_one_of_several).map_or("", String::as_str);
-    let about = [&about.host, &about.workload, &about.device, &about.probe, &about.storage];
-    let about: Vec<&str> = about.into_iter().map(|name| name.as_deref().unwrap_or("-")).collect();
-    format!("{ALARM}{} {} {words}", code.stored_key(), about.join(" "))
+    let suffix = match message {
+        Some(message) if can_occur_repeatedly => message.as_str(),
+        _ => "",
+    };
+    let subject_names = [&subject.host, &subject.workload, &subject.device, &subject.probe, &subject.storage]
+        .map(|name| name.as_deref().unwrap_or("-"));
+    format!("{ALARM_KEY_PREFIX}{} {} {suffix}", code.stored_key(), subject_names.join(" "))
 }
 
-/// Alarms about orders of operators. A host hears of these orders when it joins.
-fn is_shared(code: AlarmCode) -> bool {
+/// Whether the alarm reflects an operator's cluster-wide setting. A host learns the current settings only
+/// when it joins, so it cannot date such an alarm without a quorum.
+fn is_about_operator_setting(code: AlarmCode) -> bool {
     matches!(
         code,
         AlarmCode::FencingDisarmed

@@ -1,42 +1,46 @@
-//! The guests that run in a host's libvirt, and belong to no workload. They serve for warnings, and no decision of the engine depends on them.
+//! Warns about virtual machines that Palisade does not manage.
+//!
+//! A *guest* is a virtual machine under libvirt. A guest is *unprotected* if it belongs to no workload, so
+//! that no other host would restart it. An operator can mark such a guest as *ignored* to show that this is
+//! intended. The engine's decisions do not depend on this module.
 
 use serde::{Deserialize, Serialize};
 
 use super::{DepartureKind, Status, join_with_and};
 
-/// Follows each sentence about guests that are not ignored.
+/// The advice that follows each warning about unprotected guests.
 const REMEDY: &str = "Run `palisade guest add --all`, or `palisade guest ignore NAME` for a guest that is meant to be unprotected";
 
-/// What a host has read from its libvirt.
+/// The result of asking a host's libvirt for its unprotected guests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UnprotectedGuestsReading {
-    /// These guests run there.
+    /// These unprotected guests are running on the host.
     Running(Vec<UnprotectedGuest>),
-    /// The reading has failed, for this reason.
+    /// The query failed with this error.
     Unreadable(String),
 }
 
 /// A running guest that no other host would start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnprotectedGuest {
-    /// Its name in libvirt.
+    /// The guest's name in libvirt.
     pub name: String,
-    /// Whether an operator has marked it as meant to be unprotected.
+    /// Whether an operator has marked the guest as intentionally unprotected.
     pub is_ignored: bool,
 }
 
 /// The unprotected guests of one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostUnprotectedGuests {
-    /// The host.
+    /// The host's name.
     pub host: String,
-    /// `None`: the host has not answered, or runs a version before 0.5.0.
+    /// The host's report. `None` if the host has not answered, or runs a version before 0.5.0.
     pub guests: Option<UnprotectedGuestsReading>,
 }
 
 impl HostUnprotectedGuests {
-    /// The names of the guests that are ignored, or of those that are not.
+    /// Returns the names of the guests whose `is_ignored` flag has the given value.
     #[must_use]
     pub fn names(&self, is_ignored: bool) -> Vec<&str> {
         let Some(UnprotectedGuestsReading::Running(guests)) = &self.guests else { return Vec::new() };
@@ -47,36 +51,43 @@ impl HostUnprotectedGuests {
             .collect()
     }
 
-    /// The guests that need an operator's decision, and what becomes of them if the host goes like this.
+    /// Returns a warning if the host runs unprotected guests that are not ignored, or cannot check for them.
+    /// If `departure` is given, the warning also says how it would affect these guests.
     #[must_use]
     pub fn warning(&self, departure: Option<DepartureKind>) -> Option<String> {
         let host = &self.host;
-        if let Some(UnprotectedGuestsReading::Unreadable(why)) = &self.guests {
-            return Some(format!("{host} cannot tell whether it runs unprotected guests: {why}"));
+        if let Some(UnprotectedGuestsReading::Unreadable(error)) = &self.guests {
+            return Some(format!("{host} cannot tell whether it runs unprotected guests: {error}"));
         }
-        self.runs(false, departure).map(|runs| format!("{runs}. {REMEDY}"))
+        self.describe_guests(false, departure).map(|description| format!("{description}. {REMEDY}"))
     }
 
-    /// What an operator should know besides the [warning](Self::warning). A host of an earlier release must not hold up its own upgrade.
+    /// Returns a remark about ignored guests, or about a missing report. A missing report is not a
+    /// [warning](Self::warning), because that would block the reboot that upgrades a host with an older
+    /// release.
     #[must_use]
     pub fn note(&self, departure: DepartureKind) -> Option<String> {
         match self.guests {
-            Some(_) => self.runs(true, Some(departure)),
+            Some(_) => self.describe_guests(true, Some(departure)),
             None => Some(self.describe_unreported()),
         }
     }
 
-    /// The sentence about a host whose guests are unknown.
+    /// Returns the message for a host that has not reported its unprotected guests.
     #[must_use]
     pub fn describe_unreported(&self) -> String {
         format!("{} has not reported whether it runs unprotected guests", self.host)
     }
 
-    fn runs(&self, is_ignored: bool, departure: Option<DepartureKind>) -> Option<String> {
+    /// Describes the guests whose `is_ignored` flag has the given value. Returns `None` if there are none.
+    fn describe_guests(&self, is_ignored: bool, departure: Option<DepartureKind>) -> Option<String> {
         let names = self.names(is_ignored);
+        if names.is_empty() {
+            return None;
+        }
         let kind = if is_ignored { "ignored" } else { "unprotected" };
-        let guests = if names.len() == 1 { "guest" } else { "guests" };
-        let fate = match departure {
+        let noun = if names.len() == 1 { "guest" } else { "guests" };
+        let consequence = match departure {
             None => "",
             Some(DepartureKind::Drain) => ", which a drain does not move",
             Some(
@@ -86,28 +97,27 @@ impl HostUnprotectedGuests {
                 | DepartureKind::PowerOutage,
             ) => ", which would stop with the host",
         };
-        (!names.is_empty())
-            .then(|| format!("{} runs the {kind} {guests} {}{fate}", self.host, join_with_and(&names)))
+        Some(format!("{} runs the {kind} {noun} {}{consequence}", self.host, join_with_and(&names)))
     }
 }
 
 impl Status {
-    /// The unprotected guests of a host, as far as this status has them.
+    /// Returns the unprotected guests of `host`, as far as this status contains them.
     #[must_use]
     pub fn unprotected_on(&self, host: &str) -> HostUnprotectedGuests {
         let guests = self.host_named(host).and_then(|host| host.unprotected_guests.clone());
         HostUnprotectedGuests { host: host.to_owned(), guests }
     }
 
-    /// The unprotected guests of each host.
+    /// Returns the unprotected guests of each host.
     pub fn unprotected_by_host(&self) -> impl Iterator<Item = HostUnprotectedGuests> {
         self.hosts.iter().map(|host| self.unprotected_on(&host.name))
     }
 
-    /// Adds the unprotected guests that another host reports of itself.
-    pub fn merge_unprotected_from(&mut self, there: &Self) {
-        if let Some(host) = self.hosts.iter_mut().find(|host| host.name == there.host) {
-            host.unprotected_guests = there.unprotected_on(&there.host).guests;
+    /// Copies the unprotected guests of another host from that host's own status.
+    pub fn merge_unprotected_from(&mut self, peer: &Self) {
+        if let Some(host) = self.hosts.iter_mut().find(|host| host.name == peer.host) {
+            host.unprotected_guests = peer.unprotected_on(&peer.host).guests;
         }
     }
 }
@@ -125,7 +135,7 @@ mod tests {
         Some(UnprotectedGuestsReading::Running(guests.iter().map(guest).collect()))
     }
 
-    fn prediction(departure: DepartureKind, guests: Option<UnprotectedGuestsReading>) -> Forecast {
+    fn forecast(departure: DepartureKind, guests: Option<UnprotectedGuestsReading>) -> Forecast {
         Forecast {
             departing_hosts: vec!["a".to_owned()],
             departure,
@@ -143,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_is_not_ignored_speaks_against_a_reboot_and_a_drill() {
+    fn unprotected_guest_blocks_a_reboot_or_drill_unless_it_is_ignored() {
         let unreadable = Some(UnprotectedGuestsReading::Unreadable("no permission".to_owned()));
         for (departure, guests, objections, notes) in [
             (DepartureKind::Leave, running(&[]), 0, 0),
@@ -156,25 +166,25 @@ mod tests {
             (DepartureKind::Crash, running(&[("new", false)]), 0, 1),
             (DepartureKind::PowerOutage, running(&[("new", false)]), 0, 1),
         ] {
-            let prediction = prediction(departure, guests);
+            let forecast = forecast(departure, guests);
             assert_eq!(
-                (prediction.objections().len(), prediction.notes().len()),
+                (forecast.objections().len(), forecast.notes().len()),
                 (objections, notes),
-                "{prediction:?}"
+                "{forecast:?}"
             );
-            assert_eq!(prediction.is_safe(), objections == 0);
-            assert_eq!(prediction.findings().iter().all(|finding| finding.is_met), objections == 0);
+            assert_eq!(forecast.is_safe(), objections == 0);
+            assert_eq!(forecast.findings().iter().all(|finding| finding.is_met), objections == 0);
         }
     }
 
     #[test]
-    fn the_answer_names_each_guest() {
-        let prediction =
-            prediction(DepartureKind::Leave, running(&[("erp", false), ("lab", true), ("new", false)]));
+    fn objections_and_notes_name_each_guest() {
+        let forecast =
+            forecast(DepartureKind::Leave, running(&[("erp", false), ("lab", true), ("new", false)]));
         assert_eq!(
-            prediction.objections(),
+            forecast.objections(),
             [format!("a runs the unprotected guests erp and new, which would stop with the host. {REMEDY}")]
         );
-        assert_eq!(prediction.notes(), ["a runs the ignored guest lab, which would stop with the host"]);
+        assert_eq!(forecast.notes(), ["a runs the ignored guest lab, which would stop with the host"]);
     }
 }

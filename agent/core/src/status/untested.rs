@@ -1,56 +1,66 @@
-//! Notes about what has never been seen to work: a workload on one of its hosts, or a connection to it from another host.
+//! Points out failover paths that have never been exercised.
+//!
+//! Two cases are reported: a workload that has never run on one of its configured hosts, and a workload to
+//! which no other host has ever been able to connect. Neither is a fault, but both can hide one until a real
+//! failover.
 
 use std::collections::BTreeMap;
 
 use super::{PeerCheckState, Status, WorkloadStatus, join_with_and};
 
-/// A note names this many workloads, and counts the others.
-const NAMED_MAX: usize = 5;
+/// The maximum number of workloads that one message names. Any further workloads are only counted.
+const MAX_NAMED_WORKLOADS: usize = 5;
 
 impl Status {
-    /// Adds what only another member knows: when it last ran each workload, and whether its workloads can be reached.
-    pub fn merge_test_results_from(&mut self, there: &Self) {
-        for theirs in &there.workloads {
-            let Some(ours) = self.workloads.iter_mut().find(|ours| ours.name == theirs.name) else {
+    /// Adds the details that only `peer` knows: when it last ran each workload, and whether other hosts can
+    /// connect to the workloads that it runs now.
+    pub fn merge_test_results_from(&mut self, peer: &Self) {
+        for reported in &peer.workloads {
+            let Some(workload) = self.workloads.iter_mut().find(|workload| workload.name == reported.name)
+            else {
                 continue;
             };
-            ours.last_runs.extend(theirs.last_runs.clone());
-            if ours.running_host() == Some(&there.host) {
-                ours.peer_check.clone_from(&theirs.peer_check);
+            workload.last_runs.extend(reported.last_runs.clone());
+            if workload.running_host() == Some(&peer.host) {
+                workload.peer_check.clone_from(&reported.peer_check);
             }
         }
     }
 
-    /// A sentence for each set of hosts on which running workloads have never run, and for each workload that no peer has ever reached.
+    /// Returns the messages about untested workloads. Workloads that have never run on the same set of hosts
+    /// share one message.
     #[must_use]
     pub fn untested_notes(&self) -> Vec<String> {
-        let mut by_hosts: BTreeMap<Vec<String>, Vec<String>> = BTreeMap::new();
+        let mut workloads_by_hosts: BTreeMap<Vec<String>, Vec<String>> = BTreeMap::new();
         for workload in &self.workloads {
             let hosts = workload.untried_hosts();
             if !hosts.is_empty() {
-                by_hosts.entry(hosts).or_default().push(workload.name.clone());
+                workloads_by_hosts.entry(hosts).or_default().push(workload.name.clone());
             }
         }
-        let never_ran = by_hosts.iter().map(|(hosts, workloads)| never_ran_note(workloads, hosts));
-        never_ran.chain(self.workloads.iter().filter_map(WorkloadStatus::never_reached_note)).collect()
+        let never_ran_notes =
+            workloads_by_hosts.iter().map(|(hosts, workloads)| never_ran_note(workloads, hosts));
+        never_ran_notes.chain(self.workloads.iter().filter_map(WorkloadStatus::never_reached_note)).collect()
     }
 }
 
 impl WorkloadStatus {
-    /// The other hosts on which this running workload has never run.
+    /// Returns the other hosts on which this workload has never run. Empty if the workload is not running.
     fn untried_hosts(&self) -> Vec<String> {
-        let Some(current) = self.running_host() else { return Vec::new() };
-        let untried = self.last_runs.iter().filter(|(host, last_run)| last_run.is_none() && *host != current);
+        let Some(current_host) = self.running_host() else { return Vec::new() };
+        let untried =
+            self.last_runs.iter().filter(|(host, last_run)| last_run.is_none() && *host != current_host);
         untried.map(|(host, _)| host.clone()).collect()
     }
 
-    /// A sentence if the workload has only been seen to answer on its own host.
+    /// Returns a message if no other host has ever been able to connect to the workload.
     #[must_use]
     pub fn never_reached_note(&self) -> Option<String> {
         let check = self.peer_check.as_ref().filter(|check| check.state == PeerCheckState::NeverReached)?;
-        let (name, why) = (&self.name, check.failure.as_deref()?);
+        let name = &self.name;
+        let error = check.failure.as_deref()?;
         Some(format!(
-            "{name} has never been reached from another host ({why}). Check that its clients reach it"
+            "{name} has never been reached from another host ({error}). Check that its clients reach it"
         ))
     }
 }
@@ -62,9 +72,9 @@ fn never_ran_note(workloads: &[String], hosts: &[String]) -> String {
             "{name} has never run on {hosts}. To test its failover, run `palisade workload trial {name}`"
         );
     }
-    let mut named: Vec<String> = workloads.iter().take(NAMED_MAX).cloned().collect();
-    if workloads.len() > NAMED_MAX {
-        named.push(format!("{} more", workloads.len() - NAMED_MAX));
+    let mut named: Vec<String> = workloads.iter().take(MAX_NAMED_WORKLOADS).cloned().collect();
+    if workloads.len() > MAX_NAMED_WORKLOADS {
+        named.push(format!("{} more", workloads.len() - MAX_NAMED_WORKLOADS));
     }
     format!(
         "{} have never run on {hosts}. To test a failover, run `palisade workload trial NAME`",
@@ -76,7 +86,8 @@ fn never_ran_note(workloads: &[String], hosts: &[String]) -> String {
 mod tests {
     use super::*;
 
-    /// The status of a host, with workloads that run on `a`.
+    /// Returns the status that `host` reports, given its last run of each workload. All workloads run on host
+    /// `a`.
     fn report(host: &str, last_runs: &[(&str, Option<u64>)]) -> Status {
         let workload = |(name, last_run): &(&str, Option<u64>)| WorkloadStatus {
             name: (*name).to_owned(),
@@ -92,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_host_that_has_reported_no_run_is_named() {
+    fn note_names_only_hosts_that_report_never_having_run_the_workload() {
         let mut status = report("a", &[("db", None), ("web", Some(1)), ("wiki", Some(1))]);
         assert_eq!(status.untested_notes(), [""; 0]);
         status.merge_test_results_from(&report("b", &[("db", None), ("web", Some(1)), ("wiki", None)]));

@@ -1,4 +1,9 @@
-//! The sentences about a [`Forecast`], for every command and page. Nothing is decided here.
+//! Turns a [`Forecast`] into messages for the command line and the web UI. This module makes no decisions.
+//!
+//! A forecast predicts what would happen if some hosts departed (were drained, shut down or lost). An
+//! *objection* is a message that explains why the departure would be unsafe, and a *note* is a message that
+//! is only informational. The *proof* is the confirmation that a departed host is off, without which its
+//! workloads cannot be started elsewhere.
 
 use palisade_proto::Duration;
 
@@ -7,27 +12,27 @@ use super::{
     VoteSufficiency, WorkloadFate, WorkloadForecast,
 };
 
-/// One condition of a prediction, in words.
+/// One requirement for a safe departure, and whether it is met.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForecastFinding {
-    /// Its subject.
+    /// What the requirement is about.
     pub topic: FindingTopic,
-    /// Whether the condition is met.
+    /// Whether the requirement is met.
     pub is_met: bool,
-    /// The facts, without the subject.
+    /// An explanation, which does not repeat the topic.
     pub detail: String,
 }
 
 /// The subject of a [`ForecastFinding`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FindingTopic {
-    /// The quorum of the hosts that stay.
+    /// The quorum of the remaining hosts.
     Quorum,
-    /// The proof that the hosts are off.
+    /// The proof that the departing hosts are off.
     Proof,
-    /// The workload of this name.
+    /// The recovery of the named workload.
     Workload(String),
-    /// The present state of the cluster.
+    /// The current state of the cluster.
     Cluster,
 }
 
@@ -43,7 +48,7 @@ impl std::fmt::Display for FindingTopic {
 }
 
 impl Forecast {
-    /// Every condition, for a table.
+    /// Returns all requirements with their results, for display in a table.
     #[must_use]
     pub fn findings(&self) -> Vec<ForecastFinding> {
         let mut findings = vec![ForecastFinding {
@@ -57,13 +62,13 @@ impl Forecast {
             findings.push(ForecastFinding {
                 topic: FindingTopic::Proof,
                 is_met: self.would_get_proof(),
-                detail: self.proof_in_words(),
+                detail: self.describe_proof(),
             });
         }
         findings.extend(self.workloads.iter().map(|workload| ForecastFinding {
             topic: FindingTopic::Workload(workload.name.clone()),
             is_met: workload.would_recover(),
-            detail: workload.in_words(),
+            detail: workload.describe(),
         }));
         let objections = self.describe_concerns(|concern| concern.is_blocking(self.departure));
         let objections = objections.chain(self.unprotected_objections());
@@ -75,46 +80,56 @@ impl Forecast {
         findings
     }
 
-    /// The reasons for a "no", a sentence each. Empty if the forecast [is safe](Self::is_safe).
+    /// Returns the reasons why the departure would be unsafe. Empty if the forecast [is safe](Self::is_safe).
     #[must_use]
     pub fn objections(&self) -> Vec<String> {
-        let mut told: Vec<String> = self.quorum_objection().into_iter().collect();
-        told.extend((!self.would_get_proof()).then(|| self.proof_in_words()));
-        told.extend(self.workload_objections());
-        told.extend(self.describe_concerns(|concern| concern.is_blocking(self.departure)));
-        told.extend(self.unprotected_objections());
-        told
+        let mut objections: Vec<String> = self.quorum_objection().into_iter().collect();
+        if !self.would_get_proof() {
+            objections.push(self.describe_proof());
+        }
+        objections.extend(self.workload_objections());
+        objections.extend(self.describe_concerns(|concern| concern.is_blocking(self.departure)));
+        objections.extend(self.unprotected_objections());
+        objections
     }
 
+    /// Returns the objections about virtual machines that Palisade does not manage, and that would be stopped.
     pub(super) fn unprotected_objections(&self) -> impl Iterator<Item = String> {
-        let hosts = self.unprotected_guests.iter().filter(|_| self.stops_guests_by_choice());
-        hosts.filter_map(|host| host.warning(Some(self.departure)))
+        let hosts = if self.stops_guests_by_choice() { self.unprotected_guests.as_slice() } else { &[] };
+        hosts.iter().filter_map(|host| host.warning(Some(self.departure)))
     }
 
-    /// The unprotected guests that do not make the answer a "no", in sentences.
+    /// Returns the notes about virtual machines that Palisade does not manage. These include the warnings that
+    /// do not count as objections.
     pub fn unprotected_notes(&self) -> impl Iterator<Item = String> {
-        let hosts = self.unprotected_guests.iter().filter(|_| !self.stops_guests_by_choice());
-        let warnings = hosts.filter_map(|host| host.warning(Some(self.departure)));
+        let hosts = if self.stops_guests_by_choice() { &[] } else { self.unprotected_guests.as_slice() };
+        let warnings = hosts.iter().filter_map(|host| host.warning(Some(self.departure)));
         warnings.chain(self.unprotected_guests.iter().filter_map(|host| host.note(self.departure)))
     }
 
-    /// The facts that an operator should know also after a "yes", a sentence each.
+    /// Returns the facts that an operator should know even if the departure is safe.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
-        let mut told: Vec<String> =
+        let mut notes: Vec<String> =
             self.describe_concerns(|concern| !concern.is_blocking(self.departure)).collect();
-        let unproven = self
-            .fences
-            .iter()
-            .filter(|fence| self.departure.is_planned() && !fence.would_succeed(self.departure));
-        told.extend(unproven.map(|fence| {
-            format!("if {} hangs while it shuts down, it is not fenced: {}", fence.host, fence.describe())
-        }));
-        told.extend(self.unprotected_notes());
-        told
+        if self.departure.is_planned() {
+            for fence in self.failing_fences() {
+                notes.push(format!(
+                    "if {} hangs while it shuts down, it is not fenced: {}",
+                    fence.host,
+                    fence.describe()
+                ));
+            }
+        }
+        notes.extend(self.unprotected_notes());
+        notes
     }
 
-    /// Why the hosts that stay have no quorum.
+    fn failing_fences(&self) -> impl Iterator<Item = &FenceForecast> {
+        self.fences.iter().filter(|fence| !fence.would_succeed(self.departure))
+    }
+
+    /// Returns an objection if the remaining hosts would have no quorum.
     #[must_use]
     pub fn quorum_objection(&self) -> Option<String> {
         match &self.quorum.votes {
@@ -130,7 +145,8 @@ impl Forecast {
         }
     }
 
-    /// Of a crash: that the quorum would be lost from the loss of the hosts' power until a fence has proven it.
+    /// For a crash, returns a warning if the remaining hosts would have no quorum until they have confirmed
+    /// that the crashed hosts are off.
     #[must_use]
     pub fn describe_quorum_gap(&self) -> Option<String> {
         match &self.quorum.votes {
@@ -148,61 +164,67 @@ impl Forecast {
         }
     }
 
-    /// The workloads that would not run well on another host, a sentence each.
+    /// Returns an objection for each workload that would not recover on another host.
     #[must_use]
     pub fn workload_objections(&self) -> Vec<String> {
-        let told = |workload: &WorkloadForecast| {
-            let (name, why) = (&workload.name, workload.problem.as_ref()?);
-            let until = self.until_back();
-            Some(match &workload.fate {
-                WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_) => return None,
-                WorkloadFate::LacksMemory => format!("workload {name} starts elsewhere, but {why}"),
-                WorkloadFate::StartMayFail(_) => {
-                    format!("workload {name} may not start elsewhere, because {why}")
-                }
-                WorkloadFate::WaitsForDependency(_) => {
-                    format!("workload {name} stops, and does not start elsewhere, because {why}")
-                }
-                WorkloadFate::AntiAffinityConflict(_) => {
-                    format!("workload {name} may find no other host, because {why}")
-                }
-                WorkloadFate::Stranded(obstacles) => {
-                    let effect = match self.departure {
-                        DepartureKind::Drain => format!("stays on {}", join_with_or(&self.departing_hosts)),
-                        DepartureKind::Leave
-                        | DepartureKind::Crash
-                        | DepartureKind::Drill
-                        | DepartureKind::PowerOutage => {
-                            format!("stops, and stays stopped {until}")
-                        }
-                    };
-                    match obstacles.first() {
-                        None => format!(
-                            "workload {name} {effect}, because no other host may run it. To change this, add more `hosts` to the workload in cluster.toml"
-                        ),
-                        Some((host, obstacle)) => format!(
-                            "workload {name} {effect}, because no other host can run it: {why}. {}",
-                            obstacle.remedy(host)
-                        ),
-                    }
-                }
-            })
-        };
-        self.workloads.iter().filter_map(told).collect()
+        self.workloads.iter().filter_map(|workload| self.workload_objection(workload)).collect()
     }
 
-    /// The concerns that `is_meant` accepts, a sentence each.
+    fn workload_objection(&self, workload: &WorkloadForecast) -> Option<String> {
+        let name = &workload.name;
+        let problem = workload.problem.as_ref()?;
+        let objection = match &workload.fate {
+            WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_) => return None,
+            WorkloadFate::LacksMemory => format!("workload {name} starts elsewhere, but {problem}"),
+            WorkloadFate::StartMayFail(_) => {
+                format!("workload {name} may not start elsewhere, because {problem}")
+            }
+            WorkloadFate::WaitsForDependency(_) => {
+                format!("workload {name} stops, and does not start elsewhere, because {problem}")
+            }
+            WorkloadFate::AntiAffinityConflict(_) => {
+                format!("workload {name} may find no other host, because {problem}")
+            }
+            WorkloadFate::Stranded(obstacles) => {
+                let effect = self.describe_effect_on_stranded_workload();
+                match obstacles.first() {
+                    None => format!(
+                        "workload {name} {effect}, because no other host may run it. To change this, add more `hosts` to the workload in cluster.toml"
+                    ),
+                    Some((host, obstacle)) => format!(
+                        "workload {name} {effect}, because no other host can run it: {problem}. {}",
+                        obstacle.remedy(host)
+                    ),
+                }
+            }
+        };
+        Some(objection)
+    }
+
+    fn describe_effect_on_stranded_workload(&self) -> String {
+        match self.departure {
+            DepartureKind::Drain => format!("stays on {}", join_with_or(&self.departing_hosts)),
+            DepartureKind::Leave
+            | DepartureKind::Crash
+            | DepartureKind::Drill
+            | DepartureKind::PowerOutage => {
+                format!("stops, and stays stopped {}", self.describe_outage_duration())
+            }
+        }
+    }
+
+    /// Returns a message for each concern that matches `predicate`.
     pub fn describe_concerns(
         &self,
-        is_meant: impl Fn(&ClusterConcern) -> bool,
+        predicate: impl Fn(&ClusterConcern) -> bool,
     ) -> impl Iterator<Item = String> {
         self.concerns
             .iter()
-            .filter(move |concern| is_meant(concern))
+            .filter(move |concern| predicate(concern))
             .map(|concern| self.describe_concern(concern))
     }
 
-    fn until_back(&self) -> String {
+    fn describe_outage_duration(&self) -> String {
         format!("until {} is back", join_with_or(&self.departing_hosts))
     }
 
@@ -239,33 +261,55 @@ impl Forecast {
         }
     }
 
-    fn proof_in_words(&self) -> String {
-        let unproven = || self.fences.iter().filter(|fence| !fence.would_succeed(self.departure));
-        let hosts: Vec<&String> = unproven().map(|fence| &fence.host).collect();
-        let longest = self.fences.iter().filter_map(|fence| fence.watchdog_bound_ms).max();
-        match (self.departure == DepartureKind::PowerOutage, hosts.is_empty(), longest) {
-            _ if self.fences.is_empty() => {
-                format!("no proof is needed for {}", join_with_and(&self.departing_hosts))
-            }
-            (true, false, _) => format!(
-                "no watchdog is known to reset {}, so an operator would have to run `palisade confirm`. Each host needs an armed [watchdog] with `runs_while_frozen = true`",
-                join_with_and(&hosts)
-            ),
-            (true, true, Some(ms)) => {
-                format!("after {} s, the hosts count as reset by their hardware watchdogs", ms.div_ceil(1000))
-            }
-            (false, false, _) => {
-                let why: Vec<String> = unproven().map(FenceForecast::describe).collect();
-                format!("{} would not be confirmed off: {}", join_with_and(&hosts), why.join(". "))
-            }
-            (_, true, _) => {
-                self.fences.iter().map(FenceForecast::proof_in_words).collect::<Vec<_>>().join(". ")
-            }
+    fn describe_proof(&self) -> String {
+        if self.fences.is_empty() {
+            return format!("no proof is needed for {}", join_with_and(&self.departing_hosts));
         }
+        let is_power_outage = self.departure == DepartureKind::PowerOutage;
+
+        let unconfirmed_hosts: Vec<&String> = self.failing_fences().map(|fence| &fence.host).collect();
+        if !unconfirmed_hosts.is_empty() {
+            let hosts = join_with_and(&unconfirmed_hosts);
+            if is_power_outage {
+                return format!(
+                    "no watchdog is known to reset {hosts}, so an operator would have to run `palisade confirm`. Each host needs an armed [watchdog] with `runs_while_frozen = true`"
+                );
+            }
+            let reasons: Vec<String> = self.failing_fences().map(FenceForecast::describe).collect();
+            return format!("{hosts} would not be confirmed off: {}", reasons.join(". "));
+        }
+
+        let longest_watchdog_bound_ms = self.fences.iter().filter_map(|fence| fence.watchdog_bound_ms).max();
+        if is_power_outage && let Some(bound_ms) = longest_watchdog_bound_ms {
+            let seconds = bound_ms.div_ceil(1000);
+            return format!("after {seconds} s, the hosts count as reset by their hardware watchdogs");
+        }
+        self.fences.iter().map(FenceForecast::describe_proof).collect::<Vec<_>>().join(". ")
+    }
+
+    fn describe_missing_quorum_margin(
+        &self,
+        until: &str,
+        missing_hosts: &[String],
+        in_maintenance: &[String],
+    ) -> String {
+        let effect = match self.quorum.survivors.as_slice() {
+            [survivor] => format!("{survivor} is the only host left. If it fails too, every workload stops"),
+            survivors => format!(
+                "no other host may fail. If one of {} does, no host has a quorum, and no workload is started elsewhere",
+                survivors.join(", ")
+            ),
+        };
+        let remedy = match in_maintenance.first() {
+            Some(host) => format!(". First end the maintenance of {host}: `palisade maintenance off {host}`"),
+            None if missing_hosts.is_empty() => String::new(),
+            None => format!(". First bring back {}", join_with_and(missing_hosts)),
+        };
+        format!("{until}, {effect}{remedy}")
     }
 
     pub(in crate::status) fn describe_concern(&self, concern: &ClusterConcern) -> String {
-        let until = self.until_back();
+        let until = self.describe_outage_duration();
         match concern {
             ClusterConcern::AlreadyOut(host) => format!("{host} runs no workloads, and the others do not count on it"),
             ClusterConcern::NotMember(host) => format!(
@@ -289,25 +333,13 @@ impl Forecast {
                 "{workload} fails {until}, because it uses the disk of {} in place of its own, which has failed",
                 join_with_and(&self.departing_hosts)
             ),
-            ClusterConcern::LastInSyncReplica { workload, would_lose_writes: is_lost } => format!(
+            ClusterConcern::LastInSyncReplica { workload, would_lose_writes } => format!(
                 "the last in-sync replica of {workload} is on {}{}",
                 join_with_and(&self.departing_hosts),
-                if *is_lost { ". Another host would start without the last writes" } else { "" }
+                if *would_lose_writes { ". Another host would start without the last writes" } else { "" }
             ),
-            ClusterConcern::NoQuorumMargin { missing_hosts: missing, in_maintenance } => {
-                let effect = match self.quorum.survivors.as_slice() {
-                    [last] => format!("{last} is the only host left. If it fails too, every workload stops"),
-                    rest => format!(
-                        "no other host may fail. If one of {} does, no host has a quorum, and no workload is started elsewhere",
-                        rest.join(", ")
-                    ),
-                };
-                let remedy = match in_maintenance.first() {
-                    Some(host) => format!(". First end the maintenance of {host}: `palisade maintenance off {host}`"),
-                    None if missing.is_empty() => String::new(),
-                    None => format!(". First bring back {}", join_with_and(missing)),
-                };
-                format!("{until}, {effect}{remedy}")
+            ClusterConcern::NoQuorumMargin { missing_hosts, in_maintenance } => {
+                self.describe_missing_quorum_margin(&until, missing_hosts, in_maintenance)
             }
             ClusterConcern::CannotRejoin(alarm) => alarm.clone(),
             ClusterConcern::HostUnreported(host) => format!(
@@ -319,20 +351,20 @@ impl Forecast {
 
 impl WorkloadForecast {
     pub(crate) fn new(name: String, starts_on: Option<String>, fate: WorkloadFate) -> Self {
-        let trouble = match &fate {
+        let problem = match &fate {
             WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_) => None,
             WorkloadFate::LacksMemory => Some(format!(
                 "{} has too little memory left for it",
                 starts_on.as_deref().unwrap_or_default()
             )),
-            WorkloadFate::StartMayFail(doubt) => {
-                Some(format!("on {}, {doubt}", starts_on.as_deref().unwrap_or_default()))
+            WorkloadFate::StartMayFail(warning) => {
+                Some(format!("on {}, {warning}", starts_on.as_deref().unwrap_or_default()))
             }
-            WorkloadFate::AntiAffinityConflict(rival) => {
-                Some(format!("{rival} has the same `anti_affinity`, and may take its last host"))
+            WorkloadFate::AntiAffinityConflict(competitor) => {
+                Some(format!("{competitor} has the same `anti_affinity`, and may take its last host"))
             }
-            WorkloadFate::WaitsForDependency(earlier) => {
-                Some(format!("it starts after {earlier}, which would not run"))
+            WorkloadFate::WaitsForDependency(dependency) => {
+                Some(format!("it starts after {dependency}, which would not run"))
             }
             WorkloadFate::Stranded(obstacles) if obstacles.is_empty() => {
                 Some("no other host is in its `hosts`".to_owned())
@@ -345,27 +377,28 @@ impl WorkloadForecast {
                     .join(", "),
             ),
         };
-        Self { name, starts_on, problem: trouble, fate }
+        Self { name, starts_on, problem, fate }
     }
 
-    fn in_words(&self) -> String {
-        let on = self.starts_on.as_deref().unwrap_or_default();
+    fn describe(&self) -> String {
+        let host = self.starts_on.as_deref().unwrap_or_default();
         match (&self.problem, &self.fate) {
-            (Some(why), _) => why.clone(),
+            (Some(reason), _) => reason.clone(),
             (None, WorkloadFate::StartsWithLoss(ms)) => {
-                format!("starts on {on}, and may lose the writes of {}", Duration(*ms))
+                format!("starts on {host}, and may lose the writes of {}", Duration(*ms))
             }
-            (None, _) => format!("starts on {on}"),
+            (None, _) => format!("starts on {host}"),
         }
     }
 }
 
 impl FenceForecast {
-    /// Whether and how the power devices would confirm the host off.
+    /// Describes how the power devices would switch the host off, or why they could not.
     pub(in crate::status) fn describe(&self) -> String {
-        let (host, by) = (&self.host, self.fenced_by.as_deref().unwrap_or("no host"));
+        let host = &self.host;
+        let fencing_host = self.fenced_by.as_deref().unwrap_or("no host");
         match &self.obstacle {
-            None => format!("{by} powers {host} off with {}", join_with_and(&self.devices)),
+            None => format!("{fencing_host} powers {host} off with {}", join_with_and(&self.devices)),
             Some(FenceObstacle::DeviceLosesPower) => format!("the fence devices of {host} have no power"),
             Some(FenceObstacle::NoDevice) => {
                 format!("no fence device can power {host} off and on. Add a [[device]] for it")
@@ -379,32 +412,36 @@ impl FenceForecast {
                 "the fence budget is spent until `budget_window` has passed".to_owned()
             }
             Some(FenceObstacle::JournalFailed) => {
-                format!("{by} cannot write its audit log, so it fences no host")
+                format!("{fencing_host} cannot write its audit log, so it fences no host")
             }
             Some(FenceObstacle::DevicesUnreported) => {
-                format!("{by} has not reported whether it reaches the fence devices of {host}")
+                format!("{fencing_host} has not reported whether it reaches the fence devices of {host}")
             }
             Some(FenceObstacle::DeviceUntested(device)) => {
-                format!("{by} has not tested the fence device {device} lately")
+                format!("{fencing_host} has not tested the fence device {device} lately")
             }
             Some(FenceObstacle::DeviceFailedTest(device)) => {
-                format!("fence device {device} does not work from {by}. Run `palisade check fences` there")
+                format!(
+                    "fence device {device} does not work from {fencing_host}. Run `palisade check fences` there"
+                )
             }
         }
     }
 
-    /// How the host would be confirmed off, with the proof that takes the place of the power devices.
-    fn proof_in_words(&self) -> String {
-        let (power, host) = (self.describe(), &self.host);
+    /// Describes how the host would be confirmed off, including the fallback if its power devices cannot be
+    /// used.
+    fn describe_proof(&self) -> String {
+        let power_description = self.describe();
+        let host = &self.host;
         match (&self.obstacle, self.watchdog_bound_ms) {
-            (None, _) => power,
+            (None, _) => power_description,
             (Some(_), Some(ms)) if !self.isolation_suffices => {
                 format!(
-                    "{power}. After {} s, {host} counts as reset by its hardware watchdog",
+                    "{power_description}. After {} s, {host} counts as reset by its hardware watchdog",
                     ms.div_ceil(1000)
                 )
             }
-            (Some(_), _) => format!("{power}. {host} is isolated instead"),
+            (Some(_), _) => format!("{power_description}. {host} is isolated instead"),
         }
     }
 }
@@ -419,8 +456,8 @@ impl TakeoverObstacle {
             Self::NotMember => format!("{host} is not a member"),
             Self::Drained => format!("{host} is drained"),
             Self::AntiAffinity => format!("{host} runs another workload with the same `anti_affinity`"),
-            Self::Refuses(refusal) => format!("{host} {}", refusal.in_words()),
-            Self::TakeoverFails(why) => format!("{host} cannot take over ({why})"),
+            Self::Refuses(refusal) => format!("{host} {}", refusal.describe()),
+            Self::TakeoverFails(reason) => format!("{host} cannot take over ({reason})"),
             Self::ReplicaUnreported => format!("{host} has not reported whether it can take over"),
             Self::BeyondMaxLoss(ms) => format!(
                 "{host} could lack the writes of {} s by the time of the proof, which is more than `max_loss`",
@@ -447,8 +484,8 @@ impl TakeoverObstacle {
 }
 
 impl StartRefusal {
-    /// Follows the name of the host.
-    fn in_words(self) -> &'static str {
+    /// Returns a phrase that completes a sentence whose subject is the refusing host.
+    fn describe(self) -> &'static str {
         match self {
             Self::Leaving => "is leaving the cluster",
             Self::Moving => "has just moved it away",
@@ -471,25 +508,25 @@ impl StartRefusal {
     }
 }
 
-/// Names in a sentence: `a`, `a and b`, `a, b and c`.
+/// Joins names into a list for use in a sentence: `a`, `a and b`, or `a, b and c`.
 #[must_use]
 pub fn join_with_and<T: AsRef<str>>(names: &[T]) -> String {
-    joined(names, "and")
+    join_with_conjunction(names, "and")
 }
 
-/// Alternatives in a sentence: `a`, `a or b`, `a, b or c`.
+/// Joins alternatives into a list for use in a sentence: `a`, `a or b`, or `a, b or c`.
 #[must_use]
 pub fn join_with_or<T: AsRef<str>>(names: &[T]) -> String {
-    joined(names, "or")
+    join_with_conjunction(names, "or")
 }
 
-fn joined<T: AsRef<str>>(names: &[T], last_word: &str) -> String {
+fn join_with_conjunction<T: AsRef<str>>(names: &[T], conjunction: &str) -> String {
     match names {
         [] => "none".to_owned(),
-        [one] => one.as_ref().to_owned(),
-        [first @ .., last] => {
-            let first: Vec<&str> = first.iter().map(AsRef::as_ref).collect();
-            format!("{} {last_word} {}", first.join(", "), last.as_ref())
+        [only] => only.as_ref().to_owned(),
+        [others @ .., last] => {
+            let others: Vec<&str> = others.iter().map(AsRef::as_ref).collect();
+            format!("{} {conjunction} {}", others.join(", "), last.as_ref())
         }
     }
 }
