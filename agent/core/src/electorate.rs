@@ -308,7 +308,10 @@ mod tests {
             );
         }
         electorate.remove_expired_dead(Duration::ms(10), Time(16));
-        assert!(electorate.is_dead(incarnation(1, 7)), "still counted");
+        assert!(
+            electorate.is_dead(incarnation(1, 7)),
+            "a dead incarnation is remembered while it is still a voter"
+        );
         assert_eq!(
             (1..=6).filter(|n| electorate.is_dead(incarnation(1, *n))).collect::<Vec<u8>>(),
             [3, 4, 5, 6]

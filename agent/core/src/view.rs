@@ -158,14 +158,22 @@ mod tests {
 
     #[test]
     fn cliques_are_ranked_by_size_then_health_then_host_id() {
-        assert_eq!(view_of(0, &[], &[0, 0]), [0], "alone");
-        assert_eq!(view_of(0, &[(0, 1), (1, 2), (0, 2)], &[0, 0, 0]), [0, 1, 2], "all");
-        assert_eq!(view_of(1, &[(0, 1), (1, 2)], &[0, 0, 0]), [0, 1], "a chain: the lower end");
-        assert_eq!(view_of(1, &[(0, 1), (1, 2)], &[1, 0, 0]), [1, 2], "a chain: the healthier end");
+        assert_eq!(view_of(0, &[], &[0, 0]), [0], "a host without links is alone in its view");
+        assert_eq!(
+            view_of(0, &[(0, 1), (1, 2), (0, 2)], &[0, 0, 0]),
+            [0, 1, 2],
+            "fully connected hosts are all in the view"
+        );
+        assert_eq!(
+            view_of(1, &[(0, 1), (1, 2)], &[0, 0, 0]),
+            [0, 1],
+            "in a chain, the end with the lower host id wins"
+        );
+        assert_eq!(view_of(1, &[(0, 1), (1, 2)], &[1, 0, 0]), [1, 2], "in a chain, the healthier end wins");
         assert_eq!(
             view_of(3, &[(0, 3), (1, 2), (1, 3), (2, 3)], &[0, 9, 9, 0]),
             [1, 2, 3],
-            "size before health"
+            "size takes precedence over health"
         );
     }
 

@@ -349,12 +349,12 @@ mod tests {
         assert_eq!(
             (unhealthy.verdict, unhealthy.is_failing()),
             (ProbeVerdict::Unknown, true),
-            "nobody may rely on it yet"
+            "a probe counts as failing until it has a result"
         );
         let successful_sample = ProbeSample::Answered { took_us: 5 };
         assert!(probes.add_sample(gateway, &successful_sample, Time(0)));
         assert_eq!(gateway_state(&probes), None);
-        assert!(probes.add_sample(gateway, &failed_sample(), Time(1)), "peers are told of the first failure");
+        assert!(probes.add_sample(gateway, &failed_sample(), Time(1)), "the first failed sample is reported");
         let unhealthy = gateway_state(&probes).unwrap();
         assert_eq!(
             (unhealthy.verdict, unhealthy.is_failing(), unhealthy.reason.as_str()),
@@ -364,7 +364,7 @@ mod tests {
         assert!(probes.add_sample(gateway, &failed_sample(), Time(3)));
         assert_eq!(gateway_state(&probes).unwrap().verdict, ProbeVerdict::Failed);
         assert!(probes.add_sample(gateway, &ProbeSample::Refused("no route".to_owned()), Time(3)));
-        assert_eq!(gateway_state(&probes).unwrap().reason, "no route", "another reason is told");
+        assert_eq!(gateway_state(&probes).unwrap().reason, "no route", "a changed reason is reported");
         assert!(
             probes.add_sample(gateway, &successful_sample, Time(4))
                 && !probes.add_sample(gateway, &successful_sample, Time(5))
@@ -373,11 +373,14 @@ mod tests {
         assert_eq!(
             (unhealthy.last_sample_verdict, unhealthy.is_failing()),
             (ProbeVerdict::Healthy, true),
-            "until the verdict is taken back"
+            "the probe counts as failing until its verdict changes"
         );
         assert!(probes.add_sample(gateway, &successful_sample, Time(6)));
         assert_eq!(gateway_state(&probes), None);
-        assert!(!probes.add_sample(ProbeId::from_name("of-b"), &failed_sample(), Time(7)), "another host's");
+        assert!(
+            !probes.add_sample(ProbeId::from_name("of-b"), &failed_sample(), Time(7)),
+            "a sample for another host's probe is ignored"
+        );
     }
 
     #[test]
@@ -420,7 +423,11 @@ mod tests {
         assert_eq!(verdicts, [ProbeVerdict::Unknown, ProbeVerdict::Failed]);
         let higher_threshold = cluster("[health]\nafter = 5\n");
         let probes = probes.reconfigured(&higher_threshold, HostId::new(0).unwrap());
-        assert_eq!(probes.level_reports(Time(9))[1].verdict, ProbeVerdict::Unknown, "it asks for more now");
+        assert_eq!(
+            probes.level_reports(Time(9))[1].verdict,
+            ProbeVerdict::Unknown,
+            "the new threshold requires more samples"
+        );
     }
 
     #[test]

@@ -41,15 +41,19 @@ mod tests {
     fn errors_are_reported_only_if_ten_occur_within_a_day() {
         let mut errors = CorrectedMemoryErrors::default();
         let hour = |hours: u64| Time(hours * HOUR.0);
-        assert_eq!(errors.observe(hour(0), 500), None, "from before anybody looked");
+        assert_eq!(
+            errors.observe(hour(0), 500),
+            None,
+            "errors from before the first observation are ignored"
+        );
         assert_eq!(errors.observe(hour(1), 509), None);
         assert_eq!(errors.observe(hour(2), 510), Some(10));
         assert_eq!(errors.observe(hour(24), 510), Some(10));
-        assert_eq!(errors.observe(hour(26), 510), None, "a day ago");
+        assert_eq!(errors.observe(hour(26), 510), None, "errors older than a day are ignored");
         for hours in 27..200 {
             assert_eq!(errors.observe(hour(hours), 507 + hours / 9), None);
             assert!(errors.hourly_counts.len() <= 25);
         }
-        assert_eq!(errors.observe(hour(200), 3), None, "somebody has reset the counter");
+        assert_eq!(errors.observe(hour(200), 3), None, "the counter was reset");
     }
 }

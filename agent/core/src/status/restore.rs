@@ -103,7 +103,11 @@ mod tests {
                 }
                 (result, _) => assert_eq!(result.ok(), expected.ok(), "{states:?}"),
             }
-            assert_eq!(workload.check_restore_on("a", false), Ok(LiveData), "files beside the database");
+            assert_eq!(
+                workload.check_restore_on("a", false),
+                Ok(LiveData),
+                "files other than the database are restored as live data"
+            );
         }
     }
 

@@ -96,7 +96,7 @@ fn a_drained_host_hands_over_its_workloads_and_stays_a_member() {
     assert_eq!(
         starting.workload_actions[1..],
         [(WorkloadId(0), WorkloadAction::Stop)],
-        "also what takes long to start"
+        "a drain also stops a workload that is still starting"
     );
     let mut bench = running_coordinator(|_| ());
     bench.drain_host(HOST_A, true).unwrap();
@@ -154,9 +154,13 @@ fn a_disarmed_cluster_fences_no_host_until_the_time_is_over() {
     assert!(bench.has_alarm("fencing is disarmed by an operator"));
     bench.run_with_edited_peers(8_000, &peers()[..1], |_| ());
     assert!(bench.hosts_ordered_off().is_empty() && !bench.is_dead(incarnation(HOST_C, 1)));
-    assert_eq!(bench.count_events(|event| matches!(event, Event::Withheld { .. })), 1, "said once");
+    assert_eq!(
+        bench.count_events(|event| matches!(event, Event::Withheld { .. })),
+        1,
+        "the withheld fence is recorded only once"
+    );
     bench.run_with_edited_peers(3_000, &peers()[..1], |_| ());
-    assert!(!bench.hosts_ordered_off().is_empty(), "its time is over");
+    assert!(!bench.hosts_ordered_off().is_empty(), "fencing resumes when the disarm period is over");
     assert!(!bench.has_alarm("disarmed"));
 }
 
@@ -215,7 +219,7 @@ fn orders_with_a_higher_version_are_adopted_and_passed_on() {
     assert_eq!(
         (bench.saved.admin_state.version, bench.saved.admin_state.drained_host_mask),
         (7, 1),
-        "a restart of the agent knows it"
+        "the order is saved for a restarted agent"
     );
 }
 
@@ -248,7 +252,11 @@ fn concurrent_orders_with_the_same_version_are_merged() {
         "{announced:?}"
     );
     bench.run_with_edited_peers(500, &peers(), |heartbeat| heartbeat.admin_orders = announced.clone());
-    assert_eq!(bench.last_heartbeat().admin_orders.version, 2, "they agree");
+    assert_eq!(
+        bench.last_heartbeat().admin_orders.version,
+        2,
+        "the version stays the same once the hosts agree"
+    );
 
     // If one operator arms fencing while another disarms it, the longer time wins.
     bench.disarm(Duration(0)).unwrap();
@@ -324,8 +332,15 @@ fn an_order_warns_about_the_protection_that_it_removes() {
     let stays_warning = "workload w0 stays on a, because no other host can run it: b is drained. \
                  First end its drain with `palisade host undrain b`";
     assert_eq!(losses(&bench, &drain(0)), stays_warning);
-    assert_eq!(losses(&bench, &drain(1)), "", "it is drained already");
-    assert!(!losses(&bench, &maintain(0)).contains("w0"), "b takes back what no other host can run");
+    assert_eq!(
+        losses(&bench, &drain(1)),
+        "",
+        "draining a host that is already drained removes no protection"
+    );
+    assert!(
+        !losses(&bench, &maintain(0)).contains("w0"),
+        "b takes back a workload that no other host can run"
+    );
     let order = ReceivedRemoteOrder {
         request: Ok(drain(0)),
         signed_by: "eve".to_owned(),

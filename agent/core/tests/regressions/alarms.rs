@@ -128,7 +128,7 @@ fn a_workload_that_waits_for_a_fence_has_one_alarm_with_the_reason() {
         }
         let bound = Duration::secs(if case == "watchdog" { 60 } else { 0 });
         bench.run_with_watchdogs(1_000, &[b, c], None, bound);
-        assert!(!bench.has_alarm("w0"), "{case}: b runs it");
+        assert!(!bench.has_alarm("w0"), "{case}: no alarm is due while b runs the workload");
 
         let power = if case == "budget" { Some(DeviceReading::On) } else { None };
         bench.run_with_workload_on_b(30_000, &[c], power);
@@ -204,7 +204,7 @@ fn a_fenced_host_that_does_not_return_raises_an_alarm() {
         assert_eq!(state, if is_powered_on { "rebooting" } else { "dead" });
         bench.now += 14 * MINUTE;
         bench.run_with_peers(2_500, &[b]);
-        assert!(!bench.has_alarm("c was fenced"), "a normal boot may take so long");
+        assert!(!bench.has_alarm("c was fenced"), "a normal boot may take this long");
         bench.now += MINUTE;
         bench.run_with_peers(2_500, &[b]);
         assert_eq!(
@@ -329,7 +329,7 @@ fn a_host_without_a_quorum_names_the_silent_hosts_that_may_run_a_workload() {
     bench.run_with_peers(5_000, &[]);
     let status = bench.status();
     assert!(!status.quorate);
-    assert_eq!(status.workloads[0].possibly_running_on, ["b"], "c is not among its hosts");
+    assert_eq!(status.workloads[0].possibly_running_on, ["b"], "c is not configured to run the workload");
     assert!(status.workloads[0].awaits_fencing_of.is_empty());
 }
 
@@ -436,7 +436,11 @@ fn the_status_shows_the_age_of_alarms_drains_and_outages() {
     bench.run_with_workload_on_b(5_000, &[b, c], None);
     bench.run_with_workload_on_b(4_000, &[c], None);
     let (status, changed) = status_with_ages(&bench, &mut ages);
-    assert_eq!((status.workloads[0].down_for_ms, changed), (Some(4_000), true), "since b was last heard");
+    assert_eq!(
+        (status.workloads[0].down_for_ms, changed),
+        (Some(4_000), true),
+        "the outage counts from the last heartbeat of b"
+    );
     assert_eq!(status.hosts[2].drained_for_ms, Some(9_000));
     assert_eq!(status.alarm_codes[0].active_for_ms, Some(9_000), "{:?}", status.alarm_codes);
 
@@ -455,7 +459,7 @@ fn the_status_shows_the_age_of_alarms_drains_and_outages() {
     assert_eq!(
         (status.hosts[2].drained_for_ms, status.alarm_codes[0].active_for_ms),
         (None, None),
-        "a newcomer"
+        "a newly started agent does not know the ages"
     );
     assert_eq!(status.workloads[0].down_for_ms, Some(5_000));
 }

@@ -40,7 +40,8 @@ fn a_joining_host_counts_the_fences_that_its_peers_report() {
         assert!(bench.engine.admitted());
         bench.run_with_peers(2_500, &[b, c]);
         bench.run_with_peers(1_300, &[b]);
-        let read_order = *bench.device_orders.last().expect("c is looked at in any case");
+        let read_order =
+            *bench.device_orders.last().expect("the power state of c is read regardless of the budget");
         bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
         bench.run_with_peers(200, &[b]);
         assert_eq!(bench.hosts_ordered_off(), expected_offs);
@@ -123,18 +124,22 @@ fn the_age_of_a_fence_is_passed_from_host_to_host() {
     receive_fence_ages(&mut bench, &[], 6);
     let ages = announced_ages(&mut bench, 6);
     assert!(!ages.is_empty() && ages.iter().all(|age| *age <= 3), "{ages:?}");
-    assert!(ages.len() < 5, "now and then: {ages:?}");
+    assert!(ages.len() < 5, "the age is announced only occasionally: {ages:?}");
     receive_fence_ages(&mut bench, &[590], 6);
     assert!(announced_ages(&mut bench, 6).iter().all(|age| (590..=593).contains(age)));
 
     // A lower age is ignored, because its sender has only learned of the fence later.
     receive_fence_ages(&mut bench, &[3], 6);
     assert!(announced_ages(&mut bench, 6).iter().all(|age| (590..=597).contains(age)));
-    assert_eq!(announced_ages(&mut bench, 5), [0_u32; 0], "b could not read it");
+    assert_eq!(
+        announced_ages(&mut bench, 5),
+        [0_u32; 0],
+        "the age is not sent in a wire version that b cannot parse"
+    );
     bench.run_with_peers(6_000, &[b]);
     assert!(
         bench.last_heartbeat().dead.contains(c) && !bench.last_heartbeat().fenced.contains(c),
-        "it is over"
+        "the fence no longer counts towards the budget"
     );
 }
 
@@ -298,7 +303,7 @@ fn a_leave_does_not_forget_the_fences_of_this_boot() {
     assert!(bench.saved.has_left);
     let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
     let restarted = Bench::start(bench.cluster.clone(), saved, bench.now + 100);
-    assert_ne!(restarted.me(), bench.me(), "a new life");
+    assert_ne!(restarted.me(), bench.me(), "the restarted agent has a new incarnation");
     let counted: Vec<_> = restarted.saved.fence_times.iter().map(|(member, _)| *member).collect();
     assert_eq!(counted, [c]);
 }

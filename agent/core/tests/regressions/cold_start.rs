@@ -261,7 +261,7 @@ fn consent_lapses_when_a_participant_drops_out() {
             while bench.pending_records.is_empty() && bench.now < START_MS + 100_000 {
                 run_with_consent(&mut bench, 100, &present);
             }
-            assert_eq!(bench.pending_records.len(), 1, "an off waits for the disk");
+            assert_eq!(bench.pending_records.len(), 1, "a power-off order waits until its intent is on disk");
             bench.advance(250);
             if leaves {
                 let mut heartbeat = joining_heartbeat(&bench, leaver, None);
@@ -272,7 +272,7 @@ fn consent_lapses_when_a_participant_drops_out() {
             assert_eq!(
                 bench.hosts_ordered_off().len(),
                 expected_offs,
-                "{present:?} of {hosts}, one goes: {leaves}"
+                "{present:?} of {hosts} hosts, a participant drops out: {leaves}"
             );
         }
     }
@@ -294,7 +294,7 @@ fn the_power_of_a_silent_host_is_read_before_consent_is_requested() {
         bench.receive(heartbeat);
     }
     assert!(bench.power_read_count(HOST_D) > 0, "d has been silent for longer than cold_off_wait");
-    assert_eq!(consent_requests(&bench), [], "and no reading has come back yet");
+    assert_eq!(consent_requests(&bench), [], "no consent is requested before a power reading has arrived");
     answer_all_orders(&mut bench, DeviceReading::On);
     bench.advance(300);
     assert!(!consent_requests(&bench).is_empty());
@@ -309,7 +309,7 @@ fn a_reading_requested_before_the_participants_changed_does_not_count() {
     bench.advance(3_000);
     let mut heartbeat = joining_heartbeat(&bench, b, bench.engine.cold_start_lock());
     bench.receive(heartbeat.clone());
-    let before = *bench.device_orders.last().expect("c is read");
+    let before = *bench.device_orders.last().expect("the power state of c is read");
 
     // Host b drops out and returns at once, which changes the set of participants twice.
     heartbeat.recently_heard = IncarnationSet::new();
@@ -343,13 +343,13 @@ fn a_reload_discards_pending_readings() {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(3, "", &[]);
     run_cold_start(&mut bench, 3_000, &[b], None);
-    let before = *bench.device_orders.last().expect("c is read");
+    let before = *bench.device_orders.last().expect("the power state of c is read");
     let same_config = bench.cluster.clone();
     bench.engine.handle_reload(same_config, Time(bench.now)).unwrap();
     bench.process_actions();
     run_cold_start(&mut bench, 1_500, &[b], None);
     let after = *bench.device_orders.last().unwrap();
-    assert!(after.id != before.id, "read again");
+    assert!(after.id != before.id, "the power state is read again after the reload");
     assert_only_the_later_reading_counts(&mut bench, &before, &after);
 }
 
@@ -371,7 +371,7 @@ fn a_reload_discards_pending_orders() {
                 bench.grant_witness_request(&request);
             }
         }
-        panic!("no off number {count}");
+        panic!("power-off order number {count} was never sent");
     };
     run_cold_start(&mut bench, 61_000, &[b], Some(DeviceReading::On));
     run_until_power_off(&mut bench, 1);
@@ -401,7 +401,7 @@ fn after_a_reload_a_joining_host_waits_for_the_state_of_added_workloads_only() {
     let mut bench = joining_host(&[0]);
     reload(&mut bench, &[1]);
     bench.advance(1_000);
-    assert!(bench.sent_heartbeats.is_empty(), "workload 1 may run");
+    assert!(bench.sent_heartbeats.is_empty(), "the host stays silent while workload 1 may be running");
     bench.engine.handle_workload_report(
         WorkloadId(1),
         WorkloadReport::StateObserved(WorkloadRunState::Stopped),
@@ -409,7 +409,7 @@ fn after_a_reload_a_joining_host_waits_for_the_state_of_added_workloads_only() {
     );
     bench.process_actions();
     bench.advance(1_000);
-    assert!(!bench.sent_heartbeats.is_empty(), "workload 0 is gone");
+    assert!(!bench.sent_heartbeats.is_empty(), "the host does not wait for the removed workload 0");
 
     // A workload is added after all others have been polled.
     let mut bench = joining_host(&[0]);
@@ -492,7 +492,7 @@ fn a_cold_start_powers_no_host_off_while_fencing_is_disarmed() {
         run_with_consent(&mut bench, 100_000, &[b]);
         assert_eq!(bench.hosts_ordered_off().is_empty(), disarmed);
         run_with_consent(&mut bench, 30_000, &[b]);
-        assert!(!bench.hosts_ordered_off().is_empty(), "it arms itself");
+        assert!(!bench.hosts_ordered_off().is_empty(), "fencing is armed again automatically");
     }
 }
 

@@ -14,7 +14,7 @@
     clippy::indexing_slicing,
     reason = "a test may panic"
 )]
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variants that they check")]
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ fn ce02_a_reordered_old_vote_request_does_not_replace_a_newer_lease() {
     let seq = bench.peer_seq() + 10;
     let newer = bench.heartbeat_from(b, seq, &[c]);
     bench.receive(newer);
-    let leased = bench.leased_view(b).expect("granted");
+    let leased = bench.leased_view(b).expect("b was granted a lease");
     let older = bench.heartbeat_from(b, seq - 5, &[]);
     bench.receive(older);
     assert_eq!(bench.leased_view(b), Some(leased));
@@ -74,7 +74,7 @@ fn ce05_a_late_bmc_answer_applies_only_to_the_fenced_incarnation() {
     bench.run_with_peers(1_500, &[b]);
 
     // The fence reads the power first, and then orders it off. Its target is the first incarnation of c.
-    let read_order = *bench.device_orders.last().expect("a look");
+    let read_order = *bench.device_orders.last().expect("the fence begins with a power reading");
     bench.engine.handle_device_answer(
         read_order.id,
         Ok(DeviceResponse::Reading(DeviceReading::On)),
@@ -117,21 +117,21 @@ fn ce06_a_watchdog_proof_needs_an_armed_watchdog_and_an_unbroken_quorum() {
     };
     let mut bench = with_last_heartbeat_of_c(true);
     bench.run_with_peers(32_000, &[b]);
-    assert!(!bench.is_dead(c), "before the bound");
+    assert!(!bench.is_dead(c), "c is not dead before its watchdog bound has passed");
     bench.run_with_peers(2_000, &[b]);
-    assert!(bench.is_dead(c), "past the bound");
+    assert!(bench.is_dead(c), "c is dead once its watchdog bound has passed");
     let mut bench = with_last_heartbeat_of_c(false);
     bench.run_with_peers(40_000, &[b]);
-    assert!(!bench.is_dead(c), "never armed");
+    assert!(!bench.is_dead(c), "a watchdog that was never armed proves nothing");
 
     // Host a freezes for 5 s and so loses its quorum, which restarts the wait.
     let mut bench = with_last_heartbeat_of_c(true);
     bench.run_with_peers(20_000, &[b]);
     bench.now += 5_000;
     bench.run_with_peers(15_000, &[b]);
-    assert!(!bench.is_dead(c), "a gap");
+    assert!(!bench.is_dead(c), "a gap in the quorum restarts the wait");
     bench.run_with_peers(20_000, &[b]);
-    assert!(bench.is_dead(c), "past the bound after the gap");
+    assert!(bench.is_dead(c), "c is dead once its watchdog bound has passed after the gap");
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn ce08_a_joining_host_is_admitted_once_every_member_counts_it() {
     bench.advance(50);
     let heartbeat = member_heartbeat(&bench, c, false);
     bench.receive(heartbeat);
-    assert!(!bench.engine.admitted(), "c does not count it yet");
+    assert!(!bench.engine.admitted(), "c does not count this host as a voter yet");
     bench.advance(50);
     let heartbeat = member_heartbeat(&bench, c, true);
     bench.receive(heartbeat);
@@ -240,19 +240,23 @@ fn ce11_a_locked_host_joins_only_the_cold_start_of_its_lock() {
     let mut stale = joining_heartbeat_from_b(&bench, None);
     stale.seq = 49;
     bench.receive(stale);
-    assert_eq!(bench.engine.cold_start_lock(), Some(lock), "a stale packet");
+    assert_eq!(bench.engine.cold_start_lock(), Some(lock), "a stale packet does not release the lock");
 
     // Neither does the silence of b, as long as its BMC reports `on`.
     for _ in 0..50 {
         bench.advance(100);
         answer_all_orders(&mut bench, DeviceReading::On);
     }
-    assert_eq!(bench.engine.cold_start_lock(), Some(lock), "silence");
+    assert_eq!(bench.engine.cold_start_lock(), Some(lock), "silence alone does not release the lock");
     for _ in 0..30 {
         bench.advance(100);
         answer_all_orders(&mut bench, DeviceReading::Off);
     }
-    assert_ne!(bench.engine.cold_start_lock(), Some(lock), "silent and off");
+    assert_ne!(
+        bench.engine.cold_start_lock(),
+        Some(lock),
+        "the lock is released once the silent host is confirmed off"
+    );
 }
 
 #[test]
@@ -276,8 +280,8 @@ fn ce12_a_start_waits_until_every_member_has_acknowledged_the_claim() {
             bench.receive(heartbeat);
         }
     }
-    assert!(bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)), "claimed");
-    assert_eq!(bench.workload_actions, [], "c has not spoken since the claim");
+    assert!(bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)), "the workload is claimed");
+    assert_eq!(bench.workload_actions, [], "c has not sent a heartbeat since the claim");
 
     // Host c reports that it is busy with the workload, so a withdraws its claim.
     bench.advance(50);
@@ -299,7 +303,11 @@ fn only_the_coordinators_placements_count() {
     let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b, c]);
     heartbeat.placements = [Placement { workload: WorkloadId(0), target: b }].into_iter().collect();
     bench.receive(heartbeat);
-    assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Start)], "a coordinates, not b");
+    assert_eq!(
+        bench.workload_actions,
+        [(WorkloadId(0), WorkloadAction::Start)],
+        "a is the coordinator, so the placement by b is ignored"
+    );
 }
 
 #[test]
@@ -311,7 +319,7 @@ fn ce14_a_silent_member_makes_the_other_ask_the_witness() {
     bench.run_with_peers(1_000, &[b]);
     assert!(
         bench.witness_requests.iter().all(|request| request.kind == WitnessRequestKind::Beacon),
-        "both can vote"
+        "the witness's vote is not requested while both hosts can vote"
     );
     for _ in 0..10 {
         bench.advance(50);
@@ -324,7 +332,7 @@ fn ce14_a_silent_member_makes_the_other_ask_the_witness() {
             .witness_requests
             .iter()
             .any(|request| matches!(request.kind, WitnessRequestKind::QuorumVote { .. })),
-        "b cannot vote"
+        "the witness's vote is requested when b cannot vote"
     );
 }
 
@@ -339,7 +347,7 @@ fn ce15_a_leave_ends_only_that_incarnation_and_its_votes() {
     bench.run_with_peers(2_000, &[new, c]);
     bench.engine.handle_workload_report(WorkloadId(0), WorkloadReport::Started, Time(bench.now));
     bench.receive(delayed);
-    assert!(!bench.is_dead(new), "another life's word");
+    assert!(!bench.is_dead(new), "a leave by an earlier incarnation does not affect the new one");
 
     // Host a announces its own leave only after it has saved it, and grants no votes from then on.
     bench.engine.handle_leave("test", Time(bench.now));
@@ -348,7 +356,7 @@ fn ce15_a_leave_ends_only_that_incarnation_and_its_votes() {
     bench.advance(300);
     assert!(
         !bench.saved.has_left && bench.last_heartbeat().presence == MemberPresence::Admitted,
-        "its workload still runs"
+        "the host does not leave while its workload is still running"
     );
     bench.engine.handle_workload_report(WorkloadId(0), WorkloadReport::Stopped, Time(bench.now));
     bench.process_actions();
@@ -373,7 +381,7 @@ fn ce16_an_announced_restart_drops_the_lease_and_delays_the_fence_until_return_o
     bench.receive(restarting);
     assert!(bench.leased_view(c).is_none() && !bench.engine.view().contains(&c));
     bench.run_with_peers(4_500, &[b]);
-    assert!(bench.device_orders.is_empty(), "held");
+    assert!(bench.device_orders.is_empty(), "the fence is delayed during an announced restart");
 
     // Host c returns and falls silent again. The rest of `restart_hold` no longer protects it.
     bench.run_with_peers(1_000, &[b, c]);
@@ -381,7 +389,7 @@ fn ce16_an_announced_restart_drops_the_lease_and_delays_the_fence_until_return_o
     bench.run_with_peers(900, &[b]);
     assert!(bench.device_orders.is_empty());
     bench.run_with_peers(400, &[b]);
-    assert!(!bench.device_orders.is_empty(), "an ordinary silence");
+    assert!(!bench.device_orders.is_empty(), "silence without an announced restart leads to a fence");
 
     // A host whose agent does not return in time is fenced.
     let mut bench = Bench::new(3, "", &[b, c]);
@@ -390,7 +398,7 @@ fn ce16_an_announced_restart_drops_the_lease_and_delays_the_fence_until_return_o
     restarting.presence = MemberPresence::AgentRestarting;
     bench.receive(restarting);
     bench.run_with_peers(5_500, &[b]);
-    assert!(!bench.device_orders.is_empty(), "overdue");
+    assert!(!bench.device_orders.is_empty(), "a host that does not return in time is fenced");
 }
 
 #[test]

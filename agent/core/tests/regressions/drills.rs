@@ -69,7 +69,7 @@ pub(crate) fn safe_8_a_drill_counts_neither_in_the_budget_nor_towards_a_quaranti
     assert!(!bench.has_alarm("quarantined"));
     submit(&mut bench, exemption(HOST_C, 300)).unwrap();
     assert!(is_fenced_after_loss(&mut bench, 4), "a drill needs no budget");
-    assert!(!is_fenced_after_loss(&mut bench, 5), "a real loss does");
+    assert!(!is_fenced_after_loss(&mut bench, 5), "a real loss needs budget");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn only_a_running_workload_can_be_killed_and_a_forecast_changes_nothing() {
         ordered_by: "root".to_owned(),
     };
     bench.run_with_peers(2_500, &[b, c]);
-    assert!(submit(&mut bench, kill()).is_err(), "it is still starting");
+    assert!(submit(&mut bench, kill()).is_err(), "the workload is still starting");
     bench.report(WorkloadReport::Started);
     submit(&mut bench, kill()).unwrap();
     assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));

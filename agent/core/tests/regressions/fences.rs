@@ -20,23 +20,30 @@ fn safe_2_a_pending_power_off_is_valid_only_as_long_as_the_quorum() {
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
     bench.run_with_peers(1_300, &[b]);
-    let read_order = *bench.device_orders.last().expect("a look");
+    let read_order = *bench.device_orders.last().expect("the fence begins with a power reading");
     assert_eq!(
         (read_order.command, read_order.send_until),
         (DeviceCommand::Read, None),
-        "reading needs no standing"
+        "a power reading needs no quorum"
     );
     bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
     let power_off = *bench.device_orders.last().unwrap();
     assert_eq!(power_off.command, DeviceCommand::Off);
     assert!(power_off.send_until.is_some() && power_off.send_until == bench.engine.quorum_until());
     bench.run_with_peers(500, &[b]);
-    assert!(bench.engine.order_valid_until(power_off.id) > power_off.send_until, "renewed with the quorum");
+    assert!(
+        bench.engine.order_valid_until(power_off.id) > power_off.send_until,
+        "the order's validity is extended together with the quorum"
+    );
     bench.advance(1_500);
     assert_eq!(bench.engine.order_valid_until(power_off.id), None);
     bench.run_with_peers(1_500, &[b]);
     assert!(bench.engine.is_quorate(Time(bench.now)));
-    assert_eq!(bench.engine.order_valid_until(power_off.id), None, "the next quorum is another order's");
+    assert_eq!(
+        bench.engine.order_valid_until(power_off.id),
+        None,
+        "a later quorum does not make the old order valid again"
+    );
 }
 
 /// An intent that reaches the disk after its order's deadline must be ignored, and must not disturb the order
@@ -48,9 +55,9 @@ fn a_late_intent_does_not_affect_the_pending_order() {
     bench.run_with_peers(2_500, &[b, c]);
     bench.disk_hangs = true;
     bench.run_with_peers(1_300, &[b]);
-    let read_order = *bench.device_orders.last().expect("a look");
+    let read_order = *bench.device_orders.last().expect("the fence begins with a power reading");
     bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
-    assert_eq!(bench.pending_records.len(), 1, "the off waits for the disk");
+    assert_eq!(bench.pending_records.len(), 1, "the power-off order waits until its intent is on disk");
     let read_count = bench.power_read_count(HOST_C);
     while bench.power_read_count(HOST_C) == read_count {
         assert!(bench.pending_records.len() == 1 && bench.now < read_order.deadline.0 + 40_000);
@@ -63,12 +70,12 @@ fn a_late_intent_does_not_affect_the_pending_order() {
     assert_eq!(
         (bench.power_read_count(HOST_C), bench.hosts_ordered_off()),
         (read_count + 1, vec![]),
-        "not asked twice at once"
+        "no second request is sent while one is pending"
     );
     let read_order = *bench.device_orders.last().unwrap();
     assert_eq!(read_order.command, DeviceCommand::Read);
     bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
-    assert_eq!(bench.hosts_ordered_off(), [HOST_C], "and its answer counts");
+    assert_eq!(bench.hosts_ordered_off(), [HOST_C], "the answer to the pending request is accepted");
 }
 
 /// Agents that restart together, as in an upgrade, miss each other's `AgentRestarting`. So a new agent
@@ -169,7 +176,10 @@ fn a_host_that_has_only_just_been_heard_again_is_not_fenced_at_once() {
     let mut bench = Bench::new(2, WITNESS, &[b]);
     bench.run_with_peers(2_500, &[b]);
     bench.advance(30_000);
-    assert!(bench.hosts_ordered_off().is_empty() && fence_decision_count(&bench) == 0, "no quorum, no fence");
+    assert!(
+        bench.hosts_ordered_off().is_empty() && fence_decision_count(&bench) == 0,
+        "a host without a quorum does not fence"
+    );
     let hear_b_and_witness = |bench: &mut Bench| {
         // Host b has not heard a yet.
         let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);

@@ -106,7 +106,10 @@ impl Bench {
 fn safe_4_a_block_is_a_proof_only_once_every_member_has_verified_it_after_the_order() {
     let c = incarnation(HOST_C, 1);
     let mut bench = after_losing_c();
-    assert!(bench.last_heartbeat().firewall_blocks.is_empty(), "b was last heard to read version 1 alone");
+    assert!(
+        bench.last_heartbeat().firewall_blocks.is_empty(),
+        "b last announced support for wire version 1 only"
+    );
     let order = bench.last_firewall_order().unwrap();
     assert_eq!((order.command, bench.engine.order_target(order.id)), (DeviceCommand::Off, Some(c)));
 
@@ -122,9 +125,9 @@ fn safe_4_a_block_is_a_proof_only_once_every_member_has_verified_it_after_the_or
     assert!(
         bench.last_heartbeat().firewall_blocks.contains(c)
             && bench.last_heartbeat().verified_firewall_blocks.is_empty(),
-        "ordered is not done"
+        "a block that was only ordered is not announced as verified"
     );
-    assert!(bench.saved.firewall_blocks == [c], "a restart of the agent knows it");
+    assert!(bench.saved.firewall_blocks == [c], "the block is saved for a restarted agent");
     bench.complete_firewall_order(DeviceCommand::Off, DeviceReading::Off);
     bench.advance(20);
     assert!(bench.last_heartbeat().verified_firewall_blocks.contains(c));
@@ -136,7 +139,7 @@ fn safe_4_a_block_is_a_proof_only_once_every_member_has_verified_it_after_the_or
     }
     assert!(
         bench.last_heartbeat().isolated.is_empty(),
-        "its wall may have been up for something else, and be gone"
+        "a verification from before the order may refer to a block that no longer exists"
     );
     bench.run_with_block_on_b(500, c);
     assert!(bench.last_heartbeat().isolated.contains(c) && !bench.is_dead(c));
@@ -176,7 +179,10 @@ fn a_block_that_disappears_is_restored_while_its_target_is_alive() {
     bench.run_with_block_on_b(1_100, c);
     bench.answer_firewall_read(DeviceReading::On);
     bench.run_with_block_on_b(100, c);
-    assert!(!bench.last_heartbeat().verified_firewall_blocks.contains(c), "it is not said to stand");
+    assert!(
+        !bench.last_heartbeat().verified_firewall_blocks.contains(c),
+        "a missing block is not announced as verified"
+    );
     bench.complete_firewall_order(DeviceCommand::Off, DeviceReading::Off);
 
     // The block stays although c is heard again, because other hosts may have acted on the proof.
@@ -210,7 +216,7 @@ fn a_block_that_disappears_is_restored_while_its_target_is_alive() {
     let is_counted = |bench: &Bench| bench.engine.voters().contains(&new_c);
     run_with_joining_c(&mut bench, &[c]);
     assert!(bench.is_dead(c) || !bench.engine.voters().contains(&c));
-    assert!(!is_counted(&bench), "b keeps it out, and so does this host");
+    assert!(!is_counted(&bench), "this host does not count c while b still blocks it");
     bench.complete_firewall_order(DeviceCommand::Read, DeviceReading::Off);
 }
 
@@ -230,7 +236,7 @@ fn a_restarted_agent_keeps_only_the_saved_blocks() {
     with_saved_block.advance(300);
     assert!(
         with_saved_block.last_heartbeat().verified_firewall_blocks.contains(c),
-        "nobody is heard who could not read it"
+        "the block is announced because no peer with an older wire version has been heard"
     );
     assert!(with_saved_block.device_orders.iter().all(|order| order.command != DeviceCommand::On));
     saved.firewall_blocks = Vec::new();
@@ -261,7 +267,11 @@ fn a_joining_host_follows_only_the_blocks_of_the_coordinator() {
             }
         };
     receive_from_b(&mut bench, false, &[c], &[b, c]);
-    assert_eq!(bench.last_firewall_order().unwrap().command, DeviceCommand::Read, "it has no quorum");
+    assert_eq!(
+        bench.last_firewall_order().unwrap().command,
+        DeviceCommand::Read,
+        "a host without a quorum only reads the firewall"
+    );
     receive_from_b(&mut bench, true, &[c], &[b, c]);
     bench.complete_firewall_order(DeviceCommand::Off, DeviceReading::Off);
     receive_from_b(&mut bench, true, &[c], &[b, c]);
@@ -332,7 +342,7 @@ fn a_blocked_member_starts_a_new_incarnation() {
     heartbeat.view = set_of(&[b, c]);
     bench.receive(heartbeat.clone());
     bench.run_with_peers(200, &[b, c]);
-    assert!(bench.exits().is_empty(), "b does not stand with it yet");
+    assert!(bench.exits().is_empty(), "the block is ignored while b does not have this host in its view");
     heartbeat.seq = bench.peer_seq() + 1;
     heartbeat.view = set_of(&[me, b, c]);
     bench.receive(heartbeat);
@@ -355,7 +365,7 @@ fn shadow_mode_adds_no_block_but_removes_an_existing_one() {
     bench.run_with_peers(3_000, &[b]);
     assert!(
         bench.device_orders.iter().all(|order| order.command != DeviceCommand::Off),
-        "flushed, and left so"
+        "a flushed block is not restored in shadow mode"
     );
     assert!(bench.last_heartbeat().isolated.is_empty() && bench.hosts_ordered_off().is_empty());
     let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
@@ -386,7 +396,7 @@ fn a_failing_firewall_is_retried_at_growing_intervals() {
         }
         bench.run_with_block_on_b(100, c);
     }
-    assert!((4..=8).contains(&attempts), "{attempts} within a minute");
+    assert!((4..=8).contains(&attempts), "{attempts} attempts within a minute");
     assert!(bench.last_heartbeat().isolated.is_empty());
 }
 

@@ -228,7 +228,11 @@ fn placement_counts_memory_and_the_order_of_starts() {
         gaps,
         ["the loss of b is not covered: w2 may stay down, because c has too little memory left for it"]
     );
-    assert_eq!(coverage.manual_failover_workloads, ["w0", "w1"], "the configuration wants it so");
+    assert_eq!(
+        coverage.manual_failover_workloads,
+        ["w0", "w1"],
+        "the configuration requires a manual failover"
+    );
     assert_eq!(["a", "b"].map(|host| coverage.covers(host)), [true, false]);
     let without_report_of_c =
         FailoverCoverage::from_forecasts(&forecasts, &[world.status(HOST_A), world.status(HOST_B)]);
@@ -245,7 +249,7 @@ fn a_start_warning_is_an_objection_unless_the_workload_has_started_despite_the_s
         |reports| reports[1].workloads[0].start_warning = Some("no interface".to_owned());
     let forecast = agreed_forecast(&world, &[0], DepartureKind::Crash, warns_on_b);
     assert_objection(&forecast, "w0 may not start elsewhere, because on b, no interface");
-    assert_eq!(forecast.workloads[0].starts_on.as_deref(), Some("b"), "a doubt forbids no start");
+    assert_eq!(forecast.workloads[0].starts_on.as_deref(), Some("b"), "a warning does not prevent a start");
     let warns_on_both: ReportEdit = |reports| {
         reports[1].workloads[0].start_warning = Some("no interface".to_owned());
         reports[0].workloads[0].warning_before_start = Some("no interface".to_owned());

@@ -108,7 +108,7 @@ pub(crate) fn safe_13_a_replica_of_an_older_generation_does_not_take_over() {
     shop.run_with_peers(500, Some(&stopping));
     assert!(
         shop.bench.last_heartbeat().refused_workloads.contains(SHOP),
-        "a would start as soon as b has stopped"
+        "a must refuse the workload, or it would start as soon as b has stopped"
     );
     stopping.is_in_force = false;
     shop.run_with_peers(5_000, Some(&stopping));
@@ -128,7 +128,7 @@ fn safe_13_a_host_that_has_booted_waits_for_the_first_report_of_each_keeper() {
         ReplicaNotice { is_disk_unread: true, ..notice(SyncSet::default(), ReplicaState::Absent, false) };
     shop.run_with_peers(20_000, Some(&unread));
     assert!(!shop.is_primary());
-    assert_eq!(shop.alarm(AlarmCode::RunsNowhere), None, "a keeper may take its time");
+    assert_eq!(shop.alarm(AlarmCode::RunsNowhere), None, "a keeper may need some time for its first report");
     shop.run_with_peers(15_000, Some(&unread));
     let alarm = shop.alarm(AlarmCode::RunsNowhere).unwrap();
     assert!(alarm.contains("waits until b has read its replica"), "{alarm}");

@@ -166,7 +166,7 @@ fn the_join_timeout_begins_when_a_host_is_counted() {
     assert_eq!(
         bench.count_events(|event| matches!(event, Event::FenceDecided { .. })),
         1,
-        "11 s are too long"
+        "a fence is decided after 11 s"
     );
 }
 
@@ -227,7 +227,11 @@ fn a_host_that_is_bound_by_a_lock_is_not_counted() {
         }
     };
     run(&mut bench, 20_000, &[c, d]);
-    assert_eq!(bench.engine.voters().len(), 2, "bound by c, which is there");
+    assert_eq!(
+        bench.engine.voters().len(),
+        2,
+        "d is not counted while its lock binds it to c, which is present"
+    );
     run(&mut bench, 3_000, &[d]);
-    assert!(bench.engine.voters().contains(&d), "c is gone: whoever counts d lets it go on");
+    assert!(bench.engine.voters().contains(&d), "d is counted once c is gone");
 }

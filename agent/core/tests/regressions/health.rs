@@ -118,19 +118,19 @@ fn a_host_with_a_failed_probe_hands_over_its_workloads() {
     assert_eq!(
         bench.last_heartbeat().failed_probes.as_slice(),
         [ProbeId::from_name("gate").0],
-        "a first failure is told"
+        "the first failed sample is announced"
     );
     assert_eq!(
         (bench.last_heartbeat().health, bench.workload_actions.len()),
         (HealthClass::Healthy, 0),
-        "and is no verdict"
+        "a single failed sample does not change the host's health"
     );
     bench.fail_probe("gate");
     bench.run_with_failures_on_b(HOLD_MS - 50, &[]);
     assert_eq!(
         (bench.last_heartbeat().health, bench.workload_actions.len()),
         (HealthClass::Degraded, 0),
-        "others may fail as well"
+        "the host waits in case the probe fails on other hosts too"
     );
     bench.run_with_failures_on_b(100, &[]);
     assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Stop)]);
@@ -171,7 +171,7 @@ fn safe_8_a_cause_that_half_of_the_hosts_share_moves_nothing() {
         assert!(bench.has_alarm("fails on 2 of 3 hosts"));
         assert_eq!(bench.last_heartbeat().health, HealthClass::Degraded);
         bench.run_with_failures_on_b(200, &[]);
-        assert!(!bench.workload_actions.is_empty(), "{probe}: b is well again, a is not");
+        assert!(!bench.workload_actions.is_empty(), "{probe}: b has recovered, but a has not");
         assert!(!bench.has_alarm("check what they share"));
     }
 }
@@ -208,7 +208,7 @@ fn safe_8_probes_with_the_same_cause_count_as_one() {
         }
         assert!(bench.workload_actions.is_empty() && !bench.has_rebooted(), "{cause}");
         bench.run_with_failures_on_b(1_000, if cause.is_empty() { &["array-b"] } else { &[] });
-        assert!(bench.has_rebooted(), "its own cause: {cause}");
+        assert!(bench.has_rebooted(), "the host reboots for a cause that is not shared: {cause}");
     }
 }
 
@@ -224,7 +224,7 @@ fn a_probe_that_is_recovering_moves_nothing() {
     assert_eq!(
         bench.last_heartbeat().failed_probes.as_slice(),
         [ProbeId::from_name("core").0],
-        "the peers do not rely on it yet"
+        "a recovering probe is still announced as failed"
     );
 }
 
@@ -235,7 +235,11 @@ fn a_host_announces_its_probes_as_failed_until_it_has_results() {
     let mut bench = Bench::start(cluster_with_probes(""), StateFileContent::Absent, START_MS);
     bench.advance(400);
     bench.run_with_failures_on_b(400, &[]);
-    assert_eq!(bench.last_heartbeat().failed_probes.len(), 3, "what leads to nothing is not told");
+    assert_eq!(
+        bench.last_heartbeat().failed_probes.len(),
+        3,
+        "a probe that triggers no action is not announced"
+    );
     bench.report_probes(&[]);
     bench.run_with_failures_on_b(400, &[]);
     assert!(bench.last_heartbeat().failed_probes.is_empty());
@@ -377,7 +381,11 @@ fn a_workload_that_has_to_stay_is_restarted_when_it_ends() {
                 matches!(event, Event::Placed(record::Placed { reason, .. })
                     if reason.contains("ran there before"))
             };
-            assert_eq!(bench.count_events(is_placed_here_again), start_count, "said once each time");
+            assert_eq!(
+                bench.count_events(is_placed_here_again),
+                start_count,
+                "each placement is recorded once"
+            );
         }
         assert!(bench.has_alarm("workload w0 should leave a"));
         // Host b can take the workload now, so it is not restarted here when it ends again.
@@ -409,7 +417,7 @@ fn the_coordinator_places_a_workload_on_a_failed_host_that_does_not_refuse_it() 
     });
     assert!(bench.last_heartbeat().placements.is_empty() && bench.has_alarm("workload w1 runs nowhere"));
     bench.run_editing_b(200, |heartbeat| heartbeat.health = HealthClass::Failed);
-    let placement = bench.last_heartbeat().placements.first().copied().expect("it is placed");
+    let placement = bench.last_heartbeat().placements.first().copied().expect("the workload is placed");
     assert_eq!((placement.workload, placement.target), (WorkloadId(1), incarnation(HOST_B, 1)));
     bench.run_editing_b(200, |heartbeat| {
         heartbeat.health = HealthClass::Failed;
@@ -503,7 +511,7 @@ fn a_host_whose_agent_was_stalled_is_degraded_for_a_while() {
     assert_eq!(
         bench.engine.quorum_until().filter(|until| Some(*until) != before),
         None,
-        "no lease is longer for it"
+        "a stall does not extend any lease"
     );
     bench.run_with_failures_on_b(1_000, &[]);
     assert_eq!(bench.last_heartbeat().health, HealthClass::Degraded);

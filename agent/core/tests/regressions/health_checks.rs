@@ -104,7 +104,11 @@ fn a_hanging_service_restarts_in_place_twice_and_then_moves() {
             Event::Workload(record::Workload { reason: Some(WorkloadChangeReason::ChecksPass), .. })
         )
     };
-    assert_eq!(bench.count_events(is_checks_pass), 3, "for the time that it took");
+    assert_eq!(
+        bench.count_events(is_checks_pass),
+        3,
+        "each recovery is recorded, so that its duration is known"
+    );
 }
 
 #[test]
@@ -135,13 +139,16 @@ fn a_service_that_answers_on_no_host_stays_and_is_tried_again() {
     report_never_answered(&mut bench);
     assert!(bench.workload_actions.is_empty() && bench.has_alarm(alarm));
     run_for(&mut bench, 500);
-    assert!(bench.workload_actions.is_empty(), "a host that has tried may refuse it no more");
+    assert!(
+        bench.workload_actions.is_empty(),
+        "the workload stays even if a host that has already tried it stops refusing it"
+    );
     run_with_refusing_peers(&mut bench, 600_000);
     assert_eq!(bench.workload_actions, [RESTART]);
     bench.report(WorkloadReport::Started);
     report_never_answered(&mut bench);
     run_with_refusing_peers(&mut bench, 610_000);
-    assert!(bench.workload_actions.len() == 1 && bench.has_alarm(alarm), "each time after twice as long");
+    assert!(bench.workload_actions.len() == 1 && bench.has_alarm(alarm), "the delay doubles with each retry");
     bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Healthy));
     assert!(!bench.has_alarm(alarm));
 
@@ -189,7 +196,7 @@ fn safe_3_and_5_a_restart_in_place_needs_a_quorum_and_a_durable_intent() {
     assert_eq!(
         (bench.workload_actions.len(), bench.pending_records.len()),
         (0, 1),
-        "the intent is on its way"
+        "the restart waits until its intent is on disk"
     );
     bench.release_disk();
     assert_eq!(bench.workload_actions, [RESTART]);

@@ -139,17 +139,20 @@ fn storage_is_blocked_if_the_bmc_fails_and_only_workloads_on_that_storage_start(
     bench.run_with_dead_bmc(1_000, &[b]);
     assert_eq!(bench.last_order(SAN).map(|order| order.command), Some(DeviceCommand::Off));
     bench.run_with_peers(200, &[b]);
-    assert!(!bench.announces_isolated(c) && bench.workload_actions.is_empty(), "ordered is not done");
+    assert!(
+        !bench.announces_isolated(c) && bench.workload_actions.is_empty(),
+        "a block that was only ordered does not count as isolation"
+    );
     bench.complete_san_order(DeviceCommand::Off, DeviceReading::Off);
     bench.run_with_dead_bmc(1_500, &[b]);
     assert!(
         bench.announces_isolated(c) && bench.saved.isolated == [c] && !bench.is_dead(c),
-        "isolation is not death"
+        "an isolated host does not count as dead"
     );
     assert_eq!(
         bench.workload_actions,
         [(WorkloadId(0), WorkloadAction::Start)],
-        "w1 has another disk, w2 says nothing of its own"
+        "w1 uses another disk, and w2 does not declare its storage"
     );
     let cites_isolation = |event: &Event| {
         matches!(event, Event::StartIntended(record::StartIntended { safety_evidence: evidence, .. })
@@ -157,7 +160,7 @@ fn storage_is_blocked_if_the_bmc_fails_and_only_workloads_on_that_storage_start(
     };
     assert_eq!(bench.count_events(cites_isolation), 1);
     assert_eq!(bench.host_state(2), "isolated");
-    assert!(bench.has_alarm("c cannot be fenced"), "its power is still to be proven off");
+    assert!(bench.has_alarm("c cannot be fenced"), "c has not been confirmed off yet");
 
     // A person unblocks the storage, and the next test of the device notices that.
     for (reading, has_alarm) in [(DeviceReading::On, true), (DeviceReading::Off, false)] {
@@ -192,7 +195,10 @@ fn storage_is_blocked_if_the_bmc_fails_and_only_workloads_on_that_storage_start(
     let mut reads_open = false;
     for _ in 0..1_200 {
         run_with_joining_c(&mut bench, 50);
-        assert!(reads_open || !bench.engine.voters().contains(&new_c), "not before its paths read open");
+        assert!(
+            reads_open || !bench.engine.voters().contains(&new_c),
+            "c is not counted before its storage paths are confirmed open"
+        );
         while let Some(order) = bench.device_orders.get(answered).copied() {
             answered += 1;
             if order.device == SAN {
@@ -267,7 +273,7 @@ fn an_isolated_host_kills_its_workloads_and_others_need_the_same_configuration_t
         assert_eq!(
             bench.workload_actions.last(),
             Some(&(WorkloadId(0), WorkloadAction::Kill)),
-            "whatever it is cut from"
+            "an isolated host kills its workloads, whichever storage it has lost"
         );
     }
 }
@@ -309,11 +315,11 @@ fn a_reload_does_not_widen_an_isolation() {
     assert_eq!(
         bench.workload_actions,
         [(WorkloadId(0), WorkloadAction::Start)],
-        "w1 is not free before `local` is cut as well"
+        "w1 must not start before `local` is blocked as well"
     );
-    assert!(!bench.announces_isolated(c), "nor is that passed on under another configuration");
+    assert!(!bench.announces_isolated(c), "the isolation is not announced under another configuration");
     let ordered: Vec<DeviceId> = bench.device_orders[handled..].iter().map(|order| order.device).collect();
-    assert!(ordered.contains(&SAN) && ordered.contains(&DeviceId(4)), "both are cut anew");
+    assert!(ordered.contains(&SAN) && ordered.contains(&DeviceId(4)), "both devices are blocked again");
 }
 
 /// The coordinator's agent has restarted, in an upgrade or in the incident itself, and has never heard the
@@ -424,7 +430,7 @@ fn an_isolation_is_still_announced_after_a_restart_or_a_reload() {
             after.sent_heartbeats[first_new..].iter().any(|heartbeat| heartbeat.isolated.contains(c)),
             "reload: {reload}"
         );
-        assert!(!after.engine.view().contains(&c), "it stands with nobody before it has ended");
+        assert!(!after.engine.view().contains(&c), "an isolated incarnation stays out of the view");
     }
 }
 

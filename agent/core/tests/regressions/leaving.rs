@@ -61,7 +61,7 @@ fn a_restart_is_announced_at_most_three_times_and_nothing_else_is_sent() {
     bench.process_actions();
     run_with_frequent_requests(&mut bench, 500);
     let heartbeats = &bench.sent_heartbeats[before..];
-    assert!((1..=3).contains(&heartbeats.len()), "{} words", heartbeats.len());
+    assert!((1..=3).contains(&heartbeats.len()), "{} heartbeats were sent", heartbeats.len());
     assert!(heartbeats.iter().all(|heartbeat| {
         heartbeat.presence == MemberPresence::AgentRestarting
             && heartbeat.view.is_empty()
@@ -105,7 +105,11 @@ fn nothing_is_sent_after_the_last_announcement_of_a_leave() {
     bench.process_actions();
     run_with_frequent_requests(&mut bench, 1_000);
     let heartbeats = &bench.sent_heartbeats[before..];
-    assert!((2..=5).contains(&heartbeats.len()), "at once and a few times more: {}", heartbeats.len());
+    assert!(
+        (2..=5).contains(&heartbeats.len()),
+        "the leave is announced at once and repeated a few times, but {} heartbeats were sent",
+        heartbeats.len()
+    );
     assert!(
         heartbeats
             .iter()
@@ -267,7 +271,7 @@ fn a_leaving_host_does_not_send_a_power_off_that_waited_for_the_disk() {
         assert_eq!(
             bench.pending_records.len(),
             2,
-            "a claimed workload's start and the off wait for the disk"
+            "the start and the power-off order both wait until their intents are on disk"
         );
         if leaves {
             bench.engine.handle_leave("test", Time(bench.now));

@@ -55,7 +55,7 @@ fn a_host_in_maintenance_leaves_and_announces_that_until_the_maintenance_ends() 
     assert_eq!(
         bench.last_heartbeat().presence,
         MemberPresence::Admitted,
-        "not before what it runs is stopped"
+        "the host does not leave before its workloads have stopped"
     );
     bench.report(WorkloadReport::Stopped);
     bench.run_with_edited_peers(1_000, &peers(), |heartbeat| {
@@ -63,7 +63,10 @@ fn a_host_in_maintenance_leaves_and_announces_that_until_the_maintenance_ends() 
     });
     let announced = bench.last_heartbeat().clone();
     assert_eq!(announced.presence, MemberPresence::Left);
-    assert!(bench.saved.has_left && bench.exits().is_empty(), "the process stays");
+    assert!(
+        bench.saved.has_left && bench.exits().is_empty(),
+        "the agent keeps running after the host has left"
+    );
     bench.run_with_edited_peers(20_000, &peers(), |heartbeat| {
         heartbeat.admin_orders = maintenance_orders(0, HOUR)
     });
@@ -76,11 +79,18 @@ fn a_host_in_maintenance_leaves_and_announces_that_until_the_maintenance_ends() 
         "{left_count}"
     );
     let echoed_b = bench.last_heartbeat().echo_of(HostId::new(1).unwrap()).map(|echo| echo.sender);
-    assert_eq!(echoed_b, Some(incarnation(HOST_B, 1)), "a cold start waits for its echo");
+    assert_eq!(
+        echoed_b,
+        Some(incarnation(HOST_B, 1)),
+        "the host still echoes its peers, because a cold start waits for that"
+    );
     assert!(bench.has_alarm("a is in maintenance: it runs no workloads"));
     bench.set_maintenance(HOST_A, None).unwrap();
     assert_eq!(bench.exits(), [ExitKind::NewIncarnation]);
-    assert!(bench.saved.admin_state.maintenance_until.is_empty(), "else the next life is out at once");
+    assert!(
+        bench.saved.admin_state.maintenance_until.is_empty(),
+        "the maintenance is cleared, or the next incarnation would leave at once"
+    );
 }
 
 /// The host knows of its maintenance from the journal.
@@ -92,7 +102,10 @@ fn a_host_that_boots_in_maintenance_kills_its_workloads_and_does_not_join() {
     let mut bench =
         Bench::start_unpolled(test_cluster(3, ""), StateFileContent::Found(Box::new(saved)), START_MS);
     bench.advance(3_000);
-    assert!(bench.sent_heartbeats.is_empty(), "SAFE-9: nothing is said before every workload was looked at");
+    assert!(
+        bench.sent_heartbeats.is_empty(),
+        "SAFE-9: no heartbeat is sent before every workload has been polled"
+    );
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Running));
     assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Kill)]);
     bench.report(WorkloadReport::Stopped);
@@ -105,7 +118,7 @@ fn a_host_that_boots_in_maintenance_kills_its_workloads_and_does_not_join() {
         bench.sent_heartbeats.iter().all(|heartbeat| heartbeat.cold_start_lock.is_none())
             && bench.exits().is_empty()
     );
-    assert!(!bench.has_alarm("has not joined"), "that is what was wanted");
+    assert!(!bench.has_alarm("has not joined"), "a host in maintenance is not expected to join");
 }
 
 /// The next agent process is in maintenance too, after a restart as well as after a stop.
@@ -205,7 +218,7 @@ fn a_fenced_host_in_maintenance_is_not_powered_on_again() {
             }
             bench.run_with_edited_peers(100, &peers()[..1], |_| ());
         }
-        assert!(bench.is_dead(incarnation(HOST_C, 1)), "the fence went on");
+        assert!(bench.is_dead(incarnation(HOST_C, 1)), "the fence was completed");
         assert_eq!(bench.hosts_ordered_on().is_empty(), maintenance);
     }
 }
@@ -265,7 +278,7 @@ fn maintenance_needs_a_remaining_host_and_agents_that_support_it() {
     assert_eq!(
         bench.last_heartbeat().admin_orders,
         AdminOrders::default(),
-        "who cannot read all of it hears nothing of it"
+        "no admin orders are sent while a peer cannot parse all of them"
     );
     assert_eq!(bench.set_maintenance(HOST_B, Some(HOUR)), Err(RequestRefusedError::OlderAgentsPresent));
 

@@ -64,7 +64,11 @@ fn a_fence_counts_as_failed_until_the_silent_bmc_reports_off() {
     }
     assert_eq!(manual_fence_state(&bench), Some(ManualFenceState::Off));
     run_with_reading(&mut bench, DeviceReading::On, &[b]);
-    assert_eq!(manual_fence_state(&bench), Some(ManualFenceState::Off), "also after the fence has ended");
+    assert_eq!(
+        manual_fence_state(&bench),
+        Some(ManualFenceState::Off),
+        "the state is still reported after the fence has ended"
+    );
 }
 
 #[test]

@@ -137,7 +137,7 @@ fn safe_1_a_guest_that_vanishes_from_its_host_is_polled_here_and_adopted() {
         assert_eq!(take_guest_actions(&mut bench), [WorkloadAction::PollState]);
         assert!(
             bench.last_heartbeat().busy_workloads.contains(VM) && !bench.last_heartbeat().is_running(VM),
-            "nobody starts it before that"
+            "the guest is reported as busy, so that no host starts it before the poll"
         );
         report_state(&mut bench, if arrives { WorkloadRunState::Running } else { WorkloadRunState::Stopped });
         run_with_idle_peers(&mut bench, 500);

@@ -130,15 +130,19 @@ fn a_move_stops_the_workload_and_places_it_on_the_destination() {
     bench.move_to(Some(2)).unwrap();
     assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Stop)]);
     bench.run_with_peers(500, &peers());
-    assert_eq!(bench.placement_targets(), [], "nobody may start what still stops here");
+    assert_eq!(bench.placement_targets(), [], "the workload is not placed while it is still stopping here");
     bench.report(WorkloadReport::Stopped);
     bench.run_with_peers(300, &peers());
-    assert_eq!(bench.placement_targets(), [incarnation(HOST_C, 1)], "not b, which is named first");
+    assert_eq!(
+        bench.placement_targets(),
+        [incarnation(HOST_C, 1)],
+        "the workload goes to c, although b is the preferred host"
+    );
     assert!(bench.last_heartbeat().refused_workloads.contains(WORKLOAD));
     bench.run_editing_peers(300, busy_on(2));
     assert!(
         bench.placement_targets().is_empty() && !bench.last_heartbeat().refused_workloads.contains(WORKLOAD),
-        "it is over"
+        "the move is complete"
     );
 
     // Host c no longer reports the workload, so a may run it again.
@@ -204,9 +208,9 @@ fn a_move_is_refused_if_no_host_can_take_the_workload() {
     assert_eq!(
         bench.move_to(None),
         Err(RequestRefusedError::RunsOnOtherHost { host: current_host }),
-        "it is moved from where it runs"
+        "only the host that runs the workload can move it"
     );
-    assert_eq!(bench.executing_host(), Some(incarnation(HOST_B, 1).host), "and so b gets the order");
+    assert_eq!(bench.executing_host(), Some(incarnation(HOST_B, 1).host), "the order is forwarded to b");
     let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
     assert_eq!(bench.executing_host(), None);
     let assert_refused = |bench: &mut Bench, to: Option<u8>, reason: &str| {
@@ -323,6 +327,10 @@ fn the_status_lists_the_workloads_that_would_not_fit_elsewhere() {
     assert_eq!(stranded("", 1), Vec::<String>::new());
     assert_eq!(stranded("memory = \"10GiB\"", 1), Vec::<String>::new());
     assert_eq!(stranded("memory = \"8GiB\"", 1), ["web"], "mail leaves 2 GiB on b");
-    assert_eq!(stranded("memory = \"8GiB\"", 2), ["db"], "mail on c, web on b");
+    assert_eq!(
+        stranded("memory = \"8GiB\"", 2),
+        ["db"],
+        "mail goes to c and web to b, which leaves no room for db"
+    );
     assert_eq!(stranded("memory = \"2GiB\"", 2), ["web", "db"]);
 }

@@ -4,7 +4,7 @@
 //! the simulation nor the state exploration detects. Each is mapped to a test, which must pass with the rule
 //! and fail without it.
 
-#![allow(clippy::disallowed_methods, reason = "it breaks rules on purpose")]
+#![allow(clippy::disallowed_methods, reason = "these tests enable mutants on purpose")]
 
 use palisade_proto::mutant::{Mutant, break_rule};
 
@@ -219,12 +219,12 @@ fn a_broken_rule_fails_its_test() {
                 voters::ce79_a_member_that_has_heard_a_restart_sends_no_order_during_restart_hold
             }
             Mutant::UnknownsFenced => fences::a_member_that_may_be_restarting_is_not_fenced,
-            other => panic!("no test here is about {}", other.name()),
+            other => panic!("no test covers the mutant {}", other.name()),
         };
         test();
         break_rule(Some(mutant));
         let outcome = std::panic::catch_unwind(test);
         break_rule(None);
-        assert!(outcome.is_err(), "no test has noticed: {}", mutant.words());
+        assert!(outcome.is_err(), "the test did not detect the mutant: {}", mutant.words());
     }
 }

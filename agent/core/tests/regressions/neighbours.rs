@@ -44,7 +44,7 @@ pub(crate) fn the_mac_addresses_of_a_dead_host_are_remembered() {
     };
     let mut bench = restarted(&bench);
     bench.advance(3_000);
-    assert_eq!(known_neighbours(&bench), [], "SAFE-1: it is silent, and may answer for the address itself");
+    assert_eq!(known_neighbours(&bench), [], "SAFE-1: a silent host may still answer for the address itself");
     bench.confirm_off(HOST_B).unwrap();
     assert!(bench.is_dead(b));
     assert_eq!(
@@ -53,7 +53,11 @@ pub(crate) fn the_mac_addresses_of_a_dead_host_are_remembered() {
         "a host that is off has no address"
     );
     bench.saved.has_left = true;
-    assert_eq!(known_neighbours(&restarted(&bench)).len(), 1, "this host joins anew");
+    assert_eq!(
+        known_neighbours(&restarted(&bench)).len(),
+        1,
+        "the MAC addresses are still known when this host rejoins"
+    );
 }
 
 /// The agent no longer runs, but the host does.

@@ -267,7 +267,10 @@ fn an_operator_can_power_cycle_a_host_that_hangs_in_its_shutdown() {
         bench.count_events(|event| matches!(event, Event::Dead(dead) if dead.proof_kind == "power_off")),
         1
     );
-    assert!(bench.saved.fence_times.is_empty(), "it spends no budget");
+    assert!(
+        bench.saved.fence_times.is_empty(),
+        "an operator's power cycle does not count towards the budget"
+    );
 }
 
 #[test]

@@ -47,12 +47,16 @@ fn a_stopped_part_restarts_in_place() {
     for failure in 1..=2 {
         report_stopped_part(&mut bench);
         assert_eq!(bench.workload_actions[failure..], [(WORKLOAD, WorkloadAction::Start)]);
-        assert_eq!(start_intent_count(&bench), 1 + failure, "SAFE-5: recorded before");
+        assert_eq!(
+            start_intent_count(&bench),
+            1 + failure,
+            "SAFE-5: the intent is recorded before the start"
+        );
         run_for(&mut bench, 500);
         assert!(
             bench.last_heartbeat().busy_workloads.contains(WORKLOAD)
                 && !bench.last_heartbeat().is_running(WORKLOAD),
-            "it stays here, and does not serve"
+            "the workload stays on this host, but is not reported as running"
         );
         let part = "part 2 (systemd db.service)".to_owned();
         bench.report(WorkloadReport::PartStarting(part.clone()));
@@ -76,7 +80,7 @@ fn a_stopped_part_restarts_in_place() {
     assert_eq!(
         bench.workload_actions[3..],
         [(WORKLOAD, WorkloadAction::Stop)],
-        "the other parts end as they want to"
+        "the other parts are stopped gracefully"
     );
     assert!(bench.has_alarm("workload w0 failed 3 times on a: part 2 (systemd db.service) has stopped."));
     bench.report(WorkloadReport::KilledAfterFailedStop("part 1: exit status 1".to_owned()));
@@ -127,7 +131,7 @@ fn safe_5_a_part_waits_for_the_disk_and_starts_only_where_a_start_is_allowed() {
         assert_eq!(
             (bench.workload_actions.len(), bench.pending_records.len()),
             (1, 1),
-            "the intent is on its way"
+            "the restart waits until its intent is on disk"
         );
         interrupt(&mut bench);
         bench.release_disk();

@@ -112,7 +112,7 @@ pub(crate) fn ce57_a_host_that_learns_of_its_power_off_kills_its_workloads_and_l
     assert_eq!(
         (bench.last_heartbeat().presence, bench.exits()),
         (MemberPresence::Left, vec![]),
-        "no new life while the order stands"
+        "no new incarnation starts while the power-off order is pending"
     );
     run_with_bmcs(&mut bench, 2_000, &members, DeviceReading::On, |_| ());
     assert_eq!(bench.exits(), [ExitKind::NewIncarnation]);

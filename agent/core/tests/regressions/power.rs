@@ -152,7 +152,11 @@ fn a_pending_power_on_survives_a_reload() {
 /// Plays the BMC of this host through a successful fence, which begins with this reading.
 fn complete_fence(bench: &mut Bench, host: u8, first_reading: DeviceReading) {
     let last_order = |bench: &Bench| {
-        *bench.device_orders.iter().rfind(|order| order.host.number() == host).expect("an order")
+        *bench
+            .device_orders
+            .iter()
+            .rfind(|order| order.host.number() == host)
+            .expect("the host's device has received an order")
     };
     if first_reading == DeviceReading::Off {
         bench.answer_order(&last_order(bench), DeviceResponse::Reading(first_reading));
@@ -259,7 +263,7 @@ fn an_operator_powers_on_a_host_that_has_left() {
         outcome
     };
     bench.run_with_peers(200, &[b]);
-    assert_eq!(unfence(&mut bench), Err(RequestRefusedError::HostIsLeaving), "it still runs");
+    assert_eq!(unfence(&mut bench), Err(RequestRefusedError::HostIsLeaving), "the host is still running");
     bench.run_with_peers(2_000, &[b]);
     assert!(bench.is_dead(c) && bench.hosts_ordered_on().is_empty());
     unfence(&mut bench).unwrap();

@@ -54,9 +54,9 @@ fn a_watchdog_bound_counts_from_the_last_heartbeat_of_its_host() {
     bench.receive(heartbeat);
     bench.run_with_peers(3_000, &[b]);
     assert!(bench.engine.is_quorate(Time(bench.now)) && !bench.engine.view().contains(&c));
-    assert!(!bench.is_dead(c), "it spoke 3 s ago");
+    assert!(!bench.is_dead(c), "c sent a heartbeat 3 s ago");
     bench.run_with_peers(32_000, &[b]);
-    assert!(bench.is_dead(c), "silent for longer than its bound");
+    assert!(bench.is_dead(c), "c has been silent for longer than its watchdog bound");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn admission_arms_the_watchdog() {
     bench.advance(400);
     let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
     heartbeat.electorate = [b, bench.me()].into_iter().collect();
-    assert_eq!(arm_count(&bench), 0, "an un-admitted life arms nothing");
+    assert_eq!(arm_count(&bench), 0, "the watchdog is not armed before admission");
     bench.receive(heartbeat);
     assert!(bench.engine.admitted() && !bench.engine.is_quorate(Time(bench.now)));
     assert_eq!(arm_count(&bench), 1);
@@ -114,9 +114,9 @@ fn an_order_is_sent_only_with_a_quorum_for_the_current_view() {
     bench.run_with_peers(2_500, &members);
     bench.disk_hangs = true;
     bench.run_with_peers(1_200, &[b, c, d]);
-    let read_order = *bench.device_orders.last().expect("a look");
+    let read_order = *bench.device_orders.last().expect("the fence begins with a power reading");
     bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
-    assert_eq!(bench.pending_records.len(), 1, "the off waits for the disk");
+    assert_eq!(bench.pending_records.len(), 1, "the power-off order waits until its intent is on disk");
 
     // Host c falls silent. The disk answers at the very moment at which c drops out of the view.
     let silent_at = bench.now + bench.cluster.timing.suspect_after.0;
@@ -125,11 +125,11 @@ fn an_order_is_sent_only_with_a_quorum_for_the_current_view() {
     bench.now = silent_at;
     bench.release_disk();
     assert!(!bench.engine.view().contains(&c));
-    assert!(bench.hosts_ordered_off().is_empty(), "every grant held was for a view that is no more");
+    assert!(bench.hosts_ordered_off().is_empty(), "all votes were for a view that has been replaced");
     bench.run_with_peers(1_000, &[b, d]);
     assert!(
         bench.device_orders.iter().any(|order| order.command == DeviceCommand::Off),
-        "the view has its own by now"
+        "the new view has a quorum by now"
     );
 }
 
@@ -145,7 +145,10 @@ fn a_leaving_host_feeds_its_watchdog_until_it_has_left() {
     bench.process_actions();
     let before = feed_count(&bench);
     bench.run_with_peers(30_000, &[b, c]);
-    assert!(feed_count(&bench) >= before + 10, "every quarter of 10 s while the workload stops");
+    assert!(
+        feed_count(&bench) >= before + 10,
+        "the watchdog is fed four times per 10 s while the workload stops"
+    );
     assert_eq!(disarm_count(&bench), 0);
     bench.report(WorkloadReport::Stopped);
     assert!(disarm_count(&bench) == 1 && bench.saved.has_left);
@@ -160,11 +163,14 @@ fn a_failed_watchdog_is_armed_again_after_a_pause() {
     bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     assert!(has_bound(&bench));
     bench.engine.handle_watchdog_armed(Err("feed: input/output error".to_owned()), Time(bench.now));
-    assert!(!has_bound(&bench), "`palisade site check` would count on it");
+    assert!(
+        !has_bound(&bench),
+        "a failed watchdog must not report a bound, because `palisade site check` would rely on it"
+    );
     bench.process_actions();
     let before = arm_count(&bench);
     bench.run_with_peers(900, &[b, c]);
-    assert_eq!(arm_count(&bench), before, "not in a tight loop");
+    assert_eq!(arm_count(&bench), before, "arming is not retried in a tight loop");
     bench.run_with_peers(500, &[b, c]);
     assert_eq!(arm_count(&bench), before + 1);
 }
@@ -220,10 +226,13 @@ fn a_watchdog_that_is_no_longer_configured_is_stopped_only_after_all_members_kno
     bench.advance(1_500);
     assert!(
         disarm_count(&bench) == 0 && feed_count(&bench) == 0 && bench.saved.watchdog_armed,
-        "not quorate"
+        "the watchdog is neither stopped nor fed without a quorum"
     );
     bench.run_with_peers(2_500, &[b]);
-    assert!(disarm_count(&bench) == 0 && feed_count(&bench) > 0, "c has not heard it");
+    assert!(
+        disarm_count(&bench) == 0 && feed_count(&bench) > 0,
+        "c has not yet heard that the bound is withdrawn"
+    );
     bench.run_with_peers(500, &[b, c]);
     assert!(disarm_count(&bench) == 1 && !bench.saved.watchdog_armed);
     assert!(announces_no_bound(&bench) && arm_count(&bench) == 0);
@@ -274,7 +283,10 @@ fn a_member_follows_the_configuration_of_a_peer_only_if_just_the_watchdog_differ
     let with_other_changes = test_cluster(3, &format!("{delay}{WATCHDOG}[fencing]\nmode = \"shadow\"\n"));
     let mut bench = Bench::new(3, delay, &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
-    assert!(!bench.engine.is_watchdog_change_under_way(&with_watchdog), "no other host has it");
+    assert!(
+        !bench.engine.is_watchdog_change_under_way(&with_watchdog),
+        "no other host has the new watchdog settings"
+    );
     for (config, follows) in [(with_watchdog, true), (with_other_changes, false)] {
         bench.advance(50);
         let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq(), &[b, c]);
@@ -356,7 +368,7 @@ fn a_vote_request_for_a_new_view_is_answered_at_once() {
     let same_view = bench.heartbeat_from(b, seq, &[b]);
     bench.receive(same_view);
     bench.advance(10);
-    assert_ne!(last_grant(&bench), Some(seq), "an ask for the same view can wait");
+    assert_ne!(last_grant(&bench), Some(seq), "a request for an unchanged view is not answered at once");
     let mut new_view = bench.heartbeat_from(b, seq + 1, &[b]);
     new_view.view = [bench.me(), b, c].into_iter().collect();
     bench.receive(new_view);

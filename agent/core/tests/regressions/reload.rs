@@ -63,7 +63,11 @@ fn safe_1_a_restart_cannot_redefine_a_running_workload() {
         1,
     ));
     let old = Arc::clone(&bench.cluster);
-    assert_eq!(bench.saved.check_config_change(&old, &changed), Ok(()), "it does not run here");
+    assert_eq!(
+        bench.saved.check_config_change(&old, &changed),
+        Ok(()),
+        "the workload is not running on this host"
+    );
     bench.run_with_peers(2_500, &peers());
     assert_eq!(
         (bench.saved.check_config_change(&old, &old), &*bench.saved.claims),
@@ -134,7 +138,10 @@ fn a_new_workload_starts_only_after_every_member_knows_it() {
         Time(bench.now),
     );
     bench.process_actions();
-    assert!(bench.last_heartbeat().known_workloads.is_empty(), "nobody else has spoken since");
+    assert!(
+        bench.last_heartbeat().known_workloads.is_empty(),
+        "no other host has sent a heartbeat since the reload"
+    );
 
     // Host b has the new configuration. Host c still has the old one, and knows only workload 0.
     let mut known = [WorkloadId(0)].into_iter().collect();
@@ -158,7 +165,10 @@ fn a_new_workload_starts_only_after_every_member_knows_it() {
         bench.last_heartbeat().busy_workloads.contains(added)
             && bench.last_heartbeat().known_workloads.contains(added)
     );
-    assert!(!bench.workload_actions.contains(&(added, WorkloadAction::Start)), "it may run on c");
+    assert!(
+        !bench.workload_actions.contains(&(added, WorkloadAction::Start)),
+        "the workload may be running on c"
+    );
     known.insert(added);
     run_with_old_config_on_c(&mut bench, known, 500);
     assert!(bench.workload_actions.contains(&(added, WorkloadAction::Start)));
@@ -184,7 +194,10 @@ fn a_host_is_busy_with_an_added_workload_until_it_has_polled_it() {
         bench.last_heartbeat().busy_workloads.contains(added)
     };
     assert!(is_busy_after(&mut bench, WorkloadRunState::Unknown("the bus is slow".to_owned())));
-    assert!(is_busy_after(&mut bench, WorkloadRunState::Running), "until its kill has ended");
+    assert!(
+        is_busy_after(&mut bench, WorkloadRunState::Running),
+        "the host is busy until the kill has finished"
+    );
     assert_eq!(bench.workload_actions.last(), Some(&(added, WorkloadAction::Kill)));
     assert!(bench.has_alarm("because the agent did not start it"));
 }
@@ -206,7 +219,7 @@ fn alarms_about_a_host_end_when_it_is_removed_from_the_configuration() {
     }
     bench.engine.handle_reload(parse_cluster(&config_text(3, "", &[0])), Time(bench.now)).unwrap();
     bench.process_actions();
-    assert!(bench.has_alarm("bmc-b"), "its place is the same");
+    assert!(bench.has_alarm("bmc-b"), "the alarm stays for a host that is still configured");
     assert!(!bench.has_alarm("bmc-d") && !bench.has_alarm("d is unreachable"));
 }
 
@@ -244,7 +257,7 @@ fn safe_1_a_part_that_is_added_starts_in_place_once_no_other_host_is_busy() {
     bench.run_with_peers(300, &[b, c]);
     assert!(
         bench.last_heartbeat().is_running(id),
-        "else the other hosts of a guest look for it, and are busy at the recheck"
+        "the workload must stay reported as running, or other hosts would poll it and appear busy"
     );
     bench.release_disk();
     assert_eq!(bench.workload_actions[1..], [(id, WorkloadAction::Restart { first_part: 1 })]);

@@ -11,7 +11,7 @@
     clippy::indexing_slicing,
     reason = "a test may panic"
 )]
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variants that they check")]
 
 use std::sync::Arc;
 
@@ -252,7 +252,7 @@ fn with_a_longer_suspect_time_there_is_no_fence_and_the_quorum_stays() {
     assert_eq!(
         what_if_time(&decisions, is_quorum_lost),
         None,
-        "the peers' grants are for what it would have asked"
+        "the recorded votes count for the requests that the replayed engine would have sent"
     );
 }
 

@@ -51,7 +51,11 @@ fn safe_13_a_host_reports_which_replica_it_waits_for_until_an_operator_accepts_t
     shop.run_with_peers(3_000, None);
     assert_eq!(shop.replication().replicas[0].state.name(), "primary");
     assert_eq!(shop.replica_changes().last(), Some(&(ReplicaChange::Promoted, "a".to_owned())));
-    assert_eq!(shop.alarm(AlarmCode::ReplicaMissing), None, "a standby that restarts is back sooner");
+    assert_eq!(
+        shop.alarm(AlarmCode::ReplicaMissing),
+        None,
+        "no alarm is raised within the time that a standby needs to restart"
+    );
     shop.run_with_peers(10_000, None);
     let alarm = shop.alarm(AlarmCode::ReplicaMissing).unwrap();
     assert!(
@@ -93,7 +97,11 @@ fn writes_that_wait_for_a_lost_standby_raise_an_alarm_until_it_is_confirmed_off(
 
     shop.report(ReplicaReport::StandbyLagging(host_b().host));
     shop.run_with_peers(2_000, None);
-    assert_eq!(shop.alarm(AlarmCode::WritesWaitForReplica), None, "it is usually confirmed off sooner");
+    assert_eq!(
+        shop.alarm(AlarmCode::WritesWaitForReplica),
+        None,
+        "no alarm is raised within the time that a fence usually takes"
+    );
     shop.run_with_peers(2_000, None);
     let alarm = shop.alarm(AlarmCode::WritesWaitForReplica).unwrap();
     assert!(alarm.starts_with("writes to shop wait for the replica on b, which does not follow"), "{alarm}");
@@ -143,7 +151,7 @@ fn an_operator_rebuilds_a_standby_on_the_standbys_host() {
     );
     shop.rebuild(None).unwrap();
     shop.run_with_peers(200, Some(&primary_notice(0, &[a, host_b()])));
-    assert_eq!(shop.replica_changes(), [], "the copy may still be needed");
+    assert_eq!(shop.replica_changes(), [], "the replica may still be needed");
     shop.run_with_peers(200, Some(&primary_notice(1, &[host_b()])));
     assert_eq!(
         shop.replica_changes(),

@@ -38,7 +38,7 @@ pub(crate) fn safe_13_a_restarted_agent_remembers_that_its_replica_is_out_of_syn
     let without = sync_set(3, 1, b, &[b]);
     run_with_b_as_primary(&mut bench, 1000, &without);
     assert_eq!(announced_sync_set(&bench), without);
-    assert_eq!(store_count(&bench), 0, "only a primary writes beside its copy");
+    assert_eq!(store_count(&bench), 0, "only a primary stores the sync set beside its replica");
 
     let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
     let mut bench = Bench::start(Arc::clone(&bench.cluster), saved, bench.now);
@@ -46,7 +46,7 @@ pub(crate) fn safe_13_a_restarted_agent_remembers_that_its_replica_is_out_of_syn
     bench.advance(3000);
     bench.confirm_off(HOST_B).unwrap();
     run_without_b(&mut bench, 3000);
-    assert!(!has_started(&bench), "b has acknowledged writes that this copy lacks");
+    assert!(!has_started(&bench), "b has acknowledged writes that this replica lacks");
 
     // An operator accepts the loss.
     accept_loss(&mut bench);
@@ -113,7 +113,7 @@ pub(crate) fn safe_13_a_successor_takes_over_only_within_max_loss() {
         run_with_b_as_primary(&mut bench, 500, &alone);
         report_replica(&mut bench, ReplicaReport::LagMeasured { lag_ms });
         run_with_b_as_primary(&mut bench, 500, &alone);
-        assert_eq!(announced_sync_set(&bench), alone, "b lives");
+        assert_eq!(announced_sync_set(&bench), alone, "b is still alive");
         bench.advance(3000);
         bench.confirm_off(HOST_B).unwrap();
         run_without_b(&mut bench, 3000);
@@ -199,7 +199,7 @@ fn a_standby_reports_what_would_delay_its_takeover() {
     assert_eq!(
         takeover_status(&bench),
         (Some(9000), false),
-        "the host rests for 10 s after the third failure"
+        "the host backs off for 10 s after the third failure"
     );
     bench.engine.handle_journal_state(Some("the disk is full".to_owned()), Time(bench.now));
     assert!(takeover_status(&bench).1);

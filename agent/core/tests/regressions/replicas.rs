@@ -143,7 +143,13 @@ pub(crate) fn accept_loss(bench: &mut Bench) {
 }
 
 pub(crate) fn announced_sync_set(bench: &Bench) -> SyncSet {
-    bench.last_heartbeat().replica_notices.first().expect("a notice").sync_set.clone()
+    bench
+        .last_heartbeat()
+        .replica_notices
+        .first()
+        .expect("the heartbeat contains a replica notice")
+        .sync_set
+        .clone()
 }
 
 pub(crate) fn count_replica_orders(bench: &Bench, is_wanted: fn(&ReplicaOrder) -> bool) -> usize {
@@ -174,7 +180,7 @@ pub(crate) fn safe_13_a_takeover_is_stored_only_once_the_other_replica_knows_of_
     run_with_b_idle(&mut bench, 3000, &before);
     let proposed = announced_sync_set(&bench);
     assert_eq!((proposed.term, proposed.version, proposed.written_by), (4, 0, Some(me)));
-    assert_eq!(store_count(&bench), 0, "b does not know the register yet");
+    assert_eq!(store_count(&bench), 0, "b does not know the new sync set yet");
     run_with_b_idle(&mut bench, 200, &proposed);
     assert_eq!(store_count(&bench), 1);
 }
@@ -272,7 +278,7 @@ pub(crate) fn safe_13_a_primary_removes_a_replica_and_adds_it_again_in_a_safe_or
     let both = announced_sync_set(&bench);
     run_with_b_idle(&mut bench, 200, &both);
     report_replica(&mut bench, ReplicaReport::SyncSetStored(both.clone()));
-    assert!(!has_started(&bench), "the data program does not wait for b yet");
+    assert!(!has_started(&bench), "the database does not wait for b yet");
     let (hosts, order_number) = last_wait_order(&bench);
     assert_eq!(hosts, [b.host]);
     report_replica(&mut bench, ReplicaReport::WaitOrderConfirmed(order_number));
@@ -289,13 +295,13 @@ pub(crate) fn safe_13_a_primary_removes_a_replica_and_adds_it_again_in_a_safe_or
     assert_eq!(
         (store_count(&bench), last_wait_order(&bench)),
         (stored, (hosts, order_number)),
-        "b does not know it yet"
+        "b does not know the new sync set yet"
     );
     run_with_b_idle(&mut bench, 200, &alone);
     assert_eq!(
         (store_count(&bench), last_wait_order(&bench).1),
         (stored + 1, order_number),
-        "it is not on the disk yet"
+        "the new sync set is not on disk yet"
     );
     report_replica(&mut bench, ReplicaReport::SyncSetStored(alone.clone()));
     let (hosts, order_number) = last_wait_order(&bench);
@@ -325,7 +331,7 @@ pub(crate) fn safe_13_a_primary_removes_a_replica_and_adds_it_again_in_a_safe_or
     assert_eq!(
         (store_count(&bench), announced_sync_set(&bench)),
         (stored + 2, alone.clone()),
-        "b learns it only from the disk"
+        "the new sync set is announced only after it is on disk"
     );
     let rejoined = sync_set(alone.term, alone.version + 1, me, &both.complete_replicas);
     report_replica(&mut bench, ReplicaReport::SyncSetStored(rejoined.clone()));
@@ -341,7 +347,7 @@ pub(crate) fn last_wait_order(bench: &Bench) -> (Vec<HostId>, u64) {
         } => Some((hosts.clone(), *order)),
         _ => None,
     });
-    last.expect("an order to wait")
+    last.expect("the keeper was told which replicas to wait for")
 }
 
 /// Host c is removed from the workload's `hosts`, and the primary's agent restarts. If c is cut off, it can
@@ -360,9 +366,9 @@ pub(crate) fn safe_13_a_successor_is_removed_only_when_it_is_heard() {
     let without_c = announced_sync_set(&bench);
     assert_eq!(without_c.successors, SuccessorSet(0b11));
     run_with_notice(&mut bench, 200, &[b], Some(&notice(&without_c, false)));
-    assert_eq!(store_count(&bench), 0, "c may still have its copy");
+    assert_eq!(store_count(&bench), 0, "c may still have its replica");
     run_with_b_idle(&mut bench, 200, &without_c);
-    assert_eq!(store_count(&bench), 1, "c has no copy");
+    assert_eq!(store_count(&bench), 1, "c has no replica");
 }
 
 /// Host b wrote a sync set before it died. No other host has confirmed that set, so it is not in force.

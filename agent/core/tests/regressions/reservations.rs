@@ -55,7 +55,11 @@ fn a_host_registers_its_key_before_it_is_admitted_and_never_again() {
     let mut bench = Bench::start(cluster_with_reservations(), StateFileContent::Absent, START_MS);
     bench.process_actions();
     bench.run_with_peers(300, &[]);
-    assert_eq!(bench.last_order(OWN_KEY), None, "what an earlier life has left may still run, and write");
+    assert_eq!(
+        bench.last_order(OWN_KEY),
+        None,
+        "a workload from an earlier incarnation may still be running and writing"
+    );
     for id in 0..3 {
         let report = WorkloadReport::StateObserved(WorkloadRunState::Stopped);
         bench.engine.handle_workload_report(WorkloadId(id), report, Time(bench.now));
@@ -63,8 +67,15 @@ fn a_host_registers_its_key_before_it_is_admitted_and_never_again() {
     bench.run_with_peers(300, &[]);
     let order = bench.last_order(OWN_KEY).unwrap();
     assert_eq!(order.command, DeviceCommand::On);
-    assert!(order.send_until.is_some_and(|until| until > order.deadline), "it needs nobody's leave");
-    assert_eq!(bench.engine.order_target(order.id), Some(bench.me()), "for this very life");
+    assert!(
+        order.send_until.is_some_and(|until| until > order.deadline),
+        "registering the host's own key needs no quorum"
+    );
+    assert_eq!(
+        bench.engine.order_target(order.id),
+        Some(bench.me()),
+        "the order is for the current incarnation"
+    );
 
     // Until the key is registered, the host reports itself as failed, and does not join.
     bench.run_with_peers(3_000, &[b, c]);
@@ -123,7 +134,7 @@ fn a_key_is_removed_only_from_a_host_that_has_announced_its_admission() {
         Bench::start(cluster_with_reservations(), StateFileContent::Found(Box::new(saved)), START_MS);
     restarted.run_with_peers(2_000, &[b]);
     restarted.run_with_dead_bmc(30_000, &[b]);
-    assert!(restarted.last_order(BMC).is_some(), "its power is tried");
+    assert!(restarted.last_order(BMC).is_some(), "the host is fenced through its BMC instead");
     assert_eq!(restarted.last_order(SAN), None);
 }
 

@@ -84,7 +84,10 @@ fn a_workload_that_no_other_host_can_start_returns_to_the_drained_host() {
     assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start), (WORKLOAD, WorkloadAction::Stop)]);
     bench.report(WorkloadReport::Stopped);
     bench.run_with_edited_peers(5_000, &peers(), |_| ());
-    assert!(bench.last_heartbeat().refused_workloads.contains(WORKLOAD), "b may take its time");
+    assert!(
+        bench.last_heartbeat().refused_workloads.contains(WORKLOAD),
+        "b may need some time to start the workload"
+    );
 
     // A brief refusal does not count, because the storage of b may come up a moment after its agent.
     bench.run_with_edited_peers(2_000, &peers(), b_refuses);
@@ -140,7 +143,7 @@ fn a_workload_returns_if_the_destination_of_its_move_cannot_start_it() {
     assert_eq!(
         bench.workload_actions,
         [(WORKLOAD, WorkloadAction::Start), (WORKLOAD, WorkloadAction::Stop)],
-        "b is to start it"
+        "the workload is left for b to start"
     );
     bench.run_with_edited_peers(500, &peers(), b_refuses);
     assert_eq!(bench.workload_actions[2..], [(WORKLOAD, WorkloadAction::Start)]);

@@ -93,7 +93,7 @@ fn safe_8_a_host_fences_itself_only_within_the_budget() {
     );
     assert!(bench.has_alarm("the fence budget is spent"));
     bench.run_with_failures_on_b(60_000, &[]);
-    assert!(bench.has_rebooted(), "it is free again");
+    assert!(bench.has_rebooted(), "the budget is available again");
 }
 
 /// A reboot would stop that workload for nothing. So the host hands over the workloads that can move, and
@@ -146,7 +146,7 @@ fn a_host_that_cannot_stop_a_workload_for_a_move_fences_itself() {
     bench.report(WorkloadReport::StopFailed("no end".to_owned()));
     assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
     bench.run_with_failures_on_b(200, &[]);
-    assert!(!bench.has_rebooted(), "the kill goes on");
+    assert!(!bench.has_rebooted(), "the host does not reboot while the kill is in progress");
     bench.report(WorkloadReport::StopFailed("in the kernel".to_owned()));
     bench.run_with_failures_on_b(200, &[]);
     assert!(bench.has_rebooted());

@@ -28,7 +28,7 @@ fn view_changed_at(bench: &Bench) -> u64 {
         EngineAction::Record { event, .. } if matches!(**event, Event::View { .. }) => Some(*time),
         _ => None,
     });
-    changes.next_back().expect("a view")
+    changes.next_back().expect("the view has changed at least once")
 }
 
 /// The request must not also wait for the next periodic heartbeat.

@@ -33,7 +33,7 @@ fn with_pending_claim(extra_config: &str) -> Bench {
     }
     bench.advance(250);
     run_with_stale_echoes(&mut bench, 2_500);
-    assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD), "claimed");
+    assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD), "the workload is claimed");
     bench
 }
 
@@ -80,7 +80,7 @@ fn a_claim_is_withdrawn_if_the_workload_can_no_longer_start_here() {
                 .placements
                 .iter()
                 .any(|placement| placement.workload == id && placement.target == incarnation(HOST_B, 1)),
-            "b has it now"
+            "the workload is now placed on b"
         );
         assert!(bench.workload_actions.is_empty());
     }
@@ -128,7 +128,7 @@ fn three_failures_block_a_workload_until_they_expire_or_an_operator_starts_it() 
     bench.advance(600_000);
     bench.run_with_peers(3_000, &[b, c]);
     assert!(!bench.last_heartbeat().refused_workloads.contains(WORKLOAD));
-    assert_eq!(bench.workload_actions.len(), 4, "tried again");
+    assert_eq!(bench.workload_actions.len(), 4, "the start is retried");
     assert!(!bench.has_alarm("failed 3 times"));
     for _ in 0..3 {
         bench.report(WorkloadReport::StartFailed("its storage is away".to_owned()));
@@ -147,7 +147,10 @@ fn three_failures_block_a_workload_until_they_expire_or_an_operator_starts_it() 
     assert!(
         !bench.last_heartbeat().refused_workloads.contains(WORKLOAD) && !bench.has_alarm("failed 3 times")
     );
-    assert!(bench.last_heartbeat().desired_workloads.version > version, "the others hear of it");
+    assert!(
+        bench.last_heartbeat().desired_workloads.version > version,
+        "the start order is announced to the other hosts"
+    );
 }
 
 /// With `start_after`, the other workload has to be running, on this host or another. A claim is not enough.
@@ -164,9 +167,9 @@ fn a_workload_starts_once_its_dependencies_run() {
     assert!(
         bench.last_heartbeat().busy_workloads.contains(WORKLOAD)
             && !bench.last_heartbeat().is_running(WORKLOAD),
-        "the others wait as well"
+        "the workload is reported as busy but not running, so dependents on other hosts wait too"
     );
-    assert!(!bench.has_alarm("late"), "a start may take its time");
+    assert!(!bench.has_alarm("late"), "a start may take some time");
     bench.report(WorkloadReport::Started);
     bench.run_with_peers(500, &[b, c]);
     assert!(bench.last_heartbeat().is_running(WORKLOAD));
@@ -198,7 +201,11 @@ fn a_workload_starts_once_its_dependencies_run() {
     let on_b = vec!["b".to_owned()];
     run_with_workload_on_b(&mut bench, false);
     assert_eq!(bench.workload_actions, []);
-    assert_eq!(workload_status(&bench), (true, on_b.clone(), on_b.clone()), "it is only claimed there");
+    assert_eq!(
+        workload_status(&bench),
+        (true, on_b.clone(), on_b.clone()),
+        "the workload is only claimed on b, and not running yet"
+    );
     run_with_workload_on_b(&mut bench, true);
     assert_eq!(workload_status(&bench), (false, on_b, vec![]));
     assert_eq!(bench.workload_actions, [(late, WorkloadAction::Start)]);
@@ -220,7 +227,7 @@ fn a_workload_with_an_unknown_state_is_not_started_here() {
     assert_eq!(
         bench.last_heartbeat().placements.first().map(|placement| placement.target),
         Some(b),
-        "b may run it as well"
+        "b may be running the workload as well"
     );
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     bench.run_with_peers(500, &[b, c]);
@@ -279,7 +286,7 @@ fn a_claim_is_saved_before_its_start() {
         EngineAction::SaveState(saved) => Some(saved),
         _ => None,
     });
-    assert_eq!(saved.expect("saved").claims, [WORKLOAD]);
+    assert_eq!(saved.expect("the state was saved").claims, [WORKLOAD]);
 }
 
 /// A database may spend hours on recovery before its start completes.
@@ -299,7 +306,10 @@ fn a_workload_can_be_stopped_while_it_starts() {
         }
         bench.run_with_peers(500, &[b, c]);
         assert_eq!(bench.workload_actions[1..], [(WORKLOAD, WorkloadAction::Stop)]);
-        assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD), "SAFE-1: it may still run");
+        assert!(
+            bench.last_heartbeat().busy_workloads.contains(WORKLOAD),
+            "SAFE-1: the workload may still be running"
+        );
         bench.report(WorkloadReport::Stopped);
         bench.run_with_peers(500, &[b, c]);
         assert!(
@@ -329,7 +339,7 @@ fn a_workload_that_an_operator_has_stopped_stays_stopped_until_it_is_started() {
     assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Stop)));
     bench.report(WorkloadReport::Stopped);
     bench.run_with_peers(2_000, &[b, c]);
-    assert_eq!(bench.workload_actions.len(), 2, "not placed again");
+    assert_eq!(bench.workload_actions.len(), 2, "the stopped workload is not placed again");
 
     // The order also survives if the host leaves and joins again within the same boot.
     assert!(bench.saved.stopped_by_operator == [WorkloadId(0)] && bench.saved.desired_version == 1);

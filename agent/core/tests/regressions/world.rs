@@ -127,7 +127,7 @@ impl World {
         };
         let StartupDecision::Proceed { incarnation: me, state: saved, is_resumed } = decide_startup(&facts)
         else {
-            panic!("must reboot")
+            panic!("the engine demanded a reboot instead of starting")
         };
         let mut engine =
             Engine::new(Arc::clone(&self.cluster), &facts, me, *saved.clone(), is_resumed, Time(self.now));
@@ -220,7 +220,7 @@ impl World {
                         }
                         WorkloadAction::PollState => WorkloadReport::StateObserved(WorkloadRunState::Stopped),
                         WorkloadAction::Migrate { .. } | WorkloadAction::Resume => {
-                            panic!("no guest moves here")
+                            panic!("this simulation does not support migration")
                         }
                     };
                     state.engine.handle_workload_report(id, report, now);
@@ -255,7 +255,9 @@ impl World {
                 | EngineAction::Replica { .. }
                 | EngineAction::FeedWatchdog
                 | EngineAction::DisarmWatchdog => {}
-                EngineAction::Reboot { reason } => panic!("nothing is probed here: {reason}"),
+                EngineAction::Reboot { reason } => {
+                    panic!("unexpected reboot in a simulation without probes: {reason}")
+                }
             }
         }
     }
