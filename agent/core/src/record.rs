@@ -1,6 +1,6 @@
 //! The events that the agent records.
 //!
-//! The same [`Event`] type is used for the log, the journal (the audit log), `palisade why`, telemetry,
+//! A single [`Event`] type is used for the log, the journal (the audit log), `palisade why`, telemetry,
 //! metrics and replay. Each kind of event is a struct that implements [`Record`], and is defined in the
 //! submodule for its topic. To add a kind, define such a struct and append its name to the `records!` call
 //! below.
