@@ -1,7 +1,17 @@
-//! The witness's rules for one cluster (PROTOCOL, "Witness").
+//! Decides how the witness answers the requests of one cluster.
 //!
-//! Decides: what the witness answers to an authentic ask. Never: knows an electorate, a view or a death; reads a clock; learns
-//! what it granted before it started, which is why it starts silent.
+//! When a cluster splits into two halves, each half asks the witness for a vote for its *view*, the members
+//! that it can reach. A vote is a *lease*: it is valid for a fixed time, during which the witness refuses
+//! conflicting views. The witness does not know which hosts are members or alive, and has no persistent
+//! state.
+//!
+//! A restarted witness does not remember its earlier votes, so it goes through three phases:
+//!
+//! 1. For one lease period it grants nothing, which lets the earlier votes expire.
+//! 2. For a second lease period it votes only for *incumbents*, the hosts that had its vote recently.
+//! 3. After that it votes for any host whose view does not conflict with an unexpired lease.
+//!
+//! The caller authenticates each request and supplies the time.
 
 use core::fmt;
 
@@ -16,26 +26,31 @@ use crate::{
     WitnessVerdict,
 };
 
-/// PROTOCOL, "Witness": "has heard no beacon and no ordinary ask for, `beacon_ttl` (15 s). Every quorate host sends a beacon
-/// each 5 s."
+/// How long the witness assumes that a cluster is still running after it last heard from it. Every host with
+/// a quorum sends a beacon every 5 s.
 pub const BEACON_TTL: Duration = Duration::secs(15);
 
-/// An arbiter for clusters of up to 4 hosts, with room for the last life of two of them.
+/// An arbiter for clusters of up to four hosts, with room for the previous incarnations of two of them.
 pub type SmallArbiter = Arbiter<4, 6>;
 
-/// The witness of one cluster of up to `HOSTS` hosts; it remembers `LIVES` incarnations at once.
+/// The witness's state for one cluster of up to `HOSTS` hosts.
+///
+/// A host gets a new incarnation whenever it reboots or rejoins. The arbiter tracks up to `INCARNATIONS` of
+/// them at a time.
 #[derive(Clone, Debug, Serialize)]
-pub struct Arbiter<const HOSTS: usize, const LIVES: usize> {
+pub struct Arbiter<const HOSTS: usize, const INCARNATIONS: usize> {
     lease: Duration,
     drift: ClockDrift,
-    voter: Voter<LIVES, HOSTS>,
-    heard: Vec<Heard, LIVES, u8>,
-    /// Since when no beacon and no ordinary ask has said that an electorate lives, as far as this process could hear.
+    voter: Voter<INCARNATIONS, HOSTS>,
+    /// The latest request of each incarnation, by which replayed and reordered requests are detected.
+    heard: Vec<Heard, INCARNATIONS, u8>,
+    /// The last time at which the cluster may have been running. This is the latest of the process's start,
+    /// the last reconnection to the broker, and the last request other than one for a cold start.
     quiet_since: Time,
     votes: VoteHistory<HOSTS>,
 }
 
-/// The last that an incarnation asked.
+/// The sequence number and arrival time of an incarnation's latest request.
 #[derive(Clone, Debug, Serialize)]
 struct Heard {
     from: Incarnation,
@@ -43,12 +58,13 @@ struct Heard {
     at: Time,
 }
 
-/// Why an ask gets no answer.
+/// The reason why a request gets no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IgnoreReason {
-    /// Its seq is not above the last one of its sender: reordered, doubled or replayed.
+    /// The sequence number is not higher than the sender's previous one, so the request was reordered,
+    /// duplicated or replayed.
     OldSeq,
-    /// It asks for a view without its sender.
+    /// The request asks for a vote for a view that does not contain its sender.
     SenderNotInView,
 }
 
@@ -63,8 +79,16 @@ impl fmt::Display for IgnoreReason {
     }
 }
 
-impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
-    /// The arbiter of a witness process that started at `started`, for a cluster with this lease length and drift bound.
+/// Whether there was room to remember the sequence number of a request.
+#[derive(PartialEq, Eq)]
+enum SeqRecord {
+    Stored,
+    TableFull,
+}
+
+impl<const HOSTS: usize, const INCARNATIONS: usize> Arbiter<HOSTS, INCARNATIONS> {
+    /// Creates the arbiter of a witness process that started at `started`. `lease` and `drift` are the
+    /// cluster's settings.
     #[must_use]
     pub const fn new(started: Time, lease: Duration, drift: ClockDrift) -> Self {
         Self {
@@ -77,91 +101,98 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
         }
     }
 
-    /// What the witness says to `ask`. `now` was read after the ask had left the socket.
+    /// Answers `request`. The caller must read `now` after receiving the request, so that a lease never ends
+    /// earlier here than on the host.
     ///
     /// # Errors
-    /// Why it says nothing; nothing has changed then.
-    pub fn handle(&mut self, ask: &WitnessRequest, now: Time) -> Result<WitnessVerdict, IgnoreReason> {
-        if !matches!(ask.kind, WitnessRequestKind::Beacon | WitnessRequestKind::VoteHistoryQuery)
-            && !ask.view.contains(ask.from)
-        {
+    /// Returns the reason if the request must be ignored. The state is unchanged in that case.
+    pub fn handle(&mut self, request: &WitnessRequest, now: Time) -> Result<WitnessVerdict, IgnoreReason> {
+        let has_view =
+            !matches!(request.kind, WitnessRequestKind::Beacon | WitnessRequestKind::VoteHistoryQuery);
+        if has_view && !request.view.contains(request.from) {
             return Err(IgnoreReason::SenderNotInView);
         }
         if mutant::is_active(Mutant::WitnessSkipsSilence) {
             self.voter.end_silence();
         }
-        let has_room = self.note_seq(ask, now)?;
-        if ask.kind != WitnessRequestKind::ColdStartConsent {
+        let seq_record = self.record_seq(request, now)?;
+        // Even a request that is refused below shows that the cluster is running.
+        if request.kind != WitnessRequestKind::ColdStartConsent {
             self.quiet_since = now;
         }
-        if !has_room {
+        if seq_record == SeqRecord::TableFull {
             return Ok(WitnessVerdict::CapacityExceeded);
         }
-        // PROTOCOL, "Grant rule": "3. Ls and drift equal v's".
-        if ask.lease != self.lease || ask.drift != self.drift {
+        // With other settings, the host could rely on a vote after it has expired here.
+        if request.lease != self.lease || request.drift != self.drift {
             return Ok(WitnessVerdict::TimingMismatch);
         }
-        Ok(match ask.kind {
-            // "W answers each beacon."
-            WitnessRequestKind::Beacon => WitnessVerdict::BeaconNoted,
-            WitnessRequestKind::VoteHistoryQuery => {
-                let voted = now.since(self.votes.last_excluded_at(ask.from.host));
-                WitnessVerdict::NotExcludedForMs(u32::try_from(voted.0).unwrap_or(u32::MAX))
-            }
-            WitnessRequestKind::QuorumVote { is_incumbent: incumbent } => {
-                // "during the Ls after its silent period it grants only asks marked incumbent. (Else a witness restart can
-                // hand a running split to the loser, and both fence.)"
-                if !incumbent && !self.voter.is_silent(now) && self.serves_incumbents_only(now) {
-                    WitnessVerdict::IncumbentsOnly
-                } else {
-                    self.grant(ask, now)
-                }
-            }
-            WitnessRequestKind::ColdStartConsent if self.electorate_may_live(now) => {
-                WitnessVerdict::ElectorateMayBeAlive
-            }
-            // A cold grant is a lease like any other: conflicting cold asks exclude each other.
-            WitnessRequestKind::ColdStartConsent => self.grant(ask, now),
-        })
+        Ok(self.decide(request, now))
     }
 
-    /// The way to the hosts was interrupted until now: beacons may have been missed. Having heard none counts from here.
+    fn decide(&mut self, request: &WitnessRequest, now: Time) -> WitnessVerdict {
+        match request.kind {
+            WitnessRequestKind::Beacon => WitnessVerdict::BeaconNoted,
+            WitnessRequestKind::VoteHistoryQuery => {
+                let since_excluded = now.since(self.votes.last_excluded_at(request.from.host));
+                WitnessVerdict::NotExcludedForMs(u32::try_from(since_excluded.0).unwrap_or(u32::MAX))
+            }
+            WitnessRequestKind::QuorumVote { is_incumbent } => {
+                // If the witness restarts during a split, its vote must not pass to the other half. Each half
+                // would then fence the other.
+                if !is_incumbent && !self.voter.is_silent(now) && self.serves_incumbents_only(now) {
+                    WitnessVerdict::IncumbentsOnly
+                } else {
+                    self.grant(request, now)
+                }
+            }
+            WitnessRequestKind::ColdStartConsent if self.cluster_may_be_running(now) => {
+                WitnessVerdict::ElectorateMayBeAlive
+            }
+            // Consent is an ordinary lease, so two conflicting cold starts cannot both get it.
+            WitnessRequestKind::ColdStartConsent => self.grant(request, now),
+        }
+    }
+
+    /// Records that the connection to the broker is back. Beacons may have been missed meanwhile, so the wait
+    /// of [`BEACON_TTL`] starts again.
     pub const fn note_reconnect(&mut self, now: Time) {
         self.quiet_since = now;
     }
 
-    /// When the silence ends with which it began.
+    /// Returns the end of the initial period in which no votes are granted.
     #[must_use]
     pub const fn silent_until(&self) -> Time {
         self.voter.silent_until()
     }
 
-    /// When nothing binds any more that was granted until `now`, by this arbiter or before it.
+    /// Returns the time by which all votes granted up to `now` have expired, including those of a previous
+    /// arbiter.
     #[must_use]
     pub fn grants_expire_at(&self, now: Time) -> Time {
         now.after(voter_lease(self.lease, self.drift)).max(self.voter.silent_until())
     }
 
-    /// Grants nothing before `until`: what an arbiter before this one has granted may bind for longer than a lease of this one.
+    /// Grants nothing before `until`. This is for an arbiter that replaces one with longer leases.
     pub fn stay_silent_until(&mut self, until: Time) {
         self.voter.stay_silent_until(until);
     }
 
-    /// Whether nothing has been granted that still binds.
+    /// Whether all leases have expired.
     #[must_use]
     pub fn is_idle(&self, now: Time) -> bool {
         self.voter.leases(now).next().is_none()
     }
 
-    fn grant(&mut self, ask: &WitnessRequest, now: Time) -> WitnessVerdict {
-        match self.voter.grant(ask.from, ask.view.as_slice(), now) {
+    fn grant(&mut self, request: &WitnessRequest, now: Time) -> WitnessVerdict {
+        match self.voter.grant(request.from, request.view.as_slice(), now) {
             Ok(()) => {
-                self.votes.record(ask.view.as_slice(), now);
+                self.votes.record(request.view.as_slice(), now);
                 WitnessVerdict::Granted
             }
             Err(VoteRefusal::SilentPeriod) => WitnessVerdict::SilentPeriod,
             Err(VoteRefusal::ConflictingLease { .. }) => WitnessVerdict::ConflictingView,
-            // handle() has checked the view against its sender; the rest is a lack of room.
+            // `handle` has already rejected a view without its sender, so only a lack of room remains.
             Err(VoteRefusal::SenderNotInView | VoteRefusal::ViewTooLarge | VoteRefusal::TableFull) => {
                 WitnessVerdict::CapacityExceeded
             }
@@ -173,32 +204,35 @@ impl<const HOSTS: usize, const LIVES: usize> Arbiter<HOSTS, LIVES> {
             && !mutant::is_active(Mutant::WitnessServesAnyone)
     }
 
-    /// "cold asks: only if it has been up for, and has heard no beacon and no ordinary ask for, `beacon_ttl` (15 s)."
-    fn electorate_may_live(&self, now: Time) -> bool {
+    /// Hosts must not form a new cluster in a cold start while the old one may still be running.
+    fn cluster_may_be_running(&self, now: Time) -> bool {
         now.since(self.quiet_since) < BEACON_TTL && !mutant::is_active(Mutant::ConsentWhileAlive)
     }
 
-    /// Notes the ask's seq, whatever becomes of the ask. False: there is no room to.
-    fn note_seq(&mut self, ask: &WitnessRequest, now: Time) -> Result<bool, IgnoreReason> {
-        if let Some(heard) = self.heard.iter_mut().find(|heard| heard.from == ask.from) {
-            // SAFE-7: "Older seq: ignored." (An old ask must not replace a newer lease.)
-            if ask.seq <= heard.seq && !mutant::is_active(Mutant::WitnessTakesOldAsks) {
+    /// Remembers the request's sequence number, whether or not the request is then granted.
+    fn record_seq(&mut self, request: &WitnessRequest, now: Time) -> Result<SeqRecord, IgnoreReason> {
+        if let Some(latest) = self.heard.iter_mut().find(|heard| heard.from == request.from) {
+            // SAFE-7: a delayed or replayed request must not replace a newer lease.
+            if request.seq <= latest.seq && !mutant::is_active(Mutant::WitnessTakesOldAsks) {
                 return Err(IgnoreReason::OldSeq);
             }
-            (heard.seq, heard.at) = (ask.seq, now);
-            return Ok(true);
+            latest.seq = request.seq;
+            latest.at = now;
+            return Ok(SeqRecord::Stored);
         }
-        let new = Heard { from: ask.from, seq: ask.seq, at: now };
-        let Err(new) = self.heard.push(new) else { return Ok(true) };
-        // A seq is kept for as long as its lease binds: without it an old ask could replace that lease.
+        let entry = Heard { from: request.from, seq: request.seq, at: now };
+        let Err(entry) = self.heard.push(entry) else { return Ok(SeqRecord::Stored) };
+
+        // The table is full. An entry with an unexpired lease has to stay, because an old request could
+        // otherwise replace that lease.
         let voter = &self.voter;
-        let unbound = self.heard.iter_mut().filter(|heard| voter.lease_of(heard.from, now).is_none());
-        match unbound.min_by_key(|heard| heard.at) {
+        let evictable = self.heard.iter_mut().filter(|heard| voter.lease_of(heard.from, now).is_none());
+        match evictable.min_by_key(|heard| heard.at) {
             Some(oldest) => {
-                *oldest = new;
-                Ok(true)
+                *oldest = entry;
+                Ok(SeqRecord::Stored)
             }
-            None => Ok(false),
+            None => Ok(SeqRecord::TableFull),
         }
     }
 }

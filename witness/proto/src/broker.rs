@@ -1,4 +1,8 @@
-//! Words that agent and witness share: what helps when TLS with a broker fails, and what makes a file unreadable that looks right.
+//! Explains common mistakes in the setup of an MQTT broker connection, for both the agent and the witness.
+//!
+//! rustls reports errors in protocol terms such as `UnknownIssuer`. This module recognises the usual ones by
+//! their text, and adds a hint that names the setting to change. It also detects invisible characters that
+//! were pasted into a configuration file.
 
 mod certificate_validity;
 
@@ -6,17 +10,17 @@ use core::fmt;
 
 pub use certificate_validity::CertificateValidityError;
 
-const UNSIGNED: &str = "the broker's certificate is not signed by any certificate in `ca`";
+const UNTRUSTED_CERTIFICATE_HINT: &str = "the broker's certificate is not signed by any certificate in `ca`";
 
-/// A part of what rustls says, and the way out.
-const WAYS_OUT: [(&str, &str); 9] = [
+/// Pairs of a substring of a rustls error and the hint for that error.
+const TLS_ERROR_HINTS: [(&str, &str); 9] = [
     (
         "UnsupportedCertVersion",
         "the broker's certificate is X.509 version 1, which is not supported. Make a new certificate as manual/how-to/broker-with-tls.md shows",
     ),
-    ("UnknownIssuer", UNSIGNED),
-    // By a CA of the same name.
-    ("BadSignature", UNSIGNED),
+    ("UnknownIssuer", UNTRUSTED_CERTIFICATE_HINT),
+    // The certificate was signed by a different CA with the same name.
+    ("BadSignature", UNTRUSTED_CERTIFICATE_HINT),
     (
         "CaUsedAsEndEntity",
         "the broker uses the CA's own certificate. Give the broker a certificate that this CA has signed",
@@ -31,23 +35,25 @@ const WAYS_OUT: [(&str, &str); 9] = [
     ),
 ];
 
-/// An error of a connection to a broker, with what to do about it where its own text does not say that.
+/// The text of a broker connection error, which is displayed with a hint if the cause is recognised.
 #[derive(Clone, Copy, Debug)]
 pub struct BrokerError<'a>(pub &'a str);
 
 impl fmt::Display for BrokerError<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(error) = self;
-        if let Some(dated) = CertificateValidityError::parse(error) {
-            return dated.fmt(f);
+        if let Some(validity_error) = CertificateValidityError::parse(error) {
+            return validity_error.fmt(f);
         }
         f.write_str(error)?;
-        let way_out = WAYS_OUT.iter().find(|(part, _)| error.contains(part));
-        way_out.map_or(Ok(()), |(_, way_out)| write!(f, ": {way_out}"))
+        match TLS_ERROR_HINTS.iter().find(|(pattern, _)| error.contains(pattern)) {
+            Some((_, hint)) => write!(f, ": {hint}"),
+            None => Ok(()),
+        }
     }
 }
 
-/// What is wrong with the client certificate and its key, in place of what rustls says of them.
+/// Returns a clearer message for a rustls error about the client certificate or its key, if there is one.
 #[must_use]
 pub fn explain_client_cert_error(error: &str) -> Option<&'static str> {
     if error.contains("UnsupportedCertVersion") {
@@ -55,16 +61,24 @@ pub fn explain_client_cert_error(error: &str) -> Option<&'static str> {
             "`certificate` is X.509 version 1, which is not supported. Make a new certificate as manual/how-to/broker-with-tls.md shows",
         );
     }
-    error.contains("KeyMismatch").then_some("`key` does not belong to `certificate`")
+    if error.contains("KeyMismatch") {
+        return Some("`key` does not belong to `certificate`");
+    }
+    None
 }
 
-/// The special space at a place of a text, or right before it: pages and mails have them between words, and TOML knows only the ordinary
-/// one and the tab.
+/// Invisible characters that Unicode does not classify as white space.
+const ZERO_WIDTH_CHARACTERS: [char; 6] =
+    ['\u{ad}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}', '\u{feff}'];
+
+/// Returns the character at byte `offset` of `text` if it is a non-ASCII space or is invisible. At the end of
+/// the text, the last character is checked instead.
+///
+/// Text that was copied from a web page or an email often contains such characters, and TOML rejects them.
 #[must_use]
-pub fn find_unicode_space(text: &str, at: usize) -> Option<char> {
-    let (before, after) = text.split_at_checked(at)?;
-    // Those without a width are not white space to Unicode.
-    let narrow = ['\u{ad}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}', '\u{feff}'];
-    let is_special = |char: &char| narrow.contains(char) || (char.is_whitespace() && !char.is_ascii());
-    after.chars().next().or(before.chars().next_back()).filter(is_special)
+pub fn find_unicode_space(text: &str, offset: usize) -> Option<char> {
+    let (before, after) = text.split_at_checked(offset)?;
+    let character = after.chars().next().or(before.chars().next_back())?;
+    let is_unicode_space = character.is_whitespace() && !character.is_ascii();
+    if is_unicode_space || ZERO_WIDTH_CHARACTERS.contains(&character) { Some(character) } else { None }
 }

@@ -1,40 +1,44 @@
-//! Names of hosts, of their lives, and of workloads. Names only: nothing here is ordered in time.
+//! Identifiers for hosts, their incarnations, and workloads.
+//!
+//! An *incarnation* is one membership of a host in the cluster. It lasts until the host reboots or leaves,
+//! and survives a restart of the agent. Votes and proofs of death refer to incarnations, so that a delayed
+//! message about a host is never applied to that host after a reboot.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The most hosts one cluster may have: host ids are 0..=31.
+/// The maximum number of hosts in a cluster. Host ids range from 0 to 31.
 pub const MAX_HOSTS: usize = 32;
-/// The most workloads one cluster may name: workload ids are 0..=255.
+/// The maximum number of workloads in a cluster. Workload ids range from 0 to 255.
 pub const MAX_WORKLOADS: usize = 256;
 
-/// A configured hypervisor host, by its explicit and permanent id (0..=31).
+/// The permanent id that the configuration gives a host, from 0 to 31.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 pub struct HostId(u8);
 
 impl HostId {
-    /// The host with this id; `None` above 31.
+    /// Returns `None` if `id` is above 31.
     #[must_use]
     pub const fn new(id: u8) -> Option<Self> {
         if (id as usize) < MAX_HOSTS { Some(Self(id)) } else { None }
     }
 
-    /// The id as a number, 0..=31.
+    /// Returns the id as a number.
     #[must_use]
     pub const fn number(self) -> u8 {
         self.0
     }
 
-    /// The id as an index into an array of [`MAX_HOSTS`].
+    /// Returns the id as an index into an array of [`MAX_HOSTS`] elements.
     #[must_use]
     pub const fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// A host id above 31.
+/// The error for a host id above 31.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostIdTooLarge(pub u8);
 
@@ -63,32 +67,36 @@ impl fmt::Display for HostId {
     }
 }
 
-/// One life of one boot of a host's agent: an opaque 64-bit name (a digest of boot id and life), never ordered in time.
-/// `Ord` exists for deterministic sets only.
+/// One membership of a host in the cluster.
+///
+/// The ordering exists only to make sets deterministic, and does not show which incarnation is older.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation {
-    /// The host that lives.
+    /// The host that the incarnation belongs to.
     pub host: HostId,
-    /// Which of its lives.
+    /// The id that distinguishes the incarnation from the host's other ones.
     #[serde(rename = "life")]
     pub id: IncarnationId,
 }
 
-/// The 64-bit name of a life; eight raw bytes on the wire.
+/// An opaque 64-bit id: a digest of the host's boot id and the number of the incarnation within that boot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IncarnationId(pub [u8; 8]);
 
 impl Incarnation {
-    /// The incarnation of `host` whose life has this name.
+    /// Creates the incarnation of `host` with the given id.
     #[must_use]
-    pub const fn new(host: HostId, life: [u8; 8]) -> Self {
-        Self { host, id: IncarnationId(life) }
+    pub const fn new(host: HostId, id: [u8; 8]) -> Self {
+        Self { host, id: IncarnationId(id) }
     }
 }
 
 impl fmt::Display for IncarnationId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        for byte in self.0 {
+            write!(f, "{byte:02x}")?;
+        }
+        Ok(())
     }
 }
 
@@ -98,7 +106,7 @@ impl fmt::Debug for IncarnationId {
     }
 }
 
-/// `3/0123456789abcdef`: the host's id, then the life's name in hexadecimal.
+/// Prints the host id and the incarnation id in hexadecimal, for example `3/0123456789abcdef`.
 impl fmt::Display for Incarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.host, self.id)
@@ -111,7 +119,7 @@ impl fmt::Debug for Incarnation {
     }
 }
 
-/// A workload, by its explicit and permanent id (0..=255).
+/// The permanent id that the configuration gives a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct WorkloadId(pub u8);
 
@@ -121,12 +129,12 @@ impl fmt::Display for WorkloadId {
     }
 }
 
-/// A set of workloads: one bit an id.
+/// A set of workloads, stored as a bitmap indexed by workload id.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkloadSet([u64; MAX_WORKLOADS / 64]);
 
 impl WorkloadSet {
-    /// No workload.
+    /// The empty set.
     pub const EMPTY: Self = Self([0; MAX_WORKLOADS / 64]);
 
     /// Whether `id` is in the set.
@@ -135,42 +143,42 @@ impl WorkloadSet {
         self.0.get(usize::from(id.0) / 64).is_some_and(|word| word & (1 << (id.0 % 64)) != 0)
     }
 
-    /// Puts `id` in; true if it was not there.
+    /// Adds `id`, and returns whether it was newly added.
     pub fn insert(&mut self, id: WorkloadId) -> bool {
-        let new = !self.contains(id);
+        let was_absent = !self.contains(id);
         if let Some(word) = self.0.get_mut(usize::from(id.0) / 64) {
             *word |= 1 << (id.0 % 64);
         }
-        new
+        was_absent
     }
 
-    /// Takes `id` out; true if it was there.
+    /// Removes `id`, and returns whether it was in the set.
     pub fn remove(&mut self, id: WorkloadId) -> bool {
-        let was = self.contains(id);
+        let was_present = self.contains(id);
         if let Some(word) = self.0.get_mut(usize::from(id.0) / 64) {
             *word &= !(1 << (id.0 % 64));
         }
-        was
+        was_present
     }
 
-    /// The ids in rising order.
+    /// Returns the ids in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = WorkloadId> + '_ {
         (0..=u8::MAX).map(WorkloadId).filter(|id| self.contains(*id))
     }
 
-    /// How many workloads are in the set.
+    /// Returns the number of workloads in the set.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// Whether no workload is in the set.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0 == [0; MAX_WORKLOADS / 64]
     }
 
-    /// The set as 32 bytes, id 0 in the lowest bit of the first.
+    /// Returns the bitmap as 32 bytes. Id 0 is the lowest bit of the first byte.
     #[must_use]
     pub fn to_bytes(&self) -> [u8; MAX_WORKLOADS / 8] {
         let mut bytes = [0; MAX_WORKLOADS / 8];
@@ -180,7 +188,7 @@ impl WorkloadSet {
         bytes
     }
 
-    /// The set in up to 32 bytes as [`Self::to_bytes`] writes it; missing bytes are zero, further ones are ignored.
+    /// Reads the format of [`Self::to_bytes`]. Missing bytes count as zero, and extra bytes are ignored.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
         let mut set = Self::EMPTY;
@@ -220,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_workload_set_survives_its_bytes() {
+    fn a_workload_set_round_trips_through_bytes() {
         let set: WorkloadSet = [0, 1, 63, 64, 200, 255].map(WorkloadId).into_iter().collect();
         assert_eq!(WorkloadSet::from_bytes(&set.to_bytes()), set);
         assert_eq!(set.len(), 6);

@@ -1,7 +1,14 @@
-//! What hosts and witness say to each other and the one rule by which they vote.
+//! The protocol between the hosts of a cluster and its witness.
 //!
-//! Decides: who gets a lease (the voter's grant rule, the witness's rules), what bytes mean, whether they are authentic.
-//! Never: reads a clock, a socket or a file; allocates; panics on input; knows a host's policy.
+//! A cluster must never split into two groups that both act, so a group needs a majority of votes. The
+//! *witness* is a program on a machine outside the cluster, whose vote breaks a tie. This crate has the parts
+//! that hosts and witness share:
+//!
+//! - the messages ([`message`]), their encoding ([`wire`]) and their encryption (`seal`)
+//! - the rule by which a host or the witness grants a vote ([`voter`]), and the size of a quorum ([`quorum`])
+//! - the additional rules of the witness ([`arbiter`])
+//!
+//! The crate does no I/O, reads no clock, does not allocate, and does not panic on any input.
 #![cfg_attr(not(test), no_std)]
 #![forbid(unsafe_code)]
 

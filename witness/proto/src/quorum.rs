@@ -1,61 +1,75 @@
-//! How many votes are a quorum (PROTOCOL, "Quorum" and "Sites").
+//! Calculates how many votes make a quorum.
+//!
+//! The thresholds are chosen so that any two quorums share a voter or the witness, the tie-breaker on a third
+//! machine. A voter never supports two conflicting groups, so at most one side of a split has a quorum.
 
 use crate::mutant::{self, Mutant};
 
-/// How many votes of hosts are a quorum.
+/// The number of host votes that a quorum needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuorumThreshold {
-    /// Without the witness.
+    /// The votes needed without the witness's vote.
     pub without_witness: usize,
-    /// Together with the vote of the witness. `None`: its vote does not help.
+    /// The votes needed together with the witness's vote, or `None` if that vote does not help.
     pub with_witness: Option<usize>,
 }
 
 impl QuorumThreshold {
-    /// Without sites: more than half of the voters, or exactly half and the witness.
+    /// Returns the threshold for a cluster without sites: more than half of the voters, or exactly half and
+    /// the witness.
     #[must_use]
     pub fn for_hosts(voters: usize) -> Self {
-        let alone = if mutant::is_active(Mutant::HalfIsQuorum) { voters.div_ceil(2) } else { voters / 2 + 1 };
-        Self {
-            without_witness: alone,
-            with_witness: (voters > 0 && voters.is_multiple_of(2)).then_some(voters / 2),
-        }
+        let without_witness =
+            if mutant::is_active(Mutant::HalfIsQuorum) { voters.div_ceil(2) } else { voters / 2 + 1 };
+        let can_tie = voters > 0 && voters.is_multiple_of(2);
+        let with_witness = if can_tie { Some(voters / 2) } else { None };
+        Self { without_witness, with_witness }
     }
 
-    /// With two sites: more votes than the larger site has, or as many as the smaller site has and the witness. `unknown` voters are no
-    /// longer in the configuration, and count for whichever site asks for more votes.
+    /// Returns the threshold for a cluster whose voters are at two sites: more votes than the larger site
+    /// has, or as many as the smaller site has and the witness.
+    ///
+    /// `unknown` counts the voters that are no longer in the configuration. They could be at either site, so
+    /// they count for both.
     #[must_use]
-    pub fn for_sites([one, other]: [usize; 2], unknown: usize) -> Self {
-        let less = |mutant| usize::from(mutant::is_active(mutant));
-        let (larger, smaller) = (one.max(other) + unknown, one.min(other) + unknown);
-        let all = (one + other + unknown).saturating_sub(less(Mutant::SiteAllButOne));
-        let alone = (larger + 1 - less(Mutant::SiteLargerAlone)).min(all).max(1);
+    pub fn for_sites([first_site, second_site]: [usize; 2], unknown: usize) -> Self {
+        let one_if_active = |mutant| usize::from(mutant::is_active(mutant));
+        let larger_site = first_site.max(second_site) + unknown;
+        let smaller_site = first_site.min(second_site) + unknown;
+        let all_voters =
+            (first_site + second_site + unknown).saturating_sub(one_if_active(Mutant::SiteAllButOne));
+
+        let more_than_larger_site = larger_site + 1 - one_if_active(Mutant::SiteLargerAlone);
+        let with_witness = smaller_site.saturating_sub(one_if_active(Mutant::SiteSmallerButOne));
         Self {
-            without_witness: alone,
-            with_witness: Some(smaller.saturating_sub(less(Mutant::SiteSmallerButOne)).max(1)),
+            // If one site has no voters left, the votes of the whole other site are enough.
+            without_witness: more_than_larger_site.min(all_voters).max(1),
+            with_witness: Some(with_witness.max(1)),
         }
     }
 
-    /// The votes that are a quorum in both ways of counting.
+    /// Returns the threshold that satisfies both `self` and `other`.
     #[must_use]
     pub fn combine(self, other: Self) -> Self {
-        let (alone, with_witness) = (
-            self.without_witness.max(other.without_witness),
-            self.min_votes(true).max(other.min_votes(true)),
-        );
-        Self { without_witness: alone, with_witness: Some(with_witness).filter(|votes| *votes < alone) }
+        let without_witness = self.without_witness.max(other.without_witness);
+        let with_witness = self.min_votes(true).max(other.min_votes(true));
+        let witness_helps = with_witness < without_witness;
+        Self { without_witness, with_witness: if witness_helps { Some(with_witness) } else { None } }
     }
 
-    /// The fewest votes that are enough.
+    /// Returns the smallest number of host votes that makes a quorum.
     #[must_use]
-    pub fn min_votes(self, witness_answers: bool) -> usize {
-        self.with_witness.filter(|_| witness_answers).unwrap_or(self.without_witness)
+    pub fn min_votes(self, has_witness_vote: bool) -> usize {
+        match self.with_witness {
+            Some(votes) if has_witness_vote => votes,
+            Some(_) | None => self.without_witness,
+        }
     }
 
-    /// Whether so many votes are a quorum with the witness, and only with it.
+    /// Whether `votes` host votes make a quorum with the witness, but not without it.
     #[must_use]
     pub fn is_witness_decisive(self, votes: usize) -> bool {
-        self.with_witness.is_some_and(|least| (least..self.without_witness).contains(&votes))
+        self.with_witness.is_some_and(|minimum| (minimum..self.without_witness).contains(&votes))
     }
 }
 
@@ -63,20 +77,22 @@ impl QuorumThreshold {
 mod tests {
     use super::*;
 
-    /// S2: each of two electorates contains the voters of both quorums, so these voters are among those that both electorates have.
+    /// Two hosts can disagree about the list of voters (the electorate). A vote counts only while its voter
+    /// is on every host's list, so both quorums are drawn from the shared voters, and must overlap there.
     #[test]
-    fn two_quorums_share_a_vote_also_if_their_electorates_differ() {
+    fn two_quorums_share_a_vote_even_if_their_electorates_differ() {
         let electorates = || (0..=6).flat_map(|north| (0..=6).map(move |south| [north, south]));
-        for (one, other) in electorates().flat_map(|one| electorates().map(move |other| (one, other))) {
-            let shared = one[0].min(other[0]) + one[1].min(other[1]);
-            let (first, second) = (QuorumThreshold::for_sites(one, 0), QuorumThreshold::for_sites(other, 0));
-            assert!(first.without_witness + second.min_votes(true) > shared, "{one:?} and {other:?}");
+        for (ours, theirs) in electorates().flat_map(|ours| electorates().map(move |theirs| (ours, theirs))) {
+            let shared = ours[0].min(theirs[0]) + ours[1].min(theirs[1]);
+            let (first, second) =
+                (QuorumThreshold::for_sites(ours, 0), QuorumThreshold::for_sites(theirs, 0));
+            assert!(first.without_witness + second.min_votes(true) > shared, "{ours:?} and {theirs:?}");
         }
     }
 
     #[test]
     fn each_site_has_a_quorum_with_the_witness() {
-        for (sites, unknown, alone, with_witness) in [
+        for (sites, unknown, without_witness, with_witness) in [
             ([1, 1], 0, 2, 1),
             ([2, 1], 0, 3, 1),
             ([2, 2], 0, 3, 2),
@@ -87,7 +103,7 @@ mod tests {
         ] {
             assert_eq!(
                 QuorumThreshold::for_sites(sites, unknown),
-                QuorumThreshold { without_witness: alone, with_witness: Some(with_witness) }
+                QuorumThreshold { without_witness, with_witness: Some(with_witness) }
             );
         }
     }

@@ -1,56 +1,70 @@
-//! The copies of a workload's data: which of them hold every write that the workload has acknowledged (PROTOCOL, "Copies").
+//! The types by which hosts agree on which replicas of a workload's data are up to date.
 //!
-//! Decides: which of two sync sets was written later. Never: which host may start a workload.
+//! After a failure, only a *replica* (one host's copy of the data) that has every acknowledged write may
+//! become the primary. The primary lists these replicas in a *sync set*, and every host reports the newest
+//! sync set that it knows in its heartbeats. A new *generation* begins whenever the data is replaced, for
+//! example by a restore, or a loss of writes is accepted.
+//!
+//! This module defines the reports, and the order of sync sets. The agent decides which host may take over.
 
 use heapless::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::{Duration, HostId, Incarnation, WorkloadId};
 
-/// The most hosts that keep a copy of one workload's data.
+/// The maximum number of replicas of one workload's data.
 pub const MAX_REPLICAS: usize = 8;
-/// The most generations that a sync set names: the last ones.
+/// The number of recent generations that a sync set remembers.
 pub const MAX_GENERATIONS: usize = 8;
-/// The most workloads of a cluster whose data is copied.
+/// The maximum number of workloads with replicated data in a cluster.
 pub const MAX_REPLICATED_WORKLOADS: usize = 128;
-/// The most notices in one heartbeat. A host with more copies sends their notices in turns.
+/// The maximum number of [`ReplicaNotice`]s in one heartbeat. A host with more replicas sends their notices
+/// in turns.
 pub const MAX_NOTICES: usize = 8;
 
-/// Names the lives whose copies of a workload's data hold every acknowledged write. The host that runs the workload, or that is about to,
-/// writes it.
+/// The [`SyncSet::version`] that marks a sync set as disputed. No other version is higher.
+const DISPUTED_VERSION: u64 = u64::MAX;
+/// The id of the placeholder incarnation in [`SyncSet::for_origin`], which matches no running host.
+const ORIGIN_INCARNATION_ID: [u8; 8] = [0; 8];
+
+/// Lists the replicas that have every acknowledged write. Only the host that runs the workload, or is about
+/// to, writes a sync set.
+///
+/// A replica is identified by its host's incarnation, which changes with each reboot, so that a rebooted host
+/// does not count as up to date.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncSet {
-    /// The numbers of the last generations of the data, in rising order. A generation begins whenever the data is replaced, or a loss of
-    /// writes is accepted. The upper half of a number counts the generations, and the lower half is random.
+    /// The numbers of the most recent generations, in ascending order. The upper 32 bits of a number count
+    /// the generations, and the lower 32 bits are random.
     #[serde(rename = "losses")]
     pub generations: Vec<u64, MAX_GENERATIONS>,
-    /// Rises whenever a host takes over the workload.
+    /// A counter that increases whenever a host takes over the workload.
     pub term: u64,
-    /// Rises with each change within a term.
+    /// A counter that increases with each change within a term.
     pub version: u64,
-    /// The life that wrote it. `None`: the copies have not been used yet.
+    /// The incarnation that wrote this sync set, or `None` if the replicas have not been used yet.
     #[serde(rename = "by")]
     pub written_by: Option<Incarnation>,
-    /// The lives with complete copies, in rising order. `written_by` is one of them.
+    /// The incarnations whose replicas are up to date, in ascending order. The writer is one of them.
     #[serde(rename = "complete")]
     pub complete_replicas: Vec<Incarnation, MAX_REPLICAS>,
-    /// The hosts that may take over from this sync set with a loss that the configuration accepts (`max_loss`).
+    /// The hosts that may take over even though they lack recent writes, within the setting `max_loss`.
     #[serde(default)]
     pub successors: SuccessorSet,
 }
 
-/// A set of hosts: one bit for each id.
+/// A set of hosts, as a bitmask indexed by host id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SuccessorSet(pub u32);
 
 impl SuccessorSet {
-    /// Whether this host is in the set.
+    /// Whether `host` is in the set.
     #[must_use]
     pub fn contains(self, host: HostId) -> bool {
         self.0 & 1 << host.index() != 0
     }
 
-    /// The hosts in rising order.
+    /// Returns the hosts in ascending order.
     pub fn iter(self) -> impl Iterator<Item = HostId> {
         (0..).map_while(HostId::new).filter(move |host| self.contains(*host))
     }
@@ -63,7 +77,8 @@ impl FromIterator<HostId> for SuccessorSet {
 }
 
 impl SyncSet {
-    /// Whether this sync set was written after `other`. A generation counts more than a term.
+    /// Whether this sync set is newer than `other`. The generation decides first, then the term, then the
+    /// version.
     #[must_use]
     pub fn is_newer(&self, other: &Self) -> bool {
         if self.generations == other.generations {
@@ -73,14 +88,20 @@ impl SyncSet {
         }
     }
 
-    /// Whether this sync set belongs to the generation of `other`, or to one that descends from it. If neither descends from the other, two
-    /// hosts have begun a generation independently. Then only an operator can choose.
+    /// Whether this sync set belongs to the generation of `other`, or to one that descends from it.
+    ///
+    /// If neither descends from the other, two hosts have each begun a generation, and an operator has to
+    /// choose between them.
     #[must_use]
     pub fn descends_from(&self, other: &Self) -> bool {
-        let oldest = self.generations.first().filter(|_| self.generations.is_full());
-        let is_known =
-            |loss: &u64| self.generations.contains(loss) || oldest.is_some_and(|oldest| loss < oldest);
-        other.generations.iter().all(is_known)
+        other.generations.iter().all(|generation| self.has_in_history(*generation))
+    }
+
+    /// A full list may have dropped its oldest entries, so any earlier generation is assumed to be among
+    /// those.
+    fn has_in_history(&self, generation: u64) -> bool {
+        let predates_list = self.generations.first().is_some_and(|oldest| generation < *oldest);
+        self.generations.contains(&generation) || (self.generations.is_full() && predates_list)
     }
 
     /// Whether this sync set belongs to a later generation that descends from that of `other`.
@@ -89,103 +110,112 @@ impl SyncSet {
         self.descends_from(other) && !other.descends_from(self)
     }
 
-    /// The number of this sync set's generation. `None` for data that has not been replaced since release 0.5 or earlier set it up.
+    /// Returns the number of the current generation, or `None` for data that was set up by release 0.5 or
+    /// earlier and has not been replaced since.
     #[must_use]
     pub fn generation(&self) -> Option<u64> {
         self.generations.last().copied()
     }
 
-    /// The sync set that a command stores beside the data on `host`, to declare this data the origin of all copies. The agent replaces it
-    /// with the first sync set of a new generation.
+    /// Returns the sync set that a setup command stores on `host`, to mark its data as the origin of all
+    /// replicas. The agent replaces it with the first sync set of a new generation.
     #[must_use]
     pub fn for_origin(host: HostId) -> Self {
-        // No real life has this name.
-        let complete = [Incarnation::new(host, [0; 8])].into_iter().collect();
-        Self { term: 1, complete_replicas: complete, ..Self::default() }
+        let complete_replicas = [Incarnation::new(host, ORIGIN_INCARNATION_ID)].into_iter().collect();
+        Self { term: 1, complete_replicas, ..Self::default() }
     }
 
-    /// The number of a generation that begins after all `known` ones.
+    /// Returns the number for a new generation that follows all `known` ones.
     #[must_use]
     pub fn next_generation(known: impl IntoIterator<Item = u64>, random: u64) -> u64 {
-        let last = known.into_iter().max().unwrap_or(0) >> 32;
-        (last + 1) << 32 | random & u64::from(u32::MAX)
+        let last_count = known.into_iter().max().unwrap_or(0) >> 32;
+        ((last_count + 1) << 32) | (random & u64::from(u32::MAX))
     }
 
-    /// This sync set for a copy whose workload has run twice (PROTOCOL, "Split brain"). By its new loss, no other sync set replaces it.
+    /// Returns the sync set to store after the workload has run on two hosts at once.
+    ///
+    /// The result has a generation of its own, so no other sync set replaces it, and this replica's writes
+    /// are kept.
     #[must_use]
     pub fn to_disputed(&self, random: u64) -> Self {
-        let older = self.generations.iter().skip(usize::from(self.generations.is_full())).copied();
-        let losses = older.chain([Self::next_generation(self.generations.iter().copied(), random)]).collect();
-        Self { generations: losses, version: u64::MAX, ..self.clone() }
+        let new_generation = Self::next_generation(self.generations.iter().copied(), random);
+        let dropped = usize::from(self.generations.is_full());
+        let generations = self.generations.iter().skip(dropped).copied().chain([new_generation]).collect();
+        Self { generations, version: DISPUTED_VERSION, ..self.clone() }
     }
 
-    /// Whether no host may go on from this sync set before an operator has chosen a copy.
+    /// Whether an operator has to choose a replica before any host may use this sync set.
     #[must_use]
     pub fn is_disputed(&self) -> bool {
-        self.version == u64::MAX
+        self.version == DISPUTED_VERSION
     }
 
-    /// Whether it names any life of this host.
+    /// Whether any incarnation of `host` is listed as up to date.
     #[must_use]
     pub fn contains_host(&self, host: HostId) -> bool {
-        self.complete_replicas.iter().any(|who| who.host == host)
+        self.complete_replicas.iter().any(|replica| replica.host == host)
     }
 }
 
-/// The copy of a workload's data on a host's disk.
+/// The state of the replica on a host's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaState {
-    /// There is no copy, or the disk is another one than before.
+    /// There is no replica, or the disk has been replaced.
     #[default]
     Absent,
-    /// The copy is being made, so no program can start with it.
+    /// The replica is still being built, so the workload cannot start from it.
     Partial,
-    /// A program can start with the copy, which may be old.
+    /// The workload can start from the replica, although it may be out of date.
     Usable,
 }
 
-/// The report of a host about its copy of one workload's data.
+/// A host's report about its replica of one workload's data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaNotice {
-    /// The workload.
+    /// The workload that the data belongs to.
     pub workload: WorkloadId,
-    /// The newest sync set that this life knows.
+    /// The newest sync set that the sender knows.
     #[serde(rename = "register")]
     pub sync_set: SyncSet,
-    /// The copy on its disk.
+    /// The state of the sender's replica.
     pub state: ReplicaState,
-    /// The copy has every write that was acknowledged this long ago or earlier. `None`: this is not known.
+    /// The replica has every write that was acknowledged at least this long ago. `None` if the lag is
+    /// unknown.
     pub max_lag: Option<Duration>,
-    /// The sender runs the workload under this sync set, which all other copies know and which is on the sender's disk.
+    /// Whether the sender runs the workload under this sync set, all other hosts with a replica have
+    /// confirmed it, and it is on the sender's disk.
     pub is_in_force: bool,
-    /// The part of this copy in a live migration.
+    /// The replica's role in a live migration.
     #[serde(default)]
     pub migration: ReplicaMigration,
-    /// The program that keeps the copy has not reported yet, so the sender's disk may have a sync set that this notice does not show.
+    /// Whether the process that manages the replica has yet to report. If so, the sender's disk may hold a
+    /// sync set that this notice does not show.
     #[serde(default)]
     pub is_disk_unread: bool,
-    /// The sender promises not to count its copy as complete after this time without a quorum (PROTOCOL, "A standby that stays silent").
+    /// After this long without a quorum, the sender stops counting its replica as up to date. This promise
+    /// lets the primary continue without a standby that has fallen silent.
     #[serde(default)]
     pub standby_timeout: Option<Duration>,
 }
 
-/// During a live migration, a guest's disk is open on both hosts (PROTOCOL, "Live migration with copies").
+/// A replica's role in the live migration of a VM, during which the VM's disk is open on both hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaMigration {
-    /// The copy has no part in one.
+    /// No migration is in progress.
     #[default]
     None,
-    /// The sender is the primary, and asks the other host to open its copy.
+    /// The sender is the primary, and asks the other host to open its replica for writing.
     InvitesTarget,
-    /// The sender is a standby, and has opened its copy.
+    /// The sender is a standby, and has opened its replica for writing.
     OpenOnTarget,
 }
 
-/// For how long a notice has been the same. By this, a receiver knows whether the last notice that it has got still holds.
+/// How long a notice has been unchanged. When notices are sent in turns, this lets a receiver check that the
+/// last one it received is still current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NoticeAge {
-    /// The workload.
+    /// The workload that the notice is about.
     pub workload: WorkloadId,
-    /// Apart from `max_lag`, the notice was the same in each heartbeat from `seq - age` on.
+    /// The number of earlier heartbeats for which the notice has been the same, apart from `max_lag`.
     pub unchanged_heartbeats: u8,
 }

@@ -1,23 +1,28 @@
-//! Sealing: who may have said something, in which cluster, and that nobody changed it.
+//! Encrypts and authenticates messages, which is called *sealing* them.
 //!
-//! Decides: whether a datagram is authentic (SAFE-7). Never: whether it is fresh (PROTOCOL's seq and echo) or what it means
-//! ([`crate::wire`]).
+//! SAFE-7: a datagram opens only if a holder of the cluster's root key has sealed it, and nobody has changed
+//! it. The caller still has to detect replays by the sequence number, and [`crate::wire`] decodes the
+//! content.
 //!
-//! A datagram is a clear header, the ChaCha20-Poly1305 ciphertext of the message, and its tag:
+//! A datagram consists of an unencrypted header, the ChaCha20-Poly1305 ciphertext of the message, and the
+//! tag. The header has these fields:
 //!
-//! | bytes | what |
+//! | bytes | field |
 //! |---|---|
 //! | 1 | wire version |
-//! | 1 | kind: 1 heartbeat, 2 ask, 3 answer, 4 left |
+//! | 1 | kind: 1 heartbeat, 2 witness request, 3 witness answer, 4 leave notice |
 //! | 1 | id of the root key |
-//! | 1 | sender: a host's id, or 255 for the witness |
-//! | 8 | name of the sender's life; of the witness: its start id |
-//! | 8 | seq, little endian |
+//! | 1 | sender: a host id, or 255 for the witness |
+//! | 8 | the sender's incarnation id, or the witness's start id |
+//! | 8 | sequence number, little endian |
 //!
-//! The additional data is that header and then the cluster's name. The key is HKDF-SHA256 of the root key with salt
-//! `palisade seal v1` and info `key id, kind, sender, life, cluster's name`, so each life of each sender has a key of its own in
-//! each direction; the nonce is the seq, little endian, and four zero bytes. A seq never repeats within a life, so neither
-//! does a nonce under a key.
+//! The associated data is the header followed by the cluster's name. The key is derived from the root key by
+//! HKDF-SHA256, with the salt `palisade seal v1`. The info consists of the key id, the kind, the sender, the
+//! incarnation id and the cluster's name.
+//!
+//! The nonce is the sequence number followed by four zero bytes. A host gets a new *incarnation* id, and so
+//! new keys, whenever it reboots or rejoins. Sequence numbers never repeat within an incarnation, so no nonce
+//! is used twice with one key.
 
 mod error;
 mod exchange;
@@ -34,19 +39,20 @@ pub use sealer::Sealer;
 use crate::wire::{BASE_VERSION, HEADER_LEN};
 use crate::{HostId, IncarnationId, Seq};
 
-/// The longest cluster name, in bytes.
+/// The maximum length of a cluster's name, in bytes.
 pub const MAX_CLUSTER_NAME: usize = 32;
 
-/// Which message is sealed: the direction is part of the key.
+/// The kind of a sealed message. Each kind has its own key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageKind {
-    /// Host to host.
+    /// A heartbeat from one host to the others.
     Heartbeat,
-    /// Host to witness.
+    /// A request from a host to the witness.
     WitnessRequest,
-    /// Witness to host.
+    /// An answer from the witness to a host.
     WitnessAnswer,
-    /// Host to host through the witness's broker: the life in the header has left. It has no message.
+    /// An empty message, sent to other hosts through the witness's broker, which says that the incarnation in
+    /// the header has left the cluster.
     LeaveNotice,
 }
 
@@ -70,7 +76,6 @@ impl MessageKind {
         }
     }
 
-    /// Whether this is what such a sender says.
     const fn is_sent_by(self, sender: MessageSender) -> bool {
         match (self, sender) {
             (Self::Heartbeat | Self::WitnessRequest | Self::LeaveNotice, MessageSender::Host(_))
@@ -81,27 +86,27 @@ impl MessageKind {
     }
 }
 
-/// Who sealed it.
+/// The sender of a sealed message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageSender {
-    /// A host.
+    /// A host of the cluster.
     Host(HostId),
     /// The witness.
     Witness,
 }
 
 impl MessageSender {
-    const WITNESS: u8 = 0xFF;
+    const WITNESS_CODE: u8 = 0xFF;
 
     const fn code(self) -> u8 {
         match self {
             Self::Host(host) => host.number(),
-            Self::Witness => Self::WITNESS,
+            Self::Witness => Self::WITNESS_CODE,
         }
     }
 
     const fn from_code(code: u8) -> Option<Self> {
-        if code == Self::WITNESS {
+        if code == Self::WITNESS_CODE {
             return Some(Self::Witness);
         }
         match HostId::new(code) {
@@ -111,7 +116,7 @@ impl MessageSender {
     }
 }
 
-/// The header apart from its seq: what one key belongs to.
+/// The header fields from which a message's key is derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct MessageOrigin {
     kind: MessageKind,
@@ -125,8 +130,8 @@ impl MessageOrigin {
         let mut header = [0; HEADER_LEN];
         let fixed = [BASE_VERSION, self.kind.code(), self.key_id, self.sender.code()];
         let fields = fixed.into_iter().chain(self.incarnation.0).chain(seq.to_le_bytes());
-        for (to, from) in header.iter_mut().zip(fields) {
-            *to = from;
+        for (slot, byte) in header.iter_mut().zip(fields) {
+            *slot = byte;
         }
         header
     }

@@ -1,29 +1,33 @@
-//! Time as the pure crates know it: whole milliseconds since an arbitrary start (the shells use `CLOCK_MONOTONIC_RAW`, which nothing slews, and notice a sleep).
+//! Integer time types for code that must not read a clock itself.
 //!
-//! Rounding is one-sided, so that a millisecond's truncation can never lengthen a right: a shell truncates its clock;
-//! a holder adds [`Duration`]s as they are to a send time read before the packet was built; a voter's lengths go through
-//! [`voter_lease`], which rounds up and adds the millisecond that truncation may have taken.
+//! A [`Time`] counts whole milliseconds from an arbitrary start. The programs read it from
+//! `CLOCK_MONOTONIC_RAW`, which NTP does not adjust, and handle a system suspend separately.
+//!
+//! A vote is valid for a fixed time, called a lease, which the voter and the vote's holder each measure on
+//! their own clock. The holder's lease must end first, so all rounding errs in that direction. The holder
+//! counts from before it built its request. The voter uses [`voter_lease`], which adds a margin for clock
+//! drift and for the truncation to milliseconds.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// An instant, in ms since an arbitrary start. Never compared between hosts.
+/// An instant, in milliseconds since an arbitrary start. Instants from different hosts cannot be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Time(pub u64);
 
-/// A length of time, in ms.
+/// A length of time, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Duration(pub u64);
 
 impl Time {
-    /// This instant plus `length`; stays at the end of time instead of wrapping.
+    /// Adds `length` to this instant, saturating on overflow.
     #[must_use]
     pub const fn after(self, length: Duration) -> Self {
         Self(self.0.saturating_add(length.0))
     }
 
-    /// How long ago `earlier` was; zero if it is in the future.
+    /// Returns the time that has passed since `earlier`, or zero if `earlier` is in the future.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration(self.0.saturating_sub(earlier.0))
@@ -31,33 +35,33 @@ impl Time {
 }
 
 impl Duration {
-    /// So many milliseconds.
+    /// Creates a duration from milliseconds.
     #[must_use]
     pub const fn ms(ms: u64) -> Self {
         Self(ms)
     }
 
-    /// So many seconds.
+    /// Creates a duration from seconds.
     #[must_use]
     pub const fn secs(secs: u64) -> Self {
         Self(secs.saturating_mul(1000))
     }
 
-    /// `self` times a whole number.
+    /// Multiplies the duration by `factor`, saturating on overflow.
     #[must_use]
     pub const fn times(self, factor: u64) -> Self {
         Self(self.0.saturating_mul(factor))
     }
 }
 
-/// `200ms`, `1s`, `10 min`, `2h`: a whole number with its unit.
+/// Parses a whole number with a unit, such as `200ms`, `1s`, `10 min` or `2h`.
 impl core::str::FromStr for Duration {
     type Err = NotADuration;
 
     fn from_str(text: &str) -> Result<Self, NotADuration> {
-        let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-        let (number, unit) = text.split_at_checked(digits).ok_or(NotADuration)?;
-        let factor = match unit.strip_prefix(' ').unwrap_or(unit) {
+        let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
+        let (number, unit) = text.split_at_checked(digit_count).ok_or(NotADuration)?;
+        let ms_per_unit = match unit.strip_prefix(' ').unwrap_or(unit) {
             "ms" => 1,
             "s" => 1000,
             "min" => 60_000,
@@ -65,11 +69,11 @@ impl core::str::FromStr for Duration {
             _ => return Err(NotADuration),
         };
         let number: u64 = number.parse().map_err(|_| NotADuration)?;
-        number.checked_mul(factor).map(Self).ok_or(NotADuration)
+        number.checked_mul(ms_per_unit).map(Self).ok_or(NotADuration)
     }
 }
 
-/// A text that is no length of time.
+/// The error for a string that is not a valid [`Duration`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotADuration;
 
@@ -91,15 +95,15 @@ impl fmt::Display for Duration {
     }
 }
 
-/// The bound on the ratio of two clock rates, in parts per million (1 % = 10,000).
+/// The maximum difference between the rates of two clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClockDrift {
-    /// Parts per million.
+    /// The difference in parts per million. 1 % is 10,000.
     pub ppm: u32,
 }
 
 impl ClockDrift {
-    /// `length * (1 + drift)`, rounded up.
+    /// Returns `length * (1 + drift)`, rounded up.
     #[must_use]
     pub const fn add_margin(self, length: Duration) -> Duration {
         let scaled = length.0 as u128 * (1_000_000 + self.ppm as u128);
@@ -108,26 +112,36 @@ impl ClockDrift {
     }
 }
 
-/// `1%`, `0.5%`: a percentage with at most four digits after the point, so that it is a whole number of ppm.
+/// Parses a percentage such as `1%` or `0.5%`. At most four decimal places are allowed, so that the result is
+/// a whole number of ppm.
 impl core::str::FromStr for ClockDrift {
     type Err = NotADrift;
 
     fn from_str(text: &str) -> Result<Self, NotADrift> {
         let number = text.strip_suffix('%').ok_or(NotADrift)?;
-        let (whole, part) = number.split_once('.').unwrap_or((number, "0"));
-        let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        if !digits(whole) || !digits(part) {
-            return Err(NotADrift);
-        }
-        let places = u32::try_from(part.len()).map_err(|_| NotADrift)?;
-        let unit = 10_u32.pow(4_u32.checked_sub(places).ok_or(NotADrift)?);
-        let part = part.parse::<u32>().map_err(|_| NotADrift)?.checked_mul(unit).ok_or(NotADrift)?;
-        let whole = whole.parse::<u32>().ok().and_then(|whole| whole.checked_mul(10_000)).ok_or(NotADrift)?;
-        whole.checked_add(part).map(|ppm| Self { ppm }).ok_or(NotADrift)
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+        let ppm = percent_to_ppm(whole, fraction).ok_or(NotADrift)?;
+        Ok(Self { ppm })
     }
 }
 
-/// A text that is no drift.
+/// Converts the digits before and after the decimal point of a percentage to parts per million.
+fn percent_to_ppm(whole: &str, fraction: &str) -> Option<u32> {
+    const PPM_PER_PERCENT: u32 = 10_000;
+    const MAX_DECIMAL_PLACES: u32 = 4;
+
+    let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_digits(whole) || !is_digits(fraction) {
+        return None;
+    }
+    let decimal_places = u32::try_from(fraction.len()).ok()?;
+    let fraction_scale = 10_u32.pow(MAX_DECIMAL_PLACES.checked_sub(decimal_places)?);
+    let fraction_ppm = fraction.parse::<u32>().ok()?.checked_mul(fraction_scale)?;
+    let whole_ppm = whole.parse::<u32>().ok()?.checked_mul(PPM_PER_PERCENT)?;
+    whole_ppm.checked_add(fraction_ppm)
+}
+
+/// The error for a string that is not a valid [`ClockDrift`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotADrift;
 
@@ -137,8 +151,9 @@ impl fmt::Display for NotADrift {
     }
 }
 
-/// A voter's length for a holder's `lease` (PROTOCOL: vls = Ls*(1+drift), rounded up): one more ms covers the truncation
-/// of the voter's clock.
+/// Returns how long a voter must honour a vote that its holder relies on for `lease`.
+///
+/// This is `lease * (1 + drift)`, rounded up, plus one millisecond for the truncation of the voter's clock.
 #[must_use]
 pub const fn voter_lease(lease: Duration, drift: ClockDrift) -> Duration {
     Duration(drift.add_margin(lease).0.saturating_add(1))
@@ -149,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_voters_length_rounds_up_and_covers_truncation() {
+    fn voter_lease_rounds_up_and_covers_truncation() {
         let one_percent = ClockDrift { ppm: 10_000 };
         assert_eq!(voter_lease(Duration::ms(1000), one_percent), Duration::ms(1011));
         assert_eq!(voter_lease(Duration::ms(250), one_percent), Duration::ms(254));
@@ -158,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_is_shown_exactly_in_a_unit_that_suits_it() {
+    fn durations_are_displayed_exactly_in_a_suitable_unit() {
         for (ms, text) in [
             (0, "0 ms"),
             (1020, "1020 ms"),
@@ -172,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_and_drifts_are_read_strictly() {
+    fn durations_and_drifts_are_parsed_strictly() {
         for (text, ms) in [("200ms", 200), ("1s", 1000), ("10 min", 600_000), ("2h", 7_200_000), ("0s", 0)] {
             assert_eq!(text.parse(), Ok(Duration(ms)), "{text}");
         }

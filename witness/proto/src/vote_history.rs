@@ -1,38 +1,47 @@
-//! For whom a voter has voted (PROTOCOL, "Power").
+//! Remembers when a voter last voted for a group of hosts that excluded a given host.
 //!
-//! Decides: since when no vote has left a host out. Never: knows a vote from before its process.
+//! A host can be fenced only by a group that has a quorum without it. So a host that was cut off for a while
+//! can ask the voters whether they have voted for such a group. If enough of them have not, no order to power
+//! it off can be pending. Votes from before the start of the process are unknown, so the start counts as a
+//! vote that excluded every host.
 
 use heapless::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::{HostId, Incarnation, Time};
 
-/// The votes that one voter has given to other hosts, for views of up to `VIEW` hosts.
+/// A summary of one voter's votes, each for a view (a group of connected hosts) of up to `VIEW` hosts.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct VoteHistory<const VIEW: usize> {
-    /// The hosts of the last vote, each with the time of the last vote that left it out.
-    named: Vec<(HostId, Time), VIEW>,
-    /// The time of the last vote, or the start of the process.
-    last: Time,
+    /// The hosts in the latest vote, each with the time of the last vote that excluded it.
+    #[serde(rename = "named")]
+    included_hosts: Vec<(HostId, Time), VIEW>,
+    /// The time of the latest vote, or the start of the process.
+    #[serde(rename = "last")]
+    last_vote_at: Time,
 }
 
 impl<const VIEW: usize> VoteHistory<VIEW> {
-    /// Of a process that started at `started`.
+    /// Creates the empty history of a process that started at `started`.
     #[must_use]
     pub const fn new(started: Time) -> Self {
-        Self { named: Vec::new(), last: started }
+        Self { included_hosts: Vec::new(), last_vote_at: started }
     }
 
-    /// The voter has voted for this view.
+    /// Records a vote for `view`.
     pub fn record(&mut self, view: &[Incarnation], now: Time) {
-        self.named = view.iter().take(VIEW).map(|who| (who.host, self.last_excluded_at(who.host))).collect();
-        self.last = now;
+        self.included_hosts =
+            view.iter().take(VIEW).map(|member| (member.host, self.last_excluded_at(member.host))).collect();
+        self.last_vote_at = now;
     }
 
-    /// The latest time at which a vote may have left this host out.
+    /// Returns the latest time at which a vote may have excluded `host`.
     #[must_use]
     pub fn last_excluded_at(&self, host: HostId) -> Time {
-        self.named.iter().find(|(named, _)| *named == host).map_or(self.last, |(_, at)| *at)
+        match self.included_hosts.iter().find(|(included, _)| *included == host) {
+            Some((_, excluded_at)) => *excluded_at,
+            None => self.last_vote_at,
+        }
     }
 }
 
@@ -41,17 +50,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_left_out_by_the_last_vote_without_it_or_by_the_start() {
+    fn host_counts_as_excluded_at_process_start_and_by_each_vote_without_it() {
         let [a, b, c] = [0, 1, 2].map(|id| Incarnation::new(HostId::new(id).unwrap(), [id; 8]));
         let mut votes = VoteHistory::<4>::new(Time(5));
-        for (view, at, expected) in [
+        for (view, now, expected) in [
             (&[a, b][..], 10, [5, 5, 10]),
             (&[a], 20, [5, 20, 20]),
             (&[a, b, c], 30, [5, 20, 20]),
             (&[b, c], 40, [40, 20, 20]),
         ] {
-            votes.record(view, Time(at));
-            assert_eq!([a, b, c].map(|who| votes.last_excluded_at(who.host).0), expected, "at {at}");
+            votes.record(view, Time(now));
+            assert_eq!([a, b, c].map(|member| votes.last_excluded_at(member.host).0), expected, "at {now}");
         }
     }
 }

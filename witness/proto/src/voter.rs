@@ -1,7 +1,13 @@
-//! The voter's grant rule: one for every voter, host or witness.
+//! The rule by which a host or the witness grants a vote.
 //!
-//! Decides: whether an ask for support conflicts with a lease that still runs. Never: who the asker is, whether the message
-//! was fresh (the caller has checked that), or what a host adds to the rule (condition 3 of PROTOCOL, "Grant rule").
+//! A host asks each voter to support its *view*, the members that it can reach. The voter records each vote
+//! as a *lease* with an expiry time, and refuses any request that conflicts with an unexpired lease. So two
+//! groups that cannot reach each other never hold the same voter's vote at the same time.
+//!
+//! Leases are not stored on disk. A new voter process therefore grants nothing for one lease period, its
+//! *silent period*, in which the votes of the previous process expire.
+//!
+//! The caller checks that a request is authentic and fresh, and that its sender may ask for a vote.
 
 use core::fmt;
 use serde::{Deserialize, Serialize};
@@ -11,45 +17,48 @@ use heapless::Vec;
 use crate::mutant::{self, Mutant};
 use crate::{Duration, Incarnation, Time};
 
-/// A voter's support for one asking incarnation and the view it stands with.
+/// A vote for one incarnation of a host and its view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease<const VIEW: usize> {
-    /// Who was granted support. Witness and hosts key leases by incarnation, never by host.
+    /// The incarnation that received the vote. After a reboot, a host does not inherit its previous lease.
     pub holder: Incarnation,
-    /// The view that was supported; contains the holder.
+    /// The view that the vote supports, which contains the holder.
     pub view: Vec<Incarnation, VIEW>,
-    /// On the voter's clock: the lease binds before this instant.
+    /// The first instant, on the voter's clock, at which the lease is no longer valid.
     pub expires: Time,
 }
 
 impl<const VIEW: usize> Lease<VIEW> {
-    /// PROTOCOL, "Grant rule": a lease (g, Wg) conflicts with an ask (h, V) iff g != h and (g not in V or h not in Wg).
-    fn conflicts(&self, asker: Incarnation, view: &[Incarnation]) -> bool {
-        let same = if mutant::is_active(Mutant::WitnessLeasesByHost) {
-            self.holder.host == asker.host
+    /// A lease conflicts with the request of another incarnation unless each of the two is in the other's
+    /// view.
+    fn conflicts_with(&self, requester: Incarnation, requested_view: &[Incarnation]) -> bool {
+        let is_renewal = if mutant::is_active(Mutant::WitnessLeasesByHost) {
+            self.holder.host == requester.host
         } else {
-            self.holder == asker
+            self.holder == requester
         };
-        let names_asker = self.view.contains(&asker) || mutant::is_active(Mutant::OneSidedConflict);
-        !(same || view.contains(&self.holder) && names_asker)
+        let holder_sees_requester =
+            self.view.contains(&requester) || mutant::is_active(Mutant::OneSidedConflict);
+        let see_each_other = holder_sees_requester && requested_view.contains(&self.holder);
+        !is_renewal && !see_each_other
     }
 }
 
-/// Why a voter did not grant.
+/// The reason why a voter refused a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoteRefusal {
-    /// The voter's process has not yet run for a lease's length: it may have granted in an earlier life.
+    /// The voter started less than one lease period ago, so votes of its previous process may still be valid.
     SilentPeriod,
-    /// An unexpired lease excludes this view.
+    /// The request conflicts with an unexpired lease.
     ConflictingLease {
-        /// Who holds it.
+        /// The holder of that lease.
         with: Incarnation,
     },
-    /// The ask does not name its own sender in its view.
+    /// The requested view does not contain the requester.
     SenderNotInView,
     /// The view has more members than this voter has room for.
     ViewTooLarge,
-    /// Every lease of the fixed table binds; none is evicted.
+    /// The table is full of unexpired leases, and those are never evicted.
     TableFull,
 }
 
@@ -74,86 +83,94 @@ impl fmt::Display for VoteRefusal {
     }
 }
 
-/// The leases of one voter. At most one per asking incarnation.
+/// The leases that one voter has granted, at most one for each incarnation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Voter<const LEASES: usize, const VIEW: usize> {
     leases: Vec<Lease<VIEW>, LEASES>,
     may_grant_from: Time,
+    /// How long a lease lasts on this voter's clock.
     length: Duration,
 }
 
 impl<const LEASES: usize, const VIEW: usize> Voter<LEASES, VIEW> {
-    /// A voter whose process started at `started` and whose leases last `length` (see [`crate::time::voter_lease`]).
+    /// Creates a voter whose process started at `started`, and whose leases last for `length` (see
+    /// [`crate::time::voter_lease`]).
     #[must_use]
     pub const fn new(started: Time, length: Duration) -> Self {
         Self { leases: Vec::new(), may_grant_from: started.after(length), length }
     }
 
-    /// Whether the silent period still runs: what this voter granted before it started may still be counted.
+    /// Whether the voter is still in its silent period.
     #[must_use]
     pub fn is_silent(&self, now: Time) -> bool {
         now < self.may_grant_from
     }
 
-    /// When the silent period ends.
+    /// Returns the end of the silent period.
     #[must_use]
     pub const fn silent_until(&self) -> Time {
         self.may_grant_from
     }
 
-    /// Has the silent period last until `until` at least.
+    /// Extends the silent period to at least `until`.
     pub fn stay_silent_until(&mut self, until: Time) {
         self.may_grant_from = self.may_grant_from.max(until);
     }
 
-    /// Conditions 1 and 2 of the grant rule. On success the new lease replaces the asker's older one.
+    /// Grants `requester` a vote for `view`. The new lease replaces the requester's previous one.
     ///
     /// # Errors
-    /// Why nothing was granted; the leases are then as they were.
-    pub fn grant(&mut self, asker: Incarnation, view: &[Incarnation], now: Time) -> Result<(), VoteRefusal> {
+    /// Returns the reason for a refusal. The unexpired leases are unchanged in that case.
+    pub fn grant(
+        &mut self,
+        requester: Incarnation,
+        view: &[Incarnation],
+        now: Time,
+    ) -> Result<(), VoteRefusal> {
         if self.is_silent(now) {
             return Err(VoteRefusal::SilentPeriod);
         }
-        if !view.contains(&asker) {
+        if !view.contains(&requester) {
             return Err(VoteRefusal::SenderNotInView);
         }
         self.forget_expired(now);
-        if let Some(lease) = self.leases.iter().find(|lease| lease.conflicts(asker, view)) {
+        if let Some(lease) = self.leases.iter().find(|lease| lease.conflicts_with(requester, view)) {
             return Err(VoteRefusal::ConflictingLease { with: lease.holder });
         }
         let granted = Lease {
-            holder: asker,
+            holder: requester,
             view: Vec::from_slice(view).map_err(|_| VoteRefusal::ViewTooLarge)?,
             expires: now.after(self.length),
         };
-        match self.leases.iter_mut().find(|lease| lease.holder == asker) {
+        match self.leases.iter_mut().find(|lease| lease.holder == requester) {
             Some(lease) => *lease = granted,
             None => self.leases.push(granted).map_err(|_| VoteRefusal::TableFull)?,
         }
         Ok(())
     }
 
-    /// Drops the lease of one incarnation: a host does so when it is dead or says `AgentRestarting`; the witness never does.
+    /// Drops the lease of `holder`. A host does this when the holder is proven dead or announces a restart of
+    /// its agent. The witness learns of neither, and lets its leases expire.
     pub fn drop_lease(&mut self, holder: Incarnation) {
         self.leases.retain(|lease| lease.holder != holder);
     }
 
-    /// Ends the silent period before its time.
+    /// Ends the silent period early. This is unsafe, and is used only for mutation testing.
     pub(crate) fn end_silence(&mut self) {
         self.may_grant_from = Time(0);
     }
 
-    /// Drops every lease: a life that has left grants nothing.
+    /// Drops all leases, for a host that leaves the cluster.
     pub fn clear(&mut self) {
         self.leases.clear();
     }
 
-    /// The leases that bind at `now`.
+    /// Returns the leases that are valid at `now`.
     pub fn leases(&self, now: Time) -> impl Iterator<Item = &Lease<VIEW>> {
         self.leases.iter().filter(move |lease| now < lease.expires)
     }
 
-    /// The lease of `holder`, if it binds at `now`.
+    /// Returns the lease of `holder`, if it is valid at `now`.
     #[must_use]
     pub fn lease_of(&self, holder: Incarnation, now: Time) -> Option<&Lease<VIEW>> {
         self.leases(now).find(|lease| lease.holder == holder)
@@ -177,7 +194,7 @@ mod tests {
         Voter::new(Time(0), Duration::ms(1011))
     }
 
-    const LATER: Time = Time(5000);
+    const AFTER_SILENT_PERIOD: Time = Time(5000);
 
     #[test]
     fn a_voter_grants_nothing_in_its_silent_period() {
@@ -187,9 +204,9 @@ mod tests {
     }
 
     #[test]
-    fn leases_conflict_unless_each_stands_in_the_others_view() {
+    fn leases_conflict_unless_each_host_is_in_the_others_view() {
         let (a, b, c) = (host(0), host(1), host(2));
-        // Lease holder, its view, asker, its view, conflict.
+        // The lease's holder and view, the request's sender and view, and whether they conflict.
         type Case<'a> = (Incarnation, &'a [Incarnation], Incarnation, &'a [Incarnation], bool);
         let table: [Case<'_>; 6] = [
             (a, &[a, b], b, &[a, b], false),
@@ -199,45 +216,48 @@ mod tests {
             (a, &[a, b], a, &[a], false),
             (a, &[a, b, c], c, &[a, c], false),
         ];
-        for (holder, lease_view, asker, view, conflict) in table {
+        for (holder, lease_view, requester, view, conflict) in table {
             let mut voter = voter();
-            voter.grant(holder, lease_view, LATER).unwrap();
+            voter.grant(holder, lease_view, AFTER_SILENT_PERIOD).unwrap();
             let expected =
                 if conflict { Err(VoteRefusal::ConflictingLease { with: holder }) } else { Ok(()) };
             assert_eq!(
-                voter.grant(asker, view, LATER),
+                voter.grant(requester, view, AFTER_SILENT_PERIOD),
                 expected,
-                "{holder} {lease_view:?} against {asker} {view:?}"
+                "{holder} {lease_view:?} against {requester} {view:?}"
             );
         }
     }
 
     #[test]
-    fn a_conflict_ends_with_the_lease_and_not_before() {
+    fn a_conflict_lasts_until_the_lease_expires() {
         let (a, b) = (host(0), host(1));
         let mut voter = voter();
-        voter.grant(a, &[a], LATER).unwrap();
-        assert!(voter.grant(b, &[b], Time(LATER.0 + 1010)).is_err());
-        assert!(voter.grant(b, &[b], Time(LATER.0 + 1011)).is_ok());
+        voter.grant(a, &[a], AFTER_SILENT_PERIOD).unwrap();
+        assert!(voter.grant(b, &[b], Time(AFTER_SILENT_PERIOD.0 + 1010)).is_err());
+        assert!(voter.grant(b, &[b], Time(AFTER_SILENT_PERIOD.0 + 1011)).is_ok());
     }
 
     #[test]
-    fn another_life_of_the_same_host_is_another_holder() {
+    fn a_new_incarnation_does_not_inherit_the_lease_of_its_host() {
         let old = host(0);
         let new = Incarnation::new(old.host, [9; 8]);
         let mut voter = voter();
-        voter.grant(old, &[old], LATER).unwrap();
-        assert_eq!(voter.grant(new, &[new], LATER), Err(VoteRefusal::ConflictingLease { with: old }));
+        voter.grant(old, &[old], AFTER_SILENT_PERIOD).unwrap();
+        assert_eq!(
+            voter.grant(new, &[new], AFTER_SILENT_PERIOD),
+            Err(VoteRefusal::ConflictingLease { with: old })
+        );
     }
 
     #[test]
-    fn a_full_table_refuses_and_keeps_what_it_has() {
+    fn a_full_table_refuses_new_leases_and_keeps_the_existing_ones() {
         let everyone: Vec<Incarnation, 8> = (0..5).map(host).collect();
         let mut voter: Voter<4, 8> = Voter::new(Time(0), Duration::ms(1011));
-        for asker in everyone.iter().take(4) {
-            voter.grant(*asker, &everyone, LATER).unwrap();
+        for requester in everyone.iter().take(4) {
+            voter.grant(*requester, &everyone, AFTER_SILENT_PERIOD).unwrap();
         }
-        assert_eq!(voter.grant(host(4), &everyone, LATER), Err(VoteRefusal::TableFull));
-        assert_eq!(voter.leases(LATER).count(), 4);
+        assert_eq!(voter.grant(host(4), &everyone, AFTER_SILENT_PERIOD), Err(VoteRefusal::TableFull));
+        assert_eq!(voter.leases(AFTER_SILENT_PERIOD).count(), 4);
     }
 }

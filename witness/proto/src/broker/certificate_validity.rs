@@ -1,35 +1,49 @@
-//! A certificate that a clock does not accept. rustls prints two numbers of seconds, and does not say that the clock may be wrong.
+//! Explains a TLS error about a certificate that has expired or is not valid yet.
+//!
+//! rustls reports two Unix timestamps. This module prints them as dates, and points out that the local clock
+//! may be wrong.
 
 use core::fmt;
 
-const SECONDS_A_DAY: u64 = 86_400;
+const SECONDS_PER_DAY: u64 = 86_400;
+/// No certificate can have a later year (RFC 5280, "Validity").
+const MAX_YEAR: u64 = 9999;
 
-/// Why a certificate is not valid at the time of this host's clock.
+/// A certificate that is not valid at the time which this host's clock shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertificateValidityError {
+    /// This host's time, in seconds since 1970.
     clock_s: u64,
-    /// The beginning of the certificate's time, or its end.
+    /// The start of the validity period if the certificate is not valid yet, and otherwise its end.
     limit_s: u64,
-    is_early: bool,
+    is_not_yet_valid: bool,
 }
 
 impl CertificateValidityError {
-    /// From the words of rustls; `None`: the error has another cause.
+    /// Parses the text of a rustls error. Returns `None` if the error is about something else.
     #[must_use]
     pub fn parse(error: &str) -> Option<Self> {
-        let (_, told) = error.split_once("verification time ")?;
-        let number = |text: &str| text.split(|char: char| !char.is_ascii_digit()).next()?.parse().ok();
-        let early = told.split_once("not valid before ");
-        let (_, limit) = early.or_else(|| told.split_once("certificate is not valid after "))?;
-        Some(Self { clock_s: number(told)?, limit_s: number(limit)?, is_early: early.is_some() })
+        let (_, details) = error.split_once("verification time ")?;
+        let not_before = details.split_once("not valid before ");
+        let (_, limit) = not_before.or_else(|| details.split_once("certificate is not valid after "))?;
+        Some(Self {
+            clock_s: leading_number(details)?,
+            limit_s: leading_number(limit)?,
+            is_not_yet_valid: not_before.is_some(),
+        })
     }
+}
+
+fn leading_number(text: &str) -> Option<u64> {
+    text.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
 
 impl fmt::Display for CertificateValidityError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (clock, limit) = (Moment(self.clock_s), Moment(self.limit_s));
+        let clock = UtcDateTime(self.clock_s);
+        let limit = UtcDateTime(self.limit_s);
         write!(f, "this host's clock says {clock}, but the certificate of the other side ")?;
-        if self.is_early {
+        if self.is_not_yet_valid {
             write!(f, "is valid only from {limit}. Set the clock, and check chrony or systemd-timesyncd")
         } else {
             write!(f, "has expired on {limit}. Renew the certificate, or set the clock if it is wrong")
@@ -37,29 +51,34 @@ impl fmt::Display for CertificateValidityError {
     }
 }
 
-/// Seconds since 1970, as a date and time of day.
-struct Moment(u64);
+/// Displays seconds since 1970 as a date and time in UTC.
+struct UtcDateTime(u64);
 
-impl fmt::Display for Moment {
+impl fmt::Display for UtcDateTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut days, minutes) = (self.0 / SECONDS_A_DAY, self.0 % SECONDS_A_DAY / 60);
-        let is_leap =
-            |year: u64| (year.is_multiple_of(4) && !year.is_multiple_of(100)) || year.is_multiple_of(400);
-        // No certificate can name a later year (RFC 5280, "Validity").
-        let (mut year, mut month) = (1970, 1);
-        while year < 9999 && days >= 365 + u64::from(is_leap(year)) {
-            days -= 365 + u64::from(is_leap(year));
+        let mut days = self.0 / SECONDS_PER_DAY;
+        let minutes = self.0 % SECONDS_PER_DAY / 60;
+        let mut year = 1970;
+        while year < MAX_YEAR && days >= 365 + leap_days(year) {
+            days -= 365 + leap_days(year);
             year += 1;
         }
-        for length in [31, 28 + u64::from(is_leap(year)), 31, 30, 31, 30, 31, 31, 30, 31, 30] {
-            if days < length {
+        // Any days that remain after November are in December.
+        let mut month = 1;
+        for month_length in [31, 28 + leap_days(year), 31, 30, 31, 30, 31, 31, 30, 31, 30] {
+            if days < month_length {
                 break;
             }
-            days -= length;
+            days -= month_length;
             month += 1;
         }
         write!(f, "{year}-{month:02}-{:02} {:02}:{:02} UTC", days + 1, minutes / 60, minutes % 60)
     }
+}
+
+fn leap_days(year: u64) -> u64 {
+    let is_leap_year = (year.is_multiple_of(4) && !year.is_multiple_of(100)) || year.is_multiple_of(400);
+    u64::from(is_leap_year)
 }
 
 #[cfg(test)]
@@ -67,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seconds_are_read_as_dates() {
+    fn timestamps_are_formatted_as_utc_dates() {
         for (seconds, date) in [
             (0, "1970-01-01 00:00 UTC"),
             (946_685_400, "2000-01-01 00:10 UTC"),
@@ -75,13 +94,13 @@ mod tests {
             (1_767_225_599, "2025-12-31 23:59 UTC"),
             (4_107_542_400, "2100-03-01 00:00 UTC"),
         ] {
-            assert_eq!(Moment(seconds).to_string(), date);
+            assert_eq!(UtcDateTime(seconds).to_string(), date);
         }
-        assert!(Moment(u64::MAX).to_string().starts_with("9999-12-"));
+        assert!(UtcDateTime(u64::MAX).to_string().starts_with("9999-12-"));
     }
 
     #[test]
-    fn other_errors_have_other_causes() {
+    fn unrelated_errors_are_not_parsed() {
         for error in ["", "certificate expired", "verification time x", "verification time 5 (UNIX), but 7"] {
             assert_eq!(CertificateValidityError::parse(error), None, "{error}");
         }

@@ -1,21 +1,22 @@
-//! What can go wrong with keys and seals.
+//! The errors of loading keys, and of sealing (encrypting) and opening (decrypting) datagrams.
 
 use core::fmt;
 
 use super::{MAX_CLUSTER_NAME, MAX_KEYS, MessageKind};
 use crate::Seq;
 
-/// Why a text is no root key.
+/// The reason why the content of a key file is not a valid key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RootKeyError {
-    /// It is not 64 characters.
+    /// The key does not have 64 characters.
     WrongLength {
-        /// The characters found, the newline at the end not counted.
+        /// The number of characters, not counting surrounding white space.
         got: usize,
     },
-    /// A character is no hexadecimal digit. It is not named: it may be part of a secret.
+    /// A character is not a hexadecimal digit. The character is not reported, because it may be part of a
+    /// secret.
     NotHexadecimal {
-        /// The position, from 1.
+        /// The position of the character, counted from 1.
         position: usize,
     },
 }
@@ -35,14 +36,14 @@ impl fmt::Display for RootKeyError {
 
 impl core::error::Error for RootKeyError {}
 
-/// Why a keyring cannot be made.
+/// The reason why a keyring could not be created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyringError {
     /// The cluster's name is empty or too long.
     BadClusterName,
-    /// More keys than a ring holds.
+    /// There are more than [`MAX_KEYS`] keys.
     TooManyKeys,
-    /// A key id stands twice.
+    /// Two keys have the same id.
     DuplicateKeyId(u8),
     /// There is no key to seal with.
     NoKey,
@@ -61,19 +62,19 @@ impl fmt::Display for KeyringError {
 
 impl core::error::Error for KeyringError {}
 
-/// Why nothing was sealed.
+/// The reason why a message could not be sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SealError {
-    /// The seq is not above the last one: sealing would use a nonce twice.
+    /// The sequence number is not higher than the previous one, so a nonce could be used twice.
     SeqNotRising {
-        /// The seq asked for.
+        /// The sequence number of the rejected message.
         seq: Seq,
-        /// The last one sealed.
+        /// The sequence number of the previous message.
         last: Seq,
     },
-    /// The datagram does not fit the buffer.
+    /// The datagram does not fit into the buffer.
     TooLarge,
-    /// The cipher refused.
+    /// The cryptography library reported an error.
     CipherFailed,
 }
 
@@ -96,31 +97,31 @@ impl fmt::Display for SealError {
 
 impl core::error::Error for SealError {}
 
-/// Why a datagram was not opened. Each is counted: see [`OpenError::index`].
+/// The reason why a datagram could not be opened. [`OpenError::index`] lets callers count each reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenError {
-    /// Shorter than header and tag.
+    /// The datagram is shorter than a header and a tag.
     TooShort,
-    /// Longer than the buffer given.
+    /// The datagram is longer than the output buffer.
     TooLong,
-    /// Another wire version.
+    /// The header has an unsupported version.
     WrongVersion(u8),
-    /// A kind that this version does not have.
+    /// The header has an undefined message kind.
     UnknownKind(u8),
-    /// A kind that does not belong here, such as an answer on a heartbeat's port.
+    /// The receiver does not accept this kind, such as a witness answer on the heartbeat port.
     UnexpectedKind(MessageKind),
-    /// A sender that there cannot be, or that does not say such a thing.
+    /// The sender id is out of range, or this sender never sends this kind of message.
     UnknownSender(u8),
     /// No root key has this id.
     UnknownKey(u8),
-    /// It was not sealed so, with this key, for this cluster.
+    /// The datagram was modified, or was sealed with another key or for another cluster.
     AuthenticationFailed,
 }
 
 impl OpenError {
-    /// How many different errors there are: the length of an array of counters.
+    /// The number of variants, and so the length of an array of counters.
     pub const COUNT: usize = 8;
-    /// A word for each, by [`Self::index`].
+    /// A label for each variant, for metrics and logs, in the order of [`Self::index`].
     pub const REASONS: [&'static str; Self::COUNT] = [
         "too_short",
         "too_long",
@@ -132,7 +133,7 @@ impl OpenError {
         "forged",
     ];
 
-    /// The place of this error in an array of counters.
+    /// Returns the position of this error in an array of counters.
     #[must_use]
     pub const fn index(self) -> usize {
         match self {
@@ -147,7 +148,7 @@ impl OpenError {
         }
     }
 
-    /// The word for this error.
+    /// Returns the label for this error.
     #[must_use]
     pub fn reason(self) -> &'static str {
         Self::REASONS.get(self.index()).copied().unwrap_or("other")

@@ -1,8 +1,10 @@
-//! The keys of an exchange: one request and its answer between two hosts, over a connection of their own.
+//! Derives the keys for an *exchange*: one request and its answer between two hosts, on their own TCP
+//! connection.
 //!
-//! Both hosts contribute a random number, so each exchange has keys that no other one has, and each key encrypts one message. A recorded
-//! exchange can therefore not be repeated, neither to the same host nor to another one (SAFE-7). The layout of the bytes is in PROTOCOL.md,
-//! "Requests between hosts".
+//! The client sends an [`ExchangeHello`] with a random number, and the server replies with a random number of
+//! its own. Both numbers go into the keys, and each key encrypts one message. A recorded exchange therefore
+//! cannot be replayed, whether to the same host or to another one (SAFE-7). The byte layout is in
+//! PROTOCOL.md, under "Requests between hosts".
 
 use ring::aead::{Aad, LessSafeKey, MAX_TAG_LEN};
 
@@ -12,34 +14,34 @@ use crate::HostId;
 
 /// The length of each host's random number.
 pub const RANDOM_LEN: usize = 32;
-/// The length of an opening.
+/// The length of an encoded [`ExchangeHello`].
 pub const HELLO_LEN: usize = 4 + RANDOM_LEN;
-/// How much longer a message is once it is sealed.
+/// The number of bytes that sealing adds to a message.
 pub const SEAL_OVERHEAD: usize = MAX_TAG_LEN;
-/// The version of the exchange.
 const VERSION: u8 = 1;
 const SALT: &[u8] = b"palisade exchange v1";
-/// The purpose is part of the key.
-const GREETING: u8 = 0;
-const REQUEST: u8 = 1;
-const ANSWER: u8 = 2;
 
-/// The first bytes of an exchange, which are not encrypted.
+// Each message of an exchange has its own key, which is derived with one of these values.
+const PURPOSE_GREETING: u8 = 0;
+const PURPOSE_REQUEST: u8 = 1;
+const PURPOSE_ANSWER: u8 = 2;
+
+/// The first message of an exchange, which is not encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExchangeHello {
     key_id: u8,
-    /// The host that asks.
+    /// The client, which sends the request.
     pub from: HostId,
-    /// The host that is asked.
+    /// The server, which answers the request.
     pub to: HostId,
     random: [u8; RANDOM_LEN],
 }
 
 impl ExchangeHello {
-    /// An exchange under the first key of `keyring`. `random` must never have been used before.
+    /// Begins an exchange under the first key of `keyring`. `random` must never have been used before.
     ///
     /// # Errors
-    /// [`KeyringError::NoKey`].
+    /// Returns [`KeyringError::NoKey`] if the keyring is empty.
     pub fn new(
         keyring: &Keyring,
         from: HostId,
@@ -50,21 +52,21 @@ impl ExchangeHello {
         Ok(Self { key_id, from, to, random })
     }
 
-    /// The bytes to send.
+    /// Encodes the message.
     #[must_use]
     pub fn to_bytes(&self) -> [u8; HELLO_LEN] {
         let mut bytes = [0; HELLO_LEN];
         let fixed = [VERSION, self.key_id, self.from.number(), self.to.number()];
-        for (to, from) in bytes.iter_mut().zip(fixed.into_iter().chain(self.random)) {
-            *to = from;
+        for (slot, byte) in bytes.iter_mut().zip(fixed.into_iter().chain(self.random)) {
+            *slot = byte;
         }
         bytes
     }
 
-    /// Reads received bytes. Nothing in them is authentic yet.
+    /// Decodes a received message. The result is not authenticated.
     ///
     /// # Errors
-    /// Another version, or the id of no host.
+    /// Fails if the version is not supported, or a host id is out of range.
     pub fn parse(bytes: &[u8; HELLO_LEN]) -> Result<Self, OpenError> {
         let [version, key_id, from, to, random @ ..] = *bytes;
         if version != VERSION {
@@ -74,54 +76,60 @@ impl ExchangeHello {
         Ok(Self { key_id, from: host(from)?, to: host(to)?, random })
     }
 
-    /// The keys of this exchange. `reply` is the random number of the host that is asked.
+    /// Derives the keys of this exchange.
     ///
     /// # Errors
-    /// [`OpenError::UnknownKey`].
+    /// Returns [`OpenError::UnknownKey`] if `keyring` lacks the root key that the client has chosen.
     pub fn derive_keys(
         &self,
         keyring: &Keyring,
-        reply: &[u8; RANDOM_LEN],
+        server_random: &[u8; RANDOM_LEN],
     ) -> Result<ExchangeKeys, OpenError> {
-        let opening = self.to_bytes();
+        let hello = self.to_bytes();
         let key = |purpose: u8| {
-            // Every field but the last, the cluster's name, has one length only, so no two exchanges share an info.
-            let key = keyring.derive_key(self.key_id, SALT, [&[purpose], &opening, reply]);
+            // Only the last part of the HKDF info, the cluster's name, varies in length, so the info is
+            // unambiguous.
+            let key = keyring.derive_key(self.key_id, SALT, [&[purpose], &hello, server_random]);
             key.and_then(|key| key.cipher()).map(OneTimeKey).ok_or(OpenError::UnknownKey(self.key_id))
         };
-        Ok(ExchangeKeys { greeting: key(GREETING)?, request: key(REQUEST)?, answer: key(ANSWER)? })
+        Ok(ExchangeKeys {
+            greeting: key(PURPOSE_GREETING)?,
+            request: key(PURPOSE_REQUEST)?,
+            answer: key(PURPOSE_ANSWER)?,
+        })
     }
 }
 
 /// The keys of one exchange, in the order of their use.
 #[derive(Debug)]
 pub struct ExchangeKeys {
-    /// Seals an empty message, by which the host that is asked shows that it knows the root key. Only then is a request sent.
+    /// The key for an empty message by which the server proves that it has the root key. The client sends its
+    /// request only after that.
     pub greeting: OneTimeKey,
-    /// Seals the request.
+    /// The key for the request.
     pub request: OneTimeKey,
-    /// Seals the answer.
+    /// The key for the answer.
     pub answer: OneTimeKey,
 }
 
-/// The key of one message. Using it consumes it, so no nonce is ever used twice.
+/// The key for a single message. Both methods consume the key, so the fixed nonce is never reused.
 #[derive(Debug)]
 pub struct OneTimeKey(LessSafeKey);
 
 impl OneTimeKey {
-    /// Encrypts `message` in its place, and returns the tag that follows it.
+    /// Encrypts `message` in place, and returns the tag to append to it.
     ///
     /// # Errors
-    /// [`SealError::CipherFailed`].
+    /// Returns [`SealError::CipherFailed`] if the encryption fails.
     pub fn seal(self, message: &mut [u8]) -> Result<[u8; SEAL_OVERHEAD], SealError> {
         let tag = self.0.seal_in_place_separate_tag(nonce(0), Aad::empty(), message);
         tag.ok().and_then(|tag| tag.as_ref().try_into().ok()).ok_or(SealError::CipherFailed)
     }
 
-    /// Decrypts a message with its tag in its place.
+    /// Decrypts a message with an appended tag in place, and returns the plaintext.
     ///
     /// # Errors
-    /// [`OpenError::AuthenticationFailed`].
+    /// Returns [`OpenError::AuthenticationFailed`] if the message is not authentic.
     pub fn open(self, sealed: &mut [u8]) -> Result<&mut [u8], OpenError> {
         self.0.open_in_place(nonce(0), Aad::empty(), sealed).map_err(|_| OpenError::AuthenticationFailed)
     }

@@ -1,4 +1,8 @@
-//! Root keys of a cluster and what is derived from them.
+//! A cluster's root keys, and the derivation of message keys from them.
+//!
+//! A root key is the shared secret in a key file. Messages are never encrypted with it directly, but with
+//! keys derived from it by HKDF-SHA256. Keys are wiped from memory when dropped, and never appear in `Debug`
+//! output.
 
 use core::fmt;
 
@@ -11,26 +15,27 @@ use super::{KeyringError, MAX_CLUSTER_NAME, MessageOrigin, RootKeyError};
 use crate::Seq;
 use crate::wire::HEADER_LEN;
 
-/// The most root keys of one ring: the one in use, its successor and its predecessor while a rotation runs, and one spare.
+/// The maximum number of root keys in a keyring: the current one, the next and the previous one during a
+/// rotation, and one spare.
 pub const MAX_KEYS: usize = 4;
 const KEY_LEN: usize = 32;
 const SALT: &[u8] = b"palisade seal v1";
 
-/// A secret of 32 bytes; wiped when dropped, never printed.
+/// A shared secret of 32 bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RootKey([u8; KEY_LEN]);
 
 impl RootKey {
-    /// The key with these bytes.
+    /// Creates a key from its raw bytes.
     #[must_use]
     pub const fn new(bytes: [u8; KEY_LEN]) -> Self {
         Self(bytes)
     }
 
-    /// A key file's content: 64 hexadecimal digits, as [`trim_secret`] finds them.
+    /// Parses the content of a key file, which must be 64 hexadecimal digits after [`trim_secret`].
     ///
     /// # Errors
-    /// What is wrong with it, without any of it.
+    /// Fails if the length or a digit is wrong. The error contains no part of the key.
     pub fn parse(text: &[u8]) -> Result<Self, RootKeyError> {
         let digits = trim_secret(text);
         if digits.len() != 2 * KEY_LEN {
@@ -50,10 +55,12 @@ impl RootKey {
     }
 }
 
-/// The secret in a file as people save it, without a byte-order mark, blank lines around it, and line ends and spaces after it.
+/// Removes what editors add around a secret: a byte-order mark, leading blank lines, and trailing white
+/// space.
 #[must_use]
 pub fn trim_secret(file: &[u8]) -> &[u8] {
-    let mut text = file.strip_prefix(b"\xef\xbb\xbf").unwrap_or(file).trim_ascii_end();
+    const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+    let mut text = file.strip_prefix(UTF8_BYTE_ORDER_MARK).unwrap_or(file).trim_ascii_end();
     while let [b'\r' | b'\n', rest @ ..] = text {
         text = rest;
     }
@@ -72,7 +79,7 @@ impl fmt::Debug for RootKey {
     }
 }
 
-/// The name of a cluster, which is part of every key and of every tag.
+/// The name of a cluster. The name goes into every key and tag, so a message is valid in only one cluster.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterName(Vec<u8, MAX_CLUSTER_NAME, u8>);
 
@@ -84,19 +91,20 @@ impl ClusterName {
         }
     }
 
-    /// The additional data: the header and the cluster's name.
-    pub(super) fn associated_data(&self, header: &[u8; HEADER_LEN]) -> Additional {
+    /// Returns the associated data of a datagram: its header, followed by the cluster's name.
+    pub(super) fn associated_data(&self, header: &[u8; HEADER_LEN]) -> AssociatedData {
         let mut bytes = Vec::new();
-        // HEADER_LEN + MAX_CLUSTER_NAME always fit.
+        // The capacity is enough for the header and the longest name.
         let fits = bytes.extend_from_slice(header).and_then(|()| bytes.extend_from_slice(&self.0));
         debug_assert!(fits.is_ok());
         bytes
     }
 }
 
-pub(super) type Additional = Vec<u8, { HEADER_LEN + MAX_CLUSTER_NAME }>;
+pub(super) type AssociatedData = Vec<u8, { HEADER_LEN + MAX_CLUSTER_NAME }>;
 
-/// The root keys of one cluster, by id. The first seals, all open: that is how keys are rotated.
+/// The root keys of one cluster, with their ids. The first key seals and any key opens, so keys can be
+/// rotated one host at a time.
 #[derive(Clone, Debug)]
 pub struct Keyring {
     cluster: ClusterName,
@@ -104,40 +112,43 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// The ring of the cluster with this name.
+    /// Creates the keyring for the cluster named `cluster`.
     ///
     /// # Errors
-    /// A bad name, no key, too many, or an id that stands twice.
+    /// Fails if the name is empty or too long, if there are no keys or too many, or if two keys have the same
+    /// id.
     pub fn new(cluster: &str, keys: impl IntoIterator<Item = (u8, RootKey)>) -> Result<Self, KeyringError> {
-        let mut ring = Self { cluster: ClusterName::new(cluster)?, keys: Vec::new() };
+        let mut keyring = Self { cluster: ClusterName::new(cluster)?, keys: Vec::new() };
         for (id, key) in keys {
-            if ring.keys.iter().any(|(known, _)| *known == id) {
+            if keyring.keys.iter().any(|(known, _)| *known == id) {
                 return Err(KeyringError::DuplicateKeyId(id));
             }
-            ring.keys.push((id, key)).map_err(|_| KeyringError::TooManyKeys)?;
+            keyring.keys.push((id, key)).map_err(|_| KeyringError::TooManyKeys)?;
         }
-        if ring.keys.is_empty() { Err(KeyringError::NoKey) } else { Ok(ring) }
+        if keyring.keys.is_empty() { Err(KeyringError::NoKey) } else { Ok(keyring) }
     }
 
-    /// The id of the key that seals.
     pub(super) fn sealing_key_id(&self) -> Option<u8> {
         self.keys.first().map(|(id, _)| *id)
     }
 
-    /// The key of one life of one sender in one direction. `None`: no root key has that id.
+    /// Derives the key for the datagrams of `origin`. Returns `None` if no root key has the origin's key id.
     pub(super) fn derive_message_key(&self, origin: &MessageOrigin) -> Option<DerivedKey> {
-        // Every field but the last has one length only, so no two origins share an info.
+        // Only the last part of the HKDF info, the cluster's name, varies in length, so the info is
+        // unambiguous.
         let fields = [origin.key_id, origin.kind.code(), origin.sender.code()];
         self.derive_key(origin.key_id, SALT, [&fields, &origin.incarnation.0, &[]])
     }
 
-    /// The key for one purpose, which `salt` names, and for `info` in this cluster. `None`: no root key has that id.
+    /// Derives a key whose HKDF info is the parts of `info` followed by the cluster's name. `salt` identifies
+    /// the protocol. Returns `None` if no root key has the id `key_id`.
     pub(super) fn derive_key(&self, key_id: u8, salt: &[u8], info: [&[u8]; 3]) -> Option<DerivedKey> {
-        let (_, root) = self.keys.iter().find(|(id, _)| *id == key_id)?;
-        let root = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&root.0);
+        let (_, root_key) = self.keys.iter().find(|(id, _)| *id == key_id)?;
+        let pseudorandom_key = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&root_key.0);
         let [first, second, third] = info;
         let mut key = DerivedKey([0; KEY_LEN]);
-        root.expand(&[first, second, third, &self.cluster.0], hkdf::HKDF_SHA256)
+        pseudorandom_key
+            .expand(&[first, second, third, &self.cluster.0], hkdf::HKDF_SHA256)
             .ok()?
             .fill(&mut key.0)
             .ok()?;
@@ -149,7 +160,8 @@ impl Keyring {
     }
 }
 
-/// 32 bytes rather than ring's own type, which has room for AES tables: a witness holds thousands of these.
+/// A derived key, stored as raw bytes. The key type of `ring` is much larger, because it has room for AES
+/// tables, and a witness holds thousands of keys.
 pub(super) struct DerivedKey([u8; KEY_LEN]);
 
 impl DerivedKey {
@@ -170,10 +182,11 @@ impl fmt::Debug for DerivedKey {
     }
 }
 
+/// Returns `seq` in little-endian order, padded with zeros.
 pub(super) fn nonce(seq: Seq) -> Nonce {
     let mut nonce = [0; 12];
-    for (to, from) in nonce.iter_mut().zip(seq.to_le_bytes()) {
-        *to = from;
+    for (slot, byte) in nonce.iter_mut().zip(seq.to_le_bytes()) {
+        *slot = byte;
     }
     Nonce::assume_unique_for_key(nonce)
 }

@@ -1,57 +1,61 @@
-//! Opening what others sealed.
+//! Authenticates and decrypts received datagrams.
+//!
+//! Each incarnation (membership) of each sender has its own key. Deriving a key costs more than opening a
+//! datagram, so the opener caches the most recently used ones. Only an authentic datagram changes the cache,
+//! so forged traffic cannot evict the keys of real senders.
 
 use heapless::Vec;
 use ring::aead::Aad;
 
-use super::keys::{DerivedKey, nonce};
+use super::keys::{AssociatedData, DerivedKey, nonce};
 use super::{Keyring, MessageKind, MessageOrigin, MessageSender, OpenError};
 use crate::wire::{BASE_VERSION, HEADER_LEN, TAG_LEN};
 use crate::{IncarnationId, Seq};
 
-/// An authentic message: `sender`'s life `incarnation` said it, in this cluster.
+/// A message that has been authenticated and decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenedMessage<'out> {
-    /// Its kind: the one that the opener was made for.
+    /// The kind of the message, which is the one that the opener was created for.
     pub kind: MessageKind,
-    /// Who said it: one that says such a kind.
+    /// The sender, which is allowed to send this kind of message.
     pub sender: MessageSender,
-    /// Which of its lives.
+    /// The sender's incarnation id.
     pub incarnation: IncarnationId,
-    /// The sender's counter.
+    /// The sender's sequence number.
     pub seq: Seq,
-    /// The bytes for [`crate::wire`].
+    /// The plaintext, to be decoded by [`crate::wire`].
     pub message: &'out [u8],
 }
 
-/// Opens the datagrams of one kind in one cluster and keeps the keys of the `LIVES` lives last heard.
+/// Opens the datagrams of one kind in one cluster, and caches up to `CACHED_KEYS` derived keys.
 #[derive(Debug)]
-pub struct Opener<const LIVES: usize> {
+pub struct Opener<const CACHED_KEYS: usize> {
     keyring: Keyring,
     kind: MessageKind,
-    cache: Vec<Cached, LIVES, u8>,
-    opened: u32,
+    cache: Vec<CachedKey, CACHED_KEYS, u8>,
+    opened_count: u32,
 }
 
 #[derive(Debug)]
-struct Cached {
+struct CachedKey {
     origin: MessageOrigin,
     key: DerivedKey,
-    /// The opener's count of opened datagrams when this one was last used. It wraps: the cache then forgets
-    /// the wrong life once, which costs one derivation.
-    used: u32,
+    /// The value of `opened_count` when this key was last used. When that counter wraps, the wrong key may be
+    /// evicted, which only costs another derivation.
+    last_used: u32,
 }
 
-impl<const LIVES: usize> Opener<LIVES> {
-    /// An opener with every key of `keyring`, for one kind.
+impl<const CACHED_KEYS: usize> Opener<CACHED_KEYS> {
+    /// Creates an opener that accepts messages of `kind` under any key in `keyring`.
     #[must_use]
     pub const fn new(keyring: Keyring, kind: MessageKind) -> Self {
-        Self { keyring, kind, cache: Vec::new(), opened: 0 }
+        Self { keyring, kind, cache: Vec::new(), opened_count: 0 }
     }
 
-    /// Opens `datagram`; the message is put into `out`.
+    /// Authenticates `datagram`, and decrypts it into `out`.
     ///
     /// # Errors
-    /// Why it was not opened. Nothing has changed then (SAFE-7): a forged packet evicts no cached key.
+    /// Fails if the datagram is malformed or not authentic. The opener is unchanged in that case (SAFE-7).
     pub fn open<'out>(
         &mut self,
         datagram: &[u8],
@@ -62,29 +66,23 @@ impl<const LIVES: usize> Opener<LIVES> {
             return Err(OpenError::TooShort);
         }
         let (origin, seq) = self.read_header(header)?;
-        let text = out.get_mut(..sealed.len()).ok_or(OpenError::TooLong)?;
-        text.copy_from_slice(sealed);
+        let buffer = out.get_mut(..sealed.len()).ok_or(OpenError::TooLong)?;
+        buffer.copy_from_slice(sealed);
 
-        let additional = Aad::from(self.keyring.cluster().associated_data(header));
-        let at = self.cache.iter().position(|cached| cached.origin == origin);
-        let new = if at.is_some() { None } else { self.keyring.derive_message_key(&origin) };
-        let key = at.and_then(|at| self.cache.get(at)).map(|cached| &cached.key).or(new.as_ref());
-        let cipher = key
-            .ok_or(OpenError::UnknownKey(origin.key_id))?
-            .cipher()
-            .ok_or(OpenError::AuthenticationFailed)?;
-        // SAFE-7: a message acts only if authentic.
-        let message = cipher
-            .open_in_place(nonce(seq), additional, text)
-            .map_err(|_| OpenError::AuthenticationFailed)?;
-
-        // Only from here on is the life known to be real: only now may it take a place in the cache.
-        self.opened = self.opened.wrapping_add(1);
-        match (at, new) {
-            (Some(at), _) => self.touch(at),
-            (None, Some(key)) => self.remember(origin, key),
-            (None, None) => {}
-        }
+        let associated_data = Aad::from(self.keyring.cluster().associated_data(header));
+        let message = if let Some(cached) = self.cache.iter_mut().find(|cached| cached.origin == origin) {
+            let message = decrypt(&cached.key, seq, associated_data, buffer)?;
+            self.opened_count = self.opened_count.wrapping_add(1);
+            cached.last_used = self.opened_count;
+            message
+        } else {
+            let key = self.keyring.derive_message_key(&origin).ok_or(OpenError::UnknownKey(origin.key_id))?;
+            let message = decrypt(&key, seq, associated_data, buffer)?;
+            // The sender is now known to be real, so its key may take a place in the cache.
+            self.opened_count = self.opened_count.wrapping_add(1);
+            self.insert_key(origin, key);
+            message
+        };
         Ok(OpenedMessage {
             kind: origin.kind,
             sender: origin.sender,
@@ -94,7 +92,7 @@ impl<const LIVES: usize> Opener<LIVES> {
         })
     }
 
-    /// How many lives' keys are kept just now, at most `LIVES`.
+    /// Returns the number of keys in the cache.
     #[must_use]
     pub fn cached_key_count(&self) -> usize {
         self.cache.len()
@@ -109,27 +107,34 @@ impl<const LIVES: usize> Opener<LIVES> {
         if kind != self.kind {
             return Err(OpenError::UnexpectedKind(kind));
         }
-        let unknown = OpenError::UnknownSender(*sender);
-        let sender =
-            MessageSender::from_code(*sender).filter(|sender| kind.is_sent_by(*sender)).ok_or(unknown)?;
-        let [l0, l1, l2, l3, l4, l5, l6, l7, seq @ ..] = *rest;
-        let life = IncarnationId([l0, l1, l2, l3, l4, l5, l6, l7]);
-        Ok((MessageOrigin { kind, key_id: *key_id, sender, incarnation: life }, Seq::from_le_bytes(seq)))
+        let sender = match MessageSender::from_code(*sender) {
+            Some(sender) if kind.is_sent_by(sender) => sender,
+            Some(_) | None => return Err(OpenError::UnknownSender(*sender)),
+        };
+        let [id0, id1, id2, id3, id4, id5, id6, id7, seq @ ..] = *rest;
+        let incarnation = IncarnationId([id0, id1, id2, id3, id4, id5, id6, id7]);
+        Ok((MessageOrigin { kind, key_id: *key_id, sender, incarnation }, Seq::from_le_bytes(seq)))
     }
 
-    fn touch(&mut self, at: usize) {
-        if let Some(cached) = self.cache.get_mut(at) {
-            cached.used = self.opened;
-        }
-    }
-
-    /// Puts a key into the cache, in place of the one unused for longest if there is no room.
-    fn remember(&mut self, origin: MessageOrigin, key: DerivedKey) {
-        let cached = Cached { origin, key, used: self.opened };
+    /// Adds a key to the cache, and evicts the least recently used one if the cache is full.
+    fn insert_key(&mut self, origin: MessageOrigin, key: DerivedKey) {
+        let cached = CachedKey { origin, key, last_used: self.opened_count };
         if let Err(cached) = self.cache.push(cached)
-            && let Some(oldest) = self.cache.iter_mut().min_by_key(|cached| cached.used)
+            && let Some(oldest) = self.cache.iter_mut().min_by_key(|cached| cached.last_used)
         {
             *oldest = cached;
         }
     }
+}
+
+/// Decrypts `buffer`, which holds the ciphertext and the tag, in place.
+fn decrypt<'out>(
+    key: &DerivedKey,
+    seq: Seq,
+    associated_data: Aad<AssociatedData>,
+    buffer: &'out mut [u8],
+) -> Result<&'out mut [u8], OpenError> {
+    let cipher = key.cipher().ok_or(OpenError::AuthenticationFailed)?;
+    // SAFE-7: only an authentic message reaches the caller.
+    cipher.open_in_place(nonce(seq), associated_data, buffer).map_err(|_| OpenError::AuthenticationFailed)
 }

@@ -1,19 +1,23 @@
-//! What can be wrong with bytes, named so that it can be counted and told.
+//! The errors of encoding and decoding a message.
+//!
+//! A heartbeat must use the lowest version that has all its fields. Several errors therefore report a version
+//! whose new fields are empty.
 
 use core::fmt;
 
 use crate::HostId;
 
-/// Why a message could not be written.
+/// The reason why a message could not be encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EncodeError {
-    /// It does not fit the buffer.
+    /// The message does not fit into the buffer.
     TooLarge,
-    /// It names more distinct incarnations than [`crate::message::MAX_INCARNATIONS`], not counting the dead outside the electorate.
+    /// The heartbeat needs more than [`crate::message::MAX_INCARNATIONS`] distinct incarnations, even without
+    /// the dead ones that it may omit.
     TooManyIncarnations,
-    /// It echoes two packets of one host.
+    /// The heartbeat acknowledges two packets of the same host.
     DuplicateEcho {
-        /// The host.
+        /// The host that appears twice.
         host: HostId,
     },
 }
@@ -34,7 +38,7 @@ impl fmt::Display for EncodeError {
 
 impl core::error::Error for EncodeError {}
 
-/// The part of a message in which something is wrong.
+/// The field of a message that caused a [`DecodeError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant has the name of the message part that it stands for")]
 pub enum MessageField {
@@ -97,89 +101,94 @@ impl fmt::Display for MessageField {
     }
 }
 
-/// Why bytes are no message.
+/// The reason why bytes could not be decoded as a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecodeError {
-    /// They end too early.
+    /// The message ends too early.
     Truncated,
-    /// Their first byte is a version that is not read here: see [`super::BASE_VERSION`] and [`super::HEARTBEAT_VERSION`].
+    /// The first byte is not a supported version. See [`super::BASE_VERSION`] and
+    /// [`super::HEARTBEAT_VERSION`].
     UnsupportedVersion {
-        /// That byte.
+        /// The version in the message.
         got: u8,
     },
-    /// A length or a number in them is impossible.
+    /// The message contains an invalid length or number.
     Malformed,
-    /// Bytes follow the message.
+    /// There are extra bytes after the message.
     TrailingBytes {
-        /// How many.
+        /// The number of extra bytes.
         count: usize,
     },
-    /// A host id above 31.
+    /// A host id is above 31.
     NoSuchHost {
-        /// The id.
+        /// The invalid id.
         id: u8,
     },
-    /// A list of incarnations is not in strictly rising order: a name may stand twice.
+    /// A list of incarnations is not in strictly ascending order.
     IncarnationsNotSorted,
-    /// A set has a member past the end of the message's table of names.
+    /// A field refers to an entry past the end of the heartbeat's table of incarnations.
     IndexOutOfRange {
-        /// The set.
+        /// The field with the invalid reference.
         field: MessageField,
     },
-    /// A number stands for nothing in this version.
+    /// A field has a value that is not defined in this version.
     UnknownCode {
-        /// Where.
+        /// The field with the undefined value.
         field: MessageField,
-        /// The number.
+        /// The undefined value.
         code: u8,
     },
-    /// A workload set is longer than all workloads.
+    /// A bitmap of workloads has more bits than there are workload ids.
     SetTooLong {
-        /// Which set.
+        /// The field with the bitmap.
         field: MessageField,
     },
-    /// The number of echoes differs from the number of echoed names.
+    /// The number of echoes differs from the number of incarnations that are marked as echoed.
     EchoCountMismatch,
-    /// Two echoes of one host.
+    /// The heartbeat acknowledges two packets of the same host.
     DuplicateEcho {
-        /// The host.
+        /// The host that appears twice.
         host: HostId,
     },
-    /// A grant of a seq below zero.
+    /// The offset of a grant would give it a sequence number below zero.
     NegativeGrantSeq,
-    /// Something is fenced but not dead.
+    /// An incarnation is listed as fenced, but not as dead.
     FencedNotDead,
-    /// A wall is read back that is not there.
+    /// A firewall block is marked as verified, but is not in the list of blocks.
     VerifiedBlockNotListed,
-    /// A version that tells of walls, and tells of none.
+    /// A heartbeat of version 2 has no firewall blocks.
     MissingFirewallBlocks,
-    /// A version that tells of failing probes and operators' lasting orders, and tells of none.
+    /// A heartbeat of version 3 has neither failed probes nor orders of operators.
     MissingProbesAndOrders,
-    /// Version 4 without a host in maintenance: that is another version's.
+    /// A heartbeat of version 4 has no host in maintenance.
     MissingMaintenance,
-    /// There are not as many times as hosts in maintenance.
+    /// The number of remaining times differs from the number of hosts in maintenance.
     MaintenanceCountMismatch,
-    /// Version 5 without a known workload: that is another version's.
+    /// A heartbeat of version 5 has no known workloads.
     MissingKnownWorkloads,
-    /// Version 6 without a time for each fenced host, or without one at all.
+    /// The number of fence ages differs from the number of fenced hosts, or a heartbeat of version 6 has
+    /// none.
     FenceAgeCountMismatch,
-    /// The failing probes are not in strictly rising order.
+    /// The failed probes are not in strictly ascending order.
     FailedProbesNotSorted,
-    /// Version 7 without a MAC address, or with such that are not in strictly rising order.
+    /// A MAC address is empty or out of order, or a heartbeat of version 7 has none.
     MacsNotSorted,
-    /// Version 8 without a copy, or with copies or losses that are not in strictly rising order.
+    /// The replica notices or their generations are not in strictly ascending order, or a heartbeat of
+    /// version 8 has no notice.
     ReplicaNoticesNotSorted,
-    /// Version 9 without any successor, or not with one set of successors for each copy.
+    /// There is not one set of successors for each notice, or a heartbeat of version 9 has no successor.
     SuccessorCountMismatch,
-    /// Version 10 with nothing that needs it, or not with one age for each copy.
+    /// There is not one age for each replica, or a heartbeat of version 10 has neither ages nor a migration.
     NoticeAgeCountMismatch,
-    /// Version 11 without an order to power off, or version 13 with nothing new.
+    /// A heartbeat of version 11 has no power-off order, or the fields that version 13 adds are all zero.
     MissingPowerOffs,
-    /// Version 15 with an empty notice about lost storage.
+    /// A heartbeat of version 15 has an empty notice about lost storage.
     MissingStorageLoss,
-    /// Version 12 with nothing new, or with unmanaged workloads that are not in strictly rising order.
+    /// The unmanaged workloads are not in strictly ascending order, or the fields that version 12 adds are
+    /// empty.
     UnmanagedNotSorted,
-    /// Version 14 with nothing new, or without one entry for each notice.
+    /// There is not one standby entry for each notice, or the entries in a heartbeat of version 14 are all
+    /// empty.
     StandbyCountMismatch,
 }
 

@@ -1,187 +1,203 @@
-//! The bytes of a heartbeat's notices about copies of workloads' data.
+//! Encodes and decodes the sections of a heartbeat that report on the sender's replicas of workload data.
+//!
+//! Version 8 introduced one notice for each replica. Later versions could not change that layout, so they add
+//! lists with one entry for each notice, which the decoder merges back into [`ReplicaNotice`]s.
 
 use heapless::Vec;
 use serde::{Deserialize, Serialize};
 
-use super::{DecodeError, MessageField, WireIncarnation, incarnation_to_wire, incarnations_from_wire};
+use super::{
+    DecodeError, LIVE_MIGRATION_VERSION, MessageField, STANDBY_VERSION, SUCCESSORS_VERSION, WireIncarnation,
+    incarnation_from_wire, incarnation_to_wire, incarnations_from_wire,
+};
 use crate::replication::{
     MAX_GENERATIONS, MAX_NOTICES, MAX_REPLICAS, MAX_REPLICATED_WORKLOADS, NoticeAge, ReplicaMigration,
     ReplicaNotice, ReplicaState, SuccessorSet, SyncSet,
 };
-use crate::{Duration, Heartbeat, WorkloadId, WorkloadSet};
+use crate::{Duration, WorkloadId, WorkloadSet};
 
-/// What version 8 says beyond version 7. The lives are written in full: most of those that a disk remembers ended long ago, so the
-/// heartbeat's table does not have them.
+/// The section that version 8 adds.
 pub(super) type WireNotices = Vec<Notice, MAX_NOTICES>;
 
-/// What version 9 says beyond version 8: the successors of each notice's sync set. It is written only if a sync set has any.
-pub(super) type AllSuccessors = Vec<SuccessorSet, MAX_NOTICES>;
+/// The section that version 9 adds: the successors in the sync set of each notice.
+pub(super) type WireSuccessors = Vec<SuccessorSet, MAX_NOTICES>;
 
-/// What version 10 says beyond version 9: the workloads of which the sender has copies, and the age of each notice. Its notices also have the
-/// flags of a migration, and its successors may all be empty.
-pub(super) type WireNoticeAges<'a> = (&'a [u8], Vec<u8, MAX_REPLICATED_WORKLOADS>);
+/// The section that version 10 adds: a bitmap of the workloads that have a replica on the sender, and the age
+/// of each one's notice. Version 10 also allows the migration flags in a notice.
+pub(super) type WireNoticeAges<'a> = (&'a [u8], AgeList);
+pub(super) type AgeList = Vec<u8, MAX_REPLICATED_WORKLOADS>;
 
-/// What version 14 adds to each notice: whether the copy is unread, and the standby's timeout in milliseconds.
-pub(super) type Standbys = Vec<(bool, Option<u64>), MAX_NOTICES>;
+/// The section that version 14 adds: `is_disk_unread` and the standby timeout in milliseconds for each
+/// notice.
+pub(super) type WireStandbys = Vec<(bool, Option<u64>), MAX_NOTICES>;
 
-const IN_FORCE: u8 = 1;
-const INVITES: u8 = 2;
-const OPEN: u8 = 4;
+const FLAG_IN_FORCE: u8 = 1;
+const FLAG_INVITES_TARGET: u8 = 2;
+const FLAG_OPEN_ON_TARGET: u8 = 4;
 
+/// The wire form of a [`ReplicaNotice`]. Incarnations are written in full, because most of those in a sync
+/// set ended long ago, and are not in the heartbeat's table.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Notice {
     workload: u8,
     state: u8,
     flags: u8,
-    losses: Vec<u64, MAX_GENERATIONS>,
+    #[serde(rename = "losses")]
+    generations: Vec<u64, MAX_GENERATIONS>,
     term: u64,
     version: u64,
-    by: Option<WireIncarnation>,
-    complete: Vec<WireIncarnation, MAX_REPLICAS>,
-    behind_ms: Option<u64>,
+    #[serde(rename = "by")]
+    written_by: Option<WireIncarnation>,
+    #[serde(rename = "complete")]
+    complete_replicas: Vec<WireIncarnation, MAX_REPLICAS>,
+    #[serde(rename = "behind_ms")]
+    max_lag_ms: Option<u64>,
 }
 
-/// The first `count` notices.
-pub(super) fn encode_notices(heartbeat: &Heartbeat, count: usize) -> WireNotices {
-    let notice = |notice: &ReplicaNotice| {
-        let SyncSet {
-            generations: losses,
-            term,
-            version,
-            written_by: by,
-            complete_replicas: complete,
-            successors: _,
-        } = &notice.sync_set;
-        Notice {
-            workload: notice.workload.0,
-            state: match notice.state {
-                ReplicaState::Absent => 0,
-                ReplicaState::Partial => 1,
-                ReplicaState::Usable => 2,
-            },
-            flags: if notice.is_in_force { IN_FORCE } else { 0 }
-                | match notice.migration {
-                    ReplicaMigration::None => 0,
-                    ReplicaMigration::InvitesTarget => INVITES,
-                    ReplicaMigration::OpenOnTarget => OPEN,
-                },
-            losses: losses.clone(),
-            term: *term,
-            version: *version,
-            by: by.map(incarnation_to_wire),
-            complete: complete.iter().copied().map(incarnation_to_wire).collect(),
-            behind_ms: notice.max_lag.map(|behind| behind.0),
-        }
+pub(super) fn encode_notices(notices: &[ReplicaNotice]) -> WireNotices {
+    notices.iter().map(encode_notice).collect()
+}
+
+fn encode_notice(notice: &ReplicaNotice) -> Notice {
+    let SyncSet { generations, term, version, written_by, complete_replicas, successors: _ } =
+        &notice.sync_set;
+    let in_force_flag = if notice.is_in_force { FLAG_IN_FORCE } else { 0 };
+    let migration_flag = match notice.migration {
+        ReplicaMigration::None => 0,
+        ReplicaMigration::InvitesTarget => FLAG_INVITES_TARGET,
+        ReplicaMigration::OpenOnTarget => FLAG_OPEN_ON_TARGET,
     };
-    heartbeat.replica_notices.iter().take(count).map(notice).collect()
+    Notice {
+        workload: notice.workload.0,
+        state: match notice.state {
+            ReplicaState::Absent => 0,
+            ReplicaState::Partial => 1,
+            ReplicaState::Usable => 2,
+        },
+        flags: in_force_flag | migration_flag,
+        generations: generations.clone(),
+        term: *term,
+        version: *version,
+        written_by: written_by.map(incarnation_to_wire),
+        complete_replicas: complete_replicas.iter().copied().map(incarnation_to_wire).collect(),
+        max_lag_ms: notice.max_lag.map(|lag| lag.0),
+    }
 }
 
-/// The successors of the first `count` notices.
-pub(super) fn encode_successors(heartbeat: &Heartbeat, count: usize) -> AllSuccessors {
-    heartbeat.replica_notices.iter().take(count).map(|notice| notice.sync_set.successors).collect()
+pub(super) fn encode_successors(notices: &[ReplicaNotice]) -> WireSuccessors {
+    notices.iter().map(|notice| notice.sync_set.successors).collect()
 }
 
-pub(super) fn has_successors(all: &AllSuccessors) -> bool {
-    all.iter().any(|successors| *successors != SuccessorSet::default())
+pub(super) fn has_successors(successor_sets: &WireSuccessors) -> bool {
+    successor_sets.iter().any(|successors| *successors != SuccessorSet::default())
 }
 
-/// The fields of version 14 for the first `count` notices. Empty if no notice needs them.
-pub(super) fn encode_standbys(heartbeat: &Heartbeat, count: usize) -> Standbys {
-    let fields =
-        |notice: &ReplicaNotice| (notice.is_disk_unread, notice.standby_timeout.map(|timeout| timeout.0));
-    let all: Standbys = heartbeat.replica_notices.iter().take(count).map(fields).collect();
-    if needs_version_14(&all) { all } else { Standbys::new() }
+pub(super) fn encode_standbys(notices: &[ReplicaNotice]) -> WireStandbys {
+    notices
+        .iter()
+        .map(|notice| (notice.is_disk_unread, notice.standby_timeout.map(|timeout| timeout.0)))
+        .collect()
 }
 
-fn needs_version_14(standbys: &Standbys) -> bool {
+pub(super) fn has_standby_info(standbys: &WireStandbys) -> bool {
     standbys.iter().any(|(is_unread, timeout)| *is_unread || timeout.is_some())
 }
 
 pub(super) fn has_migration(notices: &WireNotices) -> bool {
-    notices.iter().any(|notice| notice.flags & (INVITES | OPEN) != 0)
+    notices.iter().any(|notice| notice.flags & (FLAG_INVITES_TARGET | FLAG_OPEN_ON_TARGET) != 0)
 }
 
-/// One set of ages has one encoding.
-pub(super) fn encode_ages(all: &[NoticeAge]) -> (WorkloadSet, Vec<u8, MAX_REPLICATED_WORKLOADS>) {
-    let copied: WorkloadSet = all.iter().map(|one| one.workload).collect();
-    let age_of = |id| Some(all.iter().find(|one| one.workload == id)?.unchanged_heartbeats);
-    (copied, copied.iter().filter_map(age_of).collect())
+/// Returns the workloads in `ages`, and their ages in ascending order of workload. The first entry for a
+/// workload wins.
+pub(super) fn encode_ages(ages: &[NoticeAge]) -> (WorkloadSet, AgeList) {
+    if ages.is_empty() {
+        return (WorkloadSet::EMPTY, AgeList::new());
+    }
+    let workloads: WorkloadSet = ages.iter().map(|age| age.workload).collect();
+    let age_of = |workload| Some(ages.iter().find(|age| age.workload == workload)?.unchanged_heartbeats);
+    (workloads, workloads.iter().filter_map(age_of).collect())
 }
 
 pub(super) fn decode_ages(
-    copied: &WorkloadSet,
+    workloads: &WorkloadSet,
     ages: &[u8],
 ) -> Result<Vec<NoticeAge, MAX_REPLICATED_WORKLOADS>, DecodeError> {
-    if copied.iter().count() != ages.len() {
+    if workloads.iter().count() != ages.len() {
         return Err(DecodeError::NoticeAgeCountMismatch);
     }
-    Ok(copied
+    Ok(workloads
         .iter()
         .zip(ages)
         .map(|(workload, &age)| NoticeAge { workload, unchanged_heartbeats: age })
         .collect())
 }
 
-/// `may_migrate`: the version has the flags of a migration.
+/// Merges the sections of a heartbeat of the given `version` into notices. The sections that this version
+/// lacks must be empty.
 pub(super) fn decode_notices(
+    version: u8,
     notices: &WireNotices,
-    successors: Option<&AllSuccessors>,
-    standbys: Option<&Standbys>,
-    may_migrate: bool,
+    successors: &WireSuccessors,
+    standbys: &WireStandbys,
 ) -> Result<Vec<ReplicaNotice, MAX_NOTICES>, DecodeError> {
-    if standbys.is_some_and(|all| all.len() != notices.len() || !needs_version_14(all)) {
+    if version >= STANDBY_VERSION && (standbys.len() != notices.len() || !has_standby_info(standbys)) {
         return Err(DecodeError::StandbyCountMismatch);
     }
-    if successors.is_some_and(|all| all.len() != notices.len()) {
+    if version >= SUCCESSORS_VERSION && successors.len() != notices.len() {
         return Err(DecodeError::SuccessorCountMismatch);
     }
-    let mut copies: Vec<ReplicaNotice, MAX_NOTICES> = Vec::new();
-    for (at, notice) in notices.iter().enumerate() {
+    let mut decoded: Vec<ReplicaNotice, MAX_NOTICES> = Vec::new();
+    for (index, notice) in notices.iter().enumerate() {
         let workload = WorkloadId(notice.workload);
-        let rises = copies.last().is_none_or(|last| last.workload < workload);
-        if !rises || !notice.losses.is_sorted_by(|loss, next| loss < next) {
+        let follows_previous = decoded.last().is_none_or(|previous| previous.workload < workload);
+        if !follows_previous || !notice.generations.is_sorted_by(|a, b| a < b) {
             return Err(DecodeError::ReplicaNoticesNotSorted);
         }
-        let state = match notice.state {
-            0 => ReplicaState::Absent,
-            1 => ReplicaState::Partial,
-            2 => ReplicaState::Usable,
-            code => return Err(DecodeError::UnknownCode { field: MessageField::ReplicaNotices, code }),
-        };
-        let migration = match notice.flags & !IN_FORCE {
-            0 => ReplicaMigration::None,
-            INVITES if may_migrate => ReplicaMigration::InvitesTarget,
-            OPEN if may_migrate => ReplicaMigration::OpenOnTarget,
-            _ => {
-                return Err(DecodeError::UnknownCode {
-                    field: MessageField::ReplicaNotices,
-                    code: notice.flags,
-                });
-            }
-        };
-        let by = incarnations_from_wire(notice.by.as_slice())?.iter().next();
-        let complete = incarnations_from_wire(&notice.complete)?.iter().collect();
-        let sync_set = SyncSet {
-            generations: notice.losses.clone(),
-            term: notice.term,
-            version: notice.version,
-            written_by: by,
-            complete_replicas: complete,
-            successors: successors.and_then(|all| all.get(at)).copied().unwrap_or_default(),
-        };
-        let in_force = notice.flags & IN_FORCE != 0;
-        let (is_unread, timeout_ms) = standbys.and_then(|all| all.get(at)).copied().unwrap_or_default();
-        // No longer than what it is taken from.
-        let _ = copies.push(ReplicaNotice {
+        let state = decode_state(notice.state)?;
+        let migration = decode_migration(version, notice.flags)?;
+        let sync_set = decode_sync_set(notice, successors.get(index).copied().unwrap_or_default())?;
+        let (is_disk_unread, standby_timeout_ms) = standbys.get(index).copied().unwrap_or_default();
+        // This cannot fail, because both lists have the same capacity.
+        let _ = decoded.push(ReplicaNotice {
             workload,
             sync_set,
             state,
-            max_lag: notice.behind_ms.map(Duration),
-            is_in_force: in_force,
+            max_lag: notice.max_lag_ms.map(Duration),
+            is_in_force: notice.flags & FLAG_IN_FORCE != 0,
             migration,
-            is_disk_unread: is_unread,
-            standby_timeout: timeout_ms.map(Duration),
+            is_disk_unread,
+            standby_timeout: standby_timeout_ms.map(Duration),
         });
     }
-    Ok(copies)
+    Ok(decoded)
+}
+
+fn decode_state(code: u8) -> Result<ReplicaState, DecodeError> {
+    match code {
+        0 => Ok(ReplicaState::Absent),
+        1 => Ok(ReplicaState::Partial),
+        2 => Ok(ReplicaState::Usable),
+        code => Err(DecodeError::UnknownCode { field: MessageField::ReplicaNotices, code }),
+    }
+}
+
+fn decode_migration(version: u8, flags: u8) -> Result<ReplicaMigration, DecodeError> {
+    let has_migration_flags = version >= LIVE_MIGRATION_VERSION;
+    match flags & !FLAG_IN_FORCE {
+        0 => Ok(ReplicaMigration::None),
+        FLAG_INVITES_TARGET if has_migration_flags => Ok(ReplicaMigration::InvitesTarget),
+        FLAG_OPEN_ON_TARGET if has_migration_flags => Ok(ReplicaMigration::OpenOnTarget),
+        _ => Err(DecodeError::UnknownCode { field: MessageField::ReplicaNotices, code: flags }),
+    }
+}
+
+fn decode_sync_set(notice: &Notice, successors: SuccessorSet) -> Result<SyncSet, DecodeError> {
+    Ok(SyncSet {
+        generations: notice.generations.clone(),
+        term: notice.term,
+        version: notice.version,
+        written_by: notice.written_by.map(incarnation_from_wire).transpose()?,
+        complete_replicas: incarnations_from_wire(&notice.complete_replicas)?.iter().collect(),
+        successors,
+    })
 }

@@ -1,15 +1,21 @@
-//! Version 15 of the heartbeat: a [`StorageLossNotice`], followed by a complete heartbeat of an earlier version.
+//! The entry points for encoding and decoding a heartbeat.
+//!
+//! This module handles version 15, which is a [`StorageLossNotice`] followed by a complete heartbeat of an
+//! earlier version. [`super::heartbeat`] handles all other versions.
 
 use super::heartbeat::{decode_up_to_version_14, encode_up_to_version_14};
 use super::{DecodeError, EncodeError, STORAGE_LOSS_VERSION, decode_prefix, encode_with_version};
 use crate::message::StorageLossNotice;
 use crate::{Heartbeat, Incarnation, Seq};
 
-/// Writes `heartbeat` in the lowest version that has all its fields, and returns the number of bytes. Its `from` and `seq` are left out,
-/// because the sealed header carries them. If the buffer is too small, the fields that can wait for a later heartbeat are left out too.
+/// Writes `heartbeat` in the lowest version that has all its fields, and returns the number of bytes written.
+///
+/// `from` and `seq` are omitted, because the sealed header carries them. If the buffer is too small, the
+/// fields that can wait for a later heartbeat are omitted too.
 ///
 /// # Errors
-/// The heartbeat does not fit, or contradicts itself. The content of `out` must not be sent then.
+/// Fails if the heartbeat does not fit, or is inconsistent. The content of `out` must not be sent in that
+/// case.
 pub fn encode_heartbeat(heartbeat: &Heartbeat, out: &mut [u8]) -> Result<usize, EncodeError> {
     if heartbeat.storage_loss == StorageLossNotice::default() {
         return encode_up_to_version_14(heartbeat, out);
@@ -22,7 +28,7 @@ pub fn encode_heartbeat(heartbeat: &Heartbeat, out: &mut [u8]) -> Result<usize, 
 /// Reads a heartbeat of any version. `from` and `seq` come from the sealed header.
 ///
 /// # Errors
-/// The bytes are not a heartbeat, or the heartbeat contradicts itself.
+/// Fails if the bytes are malformed, or the heartbeat is inconsistent.
 pub fn decode_heartbeat(from: Incarnation, seq: Seq, bytes: &[u8]) -> Result<Heartbeat, DecodeError> {
     let Some((&STORAGE_LOSS_VERSION, rest)) = bytes.split_first() else {
         return decode_up_to_version_14(from, seq, bytes);

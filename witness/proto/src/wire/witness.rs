@@ -1,21 +1,22 @@
-//! The bytes of an ask to the witness and of its answer.
+//! Encodes and decodes requests to the witness, and the witness's answers.
 
 use heapless::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::{
     DecodeError, EncodeError, MessageField, WireIncarnation, decode, decode_exact, encode,
-    encode_with_version, incarnation_to_wire, incarnations_from_wire,
+    encode_with_version, incarnation_from_wire, incarnation_to_wire, incarnations_from_wire,
 };
 use crate::message::MAX_INCARNATIONS;
 use crate::{
-    ClockDrift, Duration, HostId, Incarnation, IncarnationId, Seq, WitnessAnswer, WitnessRequest,
-    WitnessRequestKind, WitnessVerdict,
+    ClockDrift, Duration, Incarnation, Seq, WitnessAnswer, WitnessRequest, WitnessRequestKind, WitnessVerdict,
 };
 
-/// The version of the answer to [`WitnessRequestKind::VoteHistoryQuery`], which has a time after its body.
-const VOTED_VERSION: u8 = 2;
+/// The version of the answer to [`WitnessRequestKind::VoteHistoryQuery`], whose body is followed by a
+/// duration.
+const VOTE_HISTORY_VERSION: u8 = 2;
 
+/// The wire form of a [`WitnessRequest`].
 #[derive(Serialize, Deserialize)]
 struct AskBody {
     kind: u8,
@@ -24,55 +25,60 @@ struct AskBody {
     drift_ppm: u32,
 }
 
+/// The wire form of a [`WitnessAnswer`].
 #[derive(Serialize, Deserialize)]
 struct AnswerBody {
-    to: WireIncarnation,
-    ask: u64,
+    #[serde(rename = "to")]
+    requester: WireIncarnation,
+    #[serde(rename = "ask")]
+    request_seq: u64,
     verdict: u8,
 }
 
-/// Writes `ask` without its `from` and `seq`, which its sealed header carries; how many bytes it took.
+/// Writes `request`, and returns the number of bytes written. `from` and `seq` are omitted, because the
+/// sealed header carries them.
 ///
 /// # Errors
-/// [`EncodeError::TooLarge`].
-pub fn encode_request(ask: &WitnessRequest, out: &mut [u8]) -> Result<usize, EncodeError> {
+/// Returns [`EncodeError::TooLarge`] if `out` is too small.
+pub fn encode_request(request: &WitnessRequest, out: &mut [u8]) -> Result<usize, EncodeError> {
     let body = AskBody {
-        kind: ask_kind_code(ask.kind),
-        view: ask.view.iter().map(incarnation_to_wire).collect(),
-        lease_ms: ask.lease.0,
-        drift_ppm: ask.drift.ppm,
+        kind: encode_request_kind(request.kind),
+        view: request.view.iter().map(incarnation_to_wire).collect(),
+        lease_ms: request.lease.0,
+        drift_ppm: request.drift.ppm,
     };
     encode(&body, out)
 }
 
-/// Reads an ask; `from` and `seq` are those of the sealed header.
+/// Reads a request. `from` and `seq` come from the sealed header.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the bytes are not a valid request.
 pub fn decode_request(from: Incarnation, seq: Seq, bytes: &[u8]) -> Result<WitnessRequest, DecodeError> {
     let body: AskBody = decode(bytes)?;
     Ok(WitnessRequest {
         from,
         seq,
-        kind: ask_kind(body.kind)?,
+        kind: decode_request_kind(body.kind)?,
         view: incarnations_from_wire(&body.view)?,
         lease: Duration(body.lease_ms),
         drift: ClockDrift { ppm: body.drift_ppm },
     })
 }
 
-/// Writes `answer` without its `start` and `seq`, which its sealed header carries; how many bytes it took.
+/// Writes `answer`, and returns the number of bytes written. `witness_start_id` and `seq` are omitted,
+/// because the sealed header carries them.
 ///
 /// # Errors
-/// [`EncodeError::TooLarge`].
+/// Returns [`EncodeError::TooLarge`] if `out` is too small.
 pub fn encode_answer(answer: &WitnessAnswer, out: &mut [u8]) -> Result<usize, EncodeError> {
     let body = AnswerBody {
-        to: incarnation_to_wire(answer.requester),
-        ask: answer.request_seq,
-        verdict: verdict_code(answer.verdict),
+        requester: incarnation_to_wire(answer.requester),
+        request_seq: answer.request_seq,
+        verdict: encode_verdict(answer.verdict),
     };
     match answer.verdict {
-        WitnessVerdict::NotExcludedForMs(ms) => encode_with_version(VOTED_VERSION, &(body, ms), out),
+        WitnessVerdict::NotExcludedForMs(ms) => encode_with_version(VOTE_HISTORY_VERSION, &(body, ms), out),
         WitnessVerdict::Granted
         | WitnessVerdict::BeaconNoted
         | WitnessVerdict::SilentPeriod
@@ -84,28 +90,29 @@ pub fn encode_answer(answer: &WitnessAnswer, out: &mut [u8]) -> Result<usize, En
     }
 }
 
-/// Reads an answer; `start` (the life) and `seq` are those of the sealed header.
+/// Reads an answer. `witness_start_id` and `seq` come from the sealed header.
 ///
 /// # Errors
-/// What is wrong with it.
-pub fn decode_answer(start: [u8; 8], seq: Seq, bytes: &[u8]) -> Result<WitnessAnswer, DecodeError> {
-    let (body, voted): (AnswerBody, _) = match bytes.split_first() {
-        Some((&VOTED_VERSION, rest)) => decode_exact(rest).map(|(body, ms)| (body, Some(ms)))?,
+/// Fails if the bytes are not a valid answer.
+pub fn decode_answer(
+    witness_start_id: [u8; 8],
+    seq: Seq,
+    bytes: &[u8],
+) -> Result<WitnessAnswer, DecodeError> {
+    let (body, not_excluded_ms): (AnswerBody, _) = match bytes.split_first() {
+        Some((&VOTE_HISTORY_VERSION, rest)) => decode_exact(rest).map(|(body, ms)| (body, Some(ms)))?,
         Some(_) | None => (decode(bytes)?, None),
     };
-    let (host, life) = body.to;
-    let host = HostId::new(host).ok_or(DecodeError::NoSuchHost { id: host })?;
-    let to = Incarnation { host, id: IncarnationId(life) };
     Ok(WitnessAnswer {
-        witness_start_id: start,
+        witness_start_id,
         seq,
-        requester: to,
-        request_seq: body.ask,
-        verdict: verdict(body.verdict, voted)?,
+        requester: incarnation_from_wire(body.requester)?,
+        request_seq: body.request_seq,
+        verdict: decode_verdict(body.verdict, not_excluded_ms)?,
     })
 }
 
-fn ask_kind_code(kind: WitnessRequestKind) -> u8 {
+fn encode_request_kind(kind: WitnessRequestKind) -> u8 {
     match kind {
         WitnessRequestKind::QuorumVote { is_incumbent: false } => 0,
         WitnessRequestKind::QuorumVote { is_incumbent: true } => 1,
@@ -115,7 +122,7 @@ fn ask_kind_code(kind: WitnessRequestKind) -> u8 {
     }
 }
 
-fn ask_kind(code: u8) -> Result<WitnessRequestKind, DecodeError> {
+fn decode_request_kind(code: u8) -> Result<WitnessRequestKind, DecodeError> {
     match code {
         0 => Ok(WitnessRequestKind::QuorumVote { is_incumbent: false }),
         1 => Ok(WitnessRequestKind::QuorumVote { is_incumbent: true }),
@@ -126,7 +133,7 @@ fn ask_kind(code: u8) -> Result<WitnessRequestKind, DecodeError> {
     }
 }
 
-fn verdict_code(verdict: WitnessVerdict) -> u8 {
+fn encode_verdict(verdict: WitnessVerdict) -> u8 {
     match verdict {
         WitnessVerdict::Granted => 0,
         WitnessVerdict::BeaconNoted => 1,
@@ -140,8 +147,8 @@ fn verdict_code(verdict: WitnessVerdict) -> u8 {
     }
 }
 
-fn verdict(code: u8, voted: Option<u32>) -> Result<WitnessVerdict, DecodeError> {
-    match (code, voted) {
+fn decode_verdict(code: u8, not_excluded_ms: Option<u32>) -> Result<WitnessVerdict, DecodeError> {
+    match (code, not_excluded_ms) {
         (0, None) => Ok(WitnessVerdict::Granted),
         (1, None) => Ok(WitnessVerdict::BeaconNoted),
         (2, None) => Ok(WitnessVerdict::SilentPeriod),
