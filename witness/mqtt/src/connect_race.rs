@@ -1,4 +1,7 @@
-//! Chooses the address of a broker that accepts a connection first, much as RFC 8305 does. A silent address never holds up another one.
+//! Connects to whichever of a broker's addresses accepts first, similar to Happy Eyeballs (RFC 8305).
+//!
+//! The attempts start one after another and then run in parallel, so an address that does not answer delays
+//! the others only briefly.
 
 use std::future::poll_fn;
 use std::io;
@@ -9,25 +12,31 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-/// Of each address over the next one, as RFC 8305 recommends.
-const HEAD_START: Duration = Duration::from_millis(250);
-/// An address that has refused is tried again while another one is silent, because its broker may be restarting.
+/// The delay between the first attempts on two consecutive addresses, as RFC 8305 recommends.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// The pause before an address that has failed is tried again. It is retried as long as another address is
+/// undecided, because the broker may be restarting.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Fails when each address has failed once. `limit` is for each of them, and there must be at least one.
+/// Returns the first address that accepts, with its connection. Fails once every address has failed at least
+/// once.
+///
+/// `connect_timeout` applies to each attempt. `addresses` must not be empty.
 pub(crate) async fn first_to_accept<T, F: Future<Output = io::Result<T>>>(
     addresses: &[SocketAddr],
-    limit: Duration,
-    open: impl Fn(SocketAddr) -> F,
+    connect_timeout: Duration,
+    connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<(SocketAddr, T)> {
     let failures: Vec<OnceLock<String>> = addresses.iter().map(|_| OnceLock::new()).collect();
-    let (open, failures) = (&open, failures.as_slice());
+    // The attempts share these by reference.
+    let connect = &connect;
+    let failures = failures.as_slice();
     let mut attempts = Vec::new();
-    for ((&address, failure), place) in addresses.iter().zip(failures).zip(0u32..) {
+    for ((&address, failure), position) in addresses.iter().zip(failures).zip(0u32..) {
         attempts.push(Box::pin(async move {
-            sleep(HEAD_START * place).await;
+            sleep(ATTEMPT_DELAY * position).await;
             loop {
-                let error = match timeout(limit, open(address)).await {
+                let error = match timeout(connect_timeout, connect(address)).await {
                     Ok(Ok(stream)) => return Some((address, stream)),
                     Ok(Err(error)) => error,
                     Err(_) => io::Error::from(io::ErrorKind::TimedOut),
@@ -65,47 +74,48 @@ mod tests {
     const SILENT: &str = "[::1]:1883";
     const BROKER: &str = "127.0.0.1:1883";
 
-    /// Without sockets: the broker refuses for `down`. Returns the address that has won or the error, and the time that this took.
-    async fn race(addresses: &[&str], down: Duration) -> (String, Duration) {
+    /// Runs a race without sockets. IPv6 addresses never answer, and the others refuse for `downtime`.
+    /// Returns the winning address or the error, and the elapsed time.
+    async fn race(addresses: &[&str], downtime: Duration) -> (String, Duration) {
         let addresses: Vec<SocketAddr> = addresses.iter().map(|address| address.parse().unwrap()).collect();
-        let began = Instant::now();
-        let open = move |address: SocketAddr| async move {
+        let started_at = Instant::now();
+        let connect = move |address: SocketAddr| async move {
             if address.is_ipv6() {
                 std::future::pending::<()>().await;
             }
-            if began.elapsed() < down { Err(io::Error::other("refused")) } else { Ok(()) }
+            if started_at.elapsed() < downtime { Err(io::Error::other("refused")) } else { Ok(()) }
         };
-        let outcome = match first_to_accept(&addresses, LIMIT, open).await {
+        let outcome = match first_to_accept(&addresses, LIMIT, connect).await {
             Ok((address, ())) => address.to_string(),
             Err(error) => error.to_string(),
         };
-        (outcome, began.elapsed())
+        (outcome, started_at.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_address_does_not_hold_up_the_next_one() {
-        let (winner, took) = race(&[SILENT, BROKER], Duration::ZERO).await;
+        let (winner, elapsed) = race(&[SILENT, BROKER], Duration::ZERO).await;
         assert_eq!(winner, BROKER);
-        assert!(took < 2 * HEAD_START, "{took:?}");
+        assert!(elapsed < 2 * ATTEMPT_DELAY, "{elapsed:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_address_does_not_hide_that_the_broker_has_restarted() {
-        let down = Duration::from_millis(600);
+        let downtime = Duration::from_millis(600);
         for addresses in [[SILENT, BROKER], [BROKER, SILENT]] {
-            let (winner, took) = race(&addresses, down).await;
+            let (winner, elapsed) = race(&addresses, downtime).await;
             assert_eq!(winner, BROKER);
-            assert!(took < down + RETRY_DELAY, "{took:?}");
+            assert!(elapsed < downtime + RETRY_DELAY, "{elapsed:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_error_comes_when_each_address_has_failed_and_names_them() {
-        let (error, took) = race(&[BROKER], Duration::MAX).await;
+    async fn the_error_lists_all_addresses_once_each_has_failed() {
+        let (error, elapsed) = race(&[BROKER], Duration::MAX).await;
         assert_eq!(error, "127.0.0.1:1883: refused");
-        assert!(took < RETRY_DELAY, "{took:?}");
-        let (error, took) = race(&[SILENT, BROKER], Duration::MAX).await;
+        assert!(elapsed < RETRY_DELAY, "{elapsed:?}");
+        let (error, elapsed) = race(&[SILENT, BROKER], Duration::MAX).await;
         assert_eq!(error, "[::1]:1883: timed out; 127.0.0.1:1883: refused");
-        assert!(took < LIMIT + RETRY_DELAY, "{took:?}");
+        assert!(elapsed < LIMIT + RETRY_DELAY, "{elapsed:?}");
     }
 }

@@ -1,7 +1,11 @@
-//! The addresses of brokers, and their order. A connection never waits for a slow name server if an earlier lookup has found the broker.
+//! Caches the addresses of brokers, so that a slow or dead name server does not delay a reconnect.
 //!
-//! A lookup cannot be cancelled. So it belongs to the process, outlasts the connection that has begun it, and its result serves the next
-//! one. It has its own thread, because in the runtime's pool it would delay other work and the end of the program.
+//! Each connection starts a new lookup, but waits for it only briefly if addresses are already known. The
+//! address where the last login succeeded is tried first.
+//!
+//! A lookup cannot be cancelled, so it may outlive its connection, and its result then serves the next one.
+//! Each lookup has its own thread, because in Tokio's blocking pool it would delay other work and the
+//! program's exit.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
@@ -11,75 +15,81 @@ use std::time::Duration;
 use flume::Receiver;
 use tokio::time::{Instant, timeout_at};
 
-/// With its defaults, the resolver asks three servers twice, and waits 5 s each time.
+/// How long to wait for a lookup if no address is known. By default, the resolver asks three servers twice,
+/// and waits 5 s each time.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(35);
-/// A healthy name server answers within this, so a broker that has moved is not sought at its old address.
-const QUICK_LOOKUP: Duration = Duration::from_millis(250);
-/// The agent's two brokers, before and after a reload. Each name has at most one thread (SAFE-12).
-const NAMES_MAX: usize = 4;
-/// Of one name. Each may need a socket (SAFE-12).
-const ADDRESSES_MAX: usize = 16;
-/// Enough for the resolver. The default of 2 MiB would be locked in memory.
+/// How long to wait for a lookup if addresses are known. A healthy name server answers within this time, so a
+/// broker that has moved is found at once.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
+/// Enough for the agent's two brokers before and after a reload. This also limits the number of threads
+/// (SAFE-12).
+const MAX_ENTRIES: usize = 4;
+/// The limit on addresses for one name, each of which may need a socket (SAFE-12).
+const MAX_ADDRESSES: usize = 16;
+/// The stack size of a lookup thread. The default of 2 MiB would all be locked in memory.
 const STACK_BYTES: usize = 256 * 1024;
 
-/// The names that this process has looked up.
-pub(crate) static DNS_CACHE: Names = Names::new();
+/// The cache for the whole process.
+pub(crate) static DNS_CACHE: DnsCache = DnsCache::new();
 
-pub(crate) struct Names(Mutex<Vec<Arc<Name>>>);
+pub(crate) struct DnsCache(Mutex<Vec<Arc<DnsEntry>>>);
 
-/// The name or the address of a broker, as it is configured.
-pub(crate) struct Name {
+/// The cached state for one broker's host name or IP address.
+pub(crate) struct DnsEntry {
     host: String,
-    state: Mutex<State>,
+    state: Mutex<EntryState>,
 }
 
 #[derive(Default)]
-struct State {
-    /// From the last lookup that has found any, the most promising first. They have no port.
+struct EntryState {
+    /// The addresses from the last successful lookup, in the order in which to try them. Their port is 0.
     addresses: Vec<SocketAddr>,
-    /// Why the last lookup has failed.
-    failure: Option<io::Error>,
+    /// The error of the last lookup, if it failed.
+    last_error: Option<io::Error>,
     lookup: Option<Lookup>,
 }
 
 #[derive(Clone)]
 struct Lookup {
-    began: Instant,
-    /// Carries nothing, and is disconnected when the lookup has ended.
+    started_at: Instant,
+    /// A channel without messages, which disconnects when the lookup ends.
     ended: Receiver<()>,
 }
 
-/// Asks the resolver of the system.
+/// Resolves `host` with the system's resolver, which blocks.
 pub(crate) fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
     Ok((host, 0).to_socket_addrs()?.collect())
 }
 
-impl Names {
+impl DnsCache {
     const fn new() -> Self {
         Self(Mutex::new(Vec::new()))
     }
 
-    pub(crate) fn entry(&self, host: &str) -> io::Result<Arc<Name>> {
-        let new = Arc::new(Name { host: host.to_owned(), state: Mutex::default() });
+    /// Returns the entry for `host`, and creates it if necessary. An IP address needs no lookup, and is not
+    /// stored.
+    pub(crate) fn entry(&self, host: &str) -> io::Result<Arc<DnsEntry>> {
+        let new_entry = Arc::new(DnsEntry { host: host.to_owned(), state: Mutex::default() });
         if host.parse::<IpAddr>().is_ok() {
-            return Ok(new);
+            return Ok(new_entry);
         }
-        let mut names = locked(&self.0);
-        if let Some(name) = names.iter().find(|name| name.host == host) {
-            return Ok(Arc::clone(name));
+        let mut entries = lock(&self.0);
+        if let Some(entry) = entries.iter().find(|entry| entry.host == host) {
+            return Ok(Arc::clone(entry));
         }
-        if names.len() == NAMES_MAX {
-            // The thread of a lookup holds its name.
-            let unused = names.iter().position(|name| Arc::strong_count(name) == 1);
-            names.remove(unused.ok_or_else(|| unresolved(host, "too many other lookups have not ended"))?);
+        if entries.len() == MAX_ENTRIES {
+            // A running lookup holds a reference to its entry, so that entry is not evicted.
+            let unused = entries.iter().position(|entry| Arc::strong_count(entry) == 1);
+            entries.remove(unused.ok_or_else(|| resolve_error(host, "too many other lookups have not ended"))?);
         }
-        names.push(Arc::clone(&new));
-        Ok(new)
+        entries.push(Arc::clone(&new_entry));
+        Ok(new_entry)
     }
 }
 
-impl Name {
-    /// At least one address, without a port. `resolve` is not called while an earlier lookup still runs.
+impl DnsEntry {
+    /// Returns at least one address, with port 0. `resolve` is not called if an earlier lookup is still
+    /// running.
     pub(crate) async fn addresses(
         self: &Arc<Self>,
         resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
@@ -87,77 +97,78 @@ impl Name {
         if let Ok(ip) = self.host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(ip, 0)]);
         }
-        let lookup = self.look_up(resolve);
-        let is_known = !locked(&self.state).addresses.is_empty();
-        let until = if is_known { lookup.began + QUICK_LOOKUP } else { Instant::now() + LOOKUP_TIMEOUT };
-        let has_ended = timeout_at(until, lookup.ended.recv_async()).await.is_ok();
-        let state = locked(&self.state);
+        let lookup = self.current_or_new_lookup(resolve);
+        let is_known = !lock(&self.state).addresses.is_empty();
+        let deadline = if is_known { lookup.started_at + REFRESH_TIMEOUT } else { Instant::now() + LOOKUP_TIMEOUT };
+        let has_ended = timeout_at(deadline, lookup.ended.recv_async()).await.is_ok();
+        let state = lock(&self.state);
         if !state.addresses.is_empty() {
             return Ok(state.addresses.clone());
         }
-        let why = state.failure.as_ref().filter(|_| has_ended).map(ToString::to_string);
-        Err(unresolved(&self.host, why.as_deref().unwrap_or("no name server has answered with an address")))
+        let reason = if has_ended { state.last_error.as_ref().map(ToString::to_string) } else { None };
+        Err(resolve_error(&self.host, reason.as_deref().unwrap_or("no name server has answered with an address")))
     }
 
-    /// The next connection tries this address first if the login has worked there, and otherwise last: the kernel still accepts
-    /// connections for a broker that hangs.
-    pub(crate) fn note_login_result(&self, address: SocketAddr, has_worked: bool) {
-        let mut state = locked(&self.state);
-        let Some(at) = state.addresses.iter().position(|known| known.ip() == address.ip()) else { return };
-        let known = state.addresses.remove(at);
-        let place = if has_worked { 0 } else { state.addresses.len() };
-        state.addresses.insert(place, known);
+    /// Moves `address` to the front of the list if the login succeeded, and to the back otherwise. A
+    /// successful TCP connect is not enough, because the kernel still accepts connections for a broker that
+    /// hangs.
+    pub(crate) fn note_login_result(&self, address: SocketAddr, has_succeeded: bool) {
+        let mut state = lock(&self.state);
+        let Some(index) = state.addresses.iter().position(|known| known.ip() == address.ip()) else { return };
+        let known = state.addresses.remove(index);
+        let new_index = if has_succeeded { 0 } else { state.addresses.len() };
+        state.addresses.insert(new_index, known);
     }
 
-    /// The lookup that runs, or else a new one.
-    fn look_up(
+    fn current_or_new_lookup(
         self: &Arc<Self>,
         resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
     ) -> Lookup {
-        let mut state = locked(&self.state);
+        let mut state = lock(&self.state);
         if let Some(running) = state.lookup.as_ref().filter(|lookup| !lookup.ended.is_disconnected()) {
             return running.clone();
         }
-        let (running, ended) = flume::bounded::<()>(0);
-        let name = Arc::clone(self);
+        let (running_guard, ended) = flume::bounded::<()>(0);
+        let entry = Arc::clone(self);
         let thread = std::thread::Builder::new().name("palisade-lookup".to_owned()).stack_size(STACK_BYTES);
         let spawned = thread.spawn(move || {
-            let found = resolve(&name.host);
-            locked(&name.state).store(found);
-            drop(name);
-            drop(running);
+            let found = resolve(&entry.host);
+            lock(&entry.state).store(found);
+            drop(entry);
+            drop(running_guard);
         });
         if let Err(error) = spawned {
-            state.failure = Some(error);
+            state.last_error = Some(error);
         }
-        state.lookup.insert(Lookup { began: Instant::now(), ended }).clone()
+        state.lookup.insert(Lookup { started_at: Instant::now(), ended }).clone()
     }
 }
 
-impl State {
-    /// Addresses that are still valid keep their order. A lookup that has failed removes none.
+impl EntryState {
+    /// Stores the result of a lookup. Addresses that are still valid keep their order, and a failed or empty
+    /// lookup removes none.
     fn store(&mut self, found: io::Result<Vec<SocketAddr>>) {
-        self.failure = None;
+        self.last_error = None;
         match found {
             Ok(found) if found.is_empty() => {}
             Ok(found) => {
                 self.addresses.retain(|known| found.contains(known));
                 for address in found {
-                    if self.addresses.len() < ADDRESSES_MAX && !self.addresses.contains(&address) {
+                    if self.addresses.len() < MAX_ADDRESSES && !self.addresses.contains(&address) {
                         self.addresses.push(address);
                     }
                 }
             }
-            Err(error) => self.failure = Some(error),
+            Err(error) => self.last_error = Some(error),
         }
     }
 }
 
-fn unresolved(host: &str, why: &str) -> io::Error {
-    io::Error::other(format!("the name {host} cannot be resolved: {why}. Check DNS or /etc/hosts"))
+fn resolve_error(host: &str, reason: &str) -> io::Error {
+    io::Error::other(format!("the name {host} cannot be resolved: {reason}. Check DNS or /etc/hosts"))
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -170,29 +181,29 @@ pub(crate) mod tests {
 
     use super::*;
 
-    type Found = io::Result<Vec<SocketAddr>>;
+    type LookupResult = io::Result<Vec<SocketAddr>>;
 
     pub(crate) fn loopback(last_bytes: &[u8]) -> Vec<SocketAddr> {
         last_bytes.iter().map(|last| SocketAddr::from(([127, 0, 0, *last], 0))).collect()
     }
 
     /// A resolver that hangs until it is sent its answer, or until the sender is dropped.
-    pub(crate) fn slow_resolver() -> (mpsc::Sender<Found>, impl FnOnce(&str) -> Found + Send + 'static) {
-        let (answer, answered) = mpsc::channel::<Found>();
+    pub(crate) fn slow_resolver() -> (mpsc::Sender<LookupResult>, impl FnOnce(&str) -> LookupResult + Send + 'static) {
+        let (answer, answered) = mpsc::channel::<LookupResult>();
         (answer, move |_: &str| answered.recv().unwrap_or_else(|_| Ok(Vec::new())))
     }
 
-    /// Waits for the end of the lookup that runs, or else of one that finds this.
-    pub(crate) async fn finish_lookup(name: &Arc<Name>, found: Found) {
-        let lookup = name.look_up(move |_: &str| found);
+    /// Waits until the running lookup ends. If none is running, performs one that returns `found`.
+    pub(crate) async fn finish_lookup(entry: &Arc<DnsEntry>, found: LookupResult) {
+        let lookup = entry.current_or_new_lookup(move |_: &str| found);
         assert!(lookup.ended.recv_async().await.is_err());
     }
 
     #[tokio::test]
-    async fn the_first_lookup_has_the_time_that_the_resolver_needs() {
-        let name = Names::new().entry("broker.test").unwrap();
+    async fn the_first_lookup_waits_as_long_as_the_resolver_may_take() {
+        let entry = DnsCache::new().entry("broker.test").unwrap();
         let (answer, resolver) = slow_resolver();
-        let mut addresses = pin!(name.addresses(resolver));
+        let mut addresses = pin!(entry.addresses(resolver));
         pause();
         assert!(timeout(Duration::from_secs(3 * 2 * 5), &mut addresses).await.is_err());
         resume();
@@ -202,52 +213,52 @@ pub(crate) mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_known_broker_is_tried_while_the_name_server_is_slow_and_the_late_answer_is_used() {
-        let name = Names::new().entry("broker.test").unwrap();
-        finish_lookup(&name, Ok(loopback(&[1]))).await;
+        let entry = DnsCache::new().entry("broker.test").unwrap();
+        finish_lookup(&entry, Ok(loopback(&[1]))).await;
         let (answer, resolver) = slow_resolver();
-        let began = Instant::now();
-        assert_eq!(name.addresses(resolver).await.unwrap(), loopback(&[1]));
+        let started_at = Instant::now();
+        assert_eq!(entry.addresses(resolver).await.unwrap(), loopback(&[1]));
         for _ in 0..10 {
-            assert_eq!(name.addresses(|_: &str| Ok(loopback(&[9]))).await.unwrap(), loopback(&[1]));
+            assert_eq!(entry.addresses(|_: &str| Ok(loopback(&[9]))).await.unwrap(), loopback(&[1]));
         }
-        assert!(began.elapsed() < 2 * QUICK_LOOKUP, "only the first attempt waits");
+        assert!(started_at.elapsed() < 2 * REFRESH_TIMEOUT, "only the first attempt waits");
         answer.send(Ok(loopback(&[2]))).unwrap();
-        finish_lookup(&name, Ok(Vec::new())).await;
+        finish_lookup(&entry, Ok(Vec::new())).await;
         let (_answer, resolver) = slow_resolver();
-        assert_eq!(name.addresses(resolver).await.unwrap(), loopback(&[2]));
+        assert_eq!(entry.addresses(resolver).await.unwrap(), loopback(&[2]));
     }
 
     #[tokio::test]
-    async fn a_lookup_keeps_the_address_that_has_worked_first_and_a_failed_one_forgets_nothing() {
-        let name = Names::new().entry("broker.test").unwrap();
-        let error = name.addresses(|_: &str| Err(io::Error::other("unknown"))).await.unwrap_err();
+    async fn lookups_keep_the_working_address_first_and_failures_remove_nothing() {
+        let entry = DnsCache::new().entry("broker.test").unwrap();
+        let error = entry.addresses(|_: &str| Err(io::Error::other("unknown"))).await.unwrap_err();
         assert!(error.to_string().contains("broker.test cannot be resolved: unknown"), "{error}");
-        finish_lookup(&name, Ok(loopback(&[1, 2, 3]))).await;
-        name.note_login_result(SocketAddr::from(([127, 0, 0, 3], 1883)), true);
-        finish_lookup(&name, Ok(loopback(&[4, 2, 3]))).await;
-        finish_lookup(&name, Err(io::Error::other("unknown"))).await;
-        assert_eq!(locked(&name.state).addresses, loopback(&[3, 2, 4]));
+        finish_lookup(&entry, Ok(loopback(&[1, 2, 3]))).await;
+        entry.note_login_result(SocketAddr::from(([127, 0, 0, 3], 1883)), true);
+        finish_lookup(&entry, Ok(loopback(&[4, 2, 3]))).await;
+        finish_lookup(&entry, Err(io::Error::other("unknown"))).await;
+        assert_eq!(lock(&entry.state).addresses, loopback(&[3, 2, 4]));
     }
 
-    /// SAFE-12
+    /// SAFE-12: the number of lookup threads is bounded.
     #[tokio::test(start_paused = true)]
     async fn lookups_that_hang_do_not_pile_up() {
-        let names = Names::new();
+        let entries = DnsCache::new();
         let mut answers = Vec::new();
-        for number in 0..NAMES_MAX {
-            let name = names.entry(&format!("broker-{number}.test")).unwrap();
+        for number in 0..MAX_ENTRIES {
+            let entry = entries.entry(&format!("broker-{number}.test")).unwrap();
             let (answer, resolver) = slow_resolver();
             answers.push(answer);
-            assert!(name.addresses(resolver).await.is_err());
+            assert!(entry.addresses(resolver).await.is_err());
             let (second, resolver) = slow_resolver();
-            assert!(name.addresses(resolver).await.is_err());
+            assert!(entry.addresses(resolver).await.is_err());
             assert!(second.send(Ok(Vec::new())).is_err(), "no thread has the second resolver");
         }
-        assert!(names.entry("another.test").is_err());
-        let address = names.entry("127.0.0.1").unwrap();
+        assert!(entries.entry("another.test").is_err());
+        let address = entries.entry("127.0.0.1").unwrap();
         assert_eq!(address.addresses(|_: &str| Ok(Vec::new())).await.unwrap(), loopback(&[1]));
         answers.clear();
-        finish_lookup(&names.entry("broker-0.test").unwrap(), Ok(Vec::new())).await;
-        assert!(names.entry("another.test").is_ok());
+        finish_lookup(&entries.entry("broker-0.test").unwrap(), Ok(Vec::new())).await;
+        assert!(entries.entry("another.test").is_ok());
     }
 }

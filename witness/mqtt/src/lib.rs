@@ -1,8 +1,11 @@
-//! One connection to an MQTT broker, for the agent and the witness. Decides nothing: what is said, and when to connect again, is the
-//! caller's.
+//! A single connection to an MQTT broker, shared by the agent and the witness.
 //!
-//! The format of the packets and the state of the session are rumqttc's. Its own connection ends at each message that is larger than a
-//! limit, and a broker sends a retained one again after every connect: one such message would keep a client from its broker for ever.
+//! This crate uses rumqttc's packet format and session state, but replaces its event loop. That loop drops
+//! the connection when a message exceeds the size limit. A broker sends a retained message again after every
+//! connect, so one oversized message would lock a client out for good. [`MqttConnection`] skips such a
+//! message and reports it instead.
+//!
+//! The caller decides what to publish, and when to reconnect.
 
 mod connect_race;
 mod dns_cache;
@@ -23,68 +26,73 @@ use tokio::time::{Instant, sleep_until, timeout};
 pub use wire::OversizedMessage;
 use wire::{PacketStream, ReadOutcome};
 
-/// AWS IoT rejects a client that connects more often. Nothing is lost by it: a broker that has just restarted has taken no connect yet.
-const BETWEEN_CONNECTS: Duration = Duration::from_secs(1);
-/// Packets that are handled together, and answered together.
-const BATCH: usize = 10;
+/// AWS IoT rejects a client that connects more often than this. Only a connect that reached the broker
+/// counts, so a broker that is down can be retried sooner.
+const MIN_CONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of received packets that are handled before the replies are flushed.
+const MAX_BATCH_PACKETS: usize = 10;
 
-/// What has happened.
+/// An event on the connection.
 #[derive(Debug)]
 pub enum MqttEvent {
-    /// The broker sent this.
+    /// A packet was received.
     Incoming(Packet),
-    /// This was sent.
+    /// A packet was sent.
     Outgoing(Outgoing),
-    /// The broker sent this, and it was dropped.
+    /// A received message exceeded the size limit, and was skipped.
     TooLarge(OversizedMessage),
 }
 
-/// One connection, from its connect to its end.
+/// A connection to a broker. After an error, the caller creates a new one.
 pub struct MqttConnection {
     options: MqttOptions,
     #[cfg(feature = "tls")]
     tls: Option<tls::SharedTlsConfig>,
-    /// For the connect to each address, for the login with its TLS handshake, and for each flush.
-    limit: Duration,
+    /// The time limit for connecting to each address, for the login including the TLS handshake, and for each
+    /// flush.
+    network_timeout: Duration,
     requests: Receiver<Request>,
     state: MqttState,
-    wire: Option<PacketStream>,
-    too_large: Option<OversizedMessage>,
-    ping_at: Instant,
-    /// When the broker was told who connects.
-    told_at: Option<Instant>,
+    /// The open connection, once the login has succeeded.
+    stream: Option<PacketStream>,
+    /// A skipped message that [`Self::poll`] has yet to report.
+    oversized: Option<OversizedMessage>,
+    next_ping_at: Instant,
+    /// When the CONNECT packet was sent.
+    connect_sent_at: Option<Instant>,
 }
 
 impl MqttConnection {
-    /// With a queue of this length from the client. Nothing is done before the first poll.
+    /// Creates a connection, and a client that can queue up to `queue_len` requests for it. Nothing is sent
+    /// before the first call of [`Self::poll`].
     #[must_use]
-    pub fn new(options: MqttOptions, limit: Duration, queue: usize) -> (AsyncClient, Self) {
-        let (client, requests) = flume::bounded(queue);
+    pub fn new(options: MqttOptions, network_timeout: Duration, queue_len: usize) -> (AsyncClient, Self) {
+        let (request_sender, requests) = flume::bounded(queue_len);
         let state = MqttState::new(options.inflight(), false);
-        let ping_at = Instant::now();
+        let next_ping_at = Instant::now();
         let connection = Self {
             options,
             #[cfg(feature = "tls")]
             tls: None,
-            limit,
+            network_timeout,
             requests,
             state,
-            wire: None,
-            too_large: None,
-            ping_at,
-            told_at: None,
+            stream: None,
+            oversized: None,
+            next_ping_at,
+            connect_sent_at: None,
         };
-        (AsyncClient::from_senders(client), connection)
+        (AsyncClient::from_senders(request_sender), connection)
     }
 
-    /// Connects first, then waits for what happens next.
+    /// Waits for the next event. The first call connects to the broker, and returns its CONNACK.
     ///
     /// # Errors
-    /// Why the connection ended. It cannot be used again.
+    /// Returns the reason why the connection ended. The connection cannot be used after that.
     pub async fn poll(&mut self) -> Result<MqttEvent, ConnectionError> {
-        if self.wire.is_none() {
+        if self.stream.is_none() {
             let ack = self.connect().await?;
-            self.ping_at = Instant::now() + self.options.keep_alive();
+            self.next_ping_at = Instant::now() + self.options.keep_alive();
             return Ok(MqttEvent::Incoming(Packet::ConnAck(ack)));
         }
         loop {
@@ -94,58 +102,60 @@ impl MqttConnection {
                     rumqttc::Event::Outgoing(outgoing) => MqttEvent::Outgoing(outgoing),
                 });
             }
-            if let Some(too_large) = self.too_large.take() {
-                return Ok(MqttEvent::TooLarge(too_large));
+            if let Some(oversized) = self.oversized.take() {
+                return Ok(MqttEvent::TooLarge(oversized));
             }
-            self.turn().await?;
+            self.run_once().await?;
         }
     }
 
-    /// Whether something that was read is still to be polled.
+    /// Whether there are events that [`Self::poll`] can return without waiting.
     #[must_use]
     pub fn has_buffered_events(&self) -> bool {
         !self.state.events.is_empty()
     }
 
-    /// Writes a packet at once, past the queue. It leaves with the next flush.
+    /// Writes a packet to the send buffer, bypassing the client's queue. Does nothing before the login.
     ///
     /// # Errors
-    /// Why it cannot be written.
+    /// Fails if the packet cannot be encoded, or a full buffer cannot be sent.
     pub async fn write(&mut self, packet: Packet) -> Result<(), StateError> {
-        match &mut self.wire {
-            Some(wire) => wire.write(packet).await,
+        match &mut self.stream {
+            Some(stream) => stream.write(packet).await,
             None => Ok(()),
         }
     }
 
-    /// Sends what was written.
+    /// Sends the buffered packets.
     ///
     /// # Errors
-    /// Why it cannot be sent.
+    /// Fails if the socket cannot be written.
     pub async fn flush(&mut self) -> Result<(), StateError> {
-        match &mut self.wire {
-            Some(wire) => wire.flush().await,
+        match &mut self.stream {
+            Some(stream) => stream.flush().await,
             None => Ok(()),
         }
     }
 
-    /// How long the next connection has to wait so that the broker accepts it.
+    /// Returns how long the next connection must wait so that the broker does not reject it.
     #[must_use]
     pub fn reconnect_delay(&self) -> Duration {
-        self.told_at.map_or(Duration::ZERO, |told| BETWEEN_CONNECTS.saturating_sub(told.elapsed()))
+        self.connect_sent_at.map_or(Duration::ZERO, |sent_at| MIN_CONNECT_INTERVAL.saturating_sub(sent_at.elapsed()))
     }
 
     async fn connect(&mut self) -> Result<ConnAck, ConnectionError> {
         let (host, port) = self.options.broker_address();
         let host = host.trim_matches(['[', ']']);
-        let name = dns_cache::DNS_CACHE.entry(host)?;
-        let mut addresses = name.addresses(dns_cache::resolve).await?;
-        addresses.iter_mut().for_each(|address| address.set_port(port));
+        let dns_entry = dns_cache::DNS_CACHE.entry(host)?;
+        let mut addresses = dns_entry.addresses(dns_cache::resolve).await?;
+        for address in &mut addresses {
+            address.set_port(port);
+        }
         let (address, tcp) =
-            connect_race::first_to_accept(&addresses, self.limit, TcpStream::connect).await?;
-        let ack = timeout(self.limit, self.log_in(host, tcp)).await;
+            connect_race::first_to_accept(&addresses, self.network_timeout, TcpStream::connect).await?;
+        let ack = timeout(self.network_timeout, self.log_in(host, tcp)).await;
         let ack = ack.unwrap_or(Err(ConnectionError::NetworkTimeout));
-        name.note_login_result(address, ack.is_ok());
+        dns_entry.note_login_result(address, ack.is_ok());
         ack
     }
 
@@ -154,21 +164,21 @@ impl MqttConnection {
     async fn log_in(&mut self, host: &str, tcp: TcpStream) -> Result<ConnAck, ConnectionError> {
         tcp.set_nodelay(true)?;
         #[cfg(feature = "tls")]
-        let stream = tls::wrap_in_tls(self.tls.clone(), host, tcp).await?;
+        let transport = tls::wrap_in_tls(self.tls.clone(), host, tcp).await?;
         #[cfg(not(feature = "tls"))]
-        let stream = Box::new(tcp);
-        let mut wire = PacketStream::new(stream, self.options.max_packet_size());
+        let transport = Box::new(tcp);
+        let mut stream = PacketStream::new(transport, self.options.max_packet_size());
         let mut connect = Connect::new(self.options.client_id());
         connect.keep_alive = u16::try_from(self.options.keep_alive().as_secs()).unwrap_or(u16::MAX);
         connect.clean_session = self.options.clean_session();
         connect.last_will = self.options.last_will();
         connect.login = self.options.credentials();
-        wire.write(Packet::Connect(connect)).await?;
-        self.told_at = Some(Instant::now());
-        wire.flush().await?;
-        match wire.read().await? {
+        stream.write(Packet::Connect(connect)).await?;
+        self.connect_sent_at = Some(Instant::now());
+        stream.flush().await?;
+        match stream.read().await? {
             ReadOutcome::Packet(Packet::ConnAck(ack)) if ack.code == ConnectReturnCode::Success => {
-                self.wire = Some(wire);
+                self.stream = Some(stream);
                 Ok(ack)
             }
             ReadOutcome::Packet(Packet::ConnAck(ack)) => Err(ConnectionError::ConnectionRefused(ack.code)),
@@ -177,51 +187,58 @@ impl MqttConnection {
         }
     }
 
-    /// Reads what has come, or sends what is to go.
-    async fn turn(&mut self) -> Result<(), ConnectionError> {
-        let Self { wire, state, requests, .. } = self;
-        let Some(wire) = wire else { return Err(StateError::ConnectionAborted.into()) };
+    /// Waits for received packets, a queued request or the time for a ping, and handles whichever comes
+    /// first.
+    async fn run_once(&mut self) -> Result<(), ConnectionError> {
+        let Self { stream, state, requests, .. } = self;
+        let Some(stream) = stream else { return Err(StateError::ConnectionAborted.into()) };
         let may_send = state.inflight() < self.options.inflight() && state.collision.is_none();
         tokio::select! {
-            read = wire.read() => {
-                let mut next = Some(read?);
-                let mut taken = 0;
-                while let Some(read) = next {
-                    match read {
-                        ReadOutcome::Packet(packet) => {
-                            if let Some(answer) = state.handle_incoming_packet(packet)? {
-                                wire.write(answer).await?;
-                            }
-                        }
-                        // Told before more is read.
-                        ReadOutcome::TooLarge(too_large) => {
-                            self.too_large = Some(too_large);
-                            break;
-                        }
-                    }
-                    taken += 1;
-                    next = if taken < BATCH { wire.next_buffered()? } else { None };
+            first = stream.read() => {
+                if let Some(oversized) = handle_batch(first?, stream, state).await? {
+                    self.oversized = Some(oversized);
                 }
             }
             request = requests.recv_async(), if may_send => {
                 let request = request.map_err(|_| ConnectionError::RequestsDone)?;
                 if let Some(packet) = state.handle_outgoing_packet(request)? {
-                    wire.write(packet).await?;
+                    stream.write(packet).await?;
                 }
             }
-            () = sleep_until(self.ping_at) => {
-                self.ping_at = Instant::now() + self.options.keep_alive();
-                // The answer to a ping would come behind it.
-                if !wire.take_skip_progress()
+            () = sleep_until(self.next_ping_at) => {
+                self.next_ping_at = Instant::now() + self.options.keep_alive();
+                // While an oversized message is still arriving, the answer to a ping would be stuck behind
+                // it.
+                if !stream.take_skip_progress()
                     && let Some(ping) = state.handle_outgoing_packet(Request::PingReq(PingReq))?
                 {
-                    wire.write(ping).await?;
+                    stream.write(ping).await?;
                 }
             }
         }
-        timeout(self.limit, wire.flush()).await.map_err(|_| ConnectionError::FlushTimeout)??;
+        timeout(self.network_timeout, stream.flush()).await.map_err(|_| ConnectionError::FlushTimeout)??;
         Ok(())
     }
+}
+
+/// Handles `first` and the packets that are already buffered after it. Stops at an oversized message and
+/// returns it, so that it is reported before later packets.
+async fn handle_batch(first: ReadOutcome, stream: &mut PacketStream, state: &mut MqttState) -> Result<Option<OversizedMessage>, StateError> {
+    let mut next = Some(first);
+    let mut handled = 0;
+    while let Some(outcome) = next {
+        match outcome {
+            ReadOutcome::Packet(packet) => {
+                if let Some(reply) = state.handle_incoming_packet(packet)? {
+                    stream.write(reply).await?;
+                }
+            }
+            ReadOutcome::TooLarge(oversized) => return Ok(Some(oversized)),
+        }
+        handled += 1;
+        next = if handled < MAX_BATCH_PACKETS { stream.next_buffered()? } else { None };
+    }
+    Ok(None)
 }
 
 #[cfg(test)]
@@ -234,7 +251,8 @@ mod tests {
     use super::*;
     use crate::dns_cache::tests::{finish_lookup, loopback, slow_resolver};
 
-    /// Sends all of this at once, after it has accepted the login.
+    /// Accepts one login, and then sends all `messages` at once. Each is given as a topic and a payload
+    /// length.
     async fn fake_broker(listener: TcpListener, messages: &[(String, usize)]) {
         let (mut socket, _) = listener.accept().await.unwrap();
         assert!(socket.read(&mut [0; 256]).await.unwrap() > 0);
@@ -244,57 +262,57 @@ mod tests {
             Packet::Publish(publish).write(&mut bytes, usize::MAX).unwrap();
         }
         socket.write_all(&bytes).await.unwrap();
-        // Until the client has gone.
+        // Keep the connection open until the client closes it.
         while socket.read(&mut [0; 256]).await.is_ok_and(|read| read > 0) {}
     }
 
     #[tokio::test]
-    async fn what_comes_at_once_is_heard_in_full_but_for_what_is_too_large() {
+    async fn a_burst_of_messages_is_received_in_order_and_oversized_ones_are_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut options = MqttOptions::new("test", "127.0.0.1", listener.local_addr().unwrap().port());
         options.set_max_packet_size(1000, 1000);
         let messages: Vec<(String, usize)> =
-            (0..50).map(|at| (at.to_string(), if at % 20 == 10 { 300_000 } else { 10 })).collect();
-        let hear = async {
+            (0..50).map(|index| (index.to_string(), if index % 20 == 10 { 300_000 } else { 10 })).collect();
+        let receive = async {
             let (_client, mut connection) = MqttConnection::new(options, Duration::from_secs(10), 1);
             assert_eq!(connection.reconnect_delay(), Duration::ZERO);
-            let mut heard = Vec::new();
-            while heard.len() < messages.len() {
+            let mut received = Vec::new();
+            while received.len() < messages.len() {
                 match connection.poll().await.unwrap() {
-                    MqttEvent::Incoming(Packet::Publish(publish)) => heard.push((publish.topic, true)),
-                    MqttEvent::TooLarge(message) => heard.push((message.topic, false)),
+                    MqttEvent::Incoming(Packet::Publish(publish)) => received.push((publish.topic, true)),
+                    MqttEvent::TooLarge(message) => received.push((message.topic, false)),
                     MqttEvent::Incoming(_) | MqttEvent::Outgoing(_) => {}
                 }
             }
             assert!(connection.reconnect_delay() > Duration::ZERO, "a broker may reject the next connect");
-            heard
+            received
         };
-        let (heard, ()) = tokio::join!(hear, fake_broker(listener, &messages));
+        let (received, ()) = tokio::join!(receive, fake_broker(listener, &messages));
         let sent: Vec<_> = messages.into_iter().map(|(topic, payload)| (topic, payload == 10)).collect();
-        assert_eq!(heard, sent);
+        assert_eq!(received, sent);
     }
 
     #[tokio::test]
-    async fn an_address_that_accepts_but_fails_the_login_gives_way_while_the_name_server_is_dead() {
-        let broken = TcpListener::bind("127.0.0.2:0").await.unwrap();
-        let port = broken.local_addr().unwrap().port();
-        let name = dns_cache::DNS_CACHE.entry("broker.test").unwrap();
-        finish_lookup(&name, Ok(loopback(&[2, 3]))).await;
-        // While this lookup hangs, the resolver of the system is not asked.
+    async fn an_address_that_fails_the_login_is_tried_last_even_without_dns() {
+        let broken_listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
+        let port = broken_listener.local_addr().unwrap().port();
+        let dns_entry = dns_cache::DNS_CACHE.entry("broker.test").unwrap();
+        finish_lookup(&dns_entry, Ok(loopback(&[2, 3]))).await;
+        // This lookup hangs, which keeps the connection from starting a real one.
         let (_answer, resolver) = slow_resolver();
-        name.addresses(resolver).await.unwrap();
+        dns_entry.addresses(resolver).await.unwrap();
         let connect = || async move {
             let options = MqttOptions::new("test", "broker.test", port);
             let (_client, mut connection) = MqttConnection::new(options, Duration::from_secs(10), 1);
             connection.poll().await.is_ok()
         };
-        let (is_connected, ()) = tokio::join!(connect(), async { drop(broken.accept().await) });
+        let (is_connected, ()) = tokio::join!(connect(), async { drop(broken_listener.accept().await) });
         assert!(!is_connected);
-        let sound = TcpListener::bind(("127.0.0.3", port)).await.unwrap();
+        let working_listener = TcpListener::bind(("127.0.0.3", port)).await.unwrap();
         tokio::select! {
             is_connected = connect() => assert!(is_connected),
             () = async {
-                fake_broker(sound, &[]).await;
+                fake_broker(working_listener, &[]).await;
                 std::future::pending::<()>().await;
             } => {}
         }

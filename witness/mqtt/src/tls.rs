@@ -1,4 +1,5 @@
-//! TLS with the broker. Whom to believe is the caller's.
+//! Wraps the connection to the broker in TLS. The caller's configuration decides which certificates are
+//! trusted.
 
 use std::sync::Arc;
 
@@ -14,13 +15,14 @@ use crate::wire::Stream;
 pub(crate) type SharedTlsConfig = Arc<ClientConfig>;
 
 impl MqttConnection {
-    /// Encrypts the connection, and believes only the brokers that this configuration believes.
+    /// Makes the connection use TLS with `config`.
     #[must_use]
     pub fn with_tls(self, config: Arc<ClientConfig>) -> Self {
         Self { tls: Some(config), ..self }
     }
 }
 
+/// Performs the TLS handshake, or returns the plain stream if there is no `config`.
 pub(crate) async fn wrap_in_tls(
     config: Option<SharedTlsConfig>,
     host: &str,
