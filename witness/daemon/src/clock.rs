@@ -1,55 +1,60 @@
-//! The clock of leases, and noticing that the board slept.
+//! The clock that measures how long votes are valid, and the detection of a system suspend.
+//!
+//! Votes are timed with `CLOCK_MONOTONIC_RAW`, because NTP may adjust the other clocks by more than the
+//! protocol tolerates. That clock stands still while the machine is suspended. A suspend shows as a growing
+//! difference between `CLOCK_BOOTTIME`, which keeps running, and `CLOCK_MONOTONIC`.
 
 use nix::time::{ClockId, clock_gettime};
 use palisade_proto::Time;
 
-/// More than two readings of different clocks one after another can lie apart, less than any sleep.
-const SLEPT_MS: u64 = 20;
-/// The start takes the largest difference of so many readings: being interrupted between two makes it smaller.
-const START_READINGS: usize = 8;
+/// The growth in the difference that counts as a suspend. This is more than the usual jitter between two
+/// clock reads, and less than any real suspend.
+const SUSPEND_THRESHOLD_MS: u64 = 20;
+/// The number of samples from which the initial difference is taken. The largest one is used, because
+/// preemption can only make a sample too small.
+const INITIAL_SAMPLES: usize = 8;
 
-/// The clock of this process.
 #[derive(Debug)]
 pub(crate) struct LeaseClock {
-    /// `CLOCK_BOOTTIME - CLOCK_MONOTONIC` as far as it is known: the time slept since the boot.
-    slept_ms: u64,
+    /// The total time for which the machine is known to have been suspended since its boot.
+    suspended_ms: u64,
 }
 
 impl LeaseClock {
     pub(crate) fn start() -> nix::Result<Self> {
-        read(ClockId::CLOCK_MONOTONIC_RAW)?;
-        let mut slept_ms = 0;
-        for _ in 0..START_READINGS {
-            slept_ms = slept_ms.max(slept()?);
+        // Fail now if the clock is unavailable, because `now` cannot report an error.
+        read_clock_ms(ClockId::CLOCK_MONOTONIC_RAW)?;
+        let mut suspended_ms = 0;
+        for _ in 0..INITIAL_SAMPLES {
+            suspended_ms = suspended_ms.max(read_suspended_ms()?);
         }
-        Ok(Self { slept_ms })
+        Ok(Self { suspended_ms })
     }
 
-    /// Now, in ms of `CLOCK_MONOTONIC_RAW`: "nothing slews it; chrony may slew the others by far more than drift"
-    /// (PROTOCOL, "Words").
     pub(crate) fn now(&self) -> Time {
-        // It worked at the start. If it ever fails: before the start, when the witness is silent and no lease runs out.
-        Time(read(ClockId::CLOCK_MONOTONIC_RAW).unwrap_or(0))
+        // Zero is a safe fallback. It lies before the start, so no vote is granted and none expires.
+        Time(read_clock_ms(ClockId::CLOCK_MONOTONIC_RAW).unwrap_or(0))
     }
 
-    /// "If BOOTTIME - MONOTONIC has grown, the host slept: drop all grants, start a new silent period." True once a sleep.
-    pub(crate) fn has_slept(&mut self) -> bool {
-        let slept_ms = slept().unwrap_or(self.slept_ms);
-        let grown = slept_ms > self.slept_ms.saturating_add(SLEPT_MS);
-        if grown {
-            self.slept_ms = slept_ms;
+    /// Returns whether the machine has been suspended since the previous call.
+    pub(crate) fn detect_suspend(&mut self) -> bool {
+        let suspended_ms = read_suspended_ms().unwrap_or(self.suspended_ms);
+        let has_grown = suspended_ms > self.suspended_ms.saturating_add(SUSPEND_THRESHOLD_MS);
+        if has_grown {
+            self.suspended_ms = suspended_ms;
         }
-        grown
+        has_grown
     }
 }
 
-/// `CLOCK_BOOTTIME` is read first: what comes between the readings makes the difference smaller, never larger.
-fn slept() -> nix::Result<u64> {
-    let boottime = read(ClockId::CLOCK_BOOTTIME)?;
-    Ok(boottime.saturating_sub(read(ClockId::CLOCK_MONOTONIC)?))
+/// Reads `CLOCK_BOOTTIME` first, so that a delay between the two reads makes the result smaller and never
+/// fakes a suspend.
+fn read_suspended_ms() -> nix::Result<u64> {
+    let boottime = read_clock_ms(ClockId::CLOCK_BOOTTIME)?;
+    Ok(boottime.saturating_sub(read_clock_ms(ClockId::CLOCK_MONOTONIC)?))
 }
 
-fn read(clock: ClockId) -> nix::Result<u64> {
+fn read_clock_ms(clock: ClockId) -> nix::Result<u64> {
     let time = clock_gettime(clock)?;
     let seconds = u64::try_from(time.tv_sec()).unwrap_or(0);
     let milliseconds = u64::try_from(time.tv_nsec()).unwrap_or(0) / 1_000_000;
@@ -61,16 +66,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_awake_machine_has_not_slept_and_one_that_has_says_so_once() {
+    fn a_suspend_is_reported_once_and_never_without_cause() {
         let mut clock = LeaseClock::start().unwrap();
         for _ in 0..1000 {
-            assert!(!clock.has_slept());
+            assert!(!clock.detect_suspend());
         }
-        let true_sleep = clock.slept_ms;
-        if true_sleep > SLEPT_MS {
-            clock.slept_ms = true_sleep - SLEPT_MS - 1;
-            assert!(clock.has_slept());
-            assert!(!clock.has_slept());
+        let actual_suspended_ms = clock.suspended_ms;
+        if actual_suspended_ms > SUSPEND_THRESHOLD_MS {
+            clock.suspended_ms = actual_suspended_ms - SUSPEND_THRESHOLD_MS - 1;
+            assert!(clock.detect_suspend());
+            assert!(!clock.detect_suspend());
         }
     }
 }

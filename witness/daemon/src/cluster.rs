@@ -1,4 +1,8 @@
-//! One cluster as the witness knows it: its keys, its arbiter, and the way from a sealed ask to a sealed answer.
+//! Answers the requests of one cluster.
+//!
+//! A request is *sealed*, that is, encrypted and authenticated with the cluster's witness key. This module
+//! opens it, lets the cluster's [`Arbiter`] decide, and seals the answer. The state has a fixed size, which
+//! depends on the number of hosts, and [`ServedCluster`] hides that size from the caller.
 
 use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, Opener, Sealer};
 use palisade_proto::wire::{self, MAX_DATAGRAM, MAX_MESSAGE};
@@ -9,14 +13,15 @@ use palisade_proto::{
 use crate::config::ClusterConfig;
 use crate::drop_counters::DropReason;
 
-/// A sealed answer.
+/// A buffer for a sealed answer.
 pub(crate) type Datagram = [u8; MAX_DATAGRAM];
 
-/// One cluster, whatever its size class.
+/// A cluster of any size.
 pub(crate) trait ServedCluster {
     fn name(&self) -> &str;
 
-    /// Answers the `sealed` ask that came on the topic of `host`; how many bytes of `out` are the answer.
+    /// Answers the `sealed` request that arrived on the topic of `host`. Writes the sealed answer to `out`,
+    /// and returns its length.
     fn answer_request(
         &mut self,
         host: HostId,
@@ -26,40 +31,41 @@ pub(crate) trait ServedCluster {
         out: &mut Datagram,
     ) -> Result<usize, DropReason>;
 
-    /// The witness starts, or starts anew after a sleep: silent, with no memory.
-    fn start(&mut self, now: Time);
+    /// Forgets all votes, and grants none for one lease period, as after a start of the process.
+    fn restart(&mut self, now: Time);
 
-    /// The connection was interrupted until now.
+    /// Records that the connection to the broker was down until `now`.
     fn note_reconnect(&mut self, now: Time);
 
-    /// When nothing binds any more that was granted until `now`.
+    /// Returns the time by which all votes granted up to `now` have expired.
     fn grants_expire_at(&self, now: Time) -> Time;
 
-    /// Grants nothing before `until`.
+    /// Grants no votes before `until`.
     fn stay_silent_until(&mut self, until: Time);
 }
 
-/// A cluster of up to `HOSTS` hosts, which remembers `LIVES` incarnations at once. Its memory is all in here.
-pub(crate) struct FixedSizeCluster<const HOSTS: usize, const LIVES: usize> {
+/// A cluster of up to `HOSTS` hosts. A host gets a new incarnation whenever it reboots or rejoins, and up to
+/// `INCARNATIONS` of these are tracked at a time.
+pub(crate) struct FixedSizeCluster<const HOSTS: usize, const INCARNATIONS: usize> {
     name: Box<str>,
     lease: Duration,
     drift: ClockDrift,
-    start: IncarnationId,
+    start_id: IncarnationId,
     opener: Opener<HOSTS>,
     sealer: Sealer,
-    arbiter: Arbiter<HOSTS, LIVES>,
+    arbiter: Arbiter<HOSTS, INCARNATIONS>,
 }
 
-impl<const HOSTS: usize, const LIVES: usize> FixedSizeCluster<HOSTS, LIVES> {
-    pub(crate) fn new(config: ClusterConfig, start: IncarnationId, now: Time) -> Result<Self, KeyringError> {
+impl<const HOSTS: usize, const INCARNATIONS: usize> FixedSizeCluster<HOSTS, INCARNATIONS> {
+    pub(crate) fn new(config: ClusterConfig, start_id: IncarnationId, now: Time) -> Result<Self, KeyringError> {
         let ClusterConfig { name, keyring, lease, drift, max_hosts: _ } = config;
-        let sealer = answers(&keyring, start)?;
+        let sealer = answer_sealer(&keyring, start_id)?;
         let opener = Opener::new(keyring, MessageKind::WitnessRequest);
-        Ok(Self { name, lease, drift, start, opener, sealer, arbiter: Arbiter::new(now, lease, drift) })
+        Ok(Self { name, lease, drift, start_id, opener, sealer, arbiter: Arbiter::new(now, lease, drift) })
     }
 
-    /// Goes on with what `old`, the same cluster before a reload, has granted and heard. With another lease or drift it does not:
-    /// what was granted by the old ones is then waited out in silence.
+    /// Takes over the votes of `old`, which is the same cluster before a reload. If the lease period or the
+    /// drift has changed, nothing is taken over, and the caller has to wait for the old votes to expire.
     pub(crate) fn inherit_state_from(&mut self, old: &mut Self) {
         if (self.lease, self.drift) == (old.lease, old.drift) {
             std::mem::swap(&mut self.arbiter, &mut old.arbiter);
@@ -67,11 +73,11 @@ impl<const HOSTS: usize, const LIVES: usize> FixedSizeCluster<HOSTS, LIVES> {
     }
 }
 
-fn answers(keyring: &Keyring, start: IncarnationId) -> Result<Sealer, KeyringError> {
-    Sealer::new(keyring, MessageKind::WitnessAnswer, MessageSender::Witness, start)
+fn answer_sealer(keyring: &Keyring, start_id: IncarnationId) -> Result<Sealer, KeyringError> {
+    Sealer::new(keyring, MessageKind::WitnessAnswer, MessageSender::Witness, start_id)
 }
 
-impl<const HOSTS: usize, const LIVES: usize> ServedCluster for FixedSizeCluster<HOSTS, LIVES> {
+impl<const HOSTS: usize, const INCARNATIONS: usize> ServedCluster for FixedSizeCluster<HOSTS, INCARNATIONS> {
     fn name(&self) -> &str {
         &self.name
     }
@@ -85,21 +91,21 @@ impl<const HOSTS: usize, const LIVES: usize> ServedCluster for FixedSizeCluster<
         out: &mut Datagram,
     ) -> Result<usize, DropReason> {
         let mut message = [0; MAX_DATAGRAM];
-        // SAFE-7: authentic, for this cluster, and an ask.
+        // SAFE-7: this fails unless the message is an authentic request for this cluster.
         let opened = self.opener.open(sealed, &mut message).map_err(DropReason::UnsealFailed)?;
         if opened.sender != MessageSender::Host(host) {
             return Err(DropReason::SenderTopicMismatch);
         }
         let from = Incarnation { host, id: opened.incarnation };
-        let ask = wire::decode_request(from, opened.seq, opened.message).map_err(DropReason::Undecodable)?;
-        // SAFE-7: fresh; the arbiter ignores what is not.
-        let verdict = self.arbiter.handle(&ask, now).map_err(DropReason::Ignored)?;
+        let request = wire::decode_request(from, opened.seq, opened.message).map_err(DropReason::Undecodable)?;
+        // SAFE-7: the arbiter ignores a replayed request.
+        let verdict = self.arbiter.handle(&request, now).map_err(DropReason::Ignored)?;
 
         let answer = WitnessAnswer {
-            witness_start_id: self.start.0,
+            witness_start_id: self.start_id.0,
             seq,
             requester: from,
-            request_seq: ask.seq,
+            request_seq: request.seq,
             verdict,
         };
         let mut message = [0; MAX_MESSAGE];
@@ -108,8 +114,8 @@ impl<const HOSTS: usize, const LIVES: usize> ServedCluster for FixedSizeCluster<
         self.sealer.seal(seq, message, out).map_err(|_| DropReason::AnswerSealFailed)
     }
 
-    fn start(&mut self, now: Time) {
-        // What was granted by a longer lease, before a reload, may bind still.
+    fn restart(&mut self, now: Time) {
+        // After a reload, the arbiter may still be waiting for votes with a longer lease period to expire.
         let silent_until = self.arbiter.silent_until();
         self.arbiter = Arbiter::new(now, self.lease, self.drift);
         self.arbiter.stay_silent_until(silent_until);

@@ -1,4 +1,8 @@
-//! The configuration file: read once, checked in full, turned into types that need no further check.
+//! Reads and validates the witness's configuration.
+//!
+//! The main file names the MQTT broker, and may define clusters. Further clusters each have their own file in
+//! `clusters.d`, next to the main file. All secrets that the files refer to are loaded at the same time, so
+//! the resulting types need no further checks.
 
 mod cluster;
 mod error;
@@ -14,7 +18,7 @@ use serde::Deserialize;
 use zeroize::Zeroizing;
 
 pub(crate) use cluster::ClusterConfig;
-use cluster::{ClusterConfigs, RawClusterConfig};
+use cluster::{ClusterConfigs, InlineKeys, RawClusterConfig};
 pub(crate) use error::ConfigError;
 use error::ConfigSource;
 use file_location::{FileLocation, RawSecretLocation};
@@ -22,26 +26,26 @@ pub(crate) use tls::{PemFiles, TlsFileKind};
 
 use crate::tls::TlsClientConfig;
 
-/// The largest configuration that is read: 1,000 clusters take an eighth of it.
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
-/// Beside the configuration: a file for each cluster.
-const DIRECTORY: &str = "clusters.d";
+/// The size limit for the main file. 1,000 clusters take an eighth of this.
+const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
+/// The directory next to the main file that has one file for each cluster.
+const CLUSTERS_DIRECTORY: &str = "clusters.d";
 
-/// A file's content; wiped when dropped.
+/// A file's content, which is wiped from memory when dropped.
 type SecretBytes = Zeroizing<Vec<u8>>;
-/// Fetches what lies in a place, or says why not.
+/// Reads a file that the configuration refers to. The fuzz target substitutes a function that does no I/O.
 type ReadFileFn = fn(&FileLocation) -> Result<SecretBytes, String>;
 
-/// How to reach the broker, and the clusters to serve.
+/// The validated configuration.
 #[derive(Debug)]
 pub(crate) struct WitnessConfig {
     pub(crate) settings: BrokerSettings,
     pub(crate) clusters: Vec<ClusterConfig>,
-    /// What is wrong with the clusters that have a file of their own and are left out for it.
+    /// The errors of the files in `clusters.d` that were skipped because they are invalid.
     pub(crate) skipped_cluster_errors: Vec<ConfigError>,
 }
 
-/// The broker.
+/// The settings for the connection to the broker.
 #[derive(Debug)]
 pub(crate) struct BrokerSettings {
     pub(crate) broker: BrokerAddress,
@@ -49,7 +53,7 @@ pub(crate) struct BrokerSettings {
     pub(crate) tls: Option<TlsClientConfig>,
 }
 
-/// `mqtt://HOST[:PORT]` or `mqtts://HOST[:PORT]`; an IPv6 address stands in brackets.
+/// A parsed `mqtt://HOST[:PORT]` or `mqtts://HOST[:PORT]`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BrokerAddress {
     host: String,
@@ -58,7 +62,7 @@ pub(crate) struct BrokerAddress {
 }
 
 impl BrokerAddress {
-    /// As rumqttc wants it, which joins host and port with a colon: with the brackets.
+    /// Returns the host name or IP address. An IPv6 address keeps its brackets, as rumqttc expects.
     pub(crate) fn host(&self) -> &str {
         &self.host
     }
@@ -74,7 +78,7 @@ impl fmt::Display for BrokerAddress {
     }
 }
 
-/// What the broker asks for.
+/// The credentials for the broker.
 pub(crate) struct Login {
     pub(crate) username: String,
     pub(crate) password: Zeroizing<String>,
@@ -87,9 +91,10 @@ impl fmt::Debug for Login {
     }
 }
 
+/// The main file as it is written, with the position of each value for error messages.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct FileText {
+struct RawConfig {
     broker: toml::Spanned<String>,
     ca: Option<toml::Spanned<String>>,
     certificate: Option<toml::Spanned<String>>,
@@ -101,26 +106,26 @@ struct FileText {
 }
 
 impl WitnessConfig {
-    /// Reads and checks the file, those of the clusters beside it, and every secret that they name.
+    /// Reads the main file at `path`, the cluster files next to it, and every secret that they refer to.
     pub(crate) fn read(path: &Path) -> Result<Self, ConfigError> {
-        let text = file_location::read_bounded(path, FILE_BYTES_MAX)
+        let text = file_location::read_bounded(path, MAX_CONFIG_BYTES)
             .and_then(|bytes| String::from_utf8(bytes.to_vec()).map_err(std::io::Error::other))
             .map_err(|error| ConfigError::for_file(path, error))?;
         let (settings, mut clusters) = parse(
             &ConfigSource { name: &path.display().to_string(), text: strip_bom(&text) },
             FileLocation::read,
         )?;
-        let directory = path.with_file_name(DIRECTORY);
-        let left_out = clusters.add_files(&directory, FileLocation::read);
-        if clusters.configs.is_empty() && left_out.is_empty() {
-            let what = format!(
+        let directory = path.with_file_name(CLUSTERS_DIRECTORY);
+        let skipped_cluster_errors = clusters.add_files(&directory, FileLocation::read);
+        if clusters.configs.is_empty() && skipped_cluster_errors.is_empty() {
+            let message = format!(
                 "no cluster is configured. Run `palisade keygen witness` on a host, and copy the resulting file into {}{}",
                 directory.display(),
                 if directory.exists() { "" } else { " (create that directory)" }
             );
-            return Err(ConfigError::for_file(path, what));
+            return Err(ConfigError::for_file(path, message));
         }
-        Ok(Self { settings, clusters: clusters.configs, skipped_cluster_errors: left_out })
+        Ok(Self { settings, clusters: clusters.configs, skipped_cluster_errors })
     }
 }
 
@@ -129,30 +134,30 @@ fn strip_bom(text: &str) -> &str {
     text.strip_prefix('\u{feff}').unwrap_or(text)
 }
 
-/// The configuration's own text. `read` fetches what it names.
+/// Parses the main file. `read_file` loads the secrets and certificates that it refers to.
 fn parse(
     source: &ConfigSource<'_>,
-    read: ReadFileFn,
+    read_file: ReadFileFn,
 ) -> Result<(BrokerSettings, ClusterConfigs), ConfigError> {
-    let file: FileText = toml::from_str(source.text).map_err(|error| source.toml_error(&error))?;
-    let login = login(source, file.username, file.password, read)?;
-    let at = file.broker.span();
+    let raw: RawConfig = toml::from_str(source.text).map_err(|error| source.toml_error(&error))?;
+    let login = load_login(source, raw.username, raw.password, read_file)?;
+    let broker_span = raw.broker.span();
     let broker =
-        values::parse_broker_address(file.broker.get_ref()).map_err(|what| source.error(at.clone(), what))?;
-    let tls = tls::RawTlsConfig { ca: file.ca, certificate: file.certificate, key: file.key };
-    let tls = tls.read(source, (&broker, at), read)?;
+        values::parse_broker_address(raw.broker.get_ref()).map_err(|message| source.error(broker_span.clone(), message))?;
+    let tls = tls::RawTlsConfig { ca: raw.ca, certificate: raw.certificate, key: raw.key };
+    let tls = tls.load(source, &broker, broker_span, read_file)?;
     let mut clusters = ClusterConfigs::default();
-    for text in file.cluster {
-        clusters.add(source, text, false, read)?;
+    for cluster in raw.cluster {
+        clusters.add(source, cluster, InlineKeys::Forbidden, read_file)?;
     }
     Ok((BrokerSettings { broker, login, tls }, clusters))
 }
 
-fn login(
+fn load_login(
     source: &ConfigSource<'_>,
     username: Option<toml::Spanned<String>>,
     password: Option<toml::Spanned<RawSecretLocation>>,
-    read: ReadFileFn,
+    read_file: ReadFileFn,
 ) -> Result<Option<Login>, ConfigError> {
     let (username, password) = match (username, password) {
         (None, None) => return Ok(None),
@@ -165,11 +170,9 @@ fn login(
         (Some(username), Some(password)) => (username.into_inner(), password),
     };
     let span = password.span();
-    let wrong = |what: String| source.error(span.clone(), what);
-    let bytes = password.into_inner().into_location().and_then(|place| read(&place)).map_err(wrong)?;
-    let text = std::str::from_utf8(trim_secret(&bytes));
-    let text =
-        text.map_err(|_| wrong("the password is not UTF-8. Save the password file as UTF-8".to_owned()))?;
+    let password_error = |message: String| source.error(span.clone(), message);
+    let bytes = password.into_inner().into_location().and_then(|location| read_file(&location)).map_err(password_error)?;
+    let text = std::str::from_utf8(trim_secret(&bytes)).map_err(|_| password_error("the password is not UTF-8. Save the password file as UTF-8".to_owned()))?;
     let password = Zeroizing::new(text.to_owned());
     Ok(Some(Login { username, password }))
 }

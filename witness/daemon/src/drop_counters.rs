@@ -1,4 +1,7 @@
-//! What was dropped and why (SAFE-7: counted, and nothing else), logged at a bounded rate.
+//! Counts the messages that get no answer, by reason.
+//!
+//! SAFE-7: a forged or replayed message has no effect other than being counted. The counts are logged at most
+//! once a minute, so that such messages cannot flood the log.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -8,33 +11,34 @@ use palisade_proto::IgnoreReason;
 use palisade_proto::seal::OpenError;
 use palisade_proto::wire::DecodeError;
 
-/// The count goes to the log at most this often.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const MIN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why a message got no answer.
+/// The reason why a message got no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DropReason {
-    /// Its topic is none of ours.
+    /// The topic is not a valid request topic.
     UnknownTopic,
-    /// It names a cluster that is not configured here.
+    /// The topic names a cluster that is not configured.
     UnknownCluster,
-    /// The broker had kept it: an ask is never retained.
+    /// The broker had retained the message. Hosts never send retained requests.
     Retained,
-    /// It was not opened.
+    /// The message could not be authenticated and decrypted.
     UnsealFailed(OpenError),
-    /// The host that sealed it is not the one in its topic.
+    /// The authenticated sender is not the host that the topic names.
     SenderTopicMismatch,
-    /// It is authentic and makes no sense.
+    /// The message is authentic, but is not a valid request.
     Undecodable(DecodeError),
-    /// The arbiter ignores it.
+    /// The request is a replay, or is inconsistent.
     Ignored(IgnoreReason),
-    /// The answer could not be sealed.
+    /// The answer could not be encoded or encrypted.
     AnswerSealFailed,
-    /// It is larger than any ask.
+    /// The message is larger than any valid request.
     TooLarge,
 }
 
-const OWN_REASONS: [&str; 9] = [
+/// The labels for the log, in the order of [`DropReason::index`]. They are followed by those of
+/// [`OpenError`].
+const LOCAL_REASON_LABELS: [&str; 9] = [
     "unknown_topic",
     "unknown_cluster",
     "retained",
@@ -45,7 +49,7 @@ const OWN_REASONS: [&str; 9] = [
     "not_sealed",
     "too_large",
 ];
-const REASONS: usize = OWN_REASONS.len() + OpenError::COUNT;
+const REASON_COUNT: usize = LOCAL_REASON_LABELS.len() + OpenError::COUNT;
 
 impl DropReason {
     const fn index(self) -> usize {
@@ -59,64 +63,65 @@ impl DropReason {
             Self::Ignored(IgnoreReason::SenderNotInView) => 6,
             Self::AnswerSealFailed => 7,
             Self::TooLarge => 8,
-            Self::UnsealFailed(error) => OWN_REASONS.len() + error.index(),
+            Self::UnsealFailed(error) => LOCAL_REASON_LABELS.len() + error.index(),
         }
     }
 }
 
-/// The counters since the process started.
+/// The number of dropped messages since the process started.
 #[derive(Debug)]
 pub(crate) struct DropCounters {
-    counts: [u64; REASONS],
-    logged: [u64; REASONS],
-    last_logged: Option<Instant>,
-    /// The last one, by its name.
-    too_large: Option<OversizedMessage>,
+    counts: [u64; REASON_COUNT],
+    /// The value of `counts` when it was last logged.
+    logged_counts: [u64; REASON_COUNT],
+    last_logged_at: Option<Instant>,
+    /// The most recent oversized message, which is logged with its topic.
+    last_oversized: Option<OversizedMessage>,
 }
 
 impl DropCounters {
     pub(crate) const fn new() -> Self {
-        Self { counts: [0; REASONS], logged: [0; REASONS], last_logged: None, too_large: None }
+        Self { counts: [0; REASON_COUNT], logged_counts: [0; REASON_COUNT], last_logged_at: None, last_oversized: None }
     }
 
-    pub(crate) fn count(&mut self, drop: DropReason) {
-        if let Some(count) = self.counts.get_mut(drop.index()) {
+    pub(crate) fn count(&mut self, reason: DropReason) {
+        if let Some(count) = self.counts.get_mut(reason.index()) {
             *count = count.saturating_add(1);
         }
     }
 
     pub(crate) fn count_too_large(&mut self, message: OversizedMessage) {
         self.count(DropReason::TooLarge);
-        self.too_large = Some(message);
+        self.last_oversized = Some(message);
     }
 
-    /// Logs what changed, if the last time was long enough ago.
+    /// Calls [`Self::log`] unless the counts were logged recently.
     pub(crate) fn log_when_due(&mut self) {
-        if self.last_logged.is_none_or(|last| last.elapsed() >= LOG_EVERY) {
+        if self.last_logged_at.is_none_or(|last| last.elapsed() >= MIN_LOG_INTERVAL) {
             self.log();
         }
     }
 
-    /// Logs what changed.
+    /// Logs the counts that have changed, if any.
     pub(crate) fn log(&mut self) {
-        if self.counts == self.logged {
+        if self.counts == self.logged_counts {
             return;
         }
-        tracing::warn!("messages ignored since the start, by reason:{}", self.changed());
-        if let Some(message) = self.too_large.take() {
+        tracing::warn!("messages ignored since the start, by reason:{}", self.describe_changes());
+        if let Some(message) = self.last_oversized.take() {
             tracing::warn!("{message}");
         }
-        self.logged = self.counts;
-        self.last_logged = Some(Instant::now());
+        self.logged_counts = self.counts;
+        self.last_logged_at = Some(Instant::now());
     }
 
-    fn changed(&self) -> String {
-        let names = OWN_REASONS.into_iter().chain(OpenError::REASONS);
+    fn describe_changes(&self) -> String {
+        let labels = LOCAL_REASON_LABELS.into_iter().chain(OpenError::REASONS);
         let mut text = String::new();
-        for ((name, count), logged) in names.zip(self.counts).zip(self.logged) {
-            if count != logged {
+        for ((label, count), logged_count) in labels.zip(self.counts).zip(self.logged_counts) {
+            if count != logged_count {
                 // Writing to a string does not fail.
-                let _ = write!(text, " {name}={count}");
+                let _ = write!(text, " {label}={count}");
             }
         }
         text
@@ -128,16 +133,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_dropped_is_counted_by_its_reason_and_logged_when_it_changes() {
-        let mut dropped = DropCounters::new();
-        dropped.count(DropReason::UnknownTopic);
-        dropped.count(DropReason::UnsealFailed(OpenError::AuthenticationFailed));
-        dropped.count(DropReason::UnsealFailed(OpenError::AuthenticationFailed));
-        assert_eq!(dropped.changed(), " unknown_topic=1 forged=2");
-        dropped.log_when_due();
-        assert_eq!(dropped.changed(), "");
-        dropped.count(DropReason::UnsealFailed(OpenError::TooShort));
-        dropped.log_when_due();
-        assert_eq!(dropped.changed(), " too_short=1", "not again within the minute");
+    fn drops_are_counted_by_reason_and_changes_are_logged_once_a_minute() {
+        let mut counters = DropCounters::new();
+        counters.count(DropReason::UnknownTopic);
+        counters.count(DropReason::UnsealFailed(OpenError::AuthenticationFailed));
+        counters.count(DropReason::UnsealFailed(OpenError::AuthenticationFailed));
+        assert_eq!(counters.describe_changes(), " unknown_topic=1 forged=2");
+        counters.log_when_due();
+        assert_eq!(counters.describe_changes(), "");
+        counters.count(DropReason::UnsealFailed(OpenError::TooShort));
+        counters.log_when_due();
+        assert_eq!(counters.describe_changes(), " too_short=1", "not again within the minute");
     }
 }

@@ -1,6 +1,10 @@
-//! `palisade-witness`: breaks ties for many small clusters over MQTT, on a small board.
+//! The program `palisade-witness`, which breaks ties for many clusters.
 //!
-//! Decides nothing itself: [`palisade_proto::arbiter`] does, one for each cluster. Writes nothing to disk.
+//! When a cluster splits into two equal halves, the half that gets the witness's vote continues. Hosts send
+//! their requests through an MQTT broker, and one [`palisade_proto::arbiter`] for each cluster decides them.
+//! The witness writes nothing to disk and needs little memory, so that it can run on a single-board computer.
+//!
+//! This file handles the command line, signals and systemd.
 
 mod clock;
 mod cluster;
@@ -36,23 +40,23 @@ const HELP: &str = "The witness breaks ties for Palisade clusters. It communicat
   --config FILE   run with this configuration (the service uses /etc/palisade-witness/witness.toml)
   --check         check the configuration and the files that it names, then exit
   --version       print the version";
-/// How often the clock is compared and the service watchdog fed, if systemd does not want it more often.
-const HOUSEKEEPING: Duration = Duration::from_secs(1);
-/// Exit status for a wrong command line or configuration.
+/// How often the periodic work runs, unless systemd's watchdog requires a shorter interval.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+/// The exit status for an invalid command line or configuration.
 const EXIT_USAGE: u8 = 2;
 
-// The rules of a release cannot be broken.
+// A release build must not contain the switches for mutation testing.
 const _: () = assert!(
     cfg!(debug_assertions) || !palisade_proto::mutant::MUTANTS_ENABLED,
     "build palisade-proto without debug assertions"
 );
 
-/// The program.
+/// Runs the program, and returns its exit status.
 #[must_use]
 pub fn main() -> ExitCode {
-    keep_memory_to_ourselves();
+    disable_core_dumps();
     log::init();
-    let ended = match arguments(std::env::args_os().skip(1)) {
+    let result = match parse_arguments(std::env::args_os().skip(1)) {
         Ok(Command::Run(path)) => serve(&path),
         Ok(Command::Check(path)) => check(&path),
         Ok(Command::Version) => {
@@ -63,45 +67,46 @@ pub fn main() -> ExitCode {
             println!("{HELP}\n\n{USAGE}");
             Ok(())
         }
-        Err(Usage) => {
+        Err(UsageError) => {
             eprintln!("{USAGE}");
             return ExitCode::from(EXIT_USAGE);
         }
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure::Config) => ExitCode::from(EXIT_USAGE),
-        Err(Failure::System(error)) => {
+        Err(RunError::Config) => ExitCode::from(EXIT_USAGE),
+        Err(RunError::System(error)) => {
             tracing::error!("{error}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Why it ends before it is told to.
-enum Failure {
-    /// The configuration does not check; what is wrong has been logged.
+/// The reason for an unsuccessful exit.
+enum RunError {
+    /// The configuration is invalid. The details have already been logged.
     Config,
     System(Box<dyn std::error::Error>),
 }
 
-impl<E: std::error::Error + 'static> From<E> for Failure {
+impl<E: std::error::Error + 'static> From<E> for RunError {
     fn from(error: E) -> Self {
         Self::System(Box::new(error))
     }
 }
 
-/// SAFE-6: keys and passwords are in this process's memory, so it leaves no core dump, not to a pipe either (which ignores the
-/// limit).
-fn keep_memory_to_ourselves() {
-    // Neither is refused to a process for itself; `LimitCORE=0` in the unit stays in any case.
+/// SAFE-6: this process holds keys and passwords. The size limit alone is not enough, because the kernel
+/// ignores it when it pipes a core dump to a program.
+fn disable_core_dumps() {
+    // A process is always allowed to make these two calls for itself. The systemd unit also sets
+    // `LimitCORE=0`.
     let _ = nix::sys::prctl::set_dumpable(false);
     let _ = nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_CORE, 0, 0);
 }
 
-/// Whether all of the configuration checks.
-fn check(path: &Path) -> Result<(), Failure> {
-    let config = whole(path).ok_or(Failure::Config)?;
+/// Validates the configuration and all cluster files, for `--check`.
+fn check(path: &Path) -> Result<(), RunError> {
+    let config = read_config_strictly(path).ok_or(RunError::Config)?;
     println!(
         "{}: valid. Clusters: {}. Broker: {}",
         path.display(),
@@ -111,17 +116,19 @@ fn check(path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The configuration if nothing is wrong with any part of it; what is, is logged.
-fn whole(path: &Path) -> Option<WitnessConfig> {
-    let config = read(path)?;
-    config.skipped_cluster_errors.is_empty().then_some(config)
+/// Reads the configuration, and returns it only if all cluster files are valid too. Errors are logged.
+fn read_config_strictly(path: &Path) -> Option<WitnessConfig> {
+    let config = read_config(path)?;
+    if config.skipped_cluster_errors.is_empty() { Some(config) } else { None }
 }
 
-/// The configuration, without the clusters whose own file is wrong.
-fn read(path: &Path) -> Option<WitnessConfig> {
+/// Reads the configuration, and skips the clusters whose own file is invalid. Errors are logged.
+fn read_config(path: &Path) -> Option<WitnessConfig> {
     match WitnessConfig::read(path) {
         Ok(config) => {
-            config.skipped_cluster_errors.iter().for_each(|error| tracing::error!("{error}"));
+            for error in &config.skipped_cluster_errors {
+                tracing::error!("{error}");
+            }
             Some(config)
         }
         Err(error) => {
@@ -131,13 +138,17 @@ fn read(path: &Path) -> Option<WitnessConfig> {
     }
 }
 
-fn serve(path: &Path) -> Result<(), Failure> {
-    // One damaged file, as a power cut leaves it, does not take the witness away from all the others.
-    let config = read(path).filter(|config| !config.clusters.is_empty()).ok_or(Failure::Config)?;
+fn serve(path: &Path) -> Result<(), RunError> {
+    // One damaged cluster file, for example after a power cut, must not leave all other clusters without a
+    // witness.
+    let config = read_config(path).ok_or(RunError::Config)?;
+    if config.clusters.is_empty() {
+        return Err(RunError::Config);
+    }
     let mut settings = config.settings;
     let witness = RefCell::new(Witness::start(config.clusters)?);
-    for missing in realtime::apply() {
-        tracing::warn!("{missing}");
+    for warning in realtime::apply() {
+        tracing::warn!("{warning}");
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -146,13 +157,13 @@ fn serve(path: &Path) -> Result<(), Failure> {
             signal(SignalKind::interrupt())?,
             signal(SignalKind::hangup())?,
         );
-        tell_systemd(&[NotifyState::Ready]);
+        notify_systemd(&[NotifyState::Ready]);
         loop {
             tokio::select! {
                 never = session::run(&settings, &witness) => match never {},
-                never = keep_house(&witness) => match never {},
-                config = reloaded(&mut hangup, path) => {
-                    // The session begins anew as well, since it may have another broker and has other topics.
+                never = run_housekeeping(&witness) => match never {},
+                config = wait_for_valid_reload(&mut hangup, path) => {
+                    // The session is restarted too, because the broker and the topics may have changed.
                     settings = config.settings;
                     witness.borrow_mut().reload(config.clusters)?;
                     realtime::release_free_memory();
@@ -161,41 +172,43 @@ fn serve(path: &Path) -> Result<(), Failure> {
                 _ = interrupt.recv() => break,
             }
         }
-        tell_systemd(&[NotifyState::Stopping]);
+        notify_systemd(&[NotifyState::Stopping]);
         witness.borrow_mut().log_dropped();
         tracing::info!("stopped");
         Ok(())
     })
 }
 
-/// The next configuration that checks as a whole, read at each SIGHUP: unlike at the start, there is something to lose.
-async fn reloaded(hangup: &mut Signal, path: &Path) -> WitnessConfig {
+/// Reads the configuration at each SIGHUP, and returns the first one that is entirely valid. This is stricter
+/// than at the start, because skipping a cluster would now stop serving it.
+async fn wait_for_valid_reload(hangup: &mut Signal, path: &Path) -> WitnessConfig {
     while hangup.recv().await.is_some() {
-        match whole(path) {
+        match read_config_strictly(path) {
             Some(config) => return config,
             None => {
                 tracing::error!("still using the previous configuration, because the new one is not valid")
             }
         }
     }
-    // No signal can come any more, as at no time while the runtime lives.
+    // The stream of signals ends only when the runtime shuts down.
     std::future::pending().await
 }
 
-/// What is due without any message: noticing that the board slept, the count of what was dropped, the service watchdog.
-async fn keep_house(witness: &RefCell<Witness>) -> std::convert::Infallible {
-    let watchdog = sd_notify::watchdog_enabled().map(|allowed| allowed / 2);
-    let mut tick = tokio::time::interval(watchdog.unwrap_or(HOUSEKEEPING).min(HOUSEKEEPING));
+/// Periodically checks for a system suspend, logs the counts of dropped messages, and feeds systemd's
+/// watchdog.
+async fn run_housekeeping(witness: &RefCell<Witness>) -> std::convert::Infallible {
+    let watchdog_interval = sd_notify::watchdog_enabled().map(|timeout| timeout / 2);
+    let mut tick = tokio::time::interval(watchdog_interval.unwrap_or(HOUSEKEEPING_INTERVAL).min(HOUSEKEEPING_INTERVAL));
     loop {
         tick.tick().await;
         witness.borrow_mut().run_housekeeping();
-        if watchdog.is_some() {
-            tell_systemd(&[NotifyState::Watchdog]);
+        if watchdog_interval.is_some() {
+            notify_systemd(&[NotifyState::Watchdog]);
         }
     }
 }
 
-fn tell_systemd(states: &[NotifyState<'_>]) {
+fn notify_systemd(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::warn!("cannot report the state to systemd: {error}");
     }
@@ -210,16 +223,16 @@ enum Command {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Usage;
+struct UsageError;
 
-fn arguments(arguments: impl Iterator<Item = std::ffi::OsString>) -> Result<Command, Usage> {
+fn parse_arguments(arguments: impl Iterator<Item = std::ffi::OsString>) -> Result<Command, UsageError> {
     let arguments: Vec<_> = arguments.collect();
     match arguments.as_slice() {
         [flag, path] if flag == "--config" => Ok(Command::Run(path.into())),
         [flag, path, check] if flag == "--config" && check == "--check" => Ok(Command::Check(path.into())),
         [flag] if flag == "--version" => Ok(Command::Version),
         [flag] if flag == "--help" || flag == "-h" => Ok(Command::Help),
-        _ => Err(Usage),
+        _ => Err(UsageError),
     }
 }
 
@@ -228,14 +241,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_one_of_three() {
-        let parse = |words: &[&str]| arguments(words.iter().map(Into::into));
+    fn only_the_documented_command_lines_are_accepted() {
+        let parse = |arguments: &[&str]| parse_arguments(arguments.iter().map(Into::into));
         assert_eq!(parse(&["--config", "w.toml"]), Ok(Command::Run("w.toml".into())));
         assert_eq!(parse(&["--config", "w.toml", "--check"]), Ok(Command::Check("w.toml".into())));
         assert_eq!(parse(&["--version"]), Ok(Command::Version));
         assert_eq!(parse(&["--help"]), Ok(Command::Help));
-        for wrong in [&[][..], &["--config"], &["w.toml"], &["--config", "a", "b"], &["help"]] {
-            assert_eq!(parse(wrong), Err(Usage));
+        for invalid in [&[][..], &["--config"], &["w.toml"], &["--config", "a", "b"], &["help"]] {
+            assert_eq!(parse(invalid), Err(UsageError));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The log: one line an event on stderr, nothing else. A subscriber of its own keeps the binary small.
+//! A minimal `tracing` subscriber that writes one line to stderr for each event. Unlike `tracing-subscriber`,
+//! it adds almost nothing to the size of the binary.
 
 use std::fmt::{self, Write as _};
 use std::io::Write as _;
@@ -7,28 +8,28 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// Sends every event of level INFO and above to stderr; journald gets its priority prefix.
+/// Logs all events of level INFO and above to stderr. Under journald, each line gets a priority prefix.
 pub(crate) fn init() {
-    let journald = std::env::var_os("JOURNAL_STREAM").is_some();
+    let is_journald = std::env::var_os("JOURNAL_STREAM").is_some();
     // Only a second call could fail.
-    let _ = tracing::subscriber::set_global_default(Stderr { journald });
+    let _ = tracing::subscriber::set_global_default(StderrSubscriber { is_journald });
 }
 
-struct Stderr {
-    journald: bool,
+struct StderrSubscriber {
+    is_journald: bool,
 }
 
-impl Subscriber for Stderr {
+impl Subscriber for StderrSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= Level::INFO
     }
 
     fn event(&self, event: &Event<'_>) {
         let level = *event.metadata().level();
-        let mut line = if self.journald { prefix(level).to_owned() } else { format!("{level}: ") };
-        event.record(&mut Line(&mut line));
+        let mut line = if self.is_journald { journald_prefix(level).to_owned() } else { format!("{level}: ") };
+        event.record(&mut LineWriter(&mut line));
         line.push('\n');
-        // There is nowhere to say that nothing can be said.
+        // There is no other place to report a failure to write the log.
         let _ = std::io::stderr().write_all(line.as_bytes());
     }
 
@@ -45,8 +46,8 @@ impl Subscriber for Stderr {
     fn exit(&self, _: &Id) {}
 }
 
-/// The priorities of sd-daemon(3).
-fn prefix(level: Level) -> &'static str {
+/// Returns the priority prefix for `level`, as defined in sd-daemon(3).
+fn journald_prefix(level: Level) -> &'static str {
     if level == Level::ERROR {
         "<3>"
     } else if level == Level::WARN {
@@ -56,9 +57,9 @@ fn prefix(level: Level) -> &'static str {
     }
 }
 
-struct Line<'line>(&'line mut String);
+struct LineWriter<'line>(&'line mut String);
 
-impl Visit for Line<'_> {
+impl Visit for LineWriter<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         // Writing to a string does not fail.
         let _ = if field.name() == "message" {

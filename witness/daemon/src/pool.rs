@@ -1,4 +1,7 @@
-//! The clusters in memory: allocated once, at the start, in three sizes; nothing grows afterwards.
+//! Holds the state of all configured clusters.
+//!
+//! The state is allocated when the configuration is loaded, and never grows afterwards. Most clusters have
+//! few hosts, so there are three size classes, and each cluster gets the smallest one that fits.
 
 use std::fmt;
 
@@ -8,53 +11,51 @@ use palisade_proto::{IncarnationId, Time};
 use crate::cluster::{FixedSizeCluster, ServedCluster};
 use crate::config::ClusterConfig;
 
-/// The hosts of the two smaller size classes; the third serves any cluster.
 const SMALL_HOSTS: usize = 4;
 const MEDIUM_HOSTS: usize = 8;
 const LARGE_HOSTS: usize = palisade_proto::MAX_HOSTS;
 
-/// Lives remembered at once: every host's, and the former life of some of them. More than these within one lease's length
-/// are told that there is no room.
-type Small = FixedSizeCluster<SMALL_HOSTS, 6>;
-type Medium = FixedSizeCluster<MEDIUM_HOSTS, 12>;
-type Large = FixedSizeCluster<LARGE_HOSTS, 48>;
+// Each class tracks one incarnation (membership) for every host, and a previous one for half of them. If more
+// are active within one lease period, the extra requests get `CapacityExceeded`.
+type SmallCluster = FixedSizeCluster<SMALL_HOSTS, 6>;
+type MediumCluster = FixedSizeCluster<MEDIUM_HOSTS, 12>;
+type LargeCluster = FixedSizeCluster<LARGE_HOSTS, 48>;
 
-/// Every configured cluster, each class sorted by name.
+/// All clusters, in one slice for each size class. Each slice is sorted by name.
 pub(crate) struct ClusterPool {
-    small: Box<[Small]>,
-    medium: Box<[Medium]>,
-    large: Box<[Large]>,
+    small: Box<[SmallCluster]>,
+    medium: Box<[MediumCluster]>,
+    large: Box<[LargeCluster]>,
 }
 
 impl ClusterPool {
     pub(crate) fn new(
         clusters: Vec<ClusterConfig>,
-        start: IncarnationId,
+        start_id: IncarnationId,
         now: Time,
     ) -> Result<Self, KeyringError> {
-        let count = |class| clusters.iter().filter(|cluster| class_of(cluster) == class).count();
-        let mut small = Vec::with_capacity(count(Class::Small));
-        let mut medium = Vec::with_capacity(count(Class::Medium));
-        let mut large = Vec::with_capacity(count(Class::Large));
+        let count = |class| clusters.iter().filter(|cluster| size_class(cluster) == class).count();
+        let mut small = Vec::with_capacity(count(SizeClass::Small));
+        let mut medium = Vec::with_capacity(count(SizeClass::Medium));
+        let mut large = Vec::with_capacity(count(SizeClass::Large));
         for cluster in clusters {
-            match class_of(&cluster) {
-                Class::Small => small.push(Small::new(cluster, start, now)?),
-                Class::Medium => medium.push(Medium::new(cluster, start, now)?),
-                Class::Large => large.push(Large::new(cluster, start, now)?),
+            match size_class(&cluster) {
+                SizeClass::Small => small.push(SmallCluster::new(cluster, start_id, now)?),
+                SizeClass::Medium => medium.push(MediumCluster::new(cluster, start_id, now)?),
+                SizeClass::Large => large.push(LargeCluster::new(cluster, start_id, now)?),
             }
         }
-        Ok(Self { small: sorted(small), medium: sorted(medium), large: sorted(large) })
+        Ok(Self { small: sorted_by_name(small), medium: sorted_by_name(medium), large: sorted_by_name(large) })
     }
 
-    /// The cluster with this name.
     pub(crate) fn find(&mut self, name: &str) -> Option<&mut dyn ServedCluster> {
-        if let Some(cluster) = find(&mut self.small, name) {
+        if let Some(cluster) = find_by_name(&mut self.small, name) {
             return Some(cluster);
         }
-        match find(&mut self.medium, name) {
-            Some(cluster) => Some(cluster),
-            None => find(&mut self.large, name).map(|cluster| cluster as &mut dyn ServedCluster),
+        if let Some(cluster) = find_by_name(&mut self.medium, name) {
+            return Some(cluster);
         }
+        Some(find_by_name(&mut self.large, name)?)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn ServedCluster> {
@@ -69,21 +70,22 @@ impl ClusterPool {
         small.chain(medium).chain(self.large.iter_mut().map(|cluster| cluster as &mut dyn ServedCluster))
     }
 
-    /// What `old` has granted until `now` in the clusters that are the same in both binds here as well, or is waited out.
+    /// Makes sure that no vote from before a reload is contradicted. A cluster takes over its old votes if it
+    /// can, and otherwise grants none until they have expired.
     pub(crate) fn inherit_state_from(&mut self, old: &mut Self, now: Time) {
-        // SAFE-1: by the old lease, which may be the longer one.
+        // SAFE-1: the wait depends on the old lease period, which may be longer than the new one.
         for cluster in self.iter_mut() {
             if let Some(old) = old.find(cluster.name()) {
                 cluster.stay_silent_until(old.grants_expire_at(now));
             }
         }
-        take_over(&mut self.small, &mut old.small);
-        take_over(&mut self.medium, &mut old.medium);
-        take_over(&mut self.large, &mut old.large);
+        inherit_within_class(&mut self.small, &mut old.small);
+        inherit_within_class(&mut self.medium, &mut old.medium);
+        inherit_within_class(&mut self.large, &mut old.large);
     }
 }
 
-/// How many there are, and what they take.
+/// Describes the number of clusters and their memory use, for the log.
 impl fmt::Display for ClusterPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = size_of_val(&*self.small) + size_of_val(&*self.medium) + size_of_val(&*self.large);
@@ -97,38 +99,38 @@ impl fmt::Display for ClusterPool {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Class {
+enum SizeClass {
     Small,
     Medium,
     Large,
 }
 
-fn class_of(cluster: &ClusterConfig) -> Class {
+fn size_class(cluster: &ClusterConfig) -> SizeClass {
     if cluster.max_hosts <= SMALL_HOSTS {
-        Class::Small
+        SizeClass::Small
     } else if cluster.max_hosts <= MEDIUM_HOSTS {
-        Class::Medium
+        SizeClass::Medium
     } else {
-        Class::Large
+        SizeClass::Large
     }
 }
 
-fn sorted<C: ServedCluster>(mut clusters: Vec<C>) -> Box<[C]> {
+fn sorted_by_name<C: ServedCluster>(mut clusters: Vec<C>) -> Box<[C]> {
     clusters.sort_unstable_by(|a, b| a.name().cmp(b.name()));
     clusters.into_boxed_slice()
 }
 
-fn find<'pool, C: ServedCluster>(clusters: &'pool mut [C], name: &str) -> Option<&'pool mut C> {
-    let at = clusters.binary_search_by(|cluster| cluster.name().cmp(name)).ok()?;
-    clusters.get_mut(at)
+fn find_by_name<'pool, C: ServedCluster>(clusters: &'pool mut [C], name: &str) -> Option<&'pool mut C> {
+    let index = clusters.binary_search_by(|cluster| cluster.name().cmp(name)).ok()?;
+    clusters.get_mut(index)
 }
 
-fn take_over<const HOSTS: usize, const LIVES: usize>(
-    clusters: &mut [FixedSizeCluster<HOSTS, LIVES>],
-    old: &mut [FixedSizeCluster<HOSTS, LIVES>],
+fn inherit_within_class<const HOSTS: usize, const INCARNATIONS: usize>(
+    clusters: &mut [FixedSizeCluster<HOSTS, INCARNATIONS>],
+    old: &mut [FixedSizeCluster<HOSTS, INCARNATIONS>],
 ) {
     for cluster in clusters {
-        if let Some(old) = find(old, cluster.name()) {
+        if let Some(old) = find_by_name(old, cluster.name()) {
             cluster.inherit_state_from(old);
         }
     }
@@ -145,21 +147,21 @@ mod tests {
 
     use super::*;
 
-    const START: IncarnationId = IncarnationId([9; 8]);
+    const START_ID: IncarnationId = IncarnationId([9; 8]);
     const DRIFT: ClockDrift = ClockDrift { ppm: 10_000 };
 
     fn pool(lease: Duration, hosts: usize, now: Time) -> ClusterPool {
         let config =
             ClusterConfig { name: "a".into(), keyring: keyring(), lease, drift: DRIFT, max_hosts: hosts };
-        ClusterPool::new(vec![config], START, now).unwrap()
+        ClusterPool::new(vec![config], START_ID, now).unwrap()
     }
 
     fn keyring() -> Keyring {
         Keyring::new("a", [(1, RootKey::new([3; 32]))]).unwrap()
     }
 
-    /// What an incumbent is told.
-    fn asked(pool: &mut ClusterPool, lease: Duration, seq: u64, now: Time) -> WitnessVerdict {
+    /// Requests a vote as a host that has had one recently, and returns the verdict.
+    fn request_as_incumbent(pool: &mut ClusterPool, lease: Duration, seq: u64, now: Time) -> WitnessVerdict {
         let from = Incarnation::new(HostId::new(0).unwrap(), [1; 8]);
         let view = [from].into_iter().collect();
         let kind = WitnessRequestKind::QuorumVote { is_incumbent: true };
@@ -175,30 +177,32 @@ mod tests {
         let len = sealer.seal(seq, &message[..len], &mut sealed).unwrap();
         let len =
             pool.find("a").unwrap().answer_request(from.host, &sealed[..len], now, seq, &mut answer).unwrap();
-        let mut text = [0; MAX_DATAGRAM];
+        let mut plaintext = [0; MAX_DATAGRAM];
         let opened =
-            Opener::<2>::new(keyring(), MessageKind::WitnessAnswer).open(&answer[..len], &mut text).unwrap();
+            Opener::<2>::new(keyring(), MessageKind::WitnessAnswer).open(&answer[..len], &mut plaintext).unwrap();
         wire::decode_answer(opened.incarnation.0, opened.seq, opened.message).unwrap().verdict
     }
 
-    /// SAFE-1
+    /// SAFE-1: votes granted under the old lease period must expire before new ones are granted.
     #[test]
     fn safe_1_a_reload_with_another_lease_is_silent_for_the_longer_one() {
         let (short, long, reload) = (Duration::secs(1), Duration::secs(10), Time(60_000));
-        // The last has more hosts as well, and with them another size.
-        for (before, after, hosts) in [(short, long, 4), (long, short, 4), (long, short, 5)] {
-            let mut old = pool(before, 4, Time(0));
-            assert_eq!(asked(&mut old, before, 1, reload), WitnessVerdict::Granted);
-            let mut new = pool(after, hosts, reload);
+        // The last case also moves the cluster to another size class.
+        for (old_lease, new_lease, hosts) in [(short, long, 4), (long, short, 4), (long, short, 5)] {
+            let mut old = pool(old_lease, 4, Time(0));
+            assert_eq!(request_as_incumbent(&mut old, old_lease, 1, reload), WitnessVerdict::Granted);
+            let mut new = pool(new_lease, hosts, reload);
             new.inherit_state_from(&mut old, reload);
-            // A sleep shortens nothing.
-            new.iter_mut().for_each(|cluster| cluster.start(reload));
-            let over = reload.after(voter_lease(long, DRIFT));
-            let verdicts = [Time(over.0 - 1), over].map(|now| asked(&mut new, after, now.0, now));
+            // A restart after a system suspend must not shorten the wait.
+            for cluster in new.iter_mut() {
+                cluster.restart(reload);
+            }
+            let silent_until = reload.after(voter_lease(long, DRIFT));
+            let verdicts = [Time(silent_until.0 - 1), silent_until].map(|now| request_as_incumbent(&mut new, new_lease, now.0, now));
             assert_eq!(
                 verdicts,
                 [WitnessVerdict::SilentPeriod, WitnessVerdict::Granted],
-                "{before:?} {after:?} {hosts}"
+                "{old_lease:?} {new_lease:?} {hosts}"
             );
         }
     }

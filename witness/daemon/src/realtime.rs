@@ -1,5 +1,7 @@
-//! Keeps the witness answering while its board is short of memory and processor time. None of it is a condition to run: what
-//! is missing becomes a warning that names it.
+//! Locks the witness's memory and gives it a real-time priority, so that it still answers on an overloaded
+//! machine.
+//!
+//! Both are optional. If one is refused, the witness runs anyway, and logs which permission is missing.
 
 use std::fmt;
 use std::io;
@@ -7,41 +9,47 @@ use std::io;
 use nix::libc;
 use nix::sys::mman::{MlockAllFlags, mlockall};
 
-/// Above ordinary processes and below the kernel's own threads (50).
+/// A priority above ordinary processes, and below the kernel's real-time threads, which have 50.
 const PRIORITY: libc::c_int = 20;
 
-/// What could not be had, and what it takes.
+/// A setting that could not be applied, and the permission that it requires.
 #[derive(Debug)]
-pub(crate) struct Missing {
-    what: &'static str,
-    takes: &'static str,
+pub(crate) struct RealtimeWarning {
+    problem: &'static str,
+    requirement: &'static str,
     source: io::Error,
 }
 
-impl fmt::Display for Missing {
+impl fmt::Display for RealtimeWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}. This needs {}", self.what, self.source, self.takes)
+        write!(f, "{}: {}. This needs {}", self.problem, self.source, self.requirement)
     }
 }
 
-/// Asks for everything, after the large allocations of the start; returns what was refused.
-pub(crate) fn apply() -> Vec<Missing> {
+/// Applies both settings, and returns a warning for each that was refused. Call this after the large
+/// allocations at the start.
+pub(crate) fn apply() -> Vec<RealtimeWarning> {
     release_free_memory();
-    let wanted: [(&'static str, &'static str, io::Result<()>); 2] = [
-        ("the witness's memory is not locked", "CAP_IPC_LOCK or LimitMEMLOCK=infinity", lock_memory()),
-        (
-            "the witness has no real-time priority",
-            "CAP_SYS_NICE or LimitRTPRIO=20, and no RestrictRealtime=",
-            raise_priority(),
-        ),
-    ];
-    let refused = |(what, takes, result): (_, _, io::Result<()>)| {
-        result.err().map(|source| Missing { what, takes, source })
-    };
-    wanted.into_iter().filter_map(refused).collect()
+    let mut warnings = Vec::new();
+    if let Err(source) = lock_memory() {
+        warnings.push(RealtimeWarning {
+            problem: "the witness's memory is not locked",
+            requirement: "CAP_IPC_LOCK or LimitMEMLOCK=infinity",
+            source,
+        });
+    }
+    if let Err(source) = raise_priority() {
+        warnings.push(RealtimeWarning {
+            problem: "the witness has no real-time priority",
+            requirement: "CAP_SYS_NICE or LimitRTPRIO=20, and no RestrictRealtime=",
+            source,
+        });
+    }
+    warnings
 }
 
-/// Returns what reading the configuration took: locked, it would stay for good. musl's allocator does so by itself.
+/// Returns the memory that was used for parsing the configuration to the system, because it would otherwise
+/// stay locked. musl's allocator does this by itself.
 pub(crate) fn release_free_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim only gives free memory back to the system; it takes the allocator's own locks.
@@ -50,21 +58,23 @@ pub(crate) fn release_free_memory() {
     }
 }
 
-/// What has been touched stays. (Reading in the rest of every mapping would take more memory than the witness may have.)
+/// Locks each page when it is first touched. Locking all mapped pages up front would exceed the witness's
+/// memory budget.
 fn lock_memory() -> io::Result<()> {
-    // MCL_ONFAULT (Linux 4.4); nix has no name for it on every target.
+    // nix does not define MCL_ONFAULT (Linux 4.4) on all targets.
     let on_fault = MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
     mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE | on_fault)?;
     Ok(())
 }
 
-/// SCHED_RR for this thread; the resolver's does not inherit it.
+/// Sets SCHED_RR for the calling thread. Threads for DNS lookups do not inherit the policy.
 fn raise_priority() -> io::Result<()> {
-    // The kernel's sched_param; libc's has more fields on musl.
+    // The kernel's `sched_param` is a single int. The struct in libc has more fields on musl.
     let parameters: libc::c_int = PRIORITY;
     let policy = libc::SCHED_RR | libc::SCHED_RESET_ON_FORK;
-    // The system call itself: musl's wrapper refuses always.
-    // SAFETY: `parameters` lives on, and the kernel reads one int from it; thread 0 is the caller.
+    // musl's wrapper always fails with ENOSYS, so this makes the system call directly.
+    // SAFETY: `parameters` outlives the call, and the kernel reads one int from it. The thread id 0 means the
+    // calling thread.
     let result = unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const parameters) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

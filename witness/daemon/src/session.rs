@@ -1,9 +1,12 @@
-//! The MQTT session: connects, subscribes after every connect (rumqttc does not), hands asks to the witness and its answers
-//! back; after a loss waits and begins anew. Decides nothing.
+//! Maintains the connection to the MQTT broker, passes requests to the [`Witness`], and publishes its
+//! answers.
 //!
-//! Answers go to the socket directly, not through rumqttc's queue of requests: it takes one from there for each ten packets
-//! that it reads, so that under load the queue would overflow and answers would come late. So the broker's own pace holds
-//! the witness back, and nothing waits in between.
+//! After each connect, the session subscribes to the requests of all clusters. If the connection fails, a new
+//! session starts after a short, randomised delay.
+//!
+//! Answers are written directly to the socket. The client's request queue is drained more slowly than packets
+//! are read, so under load it would overflow and delay the answers. Writing directly also means that a slow
+//! broker slows the witness down, instead of making a queue grow.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -20,76 +23,88 @@ use rumqttc::{
 use crate::config::BrokerSettings;
 use crate::witness::Witness;
 
-/// The longest wait, for a broker that has been away for half a minute.
-const BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// A connection that lasted this long was a good one.
-const GOOD_CONNECTION: Duration = Duration::from_secs(10);
-/// A silent broker is noticed after twice this.
+/// The delay between attempts once the broker has been unreachable for about half a minute.
+const MAX_BACKOFF: Duration = Duration::from_secs(3);
+/// A connection that lasts this long resets the backoff.
+const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(10);
+/// The interval between pings. A silent broker is detected after two intervals.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// For the connect to each address, for the login, and for each flush. The lookup of a name has its own limit.
+/// The time limit for connecting to each address, for the login, and for each flush. A DNS lookup has its own
+/// limit.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(3);
-/// Larger than any ask. A larger message is dropped.
-const PACKET_MAX: usize = 16 * 1024;
-/// Clusters in one SUBSCRIBE. AWS IoT rejects more.
+/// Larger messages are dropped. Every valid request is much smaller.
+const MAX_PACKET_LEN: usize = 16 * 1024;
+/// The number of topic filters in one SUBSCRIBE packet. AWS IoT rejects more.
 const FILTERS_PER_SUBSCRIBE: usize = 8;
 
-/// Keeps the session up for ever.
+/// Serves requests forever, and reconnects whenever the connection fails.
 pub(crate) async fn run(settings: &BrokerSettings, witness: &RefCell<Witness>) -> Infallible {
     let mut backoff = Backoff::new();
     loop {
         let mut session = Session::new(settings, witness);
-        let began = tokio::time::Instant::now();
-        let trouble = session.run().await;
-        // One line for each loss, and one for the first of several failed attempts.
-        if session.connected || backoff.is_fresh() {
-            tracing::warn!("broker {}: {}", settings.broker, BrokerError(&trouble));
+        let started_at = tokio::time::Instant::now();
+        let error = session.run().await;
+        // Log every lost connection, but only the first of a series of failed attempts.
+        if session.has_connected || backoff.is_first_failure() {
+            tracing::warn!("broker {}: {}", settings.broker, BrokerError(&error));
         }
-        let wait = jittered(backoff.next(session.connected && began.elapsed() >= GOOD_CONNECTION));
-        tokio::time::sleep(wait.max(session.events.reconnect_delay())).await;
+        let was_stable = session.has_connected && started_at.elapsed() >= STABLE_CONNECTION_AGE;
+        let wait = jittered(backoff.next(was_stable));
+        tokio::time::sleep(wait.max(session.connection.reconnect_delay())).await;
     }
 }
 
-/// How long to wait for the next attempt, by how many have failed in a row. A host that lives on the witness's word kills its
-/// workloads 3 s after it has lost that: a broker that is restarted must be noticed at once.
-struct Backoff(u32);
+/// Chooses the delay before the next attempt to connect.
+///
+/// The delay stays short for a long time. A host that depends on the witness's vote may kill its workloads 3
+/// s after losing it, so the witness has to notice at once when a restarted broker is back.
+struct Backoff {
+    consecutive_failures: u32,
+}
 
 impl Backoff {
     const fn new() -> Self {
-        Self(0)
+        Self { consecutive_failures: 0 }
     }
 
-    fn is_fresh(&self) -> bool {
-        self.0 == 0
+    fn is_first_failure(&self) -> bool {
+        self.consecutive_failures == 0
     }
 
-    /// The wait now that a connection has failed; `was_good`: after it had lasted.
-    fn next(&mut self, was_good: bool) -> Duration {
-        if was_good {
+    /// Counts a failure, and returns the delay before the next attempt.
+    fn next(&mut self, was_stable: bool) -> Duration {
+        if was_stable {
             *self = Self::new();
         }
-        let wait = match self.0 {
+        let wait = match self.consecutive_failures {
             0 => Duration::from_millis(100),
             1 => Duration::from_millis(200),
             2..=100 => Duration::from_millis(300),
-            _ => BACKOFF_MAX,
+            _ => MAX_BACKOFF,
         };
-        self.0 = self.0.saturating_add(1);
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
         wait
     }
 }
 
-/// One connection. Each has a client of its own: what an old one still held must not come out of a new one.
+/// One connection to the broker. Each has its own client, so that requests queued for an old connection are
+/// never sent on a new one.
 struct Session<'run> {
-    events: MqttConnection,
+    connection: MqttConnection,
     client: AsyncClient,
-    /// Its host, for people.
-    broker: String,
+    /// The broker's host name, for the log.
+    broker_host: String,
     witness: &'run RefCell<Witness>,
-    connected: bool,
-    /// Answers lie in the write buffer.
-    unflushed: bool,
-    /// Filters not yet acknowledged, by the packet id of their SUBSCRIBE once it is sent.
-    subscribing: Vec<(Option<u16>, Vec<String>)>,
+    has_connected: bool,
+    has_unflushed_answers: bool,
+    pending_subscriptions: Vec<PendingSubscription>,
+}
+
+/// A SUBSCRIBE packet that the broker has not acknowledged yet.
+struct PendingSubscription {
+    /// The packet's id, which is known once the packet has been sent.
+    packet_id: Option<u16>,
+    filters: Vec<String>,
 }
 
 impl<'run> Session<'run> {
@@ -99,29 +114,29 @@ impl<'run> Session<'run> {
         options
             .set_keep_alive(KEEP_ALIVE)
             .set_clean_session(true)
-            .set_max_packet_size(PACKET_MAX, PACKET_MAX);
+            .set_max_packet_size(MAX_PACKET_LEN, MAX_PACKET_LEN);
         if let Some(login) = &settings.login {
             options.set_credentials(login.username.as_str(), login.password.as_str());
         }
         let filters: Vec<String> = witness.borrow().topic_filters().collect();
-        let subscribing = filters.chunks(FILTERS_PER_SUBSCRIBE).map(|chunk| (None, chunk.to_vec())).collect();
-        let subscribes = filters.len().div_ceil(FILTERS_PER_SUBSCRIBE);
-        let (client, events) = MqttConnection::new(options, NETWORK_TIMEOUT, subscribes);
-        let events = match &settings.tls {
-            Some(tls) => tls.apply_to(events),
-            None => events,
+        let pending_subscriptions = filters.chunks(FILTERS_PER_SUBSCRIBE).map(|chunk| PendingSubscription { packet_id: None, filters: chunk.to_vec() }).collect();
+        let subscription_count = filters.len().div_ceil(FILTERS_PER_SUBSCRIBE);
+        let (client, connection) = MqttConnection::new(options, NETWORK_TIMEOUT, subscription_count);
+        let connection = match &settings.tls {
+            Some(tls) => tls.apply_to(connection),
+            None => connection,
         };
-        let broker = settings.broker.host().to_owned();
-        Self { events, client, broker, witness, connected: false, unflushed: false, subscribing }
+        let broker_host = settings.broker.host().to_owned();
+        Self { connection, client, broker_host, witness, has_connected: false, has_unflushed_answers: false, pending_subscriptions }
     }
 
-    /// Serves until the connection fails; says why it did.
+    /// Serves requests until the connection fails, and returns the reason.
     async fn run(&mut self) -> String {
         loop {
-            let done = match self.events.poll().await {
-                Ok(MqttEvent::Incoming(packet)) => self.incoming(packet).await,
+            let result = match self.connection.poll().await {
+                Ok(MqttEvent::Incoming(packet)) => self.handle_packet(packet).await,
                 Ok(MqttEvent::Outgoing(Outgoing::Subscribe(id))) => {
-                    self.subscribe_sent(id);
+                    self.record_subscribe_sent(id);
                     Ok(())
                 }
                 Ok(MqttEvent::Outgoing(_)) => Ok(()),
@@ -131,25 +146,28 @@ impl<'run> Session<'run> {
                 }
                 Err(error) => Err(error.to_string()),
             };
-            if let Err(trouble) = done.and(self.flush_when_read().await) {
-                return trouble;
+            // Answers that are already written are sent even if this event has failed.
+            let flush_result = self.flush_if_idle().await;
+            if let Err(error) = result.and(flush_result) {
+                return error;
             }
         }
     }
 
-    async fn incoming(&mut self, packet: Packet) -> Result<(), String> {
+    async fn handle_packet(&mut self, packet: Packet) -> Result<(), String> {
         match packet {
             Packet::ConnAck(_) => {
-                self.connected = true;
+                self.has_connected = true;
                 self.subscribe()
             }
             Packet::SubAck(ack) => {
-                self.subscribed(&ack);
+                self.handle_sub_ack(&ack);
                 Ok(())
             }
-            Packet::Publish(publish) => self.asked(&publish).await,
+            Packet::Publish(publish) => self.handle_request(&publish).await,
             Packet::Disconnect => Err("the broker closed the connection".to_owned()),
-            // Acknowledgements and pings are rumqttc's own business; the rest is never sent to a client.
+            // The connection handles acknowledgements and pings itself. A broker never sends the other
+            // packets.
             Packet::Connect(_)
             | Packet::PubAck(_)
             | Packet::PubRec(_)
@@ -164,23 +182,24 @@ impl<'run> Session<'run> {
     }
 
     fn subscribe(&mut self) -> Result<(), String> {
-        for (_, filters) in &self.subscribing {
-            let filters = filters.iter().map(|filter| SubscribeFilter::new(filter.clone(), QoS::AtMostOnce));
+        for pending in &self.pending_subscriptions {
+            let filters = pending.filters.iter().map(|filter| SubscribeFilter::new(filter.clone(), QoS::AtMostOnce));
             self.client.try_subscribe_many(filters).map_err(|error| format!("cannot subscribe: {error}"))?;
         }
         Ok(())
     }
 
-    /// SUBSCRIBEs leave in the order in which they were queued.
-    fn subscribe_sent(&mut self, id: u16) {
-        if let Some((sent, _)) = self.subscribing.iter_mut().find(|(sent, _)| sent.is_none()) {
-            *sent = Some(id);
+    /// SUBSCRIBE packets are sent in the order in which they were queued, so `id` belongs to the first one
+    /// without an id.
+    fn record_subscribe_sent(&mut self, id: u16) {
+        if let Some(pending) = self.pending_subscriptions.iter_mut().find(|pending| pending.packet_id.is_none()) {
+            pending.packet_id = Some(id);
         }
     }
 
-    fn subscribed(&mut self, ack: &SubAck) {
-        let Some(at) = self.subscribing.iter().position(|(sent, _)| *sent == Some(ack.pkid)) else { return };
-        let (_, filters) = self.subscribing.swap_remove(at);
+    fn handle_sub_ack(&mut self, ack: &SubAck) {
+        let Some(index) = self.pending_subscriptions.iter().position(|pending| pending.packet_id == Some(ack.pkid)) else { return };
+        let filters = self.pending_subscriptions.swap_remove(index).filters;
         for (filter, code) in filters.iter().zip(&ack.return_codes) {
             if *code == SubscribeReasonCode::Failure {
                 tracing::error!(
@@ -188,49 +207,54 @@ impl<'run> Session<'run> {
                 );
             }
         }
-        if self.subscribing.is_empty() {
-            self.subscribing = Vec::new();
+        if self.pending_subscriptions.is_empty() {
+            // Free the list's memory, which is significant with many clusters.
+            self.pending_subscriptions = Vec::new();
             self.witness.borrow_mut().note_reconnect();
-            tracing::info!("listening for requests at the broker {}", self.broker);
+            tracing::info!("listening for requests at the broker {}", self.broker_host);
         }
     }
 
-    async fn asked(&mut self, ask: &Publish) -> Result<(), String> {
-        let reply = self.witness.borrow_mut().handle(&ask.topic, &ask.payload, ask.retain).map(|reply| {
-            // Never retained: a late answer is worth nothing.
+    async fn handle_request(&mut self, request: &Publish) -> Result<(), String> {
+        let reply = self.witness.borrow_mut().handle(&request.topic, &request.payload, request.retain).map(|reply| {
+            // An answer is neither retained nor retransmitted, because a late one is useless.
             Publish::new(reply.topic, QoS::AtMostOnce, reply.payload)
         });
         if let Some(reply) = reply {
-            self.unflushed = true;
-            in_time(self.events.write(Packet::Publish(reply))).await?;
+            self.has_unflushed_answers = true;
+            with_write_timeout(self.connection.write(Packet::Publish(reply))).await?;
         }
         Ok(())
     }
 
-    /// Sends what has been written once every packet that was read is handled: ten answers then take one system call.
-    async fn flush_when_read(&mut self) -> Result<(), String> {
-        if !self.unflushed || self.events.has_buffered_events() {
+    /// Sends the buffered answers once all received packets have been handled, so that a batch of answers
+    /// takes one system call.
+    async fn flush_if_idle(&mut self) -> Result<(), String> {
+        if !self.has_unflushed_answers || self.connection.has_buffered_events() {
             return Ok(());
         }
-        self.unflushed = false;
-        in_time(self.events.flush()).await
+        self.has_unflushed_answers = false;
+        with_write_timeout(self.connection.flush()).await
     }
 }
 
-async fn in_time(write: impl Future<Output = Result<(), StateError>>) -> Result<(), String> {
+async fn with_write_timeout(write: impl Future<Output = Result<(), StateError>>) -> Result<(), String> {
     match tokio::time::timeout(NETWORK_TIMEOUT, write).await {
         Ok(result) => result.map_err(|error| error.to_string()),
         Err(_) => Err("the broker did not accept the witness's answer in time".to_owned()),
     }
 }
 
-/// Between half of `wait` and one and a half: many that lost one broker do not come back in step.
+/// Returns a random delay between 0.5 and 1.5 times `wait`, so that the clients of a restarted broker do not
+/// all reconnect at once.
 fn jittered(wait: Duration) -> Duration {
-    let mut random = [0; 2];
-    // Without random numbers it is the middle.
-    let random =
-        if SystemRandom::new().fill(&mut random).is_ok() { u16::from_le_bytes(random) } else { 1 << 15 };
-    wait / 2 + wait * u32::from(random) / (1 << 16)
+    const RANDOM_RANGE: u32 = 1 << 16;
+    let mut bytes = [0; 2];
+    let random = match SystemRandom::new().fill(&mut bytes) {
+        Ok(()) => u32::from(u16::from_le_bytes(bytes)),
+        Err(_) => RANDOM_RANGE / 2,
+    };
+    wait / 2 + wait * random / RANDOM_RANGE
 }
 
 #[cfg(test)]
@@ -238,12 +262,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_are_short_for_half_a_minute_and_after_a_good_connection() {
+    fn backoff_is_short_for_half_a_minute_and_resets_after_a_stable_connection() {
         let mut backoff = Backoff::new();
         let waits: Vec<_> = (0..=100).map(|_| backoff.next(false).as_millis()).collect();
         assert_eq!(waits[..4], [100, 200, 300, 300]);
         assert!(waits.iter().sum::<u128>() >= 30_000);
-        assert_eq!(backoff.next(false), BACKOFF_MAX);
+        assert_eq!(backoff.next(false), MAX_BACKOFF);
         assert_eq!((backoff.next(true).as_millis(), backoff.next(false).as_millis()), (100, 200));
     }
 

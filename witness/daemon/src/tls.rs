@@ -1,7 +1,8 @@
-//! TLS 1.2 or 1.3 with the broker: the configured CA alone is believed.
+//! Builds the TLS configuration for the connection to the broker. Only the configured CA is trusted.
 //!
-//! A board without a battery for its clock boots in 1970 or thereabouts, and its hosts need it before it knows better. Nothing here
-//! runs earlier than it was written, though: until the clock is set, certificates are checked against the date of the source.
+//! A machine without a battery-backed clock boots with a date around 1970, at which no certificate is valid,
+//! and the cluster may need its witness before NTP has corrected that. The real date cannot be earlier than
+//! this program's source code, so certificates are checked against whichever of the two is later.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,11 +16,12 @@ use rustls::{ClientConfig, RootCertStore};
 
 use crate::config::{PemFiles, TlsFileKind};
 
-/// Certificates that one file may hold: a chain, or a CA that is being replaced (SAFE-12).
-const CERTIFICATES_MAX: usize = 16;
+/// The limit on certificates in one file (SAFE-12). A file may hold a chain, or the old and the new CA during
+/// a replacement.
+const MAX_CERTIFICATES: usize = 16;
 
-/// The date of the source, since 1970: the build's `SOURCE_DATE_EPOCH`, which is the commit's and so the same in every build of it;
-/// without one, that of this line.
+/// The date of the source code, as the time since 1970. A release build sets `SOURCE_DATE_EPOCH` to the date
+/// of the commit, which keeps the build reproducible.
 const SOURCE_DATE: Duration = Duration::from_secs(match option_env!("SOURCE_DATE_EPOCH") {
     Some(text) => match u64::from_str_radix(text, 10) {
         Ok(seconds) => seconds,
@@ -28,45 +30,45 @@ const SOURCE_DATE: Duration = Duration::from_secs(match option_env!("SOURCE_DATE
     None => 1_797_552_000, // 2026-12-18
 });
 
-/// Whom to believe, and how to be believed.
+/// The trusted CA, and the client certificate if there is one.
 #[derive(Clone, Debug)]
 pub(crate) struct TlsClientConfig(Arc<ClientConfig>);
 
 impl TlsClientConfig {
-    /// Out of the files' content; which of them is wrong, and how. No key is repeated (SAFE-6).
+    /// Builds the configuration from the content of the PEM files. An error identifies the file, and never
+    /// contains key material (SAFE-6).
     pub(crate) fn new(pem: &PemFiles) -> Result<Self, (TlsFileKind, String)> {
-        let calendar = Calendar { clock: wall_clock, earliest: SOURCE_DATE };
+        let clock = CertificateClock { clock: wall_clock, earliest: SOURCE_DATE };
         if wall_clock() < SOURCE_DATE {
             tracing::warn!(
                 "the system clock is not set. Until it is set, the broker's certificate is checked against the date of this program's source code"
             );
         }
-        Self::at(pem, calendar)
+        Self::with_clock(pem, clock)
     }
 
-    fn at(pem: &PemFiles, calendar: Calendar) -> Result<Self, (TlsFileKind, String)> {
+    fn with_clock(pem: &PemFiles, clock: CertificateClock) -> Result<Self, (TlsFileKind, String)> {
         let mut roots = RootCertStore::empty();
-        for certificate in certificates(&pem.ca).map_err(|what| (TlsFileKind::Ca, what))? {
+        for certificate in parse_certificates(&pem.ca).map_err(|message| (TlsFileKind::Ca, message))? {
             roots.add(certificate).map_err(|error| (TlsFileKind::Ca, error.to_string()))?;
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_details(provider, Arc::new(calendar))
+        let builder = ClientConfig::builder_with_details(provider, Arc::new(clock))
             .with_safe_default_protocol_versions()
             .map_err(|error| (TlsFileKind::Ca, error.to_string()))?
             .with_root_certificates(roots);
         let Some((chain, key)) = &pem.client_cert_and_key else {
             return Ok(Self(Arc::new(builder.with_no_client_auth())));
         };
-        let chain = certificates(chain).map_err(|what| (TlsFileKind::Certificate, what))?;
-        // SAFE-6: the reader's own words may quote the file.
+        let chain = parse_certificates(chain).map_err(|message| (TlsFileKind::Certificate, message))?;
+        // SAFE-6: the parser's error is discarded, because it may quote the key.
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|_| (TlsFileKind::Key, "the file has no private key in PEM format".to_owned()))?;
-        let config = builder.with_client_auth_cert(chain, key);
-        let config = config.map_err(|error| {
+        let config = builder.with_client_auth_cert(chain, key).map_err(|error| {
             let error = error.to_string();
             (TlsFileKind::Key, explain_client_cert_error(&error).map_or(error, str::to_owned))
-        });
-        Ok(Self(Arc::new(config?)))
+        })?;
+        Ok(Self(Arc::new(config)))
     }
 
     pub(crate) fn apply_to(&self, connection: MqttConnection) -> MqttConnection {
@@ -74,28 +76,29 @@ impl TlsClientConfig {
     }
 }
 
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> =
-        CertificateDer::pem_slice_iter(pem).map(|found| found.map(CertificateDer::into_owned)).collect();
-    match found {
-        Ok(found) if (1..=CERTIFICATES_MAX).contains(&found.len()) => Ok(found),
-        Ok(found) => Err(format!(
-            "the file has {} certificates in PEM format, but must have 1 to {CERTIFICATES_MAX}",
-            found.len()
-        )),
-        Err(error) => Err(error.to_string()),
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
+        .map(|certificate| certificate.map(CertificateDer::into_owned))
+        .collect::<Result<_, _>>()
+        .map_err(|error| error.to_string())?;
+    if !(1..=MAX_CERTIFICATES).contains(&certificates.len()) {
+        return Err(format!(
+            "the file has {} certificates in PEM format, but must have 1 to {MAX_CERTIFICATES}",
+            certificates.len()
+        ));
     }
+    Ok(certificates)
 }
 
-/// The time for certificates, and for nothing else: leases never look at a wall clock.
+/// The clock against which certificates are checked. Votes never depend on the wall clock.
 #[derive(Clone, Copy, Debug)]
-struct Calendar {
+struct CertificateClock {
     clock: fn() -> Duration,
-    /// It cannot be earlier than this.
+    /// The lower limit for the reported time.
     earliest: Duration,
 }
 
-impl TimeProvider for Calendar {
+impl TimeProvider for CertificateClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch((self.clock)().max(self.earliest)))
     }
@@ -115,9 +118,9 @@ mod tests {
 
     use super::*;
     use crate::parts::ca::Ca;
-    use crate::parts::{Directory, LIMIT, free_port, tls_broker};
+    use crate::parts::{TempDir, WAIT_LIMIT, free_port, start_tls_broker};
 
-    /// As of a board that was never told the time: the very first second.
+    /// The clock of a machine that has just booted without knowing the date.
     fn in_1970() -> Duration {
         Duration::from_secs(1)
     }
@@ -125,30 +128,30 @@ mod tests {
     #[test]
     #[ignore = "needs openssl and mosquitto"]
     fn a_clock_in_1970_does_not_keep_the_witness_from_its_broker() {
-        let (directory, port) = (Directory::new(), free_port());
+        let (directory, port) = (TempDir::new(), free_port());
         let ca = Ca::new(&directory);
         ca.sign("broker", "IP:127.0.0.1");
-        let _broker = tls_broker(&directory, port, "");
+        let _broker = start_tls_broker(&directory, port, "");
         let pem = PemFiles {
             ca: std::fs::read(directory.path("ca.pem")).unwrap().into(),
             client_cert_and_key: None,
         };
-        let connect = |calendar: Calendar| {
-            let config = TlsClientConfig::at(&pem, calendar).unwrap().0;
+        let connect = |clock: CertificateClock| {
+            let config = TlsClientConfig::with_clock(&pem, clock).unwrap().0;
             let name = ServerName::try_from("127.0.0.1").unwrap();
             let connection = ClientConnection::new(config, name).unwrap();
             let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-            socket.set_read_timeout(Some(LIMIT)).unwrap();
+            socket.set_read_timeout(Some(WAIT_LIMIT)).unwrap();
             // The first write completes the handshake.
             StreamOwned::new(connection, socket).write_all(&[0xc0, 0]).map_err(|error| error.to_string())
         };
-        // The certificate is a moment old, as the program's date then has to be.
+        // The certificate was issued just now, so the test uses today as the date of the source code.
         let today = wall_clock();
-        assert_eq!(connect(Calendar { clock: in_1970, earliest: today }), Ok(()));
-        let untimely = connect(Calendar { clock: in_1970, earliest: Duration::ZERO }).unwrap_err();
-        assert!(untimely.contains("not valid yet"), "{untimely}");
+        assert_eq!(connect(CertificateClock { clock: in_1970, earliest: today }), Ok(()));
+        let not_yet_valid = connect(CertificateClock { clock: in_1970, earliest: Duration::ZERO }).unwrap_err();
+        assert!(not_yet_valid.contains("not valid yet"), "{not_yet_valid}");
         let week = Duration::from_secs(7 * 86_400);
-        let expired = connect(Calendar { clock: wall_clock, earliest: today + week }).unwrap_err();
+        let expired = connect(CertificateClock { clock: wall_clock, earliest: today + week }).unwrap_err();
         assert!(expired.contains("expired"), "{expired}");
     }
 }

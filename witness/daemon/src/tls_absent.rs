@@ -1,4 +1,4 @@
-//! In place of TLS where the program is built without it, which saves 0.7 MB.
+//! Replaces the `tls` module in a build without the feature `tls`, which is 0.7 MB smaller.
 
 use std::convert::Infallible;
 
@@ -6,7 +6,7 @@ use palisade_mqtt::MqttConnection;
 
 use crate::config::{PemFiles, TlsFileKind};
 
-/// There is none.
+/// An uninhabited type, because this build cannot have a TLS configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct TlsClientConfig(Infallible);
 

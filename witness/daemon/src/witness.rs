@@ -1,4 +1,8 @@
-//! From a published ask to the answer to publish.
+//! Turns a message from the MQTT broker into the answer to publish.
+//!
+//! A host publishes its request on `palisade/<cluster>/witness/ask/<host id>`, and gets the answer on
+//! `palisade/<cluster>/witness/answer/<host id>`. [`Witness`] finds the cluster by the topic, and lets it
+//! decide the request. Any message that gets no answer is counted by its reason.
 
 use std::fmt;
 
@@ -14,25 +18,27 @@ use crate::config::ClusterConfig;
 use crate::drop_counters::{DropCounters, DropReason};
 use crate::pool::ClusterPool;
 
-/// The witness process: its clusters, its clock and its counters.
+/// The state of the witness process.
 pub(crate) struct Witness {
     clusters: ClusterPool,
     clock: LeaseClock,
+    /// A random id for this process. The id goes into the keys of all answers, so nonces do not repeat after
+    /// a restart.
     start_id: IncarnationId,
-    /// One counter for all clusters; a seq never repeats within a start.
+    /// The sequence number of the last answer, counted across all clusters.
     seq: Seq,
     drop_counters: DropCounters,
     reply_buffer: Box<Datagram>,
 }
 
-/// What to publish.
+/// An answer to publish.
 #[derive(Debug)]
 pub(crate) struct Reply<'witness> {
     pub(crate) topic: String,
     pub(crate) payload: &'witness [u8],
 }
 
-/// Why the witness cannot start.
+/// The reason why the witness cannot start, or cannot apply a new configuration.
 #[derive(Debug)]
 pub(crate) enum StartError {
     Clock(nix::Error),
@@ -61,17 +67,15 @@ impl std::error::Error for StartError {}
 impl Witness {
     pub(crate) fn start(clusters: Vec<ClusterConfig>) -> Result<Self, StartError> {
         let clock = LeaseClock::start().map_err(StartError::Clock)?;
-        // Names this start and, as part of every key, keeps nonces from repeating after a restart.
-        let mut start = IncarnationId([0; 8]);
-        SystemRandom::new().fill(&mut start.0).map_err(|_| StartError::Random)?;
-        let clusters = ClusterPool::new(clusters, start, clock.now())?;
-        tracing::info!("started ({start}): {clusters}");
-        let (dropped, out) = (DropCounters::new(), Box::new([0; MAX_DATAGRAM]));
-        Ok(Self { clusters, clock, start_id: start, seq: 0, drop_counters: dropped, reply_buffer: out })
+        let mut start_id = IncarnationId([0; 8]);
+        SystemRandom::new().fill(&mut start_id.0).map_err(|_| StartError::Random)?;
+        let clusters = ClusterPool::new(clusters, start_id, clock.now())?;
+        tracing::info!("started ({start_id}): {clusters}");
+        Ok(Self { clusters, clock, start_id, seq: 0, drop_counters: DropCounters::new(), reply_buffer: Box::new([0; MAX_DATAGRAM]) })
     }
 
-    /// Serves these clusters from now on. One that it has served already keeps its leases; any other finds it silent, as after a
-    /// start.
+    /// Replaces the set of clusters. An unchanged cluster keeps the votes that it was granted. A new or
+    /// changed one gets no votes at first, as after a start.
     pub(crate) fn reload(&mut self, clusters: Vec<ClusterConfig>) -> Result<(), StartError> {
         let now = self.clock.now();
         let mut clusters = ClusterPool::new(clusters, self.start_id, now)?;
@@ -81,51 +85,54 @@ impl Witness {
         Ok(())
     }
 
-    /// The id of this start.
     pub(crate) const fn start_id(&self) -> IncarnationId {
         self.start_id
     }
 
-    /// Handles what the broker delivered just now.
+    /// Handles a message that has just arrived, and returns the answer, if any.
     pub(crate) fn handle(&mut self, topic: &str, payload: &[u8], retained: bool) -> Option<Reply<'_>> {
-        self.notice_sleep();
+        self.restart_clusters_after_suspend();
         match self.answer(topic, payload, retained) {
             Ok((topic, len)) => self.reply_buffer.get(..len).map(|payload| Reply { topic, payload }),
-            Err(drop) => {
-                self.drop_counters.count(drop);
+            Err(reason) => {
+                self.drop_counters.count(reason);
                 None
             }
         }
     }
 
-    /// What the broker delivered was too large to be read.
+    /// Counts a message that was skipped because of its size.
     pub(crate) fn drop_too_large(&mut self, message: OversizedMessage) {
         self.drop_counters.count_too_large(message);
     }
 
+    /// Writes the answer into `reply_buffer`, and returns its topic and its length.
     fn answer(&mut self, topic: &str, payload: &[u8], retained: bool) -> Result<(String, usize), DropReason> {
         let (cluster, host) = parse_request_topic(topic).ok_or(DropReason::UnknownTopic)?;
-        // SAFE-11: a retained message is never evidence of anything.
+        // SAFE-11: a retained message may be arbitrarily old.
         if retained {
             return Err(DropReason::Retained);
         }
-        let reply = format!("palisade/{cluster}/witness/answer/{host}");
+        let reply_topic = format!("palisade/{cluster}/witness/answer/{host}");
         let cluster = self.clusters.find(cluster).ok_or(DropReason::UnknownCluster)?;
-        // Read after the ask has left the socket: a voter's time is late rather than early.
+        // The clock is read after the request has arrived, so that the vote expires here later than on the
+        // host.
         let now = self.clock.now();
         self.seq += 1;
         let len = cluster.answer_request(host, payload, now, self.seq, &mut self.reply_buffer)?;
-        Ok((reply, len))
+        Ok((reply_topic, len))
     }
 
-    /// The connection stands and every cluster is subscribed to, after a time without.
+    /// Records that the connection to the broker is up, and all clusters are subscribed.
     pub(crate) fn note_reconnect(&mut self) {
         let now = self.clock.now();
-        self.clusters.iter_mut().for_each(|cluster| cluster.note_reconnect(now));
+        for cluster in self.clusters.iter_mut() {
+            cluster.note_reconnect(now);
+        }
     }
 
     pub(crate) fn run_housekeeping(&mut self) {
-        self.notice_sleep();
+        self.restart_clusters_after_suspend();
         self.drop_counters.log_when_due();
     }
 
@@ -133,32 +140,35 @@ impl Witness {
         self.drop_counters.log();
     }
 
-    /// What to subscribe to.
+    /// Returns the MQTT topic filter for each cluster's requests.
     pub(crate) fn topic_filters(&self) -> impl Iterator<Item = String> {
         self.clusters.iter().map(|cluster| format!("palisade/{}/witness/ask/+", cluster.name()))
     }
 
-    fn notice_sleep(&mut self) {
-        if self.clock.has_slept() {
+    /// The lease clock stands still during a suspend, so the recorded times are wrong afterwards.
+    fn restart_clusters_after_suspend(&mut self) {
+        if self.clock.detect_suspend() {
             tracing::warn!(
                 "the machine was suspended. As after a restart, the witness waits for the duration of one lease before it grants a request"
             );
             let now = self.clock.now();
-            self.clusters.iter_mut().for_each(|cluster| cluster.start(now));
+            for cluster in self.clusters.iter_mut() {
+                cluster.restart(now);
+            }
         }
     }
 }
 
-/// Cluster and host of `palisade/<cluster>/witness/ask/<host>`.
+/// Extracts the cluster name and the host id from `palisade/<cluster>/witness/ask/<host id>`.
 fn parse_request_topic(topic: &str) -> Option<(&str, HostId)> {
     let (cluster, host) = topic.strip_prefix("palisade/")?.split_once("/witness/ask/")?;
-    let canonical = host.len() == 1 || !host.starts_with('0');
-    let number = if canonical && host.bytes().all(|byte| byte.is_ascii_digit()) {
-        host.parse().ok()?
-    } else {
+    // Each host has exactly one topic, so a sign or a leading zero is rejected.
+    let has_leading_zero = host.len() > 1 && host.starts_with('0');
+    let is_digits = host.bytes().all(|byte| byte.is_ascii_digit());
+    if has_leading_zero || !is_digits || cluster.contains('/') {
         return None;
-    };
-    (!cluster.contains('/')).then_some((cluster, HostId::new(number)?))
+    }
+    Some((cluster, HostId::new(host.parse().ok()?)?))
 }
 
 #[cfg(feature = "fuzz")]
@@ -169,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_topics_of_asks_are_read() {
+    fn only_canonical_request_topics_are_parsed() {
         let host = |id| HostId::new(id).unwrap();
         assert_eq!(parse_request_topic("palisade/edge-a/witness/ask/0"), Some(("edge-a", host(0))));
         assert_eq!(parse_request_topic("palisade/edge-a/witness/ask/31"), Some(("edge-a", host(31))));

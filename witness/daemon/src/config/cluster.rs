@@ -1,4 +1,7 @@
-//! The clusters: in the configuration itself, or each in a file of its own, which holds its key as well.
+//! Reads the definitions of the clusters that the witness serves.
+//!
+//! A cluster is defined either in the main configuration file, or in its own file in `clusters.d`. Only its
+//! own file may contain a key directly, because only that file is required to be private.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,20 +17,24 @@ use super::error::ConfigSource;
 use super::file_location::{self, RawSecretLocation};
 use super::{ConfigError, ReadFileFn, values};
 
-/// So many files are read at most: several times as many as fit in a witness's memory (SAFE-12).
-const FILES_MAX: usize = 4096;
+/// The limit on files in the directory (SAFE-12). This is several times the number of clusters that the
+/// witness is designed for.
+const MAX_CLUSTER_FILES: usize = 4096;
 
-/// One cluster.
+/// The validated settings of one cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterConfig {
     pub(crate) name: Box<str>,
     pub(crate) keyring: Keyring,
+    /// How long a vote is valid.
     pub(crate) lease: Duration,
+    /// The maximum difference between the clock rates of the witness and a host.
     pub(crate) drift: ClockDrift,
-    /// The most hosts it has: how much memory it gets.
+    /// The maximum number of hosts, which determines how much memory the cluster gets.
     pub(crate) max_hosts: usize,
 }
 
+/// A cluster's definition as it is written, with the position of each value for error messages.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawClusterConfig {
@@ -38,6 +45,7 @@ pub(super) struct RawClusterConfig {
     hosts: Option<Spanned<u8>>,
 }
 
+/// An entry of `keys`, which must have exactly one of `file`, `credential` and `key`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct KeyText {
@@ -47,67 +55,74 @@ struct KeyText {
     key: Option<String>,
 }
 
-/// What has been read; a name stands for one cluster.
+/// Whether a file may contain keys directly, instead of referring to other files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum InlineKeys {
+    Allowed,
+    Forbidden,
+}
+
+/// The clusters that have been read so far. Their names are unique.
 #[derive(Default)]
 pub(super) struct ClusterConfigs {
     pub(super) configs: Vec<ClusterConfig>,
-    /// Where each name stands.
-    places: BTreeMap<Box<str>, String>,
+    /// The file and line of each cluster's definition, for the error about a duplicate name.
+    defined_at: BTreeMap<Box<str>, String>,
 }
 
 impl ClusterConfigs {
-    /// `is_secret`: nobody else can read this text, so that it may hold keys.
+    /// Validates a cluster's definition, and adds the cluster.
     pub(super) fn add(
         &mut self,
         source: &ConfigSource<'_>,
-        text: RawClusterConfig,
-        is_secret: bool,
-        read: ReadFileFn,
-    ) -> Result<(), ConfigError> {
-        let span = text.name.span();
-        let config = cluster(source, text, is_secret, read)?;
-        if let Some(before) = self.places.get(&config.name) {
-            let what = format!("cluster \"{}\" is already defined in {before}", config.name);
-            return Err(source.error(span, what));
+        raw: RawClusterConfig,
+        inline_keys: InlineKeys, read_file: ReadFileFn, ) -> Result<(), ConfigError> {
+        let span = raw.name.span();
+        let config = validate_cluster(source, raw, inline_keys, read_file)?;
+        if let Some(first_location) = self.defined_at.get(&config.name) {
+            let message = format!("cluster \"{}\" is already defined in {first_location}", config.name);
+            return Err(source.error(span, message));
         }
-        let place = format!("{}, line {}", source.name, source.line_number(span.start));
-        self.places.insert(config.name.clone(), place);
+        let location = format!("{}, line {}", source.name, source.line_number(span.start));
+        self.defined_at.insert(config.name.clone(), location);
         self.configs.push(config);
         Ok(())
     }
 
-    /// Reads every `*.toml` in `directory`, in the order of their names; what is wrong with those that are left out.
-    pub(super) fn add_files(&mut self, directory: &Path, read: ReadFileFn) -> Vec<ConfigError> {
-        let files = match files(directory) {
+    /// Adds the cluster from each `*.toml` file in `directory`, in the order of the file names. Skips invalid
+    /// files, and returns their errors.
+    pub(super) fn add_files(&mut self, directory: &Path, read_file: ReadFileFn) -> Vec<ConfigError> {
+        let files = match list_toml_files(directory) {
             Ok(files) => files,
             Err(error) => return vec![ConfigError::for_file(directory, error)],
         };
-        files.iter().filter_map(|path| self.add_file(path, read).err()).collect()
+        files.iter().filter_map(|path| self.add_file(path, read_file).err()).collect()
     }
 
-    fn add_file(&mut self, path: &Path, read: ReadFileFn) -> Result<(), ConfigError> {
+    fn add_file(&mut self, path: &Path, read_file: ReadFileFn) -> Result<(), ConfigError> {
         let bytes = file_location::read_private(path).map_err(|error| ConfigError::for_file(path, error))?;
         let text = std::str::from_utf8(&bytes).map_err(|error| ConfigError::for_file(path, error))?;
-        self.add_text(&ConfigSource { name: &path.display().to_string(), text: super::strip_bom(text) }, read)
+        self.add_text(&ConfigSource { name: &path.display().to_string(), text: super::strip_bom(text) }, read_file)
     }
 
-    /// A file's content, which is one cluster.
+    /// Adds the cluster that the content of a private cluster file defines.
     pub(super) fn add_text(
         &mut self,
         source: &ConfigSource<'_>,
-        read: ReadFileFn,
+        read_file: ReadFileFn,
     ) -> Result<(), ConfigError> {
-        let text = toml::from_str(source.text).map_err(|error| source.toml_error(&error))?;
-        self.add(source, text, true, read)
+        let raw = toml::from_str(source.text).map_err(|error| source.toml_error(&error))?;
+        self.add(source, raw, InlineKeys::Allowed, read_file)
     }
 }
 
-/// Like systemd's drop-ins: by name, and neither hidden ones nor what an editor or a package left behind.
+/// Returns the `*.toml` files in `directory`, sorted by name. This excludes the backups that editors and
+/// package managers leave behind. A missing directory counts as empty.
 #[expect(
     clippy::disallowed_methods,
     reason = "this crate does not use palisade_os, and returns each failure"
 )]
-fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_toml_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -115,13 +130,12 @@ fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in entries {
         let path = entry?.path();
-        // A hidden `.toml` has no extension.
         if path.extension().is_some_and(|extension| extension == "toml") {
             files.push(path);
         }
-        if files.len() > FILES_MAX {
+        if files.len() > MAX_CLUSTER_FILES {
             return Err(io::Error::other(format!(
-                "this directory has more than {FILES_MAX} cluster files. Remove the files of clusters that no longer exist"
+                "this directory has more than {MAX_CLUSTER_FILES} cluster files. Remove the files of clusters that no longer exist"
             )));
         }
     }
@@ -129,49 +143,44 @@ fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn cluster(
-    source: &ConfigSource<'_>,
-    text: RawClusterConfig,
-    is_secret: bool,
-    read: ReadFileFn,
-) -> Result<ClusterConfig, ConfigError> {
-    let span = text.keys.span();
-    let texts = text.keys.into_inner();
-    if texts.len() > MAX_KEYS {
-        return Err(source.error(span, format!("a cluster can have at most {MAX_KEYS} keys")));
+fn validate_cluster(source: &ConfigSource<'_>, raw: RawClusterConfig, inline_keys: InlineKeys, read_file: ReadFileFn) -> Result<ClusterConfig, ConfigError> {
+    let keys_span = raw.keys.span();
+    let raw_keys = raw.keys.into_inner();
+    if raw_keys.len() > MAX_KEYS {
+        return Err(source.error(keys_span, format!("a cluster can have at most {MAX_KEYS} keys")));
     }
-    let mut keys = Vec::with_capacity(texts.len());
-    for text in texts {
-        let span = text.span();
-        let key = key(text.into_inner(), is_secret, read).map_err(|what| source.error(span, what))?;
+    let mut keys = Vec::with_capacity(raw_keys.len());
+    for raw_key in raw_keys {
+        let key_span = raw_key.span();
+        let key = load_key(raw_key.into_inner(), inline_keys, read_file).map_err(|message| source.error(key_span, message))?;
         keys.push(key);
     }
-    let name = parsed(source, &text.name, values::parse_cluster_name)?;
-    let keyring = Keyring::new(&name, keys).map_err(|error| source.error(span, error.to_string()))?;
-    let lease = parsed(source, &text.lease, values::parse_lease)?;
-    let drift = parsed(source, &text.drift, values::parse_drift)?;
-    let hosts = match text.hosts {
+    let name = parse_value(source, &raw.name, values::parse_cluster_name)?;
+    let keyring = Keyring::new(&name, keys).map_err(|error| source.error(keys_span, error.to_string()))?;
+    let lease = parse_value(source, &raw.lease, values::parse_lease)?;
+    let drift = parse_value(source, &raw.drift, values::parse_drift)?;
+    let max_hosts = match raw.hosts {
         None => MAX_HOSTS,
         Some(hosts) => match usize::from(*hosts.get_ref()) {
             count if (1..=MAX_HOSTS).contains(&count) => count,
             _ => return Err(source.error(hosts.span(), format!("`hosts` must be 1 to {MAX_HOSTS}"))),
         },
     };
-    Ok(ClusterConfig { name, keyring, lease, drift, max_hosts: hosts })
+    Ok(ClusterConfig { name, keyring, lease, drift, max_hosts })
 }
 
-fn parsed<T>(
+fn parse_value<T>(
     source: &ConfigSource<'_>,
     text: &Spanned<String>,
     parse: fn(&str) -> Result<T, String>,
 ) -> Result<T, ConfigError> {
-    parse(text.get_ref()).map_err(|what| source.error(text.span(), what))
+    parse(text.get_ref()).map_err(|message| source.error(text.span(), message))
 }
 
-fn key(text: KeyText, is_secret: bool, read: ReadFileFn) -> Result<(u8, RootKey), String> {
-    let KeyText { id, file, credential, key } = text;
+fn load_key(raw: KeyText, inline_keys: InlineKeys, read_file: ReadFileFn) -> Result<(u8, RootKey), String> {
+    let KeyText { id, file, credential, key } = raw;
     match (key.map(Zeroizing::new), &file, &credential) {
-        (Some(key), None, None) if is_secret => {
+        (Some(key), None, None) if inline_keys == InlineKeys::Allowed => {
             let key = RootKey::parse(key.as_bytes()).map_err(|error| error.to_string())?;
             return Ok((id, key));
         }
@@ -185,8 +194,8 @@ fn key(text: KeyText, is_secret: bool, read: ReadFileFn) -> Result<(u8, RootKey)
         }
         (None, _, _) => {}
     }
-    let place = RawSecretLocation { file, credential }.into_location()?;
-    let bytes = read(&place)?;
-    let key = RootKey::parse(&bytes).map_err(|error| format!("{place}: {error}"))?;
+    let location = RawSecretLocation { file, credential }.into_location()?;
+    let bytes = read_file(&location)?;
+    let key = RootKey::parse(&bytes).map_err(|error| format!("{location}: {error}"))?;
     Ok((id, key))
 }

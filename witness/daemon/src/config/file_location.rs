@@ -1,4 +1,7 @@
-//! Where secrets lie, and that nobody else can read them (SAFE-6); and where certificates do.
+//! Reads the secrets and certificates that the configuration refers to.
+//!
+//! SAFE-6: a secret comes from a file that only its owner can access, or from a systemd credential. No error
+//! message quotes a value that could be a secret, and buffers are wiped when dropped.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -12,18 +15,19 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserializer, Error, MapAccess, Visitor};
 use zeroize::Zeroizing;
 
-/// Longer than any key or sensible password.
-const SECRET_BYTES_MAX: u64 = 4096;
-/// Room for a chain of certificates.
-const CERTIFICATES_BYTES_MAX: u64 = 64 * 1024;
-/// Permissions of others that a secret's file must not grant.
-const GROUP_AND_OTHERS: u32 = 0o077;
+/// The size limit for a private file, which is enough for any key or password.
+const MAX_SECRET_BYTES: u64 = 4096;
+/// The size limit for a file of certificates, which is enough for a chain.
+const MAX_CERTIFICATE_BYTES: u64 = 64 * 1024;
+/// The mode bits that must be clear on a private file.
+const GROUP_AND_OTHER_PERMISSIONS: u32 = 0o077;
 
-/// The reader of TOML passes on only the text of an error, so this text identifies the error.
+/// The error for a secret that is written directly into the configuration. The TOML parser passes on only an
+/// error's text, so callers recognise this error by comparing with it.
 pub(super) const INLINE_SECRET_ERROR: &str =
     "a secret must not be in the configuration. Write { file = PATH } or { credential = NAME }";
 
-/// `{ file = PATH }` or `{ credential = NAME }`.
+/// The location of a secret as it is written: `{ file = PATH }` or `{ credential = NAME }`.
 pub(super) struct RawSecretLocation {
     pub(super) file: Option<String>,
     pub(super) credential: Option<String>,
@@ -37,15 +41,15 @@ impl<'de> Deserialize<'de> for RawSecretLocation {
             file: Option<String>,
             credential: Option<String>,
         }
-        struct Table;
-        impl<'de> Visitor<'de> for Table {
+        struct TableVisitor;
+        impl<'de> Visitor<'de> for TableVisitor {
             type Value = Fields;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("{ file = PATH } or { credential = NAME }")
             }
 
-            // SAFE-6: serde would repeat the text, which may be the secret itself.
+            // SAFE-6: serde's default error would quote the string, which may be the secret itself.
             fn visit_str<E: Error>(self, _: &str) -> Result<Fields, E> {
                 Err(E::custom(INLINE_SECRET_ERROR))
             }
@@ -54,7 +58,7 @@ impl<'de> Deserialize<'de> for RawSecretLocation {
                 Fields::deserialize(MapAccessDeserializer::new(map))
             }
         }
-        let Fields { file, credential } = deserializer.deserialize_any(Table)?;
+        let Fields { file, credential } = deserializer.deserialize_any(TableVisitor)?;
         Ok(Self { file, credential })
     }
 }
@@ -63,7 +67,7 @@ impl RawSecretLocation {
     pub(super) fn into_location(self) -> Result<FileLocation, String> {
         match (self.file, self.credential) {
             (Some(file), None) if Path::new(&file).is_absolute() => Ok(FileLocation::Secret(file.into())),
-            // SAFE-6: the text may be the secret itself.
+            // SAFE-6: the value is not quoted, because it may be the secret itself.
             (Some(_), None) => Err("`file` is not an absolute path".to_owned()),
             (None, Some(name)) if !name.is_empty() && !name.contains('/') && name != ".." => {
                 Ok(FileLocation::Credential(name))
@@ -76,14 +80,14 @@ impl RawSecretLocation {
     }
 }
 
-/// Where something lies that the configuration names.
+/// A validated reference to a file.
 #[derive(Debug)]
 pub(super) enum FileLocation {
-    /// A secret in a file.
+    /// A secret in a private file.
     Secret(PathBuf),
-    /// A secret in systemd's `$CREDENTIALS_DIRECTORY`, which guards it.
+    /// A secret in `$CREDENTIALS_DIRECTORY`, whose permissions systemd manages.
     Credential(String),
-    /// Certificates, which anybody may read.
+    /// A file of certificates, which may be world-readable.
     Certificates(PathBuf),
 }
 
@@ -100,9 +104,9 @@ impl FileLocation {
     pub(super) fn read(&self) -> Result<Zeroizing<Vec<u8>>, String> {
         let result = match self {
             Self::Secret(path) => read_private(path),
-            Self::Certificates(path) => read_bounded(path, CERTIFICATES_BYTES_MAX),
+            Self::Certificates(path) => read_bounded(path, MAX_CERTIFICATE_BYTES),
             Self::Credential(name) => match std::env::var_os("CREDENTIALS_DIRECTORY") {
-                Some(directory) => read_bounded(&Path::new(&directory).join(name), SECRET_BYTES_MAX),
+                Some(directory) => read_bounded(&Path::new(&directory).join(name), MAX_SECRET_BYTES),
                 None => {
                     Err(io::Error::other("systemd passed no credentials. Add LoadCredential= to the unit"))
                 }
@@ -112,43 +116,44 @@ impl FileLocation {
     }
 }
 
-/// A file that belongs to root or to us and that nobody else may touch.
+/// Reads a regular file that belongs to root or to this process's user, and that no other user can access.
 pub(super) fn read_private(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
-    // Without O_NONBLOCK a pipe under this name would hang us.
+    // Without O_NONBLOCK, opening a named pipe would block forever.
     let file = OpenOptions::new().read(true).custom_flags(O_NONBLOCK).open(path)?;
     let metadata = file.metadata()?;
     if !metadata.is_file() {
         return Err(io::Error::other("not a regular file"));
     }
-    if metadata.mode() & GROUP_AND_OTHERS != 0 {
+    if metadata.mode() & GROUP_AND_OTHER_PERMISSIONS != 0 {
         let mode = metadata.mode() & 0o7777;
         return Err(io::Error::other(format!(
             "other users can read or change the file. Its mode is {mode:04o}, but must be 0600"
         )));
     }
-    // Not the owner of /proc/self, which is root's for a process that leaves no core dump.
-    let me = nix::unistd::geteuid().as_raw();
-    if metadata.uid() != 0 && metadata.uid() != me {
+    // The owner of /proc/self cannot be used here, because it is root for a process that has disabled core
+    // dumps.
+    let own_uid = nix::unistd::geteuid().as_raw();
+    if metadata.uid() != 0 && metadata.uid() != own_uid {
         return Err(io::Error::other(format!(
             "the file belongs to user {}, but must belong to root",
             metadata.uid()
         )));
     }
-    bounded(file, SECRET_BYTES_MAX)
+    read_limited(file, MAX_SECRET_BYTES)
 }
 
-/// The whole file, if it is no longer than `max` bytes.
-pub(super) fn read_bounded(path: &Path, max: u64) -> io::Result<Zeroizing<Vec<u8>>> {
-    bounded(File::open(path)?, max)
+/// Reads a whole file, and fails if it is longer than `max_bytes`.
+pub(super) fn read_bounded(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    read_limited(File::open(path)?, max_bytes)
 }
 
-fn bounded(file: File, max: u64) -> io::Result<Zeroizing<Vec<u8>>> {
-    // Room for all of it at once: a growing vector would leave copies behind.
-    let room = file.metadata()?.len().min(max).saturating_add(1);
-    let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(room).unwrap_or(0)));
-    file.take(max + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > max {
-        return Err(io::Error::other(format!("larger than {max} bytes")));
+fn read_limited(file: File, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    // Allocate the full size at once, because a growing vector would leave unwiped copies behind.
+    let capacity = file.metadata()?.len().min(max_bytes).saturating_add(1);
+    let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(capacity).unwrap_or(0)));
+    file.take(max_bytes + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > max_bytes {
+        return Err(io::Error::other(format!("larger than {max_bytes} bytes")));
     }
     Ok(bytes)
 }

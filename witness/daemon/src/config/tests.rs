@@ -1,3 +1,5 @@
+//! Tests the configuration reader with real files in a temporary directory.
+
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -6,10 +8,10 @@ use palisade_proto::{ClockDrift, Duration};
 
 use super::*;
 
-/// A directory of its own for one test, removed afterwards.
-struct Directory(PathBuf);
+/// A directory for one test, with a key file in it. The directory is removed when dropped.
+struct TempDir(PathBuf);
 
-impl Directory {
+impl TempDir {
     fn new(test: &str) -> Self {
         let path =
             std::env::temp_dir().join(format!("palisade-witness-config-{}-{test}", std::process::id()));
@@ -24,25 +26,26 @@ impl Directory {
         fs::set_permissions(self.0.join(name), Permissions::from_mode(mode)).unwrap();
     }
 
-    /// Reads a configuration; `DIR` in it stands for this directory.
+    /// Reads `text` as the main configuration file. `DIR` stands for this directory, both in the text and in
+    /// an error.
     fn read(&self, text: &str) -> Result<WitnessConfig, String> {
         let text = text.replace("DIR", self.0.to_str().unwrap());
         self.write("witness.toml", &text, 0o644);
         let path = self.0.join("witness.toml");
-        let shown = format!("{}: ", path.display());
+        let path_prefix = format!("{}: ", path.display());
         let config = WitnessConfig::read(&path);
-        config.map_err(|error| error.to_string().replace(&shown, "").replace(self.0.to_str().unwrap(), "DIR"))
+        config.map_err(|error| error.to_string().replace(&path_prefix, "").replace(self.0.to_str().unwrap(), "DIR"))
     }
 }
 
-impl std::ops::Drop for Directory {
+impl std::ops::Drop for TempDir {
     fn drop(&mut self) {
         #[expect(clippy::disallowed_methods, reason = "the test has made it")]
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-const GOOD: &str = r#"broker = "mqtt://127.0.0.1:1884"
+const VALID_CONFIG: &str = r#"broker = "mqtt://127.0.0.1:1884"
 username = "witness"
 password = { file = "DIR/password" }
 [[cluster]]
@@ -60,12 +63,12 @@ hosts = 4
 "#;
 
 #[test]
-fn a_good_file_is_read() {
-    let directory = Directory::new("good");
+fn a_valid_configuration_is_read() {
+    let directory = TempDir::new("good");
     directory.write("password", "hunter2\n", 0o400);
-    let WitnessConfig { settings, clusters, skipped_cluster_errors: left_out } =
-        directory.read(GOOD).unwrap();
-    assert!(left_out.is_empty(), "{left_out:?}");
+    let WitnessConfig { settings, clusters, skipped_cluster_errors } =
+        directory.read(VALID_CONFIG).unwrap();
+    assert!(skipped_cluster_errors.is_empty(), "{skipped_cluster_errors:?}");
     assert_eq!(settings.broker.to_string(), "mqtt://127.0.0.1:1884");
     let login = settings.login.unwrap();
     assert_eq!((login.username.as_str(), login.password.as_str()), ("witness", "hunter2"));
@@ -82,14 +85,15 @@ fn a_good_file_is_read() {
 }
 
 #[test]
-fn each_mistake_has_one_message_with_its_place() {
-    let directory = Directory::new("mistakes");
+fn each_mistake_is_reported_with_its_line_and_column() {
+    let directory = TempDir::new("mistakes");
     directory.write("password", "hunter2\n", 0o600);
     directory.write("open", &"5a".repeat(32), 0o644);
     directory.write("short", "5a\n", 0o600);
     directory.write("letters", &"xy".repeat(32), 0o600);
     let key = "keys = [ { id = 1, file = \"DIR/key\" } ]";
-    let of_key = |file: &str| (key, format!("keys = [ {{ id = 1, file = \"{file}\" }} ]"));
+    let with_key_file = |file: &str| (key, format!("keys = [ {{ id = 1, file = \"{file}\" }} ]"));
+    // Each case replaces one piece of the valid configuration, and gives the expected error.
     let cases: Vec<((&str, String), &str)> = vec![
         (
             ("broker =", "brocker =".into()),
@@ -121,19 +125,19 @@ fn each_mistake_has_one_message_with_its_place() {
             "line 10, column 8: cluster \"edge-a\" is already defined in DIR/witness.toml, line 5",
         ),
         (
-            of_key("DIR/open"),
+            with_key_file("DIR/open"),
             "line 6, column 10: DIR/open: other users can read or change the file. Its mode is 0644, but must be 0600",
         ),
-        (of_key("DIR/missing"), "line 6, column 10: DIR/missing: No such file or directory (os error 2)"),
+        (with_key_file("DIR/missing"), "line 6, column 10: DIR/missing: No such file or directory (os error 2)"),
         (
-            of_key("DIR/short"),
+            with_key_file("DIR/short"),
             "line 6, column 10: DIR/short: a key must have 64 hexadecimal digits, not 2 characters",
         ),
         (
-            of_key("DIR/letters"),
+            with_key_file("DIR/letters"),
             "line 6, column 10: DIR/letters: character 1 of the key is not a hexadecimal digit",
         ),
-        (of_key("key"), "line 6, column 10: `file` is not an absolute path"),
+        (with_key_file("key"), "line 6, column 10: `file` is not an absolute path"),
         ((key, "keys = []".into()), "line 6, column 8: the list of keys is empty. Add a key"),
         (
             (key, "keys = [ { id = 1 } ]".into()),
@@ -206,30 +210,31 @@ fn each_mistake_has_one_message_with_its_place() {
         ),
     ];
     for ((from, to), expected) in cases {
-        assert!(GOOD.contains(from), "{from}");
-        let error = directory.read(&GOOD.replacen(from, &to, 1)).unwrap_err();
+        assert!(VALID_CONFIG.contains(from), "{from}");
+        let error = directory.read(&VALID_CONFIG.replacen(from, &to, 1)).unwrap_err();
         assert_eq!(error, expected, "{from} -> {to}");
         assert!(!error.contains("hunter2"));
     }
-    let nobody = directory.read("broker = \"mqtt://b\"\n").unwrap_err();
+    let without_clusters = directory.read("broker = \"mqtt://b\"\n").unwrap_err();
     assert_eq!(
-        nobody,
+        without_clusters,
         "no cluster is configured. Run `palisade keygen witness` on a host, and copy the resulting file into DIR/clusters.d"
     );
 }
 
-/// The example is what `palisade keygen witness` makes; its own tests compare.
+/// A cluster file as `palisade keygen witness` writes it. The tests of that command compare its output with
+/// this file.
 const EDGE_A: &str = include_str!("../../doc/edge-a.toml");
 
 #[test]
 fn a_cluster_may_have_a_file_of_its_own_with_its_key() {
-    let directory = Directory::new("files");
+    let directory = TempDir::new("files");
     directory.write("clusters.d/edge-a.toml", EDGE_A, 0o600);
-    // What an editor or a package leaves behind is no cluster.
+    // An editor's backup file must be ignored.
     directory.write("clusters.d/edge-a.toml~", "x", 0o644);
-    let WitnessConfig { clusters, skipped_cluster_errors: left_out, .. } =
+    let WitnessConfig { clusters, skipped_cluster_errors, .. } =
         directory.read("broker = \"mqtt://b\"\n").unwrap();
-    assert!(left_out.is_empty(), "{left_out:?}");
+    assert!(skipped_cluster_errors.is_empty(), "{skipped_cluster_errors:?}");
     let [a] = clusters.as_slice() else { panic!("{clusters:?}") };
     assert_eq!(
         (&*a.name, a.lease, a.drift, a.max_hosts),
@@ -238,10 +243,10 @@ fn a_cluster_may_have_a_file_of_its_own_with_its_key() {
 }
 
 #[test]
-fn a_clusters_file_that_is_wrong_is_left_out_with_its_reason_and_no_key_is_shown() {
-    let directory = Directory::new("left-out");
+fn an_invalid_cluster_file_is_skipped_and_its_error_shows_no_key() {
+    let directory = TempDir::new("left-out");
     let key = "5a".repeat(32);
-    let wrong = [
+    let invalid_files = [
         (
             "b",
             EDGE_A,
@@ -275,20 +280,20 @@ fn a_clusters_file_that_is_wrong_is_left_out_with_its_reason_and_no_key_is_shown
         ),
     ];
     directory.write("clusters.d/a.toml", EDGE_A, 0o600);
-    for (name, text, mode, _) in &wrong {
+    for (name, text, mode, _) in &invalid_files {
         directory.write(&format!("clusters.d/{name}.toml"), text, *mode);
     }
-    let WitnessConfig { clusters, skipped_cluster_errors: left_out, .. } =
+    let WitnessConfig { clusters, skipped_cluster_errors, .. } =
         directory.read("broker = \"mqtt://b\"\n").unwrap();
     assert_eq!(clusters.len(), 1);
-    let left_out: Vec<String> = left_out
+    let skipped_cluster_errors: Vec<String> = skipped_cluster_errors
         .iter()
         .map(|error| error.to_string().replace(directory.0.to_str().unwrap(), "DIR"))
         .collect();
     let expected: Vec<String> =
-        wrong.iter().map(|(name, .., why)| format!("DIR/clusters.d/{name}.toml: {why}")).collect();
-    assert_eq!(left_out, expected);
-    // SAFE-6: others can read the configuration itself.
+        invalid_files.iter().map(|(name, .., message)| format!("DIR/clusters.d/{name}.toml: {message}")).collect();
+    assert_eq!(skipped_cluster_errors, expected);
+    // SAFE-6: the main file may be world-readable, so it must not contain a key.
     let error = directory.read(&format!("broker = \"mqtt://b\"\n[[cluster]]\n{EDGE_A}")).unwrap_err();
     assert!(
         error.starts_with("line 9, column 3: a key must not be in a configuration file")
@@ -298,11 +303,11 @@ fn a_clusters_file_that_is_wrong_is_left_out_with_its_reason_and_no_key_is_shown
 }
 
 #[test]
-fn tls_is_configured_as_a_whole_or_not_at_all() {
-    let directory = Directory::new("tls");
+fn partial_tls_settings_are_rejected() {
+    let directory = TempDir::new("tls");
     let error = |broker: &str| {
         directory.write("c.pem", "", 0o644);
-        let text = GOOD.replacen("broker = \"mqtt://127.0.0.1:1884\"", broker, 1);
+        let text = VALID_CONFIG.replacen("broker = \"mqtt://127.0.0.1:1884\"", broker, 1);
         directory.write("password", "hunter2\n", 0o600);
         directory.write("none.pem", "hunter2", 0o600);
         directory.read(&text).unwrap_err()

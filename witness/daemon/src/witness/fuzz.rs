@@ -1,4 +1,8 @@
-//! Whatever is published on the topics of asks: raw, and as asks that are truly sealed but say anything.
+//! A fuzz target for the handling of requests.
+//!
+//! The first input byte selects one of two modes. One passes raw bytes to the witness, which must never
+//! answer them. The other sends a series of correctly sealed (encrypted and authenticated) requests with
+//! arbitrary content, and checks the votes against an independent model of the voting rule.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -12,59 +16,61 @@ use palisade_proto::seal::{Keyring, MessageKind, MessageSender, Opener, RootKey,
 use palisade_proto::time::voter_lease;
 use palisade_proto::wire::{self, MAX_MESSAGE};
 use palisade_proto::{
-    ClockDrift, Duration, HostId, IgnoreReason, Incarnation, IncarnationSet, Time, WitnessRequest,
+    ClockDrift, Duration, HostId, IgnoreReason, Incarnation, IncarnationSet, Time, WitnessRequest, WitnessRequestKind,
     WitnessVerdict,
 };
 
 use super::*;
 use crate::cluster::{FixedSizeCluster, ServedCluster};
 
-/// Large enough for a lease and every life of a small cluster.
-const ASKS_MAX: usize = 64;
+/// Enough requests to fill the tables of a small cluster, and to let votes expire.
+const MAX_REQUESTS: usize = 64;
+/// The possible delays between two requests. Some exceed the lease, and one the lifetime of a beacon.
+const TIME_STEPS_MS: [u64; 8] = [0, 1, 100, 500, 1100, 16_000, 3, 40];
 const LEASE: Duration = Duration::ms(1000);
 const DRIFT: ClockDrift = ClockDrift { ppm: 10_000 };
-const START: IncarnationId = IncarnationId([9; 8]);
-const BEGAN: Time = Time(50_000);
+const START_ID: IncarnationId = IncarnationId([9; 8]);
+const STARTED_AT: Time = Time(50_000);
 
-fn ring() -> Keyring {
+fn keyring() -> Keyring {
     Keyring::new("t", [(1, RootKey::new([3; 32])), (2, RootKey::new([4; 32]))]).unwrap()
 }
 
 fn config(name: &str, hosts: usize) -> ClusterConfig {
-    ClusterConfig { name: name.into(), keyring: ring(), lease: LEASE, drift: DRIFT, max_hosts: hosts }
+    ClusterConfig { name: name.into(), keyring: keyring(), lease: LEASE, drift: DRIFT, max_hosts: hosts }
 }
 
-/// A raw message is answered only if it is an authentic ask; an authentic ask of any content gets one answer at most, sealed
-/// for it alone; no two grants that bind at once oppose each other, and none is given in the silent period.
+/// Checks the witness's invariants for one input.
 ///
 /// # Panics
-/// If not.
+/// Panics if the witness answers a forged or replayed request, addresses an answer wrongly, grants two
+/// conflicting votes, or grants a vote in its silent period after a start.
 pub fn fuzz_witness_request(bytes: &[u8]) {
     let mut bytes = FuzzInput::new(bytes);
     if bytes.read_u8().is_multiple_of(4) {
-        raw(&mut bytes);
+        fuzz_raw_message(&mut bytes);
     } else {
-        sealed(&mut bytes);
+        fuzz_sealed_requests(&mut bytes);
     }
 }
 
-fn raw(bytes: &mut FuzzInput<'_>) {
+fn fuzz_raw_message(bytes: &mut FuzzInput<'_>) {
     let clusters = vec![config("t", 4), config("u", 8), config("v", 32)];
     let clock = LeaseClock::start().unwrap();
-    let clusters = ClusterPool::new(clusters, START, clock.now()).unwrap();
-    let out = Box::new([0; MAX_DATAGRAM]);
+    let clusters = ClusterPool::new(clusters, START_ID, clock.now()).unwrap();
+    let reply_buffer = Box::new([0; MAX_DATAGRAM]);
     let mut witness = Witness {
         clusters,
         clock,
-        start_id: START,
+        start_id: START_ID,
         seq: 0,
         drop_counters: DropCounters::new(),
-        reply_buffer: out,
+        reply_buffer,
     };
     let (retained, topic, payload) = (bytes.read_u8() % 2 == 1, bytes.read_chunk(), bytes.rest());
-    let known = ["palisade/t/witness/ask/1", "palisade/u/witness/ask/7", "palisade/v/witness/ask/31"];
+    let valid_topics = ["palisade/t/witness/ask/1", "palisade/u/witness/ask/7", "palisade/v/witness/ask/31"];
     let topic = match std::str::from_utf8(topic) {
-        Ok("") => known[payload.len() % known.len()],
+        Ok("") => valid_topics[payload.len() % valid_topics.len()],
         Ok(topic) => topic,
         Err(_) => return,
     };
@@ -75,31 +81,32 @@ fn raw(bytes: &mut FuzzInput<'_>) {
             "two different topics were read as the same host"
         );
     }
-    // Nobody can seal by chance.
+    // Random bytes are never a correctly sealed request.
     assert!(witness.handle(topic, payload, retained).is_none(), "the witness answered a forged request");
 }
 
-/// A grant that binds.
-struct Granted {
-    to: Incarnation,
+/// A vote that the witness has granted.
+struct Grant {
+    holder: Incarnation,
     view: IncarnationSet,
-    until: Time,
+    expires_at: Time,
 }
 
-fn sealed(bytes: &mut FuzzInput<'_>) {
-    let mut cluster = FixedSizeCluster::<4, 6>::new(config("t", 4), START, BEGAN).unwrap();
-    let mut answers: Opener<2> = Opener::new(ring(), MessageKind::WitnessAnswer);
-    let mut grants: Vec<Granted> = Vec::new();
-    let (mut now, mut silent_until) = (BEGAN, BEGAN.after(voter_lease(LEASE, DRIFT)));
-    for seq in 1..=ASKS_MAX as u64 {
+fn fuzz_sealed_requests(bytes: &mut FuzzInput<'_>) {
+    let mut cluster = FixedSizeCluster::<4, 6>::new(config("t", 4), START_ID, STARTED_AT).unwrap();
+    let mut answer_opener: Opener<2> = Opener::new(keyring(), MessageKind::WitnessAnswer);
+    let mut grants: Vec<Grant> = Vec::new();
+    let (mut now, mut silent_until) = (STARTED_AT, STARTED_AT.after(voter_lease(LEASE, DRIFT)));
+    for seq in 1..=MAX_REQUESTS as u64 {
         if bytes.is_empty() {
             return;
         }
-        now = now.after(Duration::ms([0, 1, 100, 500, 1100, 16_000, 3, 40][bytes.read_below(8)]));
+        now = now.after(Duration::ms(TIME_STEPS_MS[bytes.read_below(TIME_STEPS_MS.len())]));
         match bytes.read_u8() % 32 {
             0 => {
-                // It slept: what it granted before is forgotten, and it is silent for as long as that could bind.
-                cluster.start(now);
+                // Simulate a system suspend, after which the witness forgets its votes and waits for them to
+                // expire.
+                cluster.restart(now);
                 silent_until = now.after(voter_lease(LEASE, DRIFT));
                 continue;
             }
@@ -107,16 +114,17 @@ fn sealed(bytes: &mut FuzzInput<'_>) {
             _ => {}
         }
         let from = Incarnation::new(HostId::new(bytes.read_u8() % 6).unwrap(), [bytes.read_u8() % 4; 8]);
-        let message = message(from, bytes);
-        let ask_seq = seq * 4 + u64::from(bytes.read_u8() % 8);
+        let message = arbitrary_message(from, bytes);
+        let request_seq = seq * 4 + u64::from(bytes.read_u8() % 8);
         let mut sealer =
-            Sealer::new(&ring(), MessageKind::WitnessRequest, MessageSender::Host(from.host), from.id)
+            Sealer::new(&keyring(), MessageKind::WitnessRequest, MessageSender::Host(from.host), from.id)
                 .unwrap();
         let mut datagram = [0; MAX_DATAGRAM];
-        let Ok(len) = sealer.seal(ask_seq, &message, &mut datagram) else { continue };
+        let Ok(len) = sealer.seal(request_seq, &message, &mut datagram) else { continue };
         let datagram = &mut datagram[..len];
         let damage = bytes.read_u8();
         let mut out = [0; MAX_DATAGRAM];
+        // One request in 16 gets a flipped bit.
         if damage >= 0xf0 {
             datagram[usize::from(bytes.read_u16()) % len] ^= 1 << (damage & 7);
             let dropped = cluster.answer_request(from.host, datagram, now, seq, &mut out);
@@ -126,83 +134,85 @@ fn sealed(bytes: &mut FuzzInput<'_>) {
             );
             continue;
         }
-        let other = HostId::new(from.host.number() + 1).unwrap();
-        let wrong = cluster.answer_request(other, datagram, now, seq, &mut out);
+        let other_host = HostId::new(from.host.number() + 1).unwrap();
+        let on_wrong_topic = cluster.answer_request(other_host, datagram, now, seq, &mut out);
         assert_eq!(
-            wrong,
+            on_wrong_topic,
             Err(DropReason::SenderTopicMismatch),
             "the witness accepted a request on another host's topic"
         );
         let Ok(len) = cluster.answer_request(from.host, datagram, now, seq, &mut out) else { continue };
-        let again = cluster.answer_request(from.host, datagram, now, seq + 1, &mut [0; MAX_DATAGRAM]);
-        let verdict = answered(&mut answers, &out[..len], from, ask_seq, seq);
+        let replayed = cluster.answer_request(from.host, datagram, now, seq + 1, &mut [0; MAX_DATAGRAM]);
+        let verdict = open_answer(&mut answer_opener, &out[..len], from, request_seq, seq);
         assert!(
-            matches!(again, Err(DropReason::Ignored(IgnoreReason::OldSeq)))
+            matches!(replayed, Err(DropReason::Ignored(IgnoreReason::OldSeq)))
                 || verdict == WitnessVerdict::CapacityExceeded,
             "SAFE-7: the witness answered a replayed request"
         );
-        let ask = wire::decode_request(from, ask_seq, &message)
+        let request = wire::decode_request(from, request_seq, &message)
             .expect("the witness answered a request that cannot be decoded");
         if verdict == WitnessVerdict::Granted {
-            judge(&mut grants, &ask, now, silent_until);
+            check_grant(&mut grants, &request, now, silent_until);
         }
     }
 }
 
-/// An ask that makes sense, or any bytes.
-fn message(from: Incarnation, bytes: &mut FuzzInput<'_>) -> Vec<u8> {
+/// Returns either a well-formed request or arbitrary bytes. The bits of the next input byte choose between
+/// them, and choose the request's kind and defects.
+fn arbitrary_message(from: Incarnation, bytes: &mut FuzzInput<'_>) -> Vec<u8> {
     let shape = bytes.read_u8();
-    if shape >= 0xc0 {
+    let is_raw = shape >= 0xc0;
+    let includes_sender = shape & 0x10 == 0;
+    let has_arbitrary_lease = shape & 0x2c == 0x2c;
+    if is_raw {
         return bytes.read_chunk().to_vec();
     }
-    let mask = bytes.read_u16();
+    let view_mask = bytes.read_u16();
     let member = |bit: u8| Incarnation::new(HostId::new(bit % 4).unwrap(), [bit / 4; 8]);
-    let mut view: IncarnationSet = (0..16).filter(|bit| mask >> bit & 1 == 1).map(member).collect();
-    if shape & 0x10 == 0 {
+    let mut view: IncarnationSet = (0..16).filter(|bit| view_mask >> bit & 1 == 1).map(member).collect();
+    if includes_sender {
         view.insert(from);
     }
     let kind = match shape & 3 {
-        0 => wire_kind(false),
-        1 => wire_kind(true),
-        2 => palisade_proto::WitnessRequestKind::ColdStartConsent,
-        _ => palisade_proto::WitnessRequestKind::Beacon,
+        0 => WitnessRequestKind::QuorumVote { is_incumbent: false },
+        1 => WitnessRequestKind::QuorumVote { is_incumbent: true },
+        2 => WitnessRequestKind::ColdStartConsent,
+        _ => WitnessRequestKind::Beacon,
     };
-    let lease = if shape & 0x2c == 0x2c { Duration(bytes.read_u64()) } else { LEASE };
+    let lease = if has_arbitrary_lease { Duration(bytes.read_u64()) } else { LEASE };
     let mut out = [0; MAX_MESSAGE];
-    let ask = WitnessRequest { from, seq: 0, kind, view, lease, drift: DRIFT };
-    let len = wire::encode_request(&ask, &mut out).unwrap();
+    let request = WitnessRequest { from, seq: 0, kind, view, lease, drift: DRIFT };
+    let len = wire::encode_request(&request, &mut out).unwrap();
     out[..len].to_vec()
 }
 
-fn wire_kind(incumbent: bool) -> palisade_proto::WitnessRequestKind {
-    palisade_proto::WitnessRequestKind::QuorumVote { is_incumbent: incumbent }
-}
 
-/// What the answer says, which must be to this ask and to nobody else.
-fn answered(answers: &mut Opener<2>, sealed: &[u8], to: Incarnation, ask: Seq, seq: Seq) -> WitnessVerdict {
-    let mut text = [0; MAX_DATAGRAM];
-    let opened = answers.open(sealed, &mut text).expect("the answer of the witness cannot be decrypted");
-    assert_eq!((opened.sender, opened.incarnation, opened.seq), (MessageSender::Witness, START, seq));
+/// Decrypts an answer, checks that it belongs to the given request, and returns its verdict.
+fn open_answer(answer_opener: &mut Opener<2>, sealed: &[u8], requester: Incarnation, request_seq: Seq, seq: Seq) -> WitnessVerdict {
+    let mut plaintext = [0; MAX_DATAGRAM];
+    let opened = answer_opener.open(sealed, &mut plaintext).expect("the answer of the witness cannot be decrypted");
+    assert_eq!((opened.sender, opened.incarnation, opened.seq), (MessageSender::Witness, START_ID, seq));
     let answer = wire::decode_answer(opened.incarnation.0, opened.seq, opened.message).unwrap();
-    assert_eq!((answer.requester, answer.request_seq), (to, ask));
+    assert_eq!((answer.requester, answer.request_seq), (requester, request_seq));
     answer.verdict
 }
 
-/// PROTOCOL, "Grant rule", told a second time: no two leases that bind at once leave each other's holder out.
-fn judge(grants: &mut Vec<Granted>, ask: &WitnessRequest, now: Time, silent_until: Time) {
+/// Checks a new vote against the unexpired ones, and records it. Two holders may have votes at the same time
+/// only if each is in the other's view.
+fn check_grant(grants: &mut Vec<Grant>, request: &WitnessRequest, now: Time, silent_until: Time) {
     assert!(now >= silent_until, "the witness granted a request during its silent period after a start");
-    assert!(ask.view.contains(ask.from) && ask.lease == LEASE && ask.drift == DRIFT);
-    grants.retain(|granted| now < granted.until && granted.to != ask.from);
-    for granted in grants.iter() {
+    assert!(request.view.contains(request.from) && request.lease == LEASE && request.drift == DRIFT);
+    grants.retain(|grant| now < grant.expires_at && grant.holder != request.from);
+    for grant in grants.iter() {
         assert!(
-            ask.view.contains(granted.to) && granted.view.contains(ask.from),
+            request.view.contains(grant.holder) && grant.view.contains(request.from),
             "the witness granted {} a vote for the members {:?}, while {} still has a vote for the members {:?}",
-            ask.from,
-            ask.view,
-            granted.to,
-            granted.view
+            request.from,
+            request.view,
+            grant.holder,
+            grant.view
         );
     }
-    let until = now.after(voter_lease(LEASE, DRIFT));
-    grants.push(Granted { to: ask.from, view: ask.view.clone(), until });
+    let expires_at = now.after(voter_lease(LEASE, DRIFT));
+    grants.push(Grant { holder: request.from, view: request.view.clone(), expires_at });
 }
