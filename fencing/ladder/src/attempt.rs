@@ -1,7 +1,18 @@
-//! One device on its way to what is wanted of it: switch, then read back until it reads so (SAFE-4).
+//! Drives a single fence device to the state `off` or `on`.
 //!
-//! Decides: the device's next command, whether an answer brings it nearer. Never: takes an acknowledgement for a success,
-//! accepts an answer to an earlier attempt, orders a cycle.
+//! A device can acknowledge an order without carrying it out, so only a later reading counts as success
+//! (SAFE-4). Each try has up to three steps ([`AttemptStep`]):
+//!
+//! 1. Read the device, if the plan asks for that or an earlier order got no answer.
+//! 2. Send the order to switch.
+//! 3. Read the device back until it reports the target state, or the time is up.
+//!
+//! A try that fails is repeated, up to the device's `max_tries` in each run of the fence. Every command
+//! carries an *attempt number*, so that a late answer to an earlier command is ignored.
+//!
+//! This file chooses the next command and its deadline. The `answers` module evaluates the answers.
+
+mod answers;
 
 use core::fmt;
 
@@ -14,61 +25,65 @@ use crate::{
     DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, FenceStartMode, PlannedDevice,
 };
 
-/// How long a reading before the off may hold the off up.
+/// How long the optional reading before a switch-off may delay the order.
 pub const FIRST_READING_TIMEOUT: Duration = Duration::ms(500);
-/// The pause before the second reading; it doubles from there. Real switches take from 10 ms to seconds.
-pub const READ_PAUSE: Duration = Duration::ms(5);
-/// The longest pause between readings.
-pub const READ_PAUSE_MAX: Duration = Duration::ms(1000);
-/// The longest pause while a host is being powered off, since its workloads wait for the next reading.
-pub const OFF_PAUSE_MAX: Duration = Duration::ms(100);
-/// A power device that reports `off` wrongly does so for less than this time (PROTOCOL, "Assumptions").
+/// The first pause between two read-backs. The pause then doubles, because devices need anything from 10 ms
+/// to several seconds to switch.
+pub const FIRST_READ_BACK_PAUSE: Duration = Duration::ms(5);
+/// The longest pause between two read-backs.
+pub const MAX_READ_BACK_PAUSE: Duration = Duration::ms(1000);
+/// The longest pause while a host is being powered off. This is short, because the failover waits for the
+/// next reading.
+pub const MAX_POWER_OFF_READ_BACK_PAUSE: Duration = Duration::ms(100);
+/// A power device may briefly report `off` while its host runs. The protocol assumes that such an error is
+/// shorter than this.
 pub const MAX_FALSE_OFF_DURATION: Duration = Duration::ms(400);
-/// A host may need so many times its `power_timeout` until it reads `on`.
+/// Powering a host on may take this many times as long as powering it off.
 pub const POWER_ON_TIMEOUT_FACTOR: u64 = 3;
-/// From a reading of a doubted device to the one that confirms it.
+/// How long a device with [`PlannedDevice::needs_second_reading`] must keep reading `off`.
 pub const SECOND_READING_DELAY: Duration = Duration::ms(1000);
-/// The pause before the next try, so that a device which refuses at once is not asked in a tight loop.
+/// The pause before the next try, so that a device which fails at once is not retried in a tight loop.
 pub const RETRY_DELAY: Duration = Duration::ms(100);
-/// The pause before another look while the budget forbids to cut.
-pub const LOOK_PAUSE: Duration = Duration::ms(1000);
-/// Power comes back no earlier than this many device deadlines after an off that was never answered: it may yet execute.
+/// The pause between readings while [`FenceStartMode::OnlyIfOff`] holds the order back.
+pub const ONLY_IF_OFF_POLL_INTERVAL: Duration = Duration::ms(1000);
+/// A device may still carry out an unanswered order for this many times its `answer_timeout`. The host is not
+/// switched on again before then.
 pub const SETTLE_DEADLINE_FACTOR: u64 = 3;
 
-/// One command for one device. Each is carried out and answered, or withdrawn.
+/// A command for one device. The caller must either send it and report the answer, or withdraw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use = "each order to a fence device must be carried out and answered, or withdrawn"]
 pub struct LadderOrder {
-    /// Which device.
+    /// The device to send the command to.
     pub device: DeviceId,
-    /// What to do.
+    /// The command to send.
     pub command: DeviceCommand,
-    /// When an answer counts no more; the driver stops then.
+    /// The time at which the driver gives up, and the command counts as unanswered.
     pub deadline: Time,
-    /// Goes back with the answer; answers to earlier attempts are ignored.
+    /// The attempt number, which the caller passes back with the answer.
     pub attempt: u32,
 }
 
-/// Why a try of a device did not reach its goal.
+/// The reason why a device did not reach its target state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttemptFailure {
-    /// The command brought no answer to build on.
+    /// A command failed.
     Failed(DeviceError),
-    /// The device took the order, yet reads so.
+    /// The device accepted the order, but still reports this state.
     Reads(DeviceReading),
-    /// The device took the order, and nothing could be read afterwards: assumed, never proven.
+    /// The device accepted the order, but could not be read afterwards. This proves nothing.
     ReadBackFailed,
-    /// The answer is of a shape that this command cannot have.
+    /// The device gave a kind of response that does not belong to the command.
     Misfit(DeviceResponse),
-    /// The level was given up, or the order's time ended, before this device came to an end.
+    /// The level was abandoned, or the run's time ended, before this device had finished.
     Stopped,
 }
 
 impl fmt::Display for AttemptFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Failed(failure) => failure.fmt(f),
+            Self::Failed(error) => error.fmt(f),
             Self::Reads(DeviceReading::On) => {
                 f.write_str("the device accepted the command but still reports `on`")
             }
@@ -89,6 +104,7 @@ impl fmt::Display for AttemptFailure {
     }
 }
 
+/// The state that a device is to be switched to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SwitchGoal {
     Off(FenceStartMode),
@@ -96,14 +112,14 @@ pub(crate) enum SwitchGoal {
 }
 
 impl SwitchGoal {
-    fn switch(self) -> DeviceCommand {
+    fn command(self) -> DeviceCommand {
         match self {
             Self::Off(_) => DeviceCommand::Off,
             Self::On => DeviceCommand::On,
         }
     }
 
-    fn wanted(self) -> DeviceReading {
+    fn target_reading(self) -> DeviceReading {
         match self {
             Self::Off(_) => DeviceReading::Off,
             Self::On => DeviceReading::On,
@@ -120,31 +136,39 @@ impl SwitchGoal {
     }
 }
 
-/// What the device is asked next, or now.
+/// The steps of one try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AttemptStep {
-    /// Read before the off. Proves nothing.
+    /// Reads the device before the order. This reading alone never proves anything.
     ReadBeforeSwitch,
-    /// Switch.
+    /// Sends the order.
     Switch,
-    /// Read back; only reached by an answer to the switch of the same attempt.
+    /// Reads the device after it has answered the order.
     ReadBack { back: ReadBack },
 }
 
+/// The progress of reading a device back after an order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReadBack {
-    already: bool,
+    /// Whether the device answered the order with [`DeviceResponse::AlreadyInState`].
+    #[serde(rename = "already")]
+    was_already_in_state: bool,
+    /// When the device answered the order.
     answered_at: Time,
-    /// After this a further reading is not begun.
-    until: Time,
+    /// The time by which the device must have switched.
+    #[serde(rename = "until")]
+    switch_deadline: Time,
+    /// The pause before the next reading.
     pause: Duration,
-    /// The last reading of this attempt.
-    last: Option<DeviceReading>,
-    /// The reading before the order was `on`.
+    /// The latest successful reading since the order.
+    #[serde(rename = "last")]
+    last_reading: Option<DeviceReading>,
+    /// Whether the last reading before the order was `on`.
     #[serde(default)]
     was_on: bool,
 }
 
+/// Whether the current step's command is waiting to be sent, or has been sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum OrderDispatch {
     Due(Time),
@@ -158,45 +182,58 @@ pub(crate) enum AttemptState {
         dispatch: OrderDispatch,
     },
     GoalReached(OffReading),
-    /// Every try of this run is used up.
+    /// The device has no tries left in this run.
     Failed(AttemptFailure),
-    /// Another host's device: not asked again within this fence.
+    /// The device belongs to another host, and is not used again in this fence.
     WrongDevice(DeviceError),
 }
 
-/// What the ladder is told when something worth a record happened.
+/// An event that the fence reports to its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AttemptEvent {
-    /// The budget forbids to cut what reads so.
+    /// The order was held back, because [`FenceStartMode::OnlyIfOff`] applies and the device does not read
+    /// `off`.
     WithheldByBudget {
         reading: DeviceReading,
     },
-    /// A try ended with an acknowledgement and no reading.
+    /// A try ended with an acknowledgement, but without any reading.
     AcknowledgedUnverified,
     WrongIdentity(DeviceError),
 }
 
+/// The state machine for one device.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DeviceAttempt {
     device: PlannedDevice,
     goal: SwitchGoal,
     state: AttemptState,
+    /// The current attempt number.
     attempt: u32,
-    tries: u32,
-    run_ends: Time,
+    /// The number of tries that have failed in this run.
+    #[serde(rename = "tries")]
+    failed_tries: u32,
+    #[serde(rename = "run_ends")]
+    run_deadline: Time,
     last_reading: Option<DeviceReading>,
-    switched: bool,
-    unsettled_until: Time,
-    /// A switch went unanswered: the device may be slow and hold it in its queue. Nothing more is put there before it answers
-    /// something.
-    owes_answer: bool,
-    /// The device has answered the look before this switch.
-    #[serde(default)]
-    is_there: bool,
-    /// Since when each reading has been `off`, and for how long that must last.
+    /// Whether an order has, or may have, changed the device's state.
+    #[serde(rename = "switched")]
+    has_switched: bool,
+    /// The time after which no unanswered order can take effect. This is in the past if there was no such
+    /// order.
+    #[serde(rename = "unsettled_until")]
+    settles_at: Time,
+    /// Whether an order got no answer, or could not be sent. A slow device may be queueing orders, so it gets
+    /// no new one until it has answered a reading.
+    #[serde(rename = "owes_answer")]
+    must_read_first: bool,
+    /// Whether the device answered the reading just before the current order.
+    #[serde(default, rename = "is_there")]
+    has_just_answered: bool,
+    /// The start of the current unbroken series of `off` readings, and how long the series has to last.
     #[serde(default)]
     off_since: Option<(Time, Duration)>,
-    /// The last attempt whose switch went unanswered and may have changed something. The driver may still report that it never sent it.
+    /// The number of the last attempt whose order got no answer and may have changed something. The driver
+    /// may still report that it never sent this order.
     #[serde(default)]
     unanswered_switch: Option<u32>,
 }
@@ -207,30 +244,31 @@ impl DeviceAttempt {
         goal: SwitchGoal,
         first_attempt: u32,
         now: Time,
-        run_ends: Time,
+        run_deadline: Time,
     ) -> Self {
         Self {
             device,
             goal,
             state: AttemptState::InProgress { step: goal.first_step(), dispatch: OrderDispatch::Due(now) },
             attempt: first_attempt,
-            tries: 0,
-            run_ends,
+            failed_tries: 0,
+            run_deadline,
             last_reading: None,
-            switched: false,
-            unsettled_until: Time(0),
-            owes_answer: false,
-            is_there: false,
+            has_switched: false,
+            settles_at: Time(0),
+            must_read_first: false,
+            has_just_answered: false,
             off_since: None,
             unanswered_switch: None,
         }
     }
 
     fn first_step(&self) -> AttemptStep {
-        if self.owes_answer { AttemptStep::ReadBeforeSwitch } else { self.goal.first_step() }
+        if self.must_read_first { AttemptStep::ReadBeforeSwitch } else { self.goal.first_step() }
     }
 
-    fn is_power(&self) -> bool {
+    /// Whether the device switches power, as opposed to storage or network access.
+    fn switches_power(&self) -> bool {
         self.device.power_timeout > Duration(0)
     }
 
@@ -238,19 +276,8 @@ impl DeviceAttempt {
         self.device.answer_timeout.max(self.device.slow_reading_timeout)
     }
 
-    /// A failed reading uses up one try for each `answer_timeout` that it has lasted, so that a device which hangs does not get the time of a
-    /// slow reading for each of its tries. This counts all but the one try that [`Self::fail`] counts.
-    fn count_slow_failure(&mut self, waited: Duration) {
-        if self.device.slow_reading_timeout <= self.device.answer_timeout {
-            return;
-        }
-        let timeout = self.device.answer_timeout.0.max(1);
-        let tries = u32::try_from(waited.0.saturating_add(timeout / 2) / timeout).unwrap_or(u32::MAX);
-        self.tries = self.tries.saturating_add(tries.saturating_sub(1));
-    }
-
-    /// How long the device may take from an order to the new state.
-    fn switch_takes(&self) -> Duration {
+    /// Returns how long the device may take from an order to the new state.
+    fn switch_timeout(&self) -> Duration {
         let is_slow = self.device.power_timeout > self.device.answer_timeout
             && !mutant::is_active(Mutant::PowerHasDeadline);
         match self.goal {
@@ -260,21 +287,21 @@ impl DeviceAttempt {
         }
     }
 
-    /// Another run; a refused device stays refused.
-    pub(crate) fn begin_run(&mut self, now: Time, run_ends: Time) {
+    /// Resets the tries for a new run. A device that belongs to another host stays excluded.
+    pub(crate) fn begin_run(&mut self, now: Time, run_deadline: Time) {
         if !matches!(self.state, AttemptState::WrongDevice(_)) {
             self.state =
                 AttemptState::InProgress { step: self.first_step(), dispatch: OrderDispatch::Due(now) };
-            self.tries = 0;
+            self.failed_tries = 0;
             self.off_since = None;
-            self.run_ends = run_ends;
+            self.run_deadline = run_deadline;
         }
     }
 
-    /// No further command in this run.
+    /// Gives the device up for the rest of this run.
     pub(crate) fn stop(&mut self, now: Time) {
-        if let AttemptState::InProgress { step, dispatch: flight } = self.state {
-            self.note_unanswered(step, flight, now);
+        if let AttemptState::InProgress { step, dispatch } = self.state {
+            self.record_unanswered_switch(step, dispatch, now);
             self.state = AttemptState::Failed(AttemptFailure::Stopped);
         }
     }
@@ -299,72 +326,83 @@ impl DeviceAttempt {
         self.last_reading
     }
 
-    /// The device took a switch order that may have changed something, or has one that the device has not answered yet.
+    /// Whether an order may have changed the device's state, including an order that is still awaiting its
+    /// answer.
     pub(crate) fn may_have_switched(&self) -> bool {
-        let open = matches!(
+        let is_order_in_flight = matches!(
             self.state,
             AttemptState::InProgress { step: AttemptStep::Switch, dispatch: OrderDispatch::Sent { .. } }
         );
-        self.switched
+        self.has_switched
             || self.unanswered_switch.is_some()
-            || (open && self.last_reading != Some(self.goal.wanted()))
+            || (is_order_in_flight && self.last_reading != Some(self.goal.target_reading()))
     }
 
-    /// From when on no unanswered switch of this device can be expected to execute any more.
+    /// Returns the time after which no unanswered order can take effect.
     pub(crate) fn settles_at(&self) -> Time {
-        self.unsettled_until
+        self.settles_at
     }
 
     pub(crate) fn next_wakeup(&self) -> Option<Time> {
         match &self.state {
             AttemptState::InProgress {
-                dispatch: OrderDispatch::Due(at) | OrderDispatch::Sent { deadline: at, .. },
+                dispatch: OrderDispatch::Due(wakeup) | OrderDispatch::Sent { deadline: wakeup, .. },
                 ..
-            } => Some(*at),
+            } => Some(*wakeup),
             AttemptState::GoalReached(_) | AttemptState::Failed(_) | AttemptState::WrongDevice(_) => None,
         }
     }
 
+    /// Returns the next command if it is due, and marks it as sent.
     pub(crate) fn poll_order(&mut self, now: Time) -> Option<LadderOrder> {
-        let AttemptState::InProgress { step, dispatch: OrderDispatch::Due(due) } = self.state else {
+        let AttemptState::InProgress { step, dispatch: OrderDispatch::Due(due_at) } = self.state else {
             return None;
         };
-        if now < due {
+        if now < due_at {
             return None;
         }
-        let (command, allowed) = match step {
-            AttemptStep::ReadBeforeSwitch
-                if self.owes_answer
-                    || matches!(
-                        self.goal,
-                        SwitchGoal::Off(FenceStartMode::OnlyIfOff | FenceStartMode::OnlyAfterReading)
-                    ) =>
-            {
-                (DeviceCommand::Read, self.reading_timeout())
-            }
-            AttemptStep::ReadBeforeSwitch => {
-                (DeviceCommand::Read, Duration(FIRST_READING_TIMEOUT.0.min(self.device.answer_timeout.0)))
-            }
-            // Some devices answer only when they have switched. One that is silent anyway does not get that long.
-            AttemptStep::Switch if self.is_there || self.device.verifies_own_commands => {
-                (self.goal.switch(), self.switch_takes())
-            }
-            AttemptStep::Switch => (self.goal.switch(), self.device.answer_timeout),
-            AttemptStep::ReadBack { .. } => (DeviceCommand::Read, self.reading_timeout()),
-        };
-        match step {
-            // A look and each switch are attempts of their own, so that a late look never passes for a reading back (SAFE-4).
-            AttemptStep::ReadBeforeSwitch | AttemptStep::Switch => {
-                self.attempt = self.attempt.saturating_add(1)
-            }
-            AttemptStep::ReadBack { .. } => {}
+        // SAFE-4: only a read-back shares its number with the order, so a late answer to an earlier reading
+        // cannot be mistaken for it.
+        if matches!(step, AttemptStep::ReadBeforeSwitch | AttemptStep::Switch) {
+            self.attempt = self.attempt.saturating_add(1);
         }
-        let deadline = now.after(allowed).min(self.run_ends);
+        let deadline = now.after(self.timeout_for(step)).min(self.run_deadline);
         self.state = AttemptState::InProgress { step, dispatch: OrderDispatch::Sent { at: now, deadline } };
-        Some(LadderOrder { device: self.device.id, command, deadline, attempt: self.attempt })
+        Some(LadderOrder {
+            device: self.device.id,
+            command: self.command_for(step),
+            deadline,
+            attempt: self.attempt,
+        })
     }
 
-    /// The order in flight was not sent; it is due again after a pause.
+    fn command_for(&self, step: AttemptStep) -> DeviceCommand {
+        match step {
+            AttemptStep::ReadBeforeSwitch | AttemptStep::ReadBack { .. } => DeviceCommand::Read,
+            AttemptStep::Switch => self.goal.command(),
+        }
+    }
+
+    fn timeout_for(&self, step: AttemptStep) -> Duration {
+        let order_depends_on_reading = self.must_read_first
+            || matches!(
+                self.goal,
+                SwitchGoal::Off(FenceStartMode::OnlyIfOff | FenceStartMode::OnlyAfterReading)
+            );
+        match step {
+            AttemptStep::ReadBeforeSwitch if order_depends_on_reading => self.reading_timeout(),
+            AttemptStep::ReadBeforeSwitch => FIRST_READING_TIMEOUT.min(self.device.answer_timeout),
+            // Some devices answer only after they have switched. A device that may be unreachable does not
+            // get that much time.
+            AttemptStep::Switch if self.has_just_answered || self.device.verifies_own_commands => {
+                self.switch_timeout()
+            }
+            AttemptStep::Switch => self.device.answer_timeout,
+            AttemptStep::ReadBack { .. } => self.reading_timeout(),
+        }
+    }
+
+    /// Takes back the last command, which the caller has not sent. The command is due again after a pause.
     pub(crate) fn withdraw(&mut self, now: Time) {
         if let AttemptState::InProgress { step, dispatch: OrderDispatch::Sent { .. } } = self.state {
             self.state =
@@ -372,7 +410,7 @@ impl DeviceAttempt {
         }
     }
 
-    /// An order that outlived its deadline counts as unanswered.
+    /// Treats a command that has passed its deadline as unanswered.
     pub(crate) fn handle_time(&mut self, now: Time) -> Option<AttemptEvent> {
         match self.state {
             AttemptState::InProgress { dispatch: OrderDispatch::Sent { at, deadline }, .. }
@@ -387,16 +425,12 @@ impl DeviceAttempt {
         }
     }
 
-    /// Whether this answers the order in flight.
+    /// Whether `command` and `attempt` identify the command that is awaiting its answer.
     pub(crate) fn awaits_answer(&self, command: DeviceCommand, attempt: u32) -> bool {
         let AttemptState::InProgress { step, dispatch: OrderDispatch::Sent { .. } } = self.state else {
             return false;
         };
-        let sent = match step {
-            AttemptStep::ReadBeforeSwitch | AttemptStep::ReadBack { .. } => DeviceCommand::Read,
-            AttemptStep::Switch => self.goal.switch(),
-        };
-        sent == command && self.attempt == attempt
+        self.command_for(step) == command && self.attempt == attempt
     }
 
     pub(crate) fn handle_answer(
@@ -409,270 +443,39 @@ impl DeviceAttempt {
         if self.awaits_answer(command, attempt) { self.apply_answer(answer, now) } else { None }
     }
 
-    fn apply_answer(
-        &mut self,
-        answer: Result<DeviceResponse, DeviceError>,
-        now: Time,
-    ) -> Option<AttemptEvent> {
-        let AttemptState::InProgress { step, dispatch: flight } = self.state else { return None };
-        if let Err(failure @ DeviceError::WrongIdentity { .. }) = &answer {
-            self.state = AttemptState::WrongDevice(failure.clone());
-            return Some(AttemptEvent::WrongIdentity(failure.clone()));
-        }
-        let (OrderDispatch::Sent { at: asked, .. } | OrderDispatch::Due(asked)) = flight;
-        match step {
-            AttemptStep::ReadBeforeSwitch => self.take_look(answer, asked, now),
-            AttemptStep::Switch => {
-                if answer.as_ref().is_err_and(may_have_acted) {
-                    self.note_unanswered(step, flight, now);
-                }
-                // A device that cannot be reached is read before it gets the next order.
-                self.owes_answer |= matches!(answer, Err(DeviceError::NotSent { .. }));
-                self.take_switch(answer, now);
-                self.is_there = false;
-                None
-            }
-            AttemptStep::ReadBack { back } => self.take_reading(back, answer, asked, now),
-        }
+    fn schedule(&mut self, step: AttemptStep, due_at: Time) {
+        self.state = AttemptState::InProgress { step, dispatch: OrderDispatch::Due(due_at) };
     }
 
-    fn take_look(
-        &mut self,
-        answer: Result<DeviceResponse, DeviceError>,
-        asked: Time,
-        now: Time,
-    ) -> Option<AttemptEvent> {
-        self.is_there = answer.is_ok();
-        let waits = matches!(
-            self.goal,
-            SwitchGoal::Off(FenceStartMode::CutAtOnce | FenceStartMode::ReadFirst) | SwitchGoal::On
-        );
-        match answer {
-            Err(failure)
-                if (self.owes_answer && waits)
-                    || self.goal == SwitchGoal::Off(FenceStartMode::OnlyAfterReading) =>
-            {
-                self.count_slow_failure(now.since(asked));
-                self.fail(AttemptFailure::Failed(failure), now);
-                return None;
-            }
-            Ok(_) => self.owes_answer = false,
-            Err(_) => {}
-        }
-        let reads = match answer {
-            Ok(DeviceResponse::Reading(power)) => power,
-            Ok(
-                DeviceResponse::Acknowledged
-                | DeviceResponse::AlreadyInState
-                | DeviceResponse::PathVerified(_),
-            )
-            | Err(_) => DeviceReading::Unknown,
-        };
-        let before = self.last_reading.replace(reads);
-        self.device.needs_second_reading &= reads != DeviceReading::On;
-        // SAFE-4: an `off` from before the fence was wrong, so it confirms no later one.
-        self.device.read_off_before_fence &= reads != DeviceReading::On;
-        let is_first_off = reads == DeviceReading::Off && self.off_since.is_none();
-        self.off_since = self
-            .off_since
-            .or(Some((now, self.off_must_last(self.is_power() && !self.device.read_off_before_fence))))
-            .filter(|_| reads == DeviceReading::Off);
-        let looks_again = match self.goal {
-            // One wrong reading must not cost a host its power.
-            SwitchGoal::Off(FenceStartMode::OnlyIfOff) => {
-                !self.device.read_off_before_fence && !mutant::is_active(Mutant::OneLookFindsOff)
-            }
-            // A host that was off before the order stays off, and spends no budget.
-            SwitchGoal::Off(FenceStartMode::ReadFirst | FenceStartMode::OnlyAfterReading) => {
-                !self.device.read_off_before_fence
-            }
-            SwitchGoal::Off(FenceStartMode::CutAtOnce) | SwitchGoal::On => false,
-        };
-        match (reads, self.goal) {
-            (DeviceReading::Off, _) if is_first_off && self.is_power() && looks_again => {
-                self.go(AttemptStep::ReadBeforeSwitch, now.after(MAX_FALSE_OFF_DURATION));
-                None
-            }
-            // The host must not be powered off now, and has power or may have.
-            (DeviceReading::On | DeviceReading::Unknown, SwitchGoal::Off(FenceStartMode::OnlyIfOff)) => {
-                self.device.read_off_before_fence = false;
-                self.go(AttemptStep::ReadBeforeSwitch, now.after(LOOK_PAUSE));
-                (before != Some(reads)).then_some(AttemptEvent::WithheldByBudget { reading: reads })
-            }
-            (
-                DeviceReading::On | DeviceReading::Unknown,
-                SwitchGoal::Off(
-                    FenceStartMode::CutAtOnce | FenceStartMode::ReadFirst | FenceStartMode::OnlyAfterReading,
-                )
-                | SwitchGoal::On,
-            )
-            | (DeviceReading::Off, SwitchGoal::Off(_) | SwitchGoal::On) => {
-                self.go(AttemptStep::Switch, now);
-                None
-            }
-        }
-    }
-
-    fn take_switch(&mut self, answer: Result<DeviceResponse, DeviceError>, now: Time) {
-        let already = match answer {
-            Ok(DeviceResponse::Acknowledged) => false,
-            Ok(DeviceResponse::AlreadyInState) => true,
-            Ok(misfit @ (DeviceResponse::Reading(_) | DeviceResponse::PathVerified(_))) => {
-                return self.fail(AttemptFailure::Misfit(misfit), now);
-            }
-            Err(failure) => return self.fail(AttemptFailure::Failed(failure), now),
-        };
-        if !already && self.last_reading != Some(self.goal.wanted()) {
-            self.switched = true;
-        }
-        if !already && self.device.min_off_time > Duration(0) {
-            // SAFE-4: the outlet may have been on since its last reading, so its time begins anew.
-            self.off_since = None;
-        }
-        if mutant::is_active(Mutant::ProofWithoutReading) {
-            return self.reach(already, now, now);
-        }
-        let (until, was_on) = (now.after(self.switch_takes()), self.last_reading == Some(DeviceReading::On));
-        let back = ReadBack { already, answered_at: now, until, pause: READ_PAUSE, last: None, was_on };
-        self.go(AttemptStep::ReadBack { back }, now);
-    }
-
-    fn take_reading(
-        &mut self,
-        mut back: ReadBack,
-        answer: Result<DeviceResponse, DeviceError>,
-        asked: Time,
-        now: Time,
-    ) -> Option<AttemptEvent> {
-        let reads = if let Ok(DeviceResponse::Reading(power)) = answer { Some(power) } else { None };
-        let before = back.last;
-        back.last = reads.or(before);
-        self.last_reading = reads.or(self.last_reading);
-        self.device.read_off_before_fence &= reads != Some(DeviceReading::On);
-        self.device.needs_second_reading = reads
-            .map_or(self.device.needs_second_reading || self.is_power(), |reads| {
-                self.device.needs_second_reading && reads != DeviceReading::On
-            });
-        if reads == Some(self.goal.wanted()) {
-            if self.device.min_off_time > Duration(0) {
-                // The device has switched in time. One failed reading while it stays off must not end the try.
-                back.until = back.until.max(now.after(self.switch_takes()).after(READ_PAUSE_MAX));
-            }
-            match self.confirm_at(before, back.was_on, asked, now) {
-                Some(at) => self.go(AttemptStep::ReadBack { back }, at),
-                // SAFE-4: read after the device's answer to the switch, in the same attempt.
-                None => self.reach(back.already, back.answered_at, now),
-            }
-            return None;
-        }
-        self.off_since = None;
-        // The look was wrong, or the host has been powered on since: the order has something to cut.
-        self.switched |= reads == Some(DeviceReading::On) && !back.already;
-        let next = now.after(back.pause);
-        // A slow reading may be as old as its question, so it does not show that the device has missed its time.
-        let is_outdated = reads.is_some()
-            && asked < back.until
-            && self.device.slow_reading_timeout > Duration(0)
-            && now.since(asked) > self.device.answer_timeout;
-        if next <= back.until || is_outdated {
-            let is_awaited = self.is_power() && self.goal != SwitchGoal::On && reads.is_some();
-            let longest = if is_awaited { OFF_PAUSE_MAX } else { READ_PAUSE_MAX };
-            back.pause = Duration(back.pause.0.saturating_mul(2).min(longest.0));
-            self.go(AttemptStep::ReadBack { back }, next);
-            return None;
-        }
-        // A slow device has had the time of all its tries.
-        if self.switch_takes() > self.device.answer_timeout {
-            self.tries = self.device.max_tries;
-        }
-        match back.last {
-            Some(power) => {
-                self.fail(AttemptFailure::Reads(power), now);
-                None
-            }
-            None => {
-                self.fail(AttemptFailure::ReadBackFailed, now);
-                Some(AttemptEvent::AcknowledgedUnverified)
-            }
-        }
-    }
-
-    /// PROTOCOL, "Death and shrinking", Power: for how long the readings must stay `off`. `is_unseen`: the first `off` has not followed the order at once, so it
-    /// may be the error of a moment.
-    fn off_must_last(&self, is_unseen: bool) -> Duration {
-        let outlasts_wrong_readings = if self.device.needs_second_reading {
-            SECOND_READING_DELAY
-        } else if is_unseen && !mutant::is_active(Mutant::OffNeedNotLast) {
-            MAX_FALSE_OFF_DURATION
+    /// Ends the current try, and schedules the next one if any are left.
+    fn fail_try(&mut self, failure: AttemptFailure, now: Time) {
+        self.failed_tries = self.failed_tries.saturating_add(1);
+        if self.failed_tries < self.device.max_tries.max(1) {
+            self.schedule(self.first_step(), now.after(RETRY_DELAY));
         } else {
-            Duration(0)
-        };
-        if mutant::is_active(Mutant::OutletOffCountsAtOnce) {
-            return outlasts_wrong_readings;
-        }
-        outlasts_wrong_readings.max(self.device.min_off_time)
-    }
-
-    /// When the wanted state has to be read again. `None`: this reading is enough. `before` is the previous reading since the order.
-    fn confirm_at(
-        &mut self,
-        before: Option<DeviceReading>,
-        was_on: bool,
-        asked: Time,
-        now: Time,
-    ) -> Option<Time> {
-        if self.goal == SwitchGoal::On || !(self.is_power() || self.device.needs_second_reading) {
-            return None;
-        }
-        let is_seen = before.is_none()
-            && (was_on || self.device.read_off_before_fence || self.device.verifies_own_commands);
-        let lasts = self.off_must_last(!is_seen);
-        let (since, lasts) = *self.off_since.get_or_insert((now, lasts));
-        let is_second = before == Some(DeviceReading::Off)
-            || (before.is_none() && self.device.verifies_own_commands)
-            || mutant::is_active(Mutant::OneReadingProves);
-        let end = since.after(lasts);
-        let pause = if self.is_power() { Duration(lasts.0 / 4) } else { lasts };
-        // A reading that is asked before the end and answered after it proves nothing, and holds up the one that does.
-        let next = now.after(pause);
-        let next = if next.after(now.since(asked)) <= end { next } else { end.max(now) };
-        // A reading may be as old as its question.
-        (!is_second || (lasts > Duration(0) && asked < end)).then_some(next)
-    }
-
-    fn reach(&mut self, already_off: bool, answered_at: Time, read_at: Time) {
-        let (device, attempt) = (self.device.id, self.attempt);
-        self.state =
-            AttemptState::GoalReached(OffReading { device, attempt, already_off, answered_at, read_at });
-    }
-
-    fn go(&mut self, step: AttemptStep, at: Time) {
-        self.state = AttemptState::InProgress { step, dispatch: OrderDispatch::Due(at) };
-    }
-
-    /// One try is over.
-    fn fail(&mut self, setback: AttemptFailure, now: Time) {
-        self.tries = self.tries.saturating_add(1);
-        if self.tries < self.device.max_tries.max(1) {
-            self.go(self.first_step(), now.after(RETRY_DELAY));
-        } else {
-            self.state = AttemptState::Failed(setback);
+            self.state = AttemptState::Failed(failure);
         }
     }
 
-    fn note_unanswered(&mut self, step: AttemptStep, flight: OrderDispatch, now: Time) {
-        if step == AttemptStep::Switch && matches!(flight, OrderDispatch::Sent { .. }) {
-            let settled = now.after(self.device.answer_timeout.times(SETTLE_DEADLINE_FACTOR));
-            self.unsettled_until = self.unsettled_until.max(settled);
-            self.owes_answer = true;
-            if self.last_reading != Some(self.goal.wanted()) {
-                self.switched |= self.unanswered_switch.is_some();
-                self.unanswered_switch = Some(self.attempt);
-            }
+    /// Records that the order in flight, if there is one, may still take effect although no answer has
+    /// arrived.
+    fn record_unanswered_switch(&mut self, step: AttemptStep, dispatch: OrderDispatch, now: Time) {
+        if step != AttemptStep::Switch || !matches!(dispatch, OrderDispatch::Sent { .. }) {
+            return;
+        }
+        let settles_at = now.after(self.device.answer_timeout.times(SETTLE_DEADLINE_FACTOR));
+        self.settles_at = self.settles_at.max(settles_at);
+        self.must_read_first = true;
+        if self.last_reading != Some(self.goal.target_reading()) {
+            // Only the latest unanswered order is tracked, so an earlier one is assumed to have switched the
+            // device.
+            self.has_switched |= self.unanswered_switch.is_some();
+            self.unanswered_switch = Some(self.attempt);
         }
     }
 
-    /// The driver has never sent the switch of this attempt. It can report that only at the deadline, when the attempt may be over.
+    /// Records that the driver never sent the order of `attempt`. The driver may find that out only at the
+    /// deadline, after the order has been counted as unanswered.
     pub(crate) fn forget_unsent_switch(&mut self, attempt: u32) {
         if self.unanswered_switch == Some(attempt) && !mutant::is_active(Mutant::UnsentOrderCounts) {
             self.unanswered_switch = None;
@@ -680,10 +483,10 @@ impl DeviceAttempt {
     }
 }
 
-/// Whether a device that ends a command so may still carry it out.
+/// Whether a device may have received a command that ended with `error`, and so may still carry it out.
 #[must_use]
-pub fn may_have_acted(failure: &DeviceError) -> bool {
-    match failure {
+pub fn may_have_acted(error: &DeviceError) -> bool {
+    match error {
         DeviceError::NoAnswer { .. }
         | DeviceError::Unreachable { .. }
         | DeviceError::MalformedResponse { .. }

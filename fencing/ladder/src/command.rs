@@ -1,93 +1,108 @@
-//! What the ladder asks of a device and what a device answers. A driver carries these out; it never judges them.
+//! The interface between the fencing logic and the drivers of fence devices: commands, responses and errors.
+//!
+//! A driver carries out one command, and reports what the device answered. Deciding whether the host is off
+//! is left to [`crate::Fence`].
+//!
+//! A miswired or misconfigured device would switch off the wrong host. This module therefore also defines
+//! [`DeviceIdentity`], which a driver checks before it switches anything.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// One single act of a device, by the names that fence agents use: what is switched is the host's power, its way to storage, or its
-/// network ([`crate::FenceEffect`]). A fence is made of several: off, then a reading.
+/// A single command to a fence device. Depending on the device, it applies to the host's power, storage or
+/// network ([`crate::FenceEffect`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceCommand {
-    /// Cut the host off, at once. For power: never a cycle, never a soft shutdown.
+    /// Cuts the host off immediately. For power, this is never a power cycle or a graceful shutdown.
     #[serde(alias = "power_off")]
     Off,
-    /// Give it back.
+    /// Restores what [`Self::Off`] has cut.
     #[serde(alias = "power_on")]
     On,
-    /// Read whether the host has it; harmless.
+    /// Reads the current state without changing it.
     #[serde(alias = "read_power")]
     Read,
-    /// Log in, and read privilege and identity without touching the host; harmless.
+    /// Logs in, and reads the privilege and the identity, without affecting the host.
     #[serde(rename = "prove")]
     VerifyPath,
 }
 
-/// What a device answered to one [`DeviceCommand`].
+/// A device's answer to a [`DeviceCommand`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceResponse {
-    /// The device took the order. This says nothing about the host (SAFE-4).
+    /// The device accepted the order. This does not prove that it has switched (SAFE-4).
     Acknowledged,
-    /// The device refused an off (or on) because it is so already.
+    /// The device refused to switch, because it is already in the requested state.
     AlreadyInState,
-    /// What the device reads.
+    /// The result of [`DeviceCommand::Read`].
     #[serde(alias = "power")]
     Reading(DeviceReading),
-    /// What [`DeviceCommand::VerifyPath`] found.
+    /// The result of [`DeviceCommand::VerifyPath`].
     PathVerified(VerifiedFencePath),
 }
 
-/// What a device reads of what it switches.
+/// The state that a device reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceReading {
-    /// The host has power, or at least one open path.
+    /// The host has power, or at least one open path to the storage or network.
     On,
-    /// The host has no power, or not one path: it can do nothing there.
+    /// The host has no power, or no open path.
     Off,
-    /// The device answered, but the answer does not say (in transition, sensor not available). Never taken for off.
+    /// The device reported neither state, for example during a transition. This is never treated as off.
     Unknown,
 }
 
-/// A fence path found in working order.
+/// The result of a successful check of the connection to a fence device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifiedFencePath {
-    /// What the device calls itself (for IPMI the GUID in lower-case hexadecimal, 32 digits, in wire order).
+    /// The identity that the device reports. For IPMI, this is the GUID as 32 lower-case hexadecimal digits
+    /// in wire order.
     pub identity: DeviceIdentity,
     /// Whether the login has the privilege to switch.
     pub may_fence: bool,
-    /// What it reads now.
+    /// The device's current state.
     pub reading: DeviceReading,
 }
 
-/// 03000200-0400-0500-0006-000700080009.
-const UNSET: u128 = 0x03000200_0400_0500_0006_000700080009;
+/// The UUID that AMI's firmware reports if the board's manufacturer has not set one.
+const AMI_DEFAULT_UUID: u128 = 0x03000200_0400_0500_0006_000700080009;
 
-/// A device's own name for itself, compared with the one in the configuration.
+/// A device's unique identifier, which is compared with the one in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DeviceIdentity(pub String);
 
 impl DeviceIdentity {
-    /// An identity that says nothing: all zeros, all ones, or the UUID that AMI's firmware gives a board whose maker set none. Many
-    /// machines ship so.
+    /// Whether this is a placeholder that many machines share: all zeros, all ones, or the default of AMI's
+    /// firmware.
     #[must_use]
     pub fn is_blank(&self) -> bool {
-        let same = |byte: u8| !self.0.is_empty() && self.0.bytes().all(|b| b == byte);
-        same(b'0') || same(b'f') || self.orders().is_some_and(|orders| orders.contains(&UNSET))
+        let consists_of = |digit: u8| !self.0.is_empty() && self.0.bytes().all(|byte| byte == digit);
+        consists_of(b'0')
+            || consists_of(b'f')
+            || self.uuid_in_all_byte_orders().is_some_and(|uuids| uuids.contains(&AMI_DEFAULT_UUID))
     }
 
-    /// Whether both are the same UUID, each told in any byte order: firmware has changed from one to another with an update.
+    /// Whether both identities are equal, or are the same UUID in different byte orders. Firmware updates
+    /// have been known to change the byte order.
     #[must_use]
     pub fn is_same_uuid(&self, other: &Self) -> bool {
-        let same = |ours: [u128; 3], others: [u128; 3]| ours.iter().any(|one| others.contains(one));
-        self == other || self.orders().zip(other.orders()).is_some_and(|(ours, others)| same(ours, others))
+        if self == other {
+            return true;
+        }
+        let Some(ours) = self.uuid_in_all_byte_orders() else { return false };
+        let Some(theirs) = other.uuid_in_all_byte_orders() else { return false };
+        ours.iter().any(|uuid| theirs.contains(uuid))
     }
 
-    /// SAFE-4: a device that says `found` of itself takes orders only if that is this one.
+    /// SAFE-4: checks that the identity which a device reports is the configured one. A driver must not send
+    /// an order otherwise.
     ///
     /// # Errors
-    /// [`DeviceError::WrongIdentity`], if it is another one.
+    /// Returns [`DeviceError::WrongIdentity`] if the identities differ.
     pub fn check_matches(&self, found: Self) -> Result<(), DeviceError> {
         if found == *self {
             Ok(())
@@ -96,38 +111,41 @@ impl DeviceIdentity {
         }
     }
 
-    /// The UUIDs that 32 hexadecimal digits may mean: as RFC 9562 writes it, with its first three groups turned (SMBIOS 7.2.1), or turned
-    /// as a whole (IPMI 2.0 section 20.8).
-    fn orders(&self) -> Option<[u128; 3]> {
-        let sound = self.0.len() == 32 && self.0.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let uuid = u128::from_str_radix(&self.0, 16).ok().filter(|_| sound)?;
-        let [a, b, c, d, e, f, g, h, rest @ ..] = uuid.to_be_bytes();
-        let [i, j, k, l, m, n, o, p] = rest;
-        let groups = u128::from_be_bytes([d, c, b, a, f, e, h, g, i, j, k, l, m, n, o, p]);
-        Some([uuid, groups, uuid.swap_bytes()])
-    }
-}
-
-impl DeviceIdentity {
-    /// The name of a logical unit, in lower case: `naa.` or `eui.` and 8, 12 or 16 bytes in hexadecimal that say something, as VPD
-    /// page 83h (SPC-4 7.8.6) and `/sys/block/sd*/device/wwid` tell it; for an NVMe namespace `eui.`, or `uuid.` and a UUID, as its
-    /// Namespace Identification Descriptors (Base Specification 2.0, 5.17) and `/sys/block/nvme*/wwid` do. `None` for any other text.
+    /// Parses the worldwide name of a logical unit, and converts it to lower case. Returns `None` if the text
+    /// has neither of these forms, or if all its digits are zero:
+    ///
+    /// - `naa.` or `eui.`, followed by 8, 12 or 16 bytes in hexadecimal
+    /// - `uuid.`, followed by a UUID
+    ///
+    /// Linux shows these names in `/sys/block/sd*/device/wwid` and `/sys/block/nvme*/wwid`. They come from
+    /// SCSI's VPD page 83h (SPC-4, 7.8.6), or from NVMe's Namespace Identification Descriptors (Base
+    /// Specification 2.0, 5.17).
     #[must_use]
     pub fn parse_lun(text: &str) -> Option<Self> {
         let lun = text.to_ascii_lowercase();
         let (kind, name) = lun.split_once('.')?;
         let digits = match kind {
-            "naa" | "eui" => Some(name.to_owned()).filter(|digits| matches!(digits.len(), 16 | 24 | 32)),
-            "uuid" => {
-                let groups: Vec<&str> = name.split('-').collect();
-                let lengths = groups.iter().map(|group| group.len());
-                lengths.eq([8, 4, 4, 4, 12]).then(|| groups.concat())
-            }
-            _ => None,
-        }?;
-        let sound =
-            digits.bytes().all(|byte| byte.is_ascii_hexdigit()) && digits.bytes().any(|byte| byte != b'0');
-        sound.then_some(Self(lun))
+            "naa" | "eui" if matches!(name.len(), 16 | 24 | 32) => name.to_owned(),
+            "uuid" if name.split('-').map(str::len).eq([8, 4, 4, 4, 12]) => name.split('-').collect(),
+            _ => return None,
+        };
+        let is_hexadecimal = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_all_zeros = digits.bytes().all(|byte| byte == b'0');
+        if is_hexadecimal && !is_all_zeros { Some(Self(lun)) } else { None }
+    }
+
+    /// Interprets 32 hexadecimal digits as a UUID in each byte order that devices use: as written (RFC 9562),
+    /// with the first three fields reversed (SMBIOS 7.2.1), and reversed as a whole (IPMI 2.0, 20.8).
+    fn uuid_in_all_byte_orders(&self) -> Option<[u128; 3]> {
+        if self.0.len() != 32 || !self.0.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        let uuid = u128::from_str_radix(&self.0, 16).ok()?;
+        let mut smbios_bytes = uuid.to_be_bytes();
+        for field in [0..4, 4..6, 6..8] {
+            smbios_bytes.get_mut(field)?.reverse();
+        }
+        Some([uuid, u128::from_be_bytes(smbios_bytes), uuid.swap_bytes()])
     }
 }
 
@@ -137,62 +155,63 @@ impl fmt::Display for DeviceIdentity {
     }
 }
 
-/// Why a command brought no answer to build on. The words reach the operator; none holds a secret (SAFE-6).
+/// The reason why a command failed. The strings are shown to operators, and never contain a secret (SAFE-6).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceError {
-    /// Nothing came back before the deadline.
+    /// The device did not answer before the deadline.
     NoAnswer {
-        /// How long was waited, in ms.
+        /// How long the driver waited, in milliseconds.
         waited_ms: u64,
     },
-    /// The network says that the device cannot be reached (refused, no route).
+    /// The connection was refused, or there is no route to the device.
     Unreachable {
-        /// The system's words.
+        /// The operating system's error message.
         error: String,
     },
     /// The device does not know the user, or the password or key is wrong.
     LoginRefused {
-        /// Which step refused, and the device's code.
+        /// The step of the login that failed, with the device's error code.
         step: String,
     },
-    /// Logged in, but without the right to do this.
+    /// The login succeeded, but the user may not run this command.
     PrivilegeTooLow {
-        /// What was needed and what was granted.
+        /// The required and the granted privilege.
         detail: String,
     },
-    /// The device calls itself otherwise than the configuration says: nothing was ordered (SAFE-4).
+    /// The device's identity differs from the configured one, so no order was sent (SAFE-4).
     WrongIdentity {
-        /// From the configuration.
+        /// The identity in the configuration.
         expected: DeviceIdentity,
-        /// From the device.
+        /// The identity that the device reported.
         found: DeviceIdentity,
     },
-    /// The device offers no cipher suite (protocol, version) that the configuration allows.
+    /// The device offers no cipher suite or protocol version that the configuration allows.
     NoCommonCipher {
-        /// What was asked and what came.
+        /// The requested and the offered options.
         detail: String,
     },
-    /// The device answered the command with an error of its own.
+    /// The device answered the command with an error.
     Refused {
         /// The completion code or status, with its name.
         code: String,
     },
-    /// The device's answer is not what the protocol allows.
+    /// The device's answer violates the protocol.
     MalformedResponse {
-        /// What was wrong with it.
+        /// A description of the violation.
         detail: String,
     },
-    /// The driver was told to stop before an answer came.
+    /// The command was cancelled before an answer arrived.
     Cancelled,
-    /// A shared disk has no reservation, so every host can write to it. The members make it again.
+    /// A shared disk has lost its reservation, so every host can write to it until the members reserve it
+    /// again.
     NotReserved {
-        /// Which disk, and which hosts are not registered.
+        /// The disk, and the hosts that are not registered on it.
         detail: String,
     },
     /// The driver failed before it put the order on the wire, for example at the connection or the login. So the order has no effect.
     NotSent {
-        /// The driver's own failure.
+        /// The error that prevented the sending.
         reason: String,
     },
 }
@@ -202,7 +221,7 @@ impl fmt::Display for DeviceError {
         match self {
             Self::NoAnswer { waited_ms } => write!(f, "no answer within {waited_ms} ms"),
             Self::Unreachable { error } => write!(f, "unreachable: {error}"),
-            Self::LoginRefused { step: at } => write!(f, "login refused at {at}: check user and password"),
+            Self::LoginRefused { step } => write!(f, "login refused at {step}: check user and password"),
             Self::PrivilegeTooLow { detail } => write!(f, "privilege too low: {detail}"),
             Self::WrongIdentity { expected, found } => {
                 write!(
@@ -227,44 +246,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_that_many_boards_ship_with_is_none() {
-        let blank = |text: &str| DeviceIdentity(text.to_owned()).is_blank();
-        assert!(blank(&"0".repeat(32)) && blank(&"f".repeat(32)));
-        for unset in [
+    fn placeholder_identities_are_blank() {
+        let is_blank = |text: &str| DeviceIdentity(text.to_owned()).is_blank();
+        assert!(is_blank(&"0".repeat(32)) && is_blank(&"f".repeat(32)));
+        for ami_default in [
             "03000200040005000006000700080009",
             "00020003000400050006000700080009",
             "09000800070006000005000400020003",
         ] {
-            assert!(blank(unset), "{unset}");
+            assert!(is_blank(ami_default), "{ami_default}");
         }
-        assert!(!blank("") && !blank("a123456789abcdefa123456789abcde1"));
+        assert!(!is_blank("") && !is_blank("a123456789abcdefa123456789abcde1"));
     }
 
     #[test]
     fn a_uuid_is_the_same_in_each_byte_order() {
         let uuid = |text: &str| DeviceIdentity(text.to_owned());
-        let orders = [
+        let byte_orders = [
             "00112233445566778899aabbccddeeff",
             "33221100554477668899aabbccddeeff",
             "ffeeddccbbaa99887766554433221100",
         ];
-        for one in orders {
-            for other in orders {
-                assert!(uuid(one).is_same_uuid(&uuid(other)), "{one} {other}");
+        for first in byte_orders {
+            for second in byte_orders {
+                assert!(uuid(first).is_same_uuid(&uuid(second)), "{first} {second}");
             }
-            assert!(!uuid(one).is_same_uuid(&uuid("00112233445566778899aabbccddeefe")), "{one}");
-            assert!(!uuid(one).is_same_uuid(&uuid(&one[..30])) && !uuid("").is_same_uuid(&uuid(one)));
+            assert!(!uuid(first).is_same_uuid(&uuid("00112233445566778899aabbccddeefe")), "{first}");
+            assert!(!uuid(first).is_same_uuid(&uuid(&first[..30])) && !uuid("").is_same_uuid(&uuid(first)));
         }
         assert!(uuid("4a").is_same_uuid(&uuid("4a")), "any other text is compared as it is");
     }
 
     #[test]
-    fn a_logical_unit_is_named_by_the_world_and_not_by_its_host() {
-        let named = |text: &str| DeviceIdentity::parse_lun(text).map(|DeviceIdentity(lun)| lun);
-        assert_eq!(named("naa.6001405AAAAAAAAA").as_deref(), Some("naa.6001405aaaaaaaaa"));
-        assert!(named("eui.0025385b71b00f00").is_some());
+    fn only_worldwide_names_are_accepted_as_logical_units() {
+        let parse = |text: &str| DeviceIdentity::parse_lun(text).map(|DeviceIdentity(lun)| lun);
+        assert_eq!(parse("naa.6001405AAAAAAAAA").as_deref(), Some("naa.6001405aaaaaaaaa"));
+        assert!(parse("eui.0025385b71b00f00").is_some());
         assert_eq!(
-            named("uuid.E63AD639-d398-4bb1-9cb4-8f7abb3e6910").as_deref(),
+            parse("uuid.E63AD639-d398-4bb1-9cb4-8f7abb3e6910").as_deref(),
             Some("uuid.e63ad639-d398-4bb1-9cb4-8f7abb3e6910")
         );
         for text in [
@@ -280,7 +299,7 @@ mod tests {
             "uuid.00000000-0000-0000-0000-000000000000",
             "nvme.8086-414243-51454d55-00000001",
         ] {
-            assert_eq!(named(text), None, "{text}");
+            assert_eq!(parse(text), None, "{text}");
         }
     }
 }

@@ -1,8 +1,12 @@
-//! One fence of one victim: level after level, run after run, until what it takes away (its power, its storage, its network) reads
-//! off.
+//! Carries out the fence of one host, the *victim*, until it is proven to be cut off.
 //!
-//! Decides: which level works, when a run is over and when the next begins, when readings are a proof. Never: whether to
-//! fence at all (that is quorum's), or that a silent device has done its work.
+//! A [`Fence`] works through the levels of its plan in order, and drives the devices of the current level in
+//! parallel. If all of them read back as off, it produces a proof. If one fails, it moves on to the next
+//! level. One pass through the levels is a *run*, and a run without a proof is repeated after a growing
+//! pause. After the proof, the fence can switch the devices on again.
+//!
+//! The caller decides whether to fence at all. A device that does not answer is never assumed to have
+//! switched.
 
 use std::collections::VecDeque;
 
@@ -15,60 +19,65 @@ use crate::{
     FencePlan, FenceProof, LadderOrder, PlannedDevice,
 };
 
-/// The rest after the first run that did not prove.
-pub const REST: Duration = Duration::secs(1);
-/// The longest rest; it doubles up to here.
-pub const REST_MAX: Duration = Duration::secs(60);
+/// The pause after the first run that ends without a proof.
+pub const FIRST_RUN_PAUSE: Duration = Duration::secs(1);
+/// The pause doubles after each run, up to this limit.
+pub const MAX_RUN_PAUSE: Duration = Duration::secs(60);
 
-/// What a fence has to tell; in order, each once.
+/// An event of a fence, which the caller collects with [`Fence::poll_outcome`].
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "record the outcome of the fence. If the outcome is a proof, let the workloads of the fenced host start elsewhere"]
 pub enum FenceOutcome {
-    /// The victim is cut off; the fence sends nothing more, unless [`Fence::begin_restore`] is called.
+    /// The victim is cut off. The fence sends no further commands unless [`Fence::begin_restore`] is called.
     Proven(FenceProof),
-    /// A device acknowledged the off, and nothing could be read back. This is not a proof and never becomes one; the fence goes on.
+    /// A device acknowledged the order, but could not be read back. This is not a proof, so the fence
+    /// continues.
     AcknowledgedUnverified {
-        /// Which device.
+        /// The device that acknowledged the order.
         device: DeviceId,
     },
-    /// SAFE-8: the budget is spent and the victim reads so; the fence goes on looking. Told again only when the reading changes.
+    /// SAFE-8: the order was held back, because the victim may be running and
+    /// [`crate::FenceStartMode::OnlyIfOff`] applies. The fence keeps reading the device, and reports this
+    /// again only when the reading changes.
     WithheldByBudget {
-        /// Which device.
+        /// The device that was read.
         device: DeviceId,
-        /// What it reads.
+        /// The state that the device reported.
         reading: DeviceReading,
     },
-    /// The device is another host's: refused for good within this fence. An alarm.
+    /// The device belongs to another host, and is not used again in this fence. The caller should raise an
+    /// alarm.
     WrongIdentity {
-        /// Which device.
+        /// The misconfigured device.
         device: DeviceId,
-        /// With the expected and the found identity.
+        /// The error, which contains the expected and the reported identity.
         error: DeviceError,
     },
-    /// A level cannot prove in this run; the next one begins, if there is one.
+    /// A level has failed in this run. The fence continues with the next level, if there is one and time
+    /// remains.
     LevelFailed {
-        /// Counted from 0.
+        /// The index of the level.
         level: usize,
-        /// Each device that did not get there, and why.
+        /// The devices that did not reach `off`, each with the reason.
         failures: Vec<(DeviceId, AttemptFailure)>,
     },
-    /// A run is over without a proof. An alarm.
+    /// A run has ended without a proof. The caller should raise an alarm.
     Exhausted {
-        /// What ended it.
+        /// The reason why the run ended.
         reason: ExhaustionReason,
-        /// When the next run begins; `None`: never, only an operator (or another proof) can help.
+        /// When the next run begins, or `None` if no further run could succeed.
         retry_at: Option<Time>,
     },
-    /// What was taken is given back at this device: it reads on.
+    /// A device was switched on again, and reads `on`.
     AccessRestored {
-        /// Which device.
+        /// The device that was switched on.
         device: DeviceId,
     },
-    /// It could not be given back at this device: it does not read on. An alarm; the host stays cut off.
+    /// A device could not be switched on again, so the host stays cut off. The caller should raise an alarm.
     AccessNotRestored {
-        /// Which device.
+        /// The device that failed.
         device: DeviceId,
-        /// Why.
+        /// The reason for the failure.
         failure: AttemptFailure,
     },
 }
@@ -77,75 +86,99 @@ pub enum FenceOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExhaustionReason {
-    /// Each level was tried, and none proved.
+    /// Each level was tried, and each one failed.
     EveryLevelFailed,
-    /// The order deadline came first.
+    /// The run's time limit was reached.
     OrderDeadline,
-    /// The victim has no device, or each level has one that was refused for good.
+    /// The victim has no devices, or each level contains a device that belongs to another host.
     NothingToTry,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Phase {
-    Cutting { level: usize, ends: Time },
+    /// The devices of `level` are being switched off, in a run that must finish by `deadline`.
+    Cutting {
+        level: usize,
+        #[serde(rename = "ends")]
+        deadline: Time,
+    },
+    /// The last run has failed. The next one begins at `until`, or never if that is `None`.
     Resting { until: Option<Time> },
+    /// The proof has been produced, and the devices are off.
     Proven,
+    /// The devices are being switched on again.
     Restoring,
+    /// Switching on has succeeded or failed for each device.
     Done,
 }
 
-/// A fence in flight. It is polled until it has proven, or given up explicitly with [`Fence::abandon`].
+/// A fence in progress. The caller must poll it until it is done, or end it with [`Fence::abandon`].
 #[derive(Debug, Serialize, Deserialize)]
 #[must_use = "a running fence must be continued to its end, or abandoned explicitly"]
 pub struct Fence {
     victim: Incarnation,
     plan: FencePlan,
     phase: Phase,
-    rest: Duration,
+    /// The pause that will follow the next failed run.
+    #[serde(rename = "rest")]
+    run_pause: Duration,
+    /// The state of switching off each device in the plan.
     levels: Vec<Vec<DeviceAttempt>>,
+    /// The state of switching devices on again.
     restoring: Vec<DeviceAttempt>,
-    /// Drained within the input that made them, so a snapshot has none.
+    /// The caller collects these after each input, so the queue is empty whenever the fence is serialised.
     #[serde(skip)]
     outcomes: VecDeque<FenceOutcome>,
 }
 
-/// What an abandoned fence leaves behind.
+/// The loose ends of an abandoned fence.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "cancel the orders that have been sent and not answered"]
 pub struct AbandonedFence {
-    /// Whom it was for.
+    /// The incarnation that was being fenced.
     pub victim: Incarnation,
-    /// Devices with an order in flight, to be cancelled.
+    /// The devices with an unanswered command, which the caller must cancel.
     pub in_flight: Vec<DeviceId>,
-    /// From when on nothing that it sent and was not answered can be expected to execute any more.
+    /// The time after which no unanswered order can take effect.
     pub settles_at: Time,
 }
 
 impl Fence {
-    /// Begins at once. The victim is the incarnation that is fenced by whatever order this fence sends: a proof names it
-    /// even when the answer arrives after the host has come back as another one.
+    /// Starts a fence against `victim`, which is one incarnation (membership) of a host.
+    ///
+    /// The proof applies only to that incarnation, even if the host has rebooted and rejoined by the time a
+    /// device answers.
     pub fn new(victim: Incarnation, plan: FencePlan, now: Time) -> Self {
-        let ends = now.after(plan.max_run_duration());
-        let mut fence = Self::idle(victim, plan, Phase::Cutting { level: 0, ends }, now);
+        let deadline = now.after(plan.max_run_duration());
+        let mut fence = Self::with_phase(victim, plan, Phase::Cutting { level: 0, deadline }, now);
         fence.advance(now);
         fence
     }
 
-    fn idle(victim: Incarnation, plan: FencePlan, phase: Phase, now: Time) -> Self {
-        let ends = now.after(plan.max_run_duration());
+    fn with_phase(victim: Incarnation, plan: FencePlan, phase: Phase, now: Time) -> Self {
+        let deadline = now.after(plan.max_run_duration());
         let goal = SwitchGoal::Off(plan.start_mode);
-        let course = |device: &PlannedDevice| DeviceAttempt::new(*device, goal, 0, now, ends);
-        let levels = plan.levels.iter().map(|level| level.devices.iter().map(course).collect()).collect();
-        Self { victim, plan, phase, rest: REST, levels, restoring: Vec::new(), outcomes: VecDeque::new() }
+        let new_attempt = |device: &PlannedDevice| DeviceAttempt::new(*device, goal, 0, now, deadline);
+        let levels =
+            plan.levels.iter().map(|level| level.devices.iter().map(new_attempt).collect()).collect();
+        Self {
+            victim,
+            plan,
+            phase,
+            run_pause: FIRST_RUN_PAUSE,
+            levels,
+            restoring: Vec::new(),
+            outcomes: VecDeque::new(),
+        }
     }
 
-    /// Whom this fence is for.
+    /// Returns the incarnation that is being fenced.
     #[must_use]
     pub fn victim(&self) -> Incarnation {
         self.victim
     }
 
-    /// Whether a proof was given.
+    /// Whether the fence has produced its proof.
     #[must_use]
     pub fn has_proven(&self) -> bool {
         match self.phase {
@@ -154,7 +187,7 @@ impl Fence {
         }
     }
 
-    /// Whether nothing is left to do: proven, and what was taken given back or not asked for.
+    /// Whether the fence has produced its proof, and is not switching any device on again.
     #[must_use]
     pub fn is_done(&self) -> bool {
         match self.phase {
@@ -163,21 +196,25 @@ impl Fence {
         }
     }
 
-    /// The next command to carry out now, if any: poll until `None`. The caller makes the intent durable, checks its quorum
-    /// and sends it, or withdraws it (SAFE-2, SAFE-5).
+    /// Returns the next command that is due. Call this until it returns `None`.
+    ///
+    /// Before sending an order, the caller must record it in the journal (SAFE-5) and check its quorum
+    /// (SAFE-2). If either fails, the caller calls [`Fence::withdraw`] instead.
     pub fn poll_order(&mut self, now: Time) -> Option<LadderOrder> {
         self.handle_time(now);
-        self.working().iter_mut().find_map(|course| course.poll_order(now))
+        self.active_attempts().iter_mut().find_map(|attempt| attempt.poll_order(now))
     }
 
-    /// The order just polled for this device was not sent; it comes again after a pause.
+    /// Takes back the last command for `device`, which the caller has not sent. The command is due again
+    /// after a pause.
     pub fn withdraw(&mut self, device: DeviceId, now: Time) {
-        if let Some(course) = self.working().iter_mut().find(|course| course.id() == device) {
-            course.withdraw(now);
+        if let Some(attempt) = self.active_attempts().iter_mut().find(|attempt| attempt.id() == device) {
+            attempt.withdraw(now);
         }
     }
 
-    /// What the device said to an order. Late answers, and answers to no order, change nothing.
+    /// Applies a device's answer to a command. An answer that does not belong to the device's current command
+    /// is ignored, except for the report that an order was never sent.
     pub fn handle_answer(
         &mut self,
         device: DeviceId,
@@ -187,17 +224,24 @@ impl Fence {
         now: Time,
     ) {
         if matches!(answer, Err(DeviceError::NotSent { .. })) {
-            for course in self.levels.iter_mut().flatten().filter(|course| course.id() == device) {
-                course.forget_unsent_switch(attempt);
+            for device_attempt in
+                self.levels.iter_mut().flatten().filter(|device_attempt| device_attempt.id() == device)
+            {
+                device_attempt.forget_unsent_switch(attempt);
             }
         }
-        let Some(course) = self.working().iter_mut().find(|course| course.id() == device) else { return };
-        let note = course.handle_answer(command, attempt, answer, now);
-        self.tell(device, note);
+        let Some(device_attempt) =
+            self.active_attempts().iter_mut().find(|device_attempt| device_attempt.id() == device)
+        else {
+            return;
+        };
+        if let Some(event) = device_attempt.handle_answer(command, attempt, answer, now) {
+            self.report_event(device, event);
+        }
         self.handle_time(now);
     }
 
-    /// Lets time pass: orders past their deadline, the end of a run, the end of a rest. [`Fence::poll_order`] does it too.
+    /// Processes the deadlines of commands, runs and pauses. [`Fence::poll_order`] calls this too.
     pub fn handle_time(&mut self, now: Time) {
         if let Phase::Resting { until: Some(until) } = self.phase
             && now >= until
@@ -205,28 +249,28 @@ impl Fence {
             self.begin_run(now);
         }
         let overdue: Vec<(DeviceId, AttemptEvent)> = self
-            .working()
+            .active_attempts()
             .iter_mut()
-            .filter_map(|course| course.handle_time(now).map(|note| (course.id(), note)))
+            .filter_map(|attempt| attempt.handle_time(now).map(|event| (attempt.id(), event)))
             .collect();
-        for (device, note) in overdue {
-            self.tell(device, Some(note));
+        for (device, event) in overdue {
+            self.report_event(device, event);
         }
         self.advance(now);
     }
 
-    /// What happened, oldest first.
+    /// Returns the oldest outcome that the caller has not collected yet.
     pub fn poll_outcome(&mut self) -> Option<FenceOutcome> {
         self.outcomes.pop_front()
     }
 
-    /// When to call [`Fence::poll_order`] (or [`Fence::handle_time`]) again at the latest.
+    /// Returns when [`Fence::poll_order`] or [`Fence::handle_time`] must be called next.
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Time> {
         match self.phase {
-            Phase::Cutting { level, ends } => {
-                let courses = self.levels.get(level).map(Vec::as_slice).unwrap_or_default();
-                courses.iter().filter_map(DeviceAttempt::next_wakeup).chain([ends]).min()
+            Phase::Cutting { level, deadline } => {
+                let attempts = self.levels.get(level).map(Vec::as_slice).unwrap_or_default();
+                attempts.iter().filter_map(DeviceAttempt::next_wakeup).chain([deadline]).min()
             }
             Phase::Resting { until } => until,
             Phase::Restoring => self.restoring.iter().filter_map(DeviceAttempt::next_wakeup).min(),
@@ -234,34 +278,42 @@ impl Fence {
         }
     }
 
-    /// Only gives back, at every device of the plan, for a host that lives and may have been cut off in an earlier life.
+    /// Creates a fence that only switches all devices of the plan on, for a host that an earlier fence may
+    /// have cut off.
     pub fn for_restore(host: Incarnation, plan: FencePlan, now: Time) -> Self {
-        let mut fence = Self::idle(host, plan, Phase::Restoring, now);
-        let ends = now.after(fence.plan.max_run_duration().times(POWER_ON_TIMEOUT_FACTOR));
-        // In the reverse order of the levels.
+        let mut fence = Self::with_phase(host, plan, Phase::Restoring, now);
+        let deadline = now.after(fence.plan.max_run_duration().times(POWER_ON_TIMEOUT_FACTOR));
+        // The levels are restored in reverse order.
         let devices = fence.plan.levels.iter().rev().flat_map(|level| &level.devices);
         fence.restoring =
-            devices.map(|device| DeviceAttempt::new(*device, SwitchGoal::On, 0, now, ends)).collect();
+            devices.map(|device| DeviceAttempt::new(*device, SwitchGoal::On, 0, now, deadline)).collect();
         fence.advance(now);
         fence
     }
 
-    /// Gives back what was taken. Only after a proof, and only if the plan says so; the caller decides that the host may have it
-    /// (never one that has left). It waits until no unanswered off can execute any more. True if the phase has begun.
+    /// Begins to switch the devices on again, and returns whether it did. This requires a proof, and a plan
+    /// with [`AfterFence::SwitchBackOn`]. The caller decides whether the host may return.
+    ///
+    /// The first command is delayed until no unanswered order to switch off can take effect.
     pub fn begin_restore(&mut self, now: Time) -> bool {
         if self.phase != Phase::Proven || self.plan.after_off == AfterFence::StayOff {
             return false;
         }
-        let all = || self.levels.iter().flatten();
-        let from = self.settles_at().max(now);
-        let ends = from.after(self.plan.max_run_duration().times(POWER_ON_TIMEOUT_FACTOR));
-        // Whatever was switched off is switched on, also on a level that failed.
-        let devices = all().filter(|course| course.attempt_number() > 0);
-        self.restoring = devices
-            .filter_map(|course| {
+        let start_at = self.settles_at().max(now);
+        let deadline = start_at.after(self.plan.max_run_duration().times(POWER_ON_TIMEOUT_FACTOR));
+        // Every device that was used is switched on, including those of a level that failed.
+        let used = self.levels.iter().flatten().filter(|off_attempt| off_attempt.attempt_number() > 0);
+        self.restoring = used
+            .filter_map(|off_attempt| {
                 let planned = self.plan.levels.iter().flat_map(|level| &level.devices);
-                let device = planned.copied().find(|device| device.id == course.id())?;
-                Some(DeviceAttempt::new(device, SwitchGoal::On, course.attempt_number(), from, ends))
+                let device = planned.copied().find(|device| device.id == off_attempt.id())?;
+                Some(DeviceAttempt::new(
+                    device,
+                    SwitchGoal::On,
+                    off_attempt.attempt_number(),
+                    start_at,
+                    deadline,
+                ))
             })
             .collect();
         self.phase = Phase::Restoring;
@@ -269,23 +321,28 @@ impl Fence {
         true
     }
 
-    /// From when on nothing that this fence sent and was not answered can be expected to execute any more.
+    /// Returns the time after which no unanswered order of this fence can take effect. The time is in the
+    /// past if there was no such order.
     #[must_use]
     pub fn settles_at(&self) -> Time {
-        let all = self.levels.iter().flatten().chain(&self.restoring);
-        all.map(DeviceAttempt::settles_at).fold(Time(0), Time::max)
+        let attempts = self.levels.iter().flatten().chain(&self.restoring);
+        attempts.map(DeviceAttempt::settles_at).fold(Time(0), Time::max)
     }
 
-    /// Gives the fence up: the victim is dead by another proof, or an operator said so. An order in flight counts as unanswered.
+    /// Ends the fence early, for example because the victim was proven dead in another way. An order in
+    /// flight counts as unanswered.
     pub fn abandon(mut self, now: Time) -> AbandonedFence {
-        let courses = self.working();
+        let attempts = self.active_attempts();
         let in_flight =
-            courses.iter().filter(|course| course.has_order_in_flight()).map(DeviceAttempt::id).collect();
-        courses.iter_mut().for_each(|course| course.stop(now));
+            attempts.iter().filter(|attempt| attempt.has_order_in_flight()).map(DeviceAttempt::id).collect();
+        for attempt in attempts {
+            attempt.stop(now);
+        }
         AbandonedFence { victim: self.victim, in_flight, settles_at: self.settles_at() }
     }
 
-    /// What the devices last reported: `on` if any of them did. `None` before the first look has ended.
+    /// Combines the latest readings of all devices: `On` if any device is on, otherwise `Unknown` if any is
+    /// unknown, otherwise `Off`. Returns `None` if no device has been read yet.
     #[must_use]
     pub fn last_reading(&self) -> Option<DeviceReading> {
         let readings = || self.levels.iter().flatten().filter_map(DeviceAttempt::last_reading);
@@ -294,7 +351,7 @@ impl Fence {
             .find(|wanted| readings().any(|reading| reading == *wanted))
     }
 
-    /// When the next run begins, after one that has not proven.
+    /// Returns when the next run begins, if the fence is pausing after a failed one.
     #[must_use]
     pub fn retry_at(&self) -> Option<Time> {
         match self.phase {
@@ -303,13 +360,14 @@ impl Fence {
         }
     }
 
-    /// SAFE-8: whether an off of this fence may have cut what was not off already. True before any proof, too.
+    /// SAFE-8: whether an order may have cut something that was not off already, and so counts against the
+    /// limit on fences. This can be true before there is a proof.
     #[must_use]
     pub fn may_have_cut(&self) -> bool {
         self.plan.follows_earlier_off || self.levels.iter().flatten().any(DeviceAttempt::may_have_switched)
     }
 
-    fn working(&mut self) -> &mut [DeviceAttempt] {
+    fn active_attempts(&mut self) -> &mut [DeviceAttempt] {
         match self.phase {
             Phase::Cutting { level, .. } => {
                 self.levels.get_mut(level).map(Vec::as_mut_slice).unwrap_or_default()
@@ -319,74 +377,77 @@ impl Fence {
         }
     }
 
-    fn tell(&mut self, device: DeviceId, note: Option<AttemptEvent>) {
-        self.outcomes.extend(note.map(|note| match note {
-            AttemptEvent::WithheldByBudget { reading: reads } => {
-                FenceOutcome::WithheldByBudget { device, reading: reads }
-            }
+    fn report_event(&mut self, device: DeviceId, event: AttemptEvent) {
+        self.outcomes.push_back(match event {
+            AttemptEvent::WithheldByBudget { reading } => FenceOutcome::WithheldByBudget { device, reading },
             AttemptEvent::AcknowledgedUnverified => FenceOutcome::AcknowledgedUnverified { device },
-            AttemptEvent::WrongIdentity(failure) => FenceOutcome::WrongIdentity { device, error: failure },
-        }));
+            AttemptEvent::WrongIdentity(error) => FenceOutcome::WrongIdentity { device, error },
+        });
     }
 
     fn begin_run(&mut self, now: Time) {
-        let ends = now.after(self.plan.max_run_duration());
-        for course in self.levels.iter_mut().flatten() {
-            course.begin_run(now, ends);
+        let deadline = now.after(self.plan.max_run_duration());
+        for attempt in self.levels.iter_mut().flatten() {
+            attempt.begin_run(now, deadline);
         }
-        self.phase = Phase::Cutting { level: 0, ends };
+        self.phase = Phase::Cutting { level: 0, deadline };
     }
 
-    /// Draws the consequences of the courses' states.
+    /// Moves to the next level or phase if the devices of the current one have finished.
     fn advance(&mut self, now: Time) {
         match self.phase {
-            Phase::Cutting { level, ends } => self.advance_cutting(level, ends, now),
+            Phase::Cutting { level, deadline } => self.advance_cutting(level, deadline, now),
             Phase::Restoring => self.advance_restoring(),
             Phase::Resting { .. } | Phase::Proven | Phase::Done => {}
         }
     }
 
-    fn advance_cutting(&mut self, mut level: usize, ends: Time, now: Time) {
-        while let Some(courses) = self.levels.get_mut(level) {
-            let readings: Vec<_> = courses.iter().filter_map(DeviceAttempt::reading).collect();
-            if !courses.is_empty() && readings.len() == courses.len() {
-                let cut = self.may_have_cut();
-                // SAFE-4: every device of the level read off after it took the off.
-                self.outcomes.push_back(FenceOutcome::Proven(FenceProof::from_off_readings(
+    fn advance_cutting(&mut self, mut level: usize, deadline: Time, now: Time) {
+        while let Some(attempts) = self.levels.get_mut(level) {
+            let readings: Vec<_> = attempts.iter().filter_map(DeviceAttempt::off_reading).collect();
+            // SAFE-4: every device of the level has read off after it answered the order.
+            if !attempts.is_empty() && readings.len() == attempts.len() {
+                let proof = FenceProof::from_off_readings(
                     self.victim,
                     self.plan.effect,
                     readings,
-                    cut,
+                    self.may_have_cut(),
                     now,
-                )));
+                );
+                self.outcomes.push_back(FenceOutcome::Proven(proof));
                 self.phase = Phase::Proven;
                 return;
             }
-            let lost = courses.is_empty() || courses.iter().any(|course| course.setback().is_some());
-            if !lost && now < ends {
-                self.phase = Phase::Cutting { level, ends };
+            let has_failed =
+                attempts.is_empty() || attempts.iter().any(|attempt| attempt.failure().is_some());
+            if !has_failed && now < deadline {
+                self.phase = Phase::Cutting { level, deadline };
                 return;
             }
-            courses.iter_mut().for_each(|course| course.stop(now));
-            let setbacks =
-                courses.iter().filter_map(|course| Some((course.id(), course.setback()?))).collect();
-            self.outcomes.push_back(FenceOutcome::LevelFailed { level, failures: setbacks });
-            if now >= ends {
-                return self.end_run(ExhaustionReason::OrderDeadline, now);
+
+            for attempt in attempts.iter_mut() {
+                attempt.stop(now);
+            }
+            let failures =
+                attempts.iter().filter_map(|attempt| Some((attempt.id(), attempt.failure()?))).collect();
+            self.outcomes.push_back(FenceOutcome::LevelFailed { level, failures });
+            if now >= deadline {
+                self.end_run(ExhaustionReason::OrderDeadline, now);
+                return;
             }
             level += 1;
-            for course in self.levels.get_mut(level).into_iter().flatten() {
-                course.begin_run(now, ends);
+            for attempt in self.levels.get_mut(level).into_iter().flatten() {
+                attempt.begin_run(now, deadline);
             }
         }
         self.end_run(ExhaustionReason::EveryLevelFailed, now);
     }
 
-    fn end_run(&mut self, why: ExhaustionReason, now: Time) {
-        let hopeless = |courses: &Vec<DeviceAttempt>| {
-            courses.is_empty() || courses.iter().any(DeviceAttempt::is_refused)
+    fn end_run(&mut self, reason: ExhaustionReason, now: Time) {
+        let can_never_succeed = |attempts: &Vec<DeviceAttempt>| {
+            attempts.is_empty() || attempts.iter().any(DeviceAttempt::is_wrong_device)
         };
-        if self.levels.iter().all(hopeless) {
+        if self.levels.iter().all(can_never_succeed) {
             self.phase = Phase::Resting { until: None };
             self.outcomes.push_back(FenceOutcome::Exhausted {
                 reason: ExhaustionReason::NothingToTry,
@@ -394,28 +455,21 @@ impl Fence {
             });
             return;
         }
-        let until = Some(now.after(self.rest));
-        self.rest = Duration(self.rest.0.saturating_mul(2).min(REST_MAX.0));
+        let until = Some(now.after(self.run_pause));
+        self.run_pause = self.run_pause.times(2).min(MAX_RUN_PAUSE);
         self.phase = Phase::Resting { until };
-        self.outcomes.push_back(FenceOutcome::Exhausted { reason: why, retry_at: until });
+        self.outcomes.push_back(FenceOutcome::Exhausted { reason, retry_at: until });
     }
 
     fn advance_restoring(&mut self) {
-        let mut open = false;
-        for course in &mut self.restoring {
-            match course.state() {
-                AttemptState::InProgress { .. } => open = true,
-                AttemptState::GoalReached(_) | AttemptState::Failed(_) | AttemptState::WrongDevice(_) => {}
-            }
-        }
-        if open {
+        if self.restoring.iter().any(|attempt| matches!(attempt.state(), AttemptState::InProgress { .. })) {
             return;
         }
-        for course in &self.restoring {
-            let device = course.id();
-            self.outcomes.push_back(match course.setback() {
+        for attempt in &self.restoring {
+            let device = attempt.id();
+            self.outcomes.push_back(match attempt.failure() {
                 None => FenceOutcome::AccessRestored { device },
-                Some(setback) => FenceOutcome::AccessNotRestored { device, failure: setback },
+                Some(failure) => FenceOutcome::AccessNotRestored { device, failure },
             });
         }
         self.phase = Phase::Done;
@@ -423,22 +477,22 @@ impl Fence {
 }
 
 impl DeviceAttempt {
-    fn reading(&self) -> Option<crate::OffReading> {
+    fn off_reading(&self) -> Option<crate::OffReading> {
         match self.state() {
             AttemptState::GoalReached(reading) => Some(reading.clone()),
             AttemptState::InProgress { .. } | AttemptState::Failed(_) | AttemptState::WrongDevice(_) => None,
         }
     }
 
-    fn setback(&self) -> Option<AttemptFailure> {
+    fn failure(&self) -> Option<AttemptFailure> {
         match self.state() {
-            AttemptState::Failed(setback) => Some(setback.clone()),
-            AttemptState::WrongDevice(failure) => Some(AttemptFailure::Failed(failure.clone())),
+            AttemptState::Failed(failure) => Some(failure.clone()),
+            AttemptState::WrongDevice(error) => Some(AttemptFailure::Failed(error.clone())),
             AttemptState::InProgress { .. } | AttemptState::GoalReached(_) => None,
         }
     }
 
-    fn is_refused(&self) -> bool {
+    fn is_wrong_device(&self) -> bool {
         matches!(self.state(), AttemptState::WrongDevice(_))
     }
 }

@@ -1,6 +1,13 @@
-//! How a host is fenced: which devices, in which order, and when what they read amounts to a proof.
+//! Decides how a host is *fenced*: cut off from its power, storage or network, so that its workloads can
+//! safely start elsewhere.
 //!
-//! Decides: the next command of a fence, whether a reading proves anything. Never: touches a device, reads a clock.
+//! A host can have several fence devices, such as its management controller (BMC) and the outlets of a power
+//! strip. They are arranged in a *ladder* of levels ([`FencePlan`]), and each level is tried only if the one
+//! before has failed. A [`Fence`] chooses the next command for each device, and produces a [`FenceProof`]
+//! once every device of one level has been read back as off.
+//!
+//! The crate does no I/O and reads no clock. The caller sends the commands, and passes in the answers and the
+//! time.
 #![forbid(unsafe_code)]
 
 pub mod attempt;

@@ -1,4 +1,8 @@
-//! What a fence of one host consists of: levels of devices, tried in order. Data only.
+//! Describes which devices fence a host, in which order, and with which time limits.
+//!
+//! A [`FencePlan`] is a list of *levels*. The devices of a level act together, and the levels are tried one
+//! after another. One pass through all levels is a *run*. The caller builds a plan from the configuration,
+//! and [`crate::Fence`] executes it.
 
 use core::fmt;
 
@@ -7,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::ProofKind;
 
-/// A fence waits for a slow device four times: for a reading before the order, a last `on`, and two readings of `off`.
+/// A run may have to wait for four slow readings: one before the order, a last `on`, and two of `off`.
 const SLOW_READINGS_PER_RUN: u64 = 4;
 
-/// A fence device, by its place in the configuration.
+/// Identifies a fence device by its position in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DeviceId(pub u16);
 
@@ -20,21 +24,21 @@ impl fmt::Display for DeviceId {
     }
 }
 
-/// What a device takes from a host, and so what its reading proves.
+/// What a fence device cuts a host off from, which determines what a successful fence proves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FenceEffect {
-    /// Its power: the host is dead.
+    /// The host loses its power, and is dead.
     #[default]
     Power,
-    /// Its way to shared storage: it lives, and harms no disk there.
+    /// The host keeps running, but can no longer write to shared storage.
     Storage,
-    /// Its network: it lives, and harms nothing that is reached by network alone.
+    /// The host keeps running, but can no longer reach anything over the network.
     Network,
 }
 
 impl FenceEffect {
-    /// What off readings of such devices prove.
+    /// Returns the kind of proof that a successful fence with this effect produces.
     #[must_use]
     pub const fn proof_kind(self) -> ProofKind {
         match self {
@@ -45,101 +49,120 @@ impl FenceEffect {
     }
 }
 
-/// How to take one thing from one host.
+/// The devices and time limits for cutting one host off from its power, its storage or its network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencePlan {
-    /// What all of its devices take.
+    /// The effect of all devices in this plan.
     pub effect: FenceEffect,
-    /// In the order in which they are tried; a level is left for the next one only when it cannot prove.
+    /// The levels, in the order in which they are tried.
     pub levels: Vec<FenceLevel>,
-    /// How the first command is chosen.
+    /// Whether a device is read before it is switched off.
     pub start_mode: FenceStartMode,
-    /// Whether it gets back what was taken, once its proof is there.
+    /// Whether the devices are switched on again after the proof.
     pub after_off: AfterFence,
-    /// The end of one run through all levels; then a rest, then the next run.
+    /// The time limit for one run. A run that fails is repeated after a pause.
     pub order_deadline: Duration,
-    /// An order of an earlier fence may have switched the host off. So a host that reads off was not off before.
+    /// Whether an earlier fence may have switched the host off. If so, this fence counts as having cut the
+    /// power even if the host already reads `off`.
     #[serde(default)]
     pub follows_earlier_off: bool,
 }
 
 impl FencePlan {
-    /// How long one run may take. The time that devices need to switch, to stay off and to give slow readings does not count towards `order_deadline`.
+    /// Returns how long one run may take: `order_deadline`, plus the extra time of the slowest device in each
+    /// level.
     pub(crate) fn max_run_duration(&self) -> Duration {
-        let beyond = |device: &PlannedDevice| {
-            device
-                .power_timeout
-                .0
-                .saturating_sub(device.answer_timeout.0)
-                .saturating_add(device.min_off_time.0)
-                .saturating_add(device.slow_reading_timeout.times(SLOW_READINGS_PER_RUN).0)
-        };
-        let of_level = |level: &FenceLevel| level.devices.iter().map(beyond).max().unwrap_or(0);
-        Duration(self.levels.iter().map(of_level).fold(self.order_deadline.0, u64::saturating_add))
+        let extra_ms = self
+            .levels
+            .iter()
+            .map(|level| level.devices.iter().map(PlannedDevice::extra_ms).max().unwrap_or(0));
+        Duration(extra_ms.fold(self.order_deadline.0, u64::saturating_add))
     }
 }
 
-/// Devices that work together: the level proves only when each of them does (a host with two power feeds).
+/// Devices that must all succeed for a proof, such as the two outlets of a host with redundant power
+/// supplies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceLevel {
-    /// Never empty in a plan from a checked configuration; an empty level proves nothing.
+    /// The level's devices. A valid configuration has no empty level, and an empty level never yields a
+    /// proof.
     pub devices: Vec<PlannedDevice>,
 }
 
-/// One device within a plan.
+/// A device's settings within a plan, and what is already known about its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedDevice {
-    /// Which one.
+    /// The device's id.
     pub id: DeviceId,
     /// How long the answer to one command may take.
     pub answer_timeout: Duration,
-    /// The most tries of the off within one run, the first included; zero counts as one.
+    /// The maximum number of tries in one run, including the first. Zero counts as one.
     pub max_tries: u32,
-    /// It was not known to read on before: its off counts once it is read a second time, [`crate::attempt::SECOND_READING_DELAY`] later. BMCs
-    /// that have just started, or have just taken an order, read off for a moment.
+    /// Whether an `off` counts only when it is read again after [`crate::attempt::SECOND_READING_DELAY`].
+    /// This is set if the device is not known to have read `on`, because a BMC that has just started or has
+    /// just received an order can briefly report `off`.
     #[serde(default)]
     pub needs_second_reading: bool,
-    /// How long it may take to switch the power off. Zero for a device that isolates, which has `deadline` for that.
+    /// How long the device may take to switch the power off. This is zero for a device that cuts storage or
+    /// network, which has to switch within `answer_timeout`.
     #[serde(default)]
     pub power_timeout: Duration,
-    /// It answers an order only after it has read the new state itself, as fence agents do.
+    /// Whether the device answers an order only after it has read back the new state itself, as fence agents
+    /// do.
     #[serde(default)]
     pub verifies_own_commands: bool,
-    /// It has read `off` some time before the fence, and after its host fell silent. So a look that finds `off` is not a moment's error.
+    /// Whether the device has already read `off` between the host falling silent and this fence. If so,
+    /// another `off` is not a transient error.
     #[serde(default)]
     pub read_off_before_fence: bool,
     /// How long the device must keep reporting `off` before that counts. A power supply bridges a short loss of the mains, so an outlet
     /// reports `off` while its host still runs. Zero for a BMC, which reports the state of the host itself.
     #[serde(default)]
     pub min_off_time: Duration,
-    /// How long a reading may take while the device keeps its connection open. The driver itself gives up a device that it cannot connect to
-    /// within `answer_timeout`. Zero: a reading has `answer_timeout`, like any other command.
+    /// How long a reading may take while the device keeps its connection open. The driver still gives up if
+    /// it cannot connect within `answer_timeout`. Zero means that a reading has `answer_timeout`, like any
+    /// other command.
     #[serde(default)]
     pub slow_reading_timeout: Duration,
 }
 
-/// What a fence does first.
+impl PlannedDevice {
+    /// Returns the time, beyond the plan's `order_deadline`, that the device needs to switch, to stay off and
+    /// to give slow readings.
+    fn extra_ms(&self) -> u64 {
+        let switching_ms = self.power_timeout.0.saturating_sub(self.answer_timeout.0);
+        let slow_readings = self.slow_reading_timeout.times(SLOW_READINGS_PER_RUN);
+        switching_ms.saturating_add(self.min_off_time.0).saturating_add(slow_readings.0)
+    }
+}
+
+/// Whether a fence reads a device before it switches the device off.
+///
+/// The cluster may fence only a limited number of hosts in a short time, which is its *fence budget*. A host
+/// that is found to be off already does not count against the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FenceStartMode {
-    /// The off, at once: the fastest way. An off that the device acknowledges counts against the budget, since many devices
-    /// acknowledge even when the power is off already.
+    /// Sends the order at once, which is fastest. An acknowledged order counts against the budget, because
+    /// many devices acknowledge it even if the power is already off.
     #[default]
     CutAtOnce,
-    /// A reading first, waited for no longer than [`crate::attempt::FIRST_READING_TIMEOUT`]: a host that reads off already costs no
-    /// budget (SAFE-8). Then the off in any case.
+    /// Reads the device for up to [`crate::attempt::FIRST_READING_TIMEOUT`], and then sends the order in any
+    /// case. A host that already reads `off` costs no budget (SAFE-8).
     ReadFirst,
-    /// A reading first, and the off only if it reads off: for when the budget is spent (SAFE-8), or during `fence_delay`.
+    /// Sends the order only if the device already reads `off`. This is used when the budget is spent
+    /// (SAFE-8), and while a lost host is still given time to return (`fence_delay`).
     OnlyIfOff,
-    /// A reading first, however slow the device is, and no off without one: for a fence that nothing waits for.
+    /// Sends the order only after the device has answered a reading, however slowly. This is for a fence that
+    /// is not urgent.
     OnlyAfterReading,
 }
 
-/// What becomes of what was taken from a host, once that is proven.
+/// What happens to a host's power, storage or network after a successful fence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AfterFence {
-    /// It comes back (the caller starts this: [`crate::Fence::begin_restore`]).
+    /// The devices are switched on again when the caller calls [`crate::Fence::begin_restore`].
     #[default]
     SwitchBackOn,
-    /// It stays off.
+    /// The devices stay off.
     StayOff,
 }

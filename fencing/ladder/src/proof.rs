@@ -1,7 +1,12 @@
-//! What makes an incarnation harmless for good, with the evidence for it.
+//! Proofs that a host can no longer harm shared data.
 //!
-//! Decides: which evidence amounts to a proof. A [`FenceProof`] can be made in this crate only, is not `Clone`, and is not read
-//! back from disk or wire: recovery takes it by value. There is no way to make one out of elapsed time alone.
+//! A workload may start on another host only when its previous host is certainly dead or isolated. A
+//! [`FenceProof`] represents that certainty for one *incarnation*, which is one membership of a host and
+//! lasts until the host reboots or leaves.
+//!
+//! Each constructor requires a specific kind of evidence, and none accepts elapsed time alone. A proof cannot
+//! be cloned or deserialised, so recovery code that takes one by value knows that it came from such a
+//! constructor.
 
 use core::fmt;
 
@@ -10,30 +15,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DeviceId, FenceEffect};
 
-/// The kinds of proof (ARCHITECTURE, "Proof"). An assumption is none of them: see [`crate::FenceOutcome::AcknowledgedUnverified`].
+/// The ways to prove that an incarnation is dead or isolated. A device's acknowledgement alone is not one of
+/// them: see [`crate::FenceOutcome::AcknowledgedUnverified`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProofKind {
-    /// Power read off after the off was acknowledged, or refused because already off.
+    /// The host's power devices were read back as off.
     PowerOff,
-    /// The incarnation's own word that it has ended.
+    /// The incarnation itself reported that it has left the cluster.
     Left,
-    /// Another incarnation of the same machine was heard.
+    /// A later incarnation of the same machine has sent a heartbeat.
     NewIncarnation,
-    /// Silence past the bound of an armed hardware watchdog.
+    /// The host was silent for so long that its hardware watchdog has reset it.
     WatchdogExpired,
-    /// Every path to shared storage cut, and read back so.
+    /// All paths to shared storage were cut, and were read back as cut.
     StorageRevoked,
-    /// Every network path cut, and read back so.
+    /// All network paths were cut, and were read back as cut.
     NetworkCut,
-    /// An operator's statement.
+    /// An operator has confirmed that the host is off.
     Operator,
-    /// A member of the same lineage holds a proof; its own record says of which kind.
+    /// Another member of the same cluster has a proof, whose kind is in that member's journal.
     Gossiped,
 }
 
 impl ProofKind {
-    /// Its name in configuration and records.
+    /// Returns the name that the configuration and the journal use.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -48,7 +54,7 @@ impl ProofKind {
         }
     }
 
-    /// Whether the incarnation is dead (its vote is gone), rather than only cut from shared state.
+    /// Whether this kind proves that the incarnation is dead and no longer votes, rather than only isolated.
     #[must_use]
     pub const fn kills(self) -> bool {
         match self {
@@ -69,22 +75,22 @@ impl fmt::Display for ProofKind {
     }
 }
 
-/// What one power device showed.
+/// The record of a device being read back as off after an order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OffReading {
-    /// The device.
+    /// The device that was read.
     pub device: DeviceId,
-    /// Which of its attempts.
+    /// The attempt number that the order and the reading share.
     pub attempt: u32,
-    /// The off was refused because the power was off already (otherwise: acknowledged).
+    /// Whether the device answered the order with "already off" instead of acknowledging it.
     pub already_off: bool,
-    /// When the device answered the off.
+    /// When the device answered the order.
     pub answered_at: Time,
-    /// When the reading that says off arrived; it was sent after `answered_at`.
+    /// When the final reading arrived. That reading was requested after `answered_at`.
     pub read_at: Time,
 }
 
-/// What a proof rests on.
+/// The evidence behind a proof.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProofEvidence {
@@ -92,132 +98,153 @@ pub enum ProofEvidence {
     PowerOff {
         /// One entry per device.
         readings: Vec<OffReading>,
-        /// This fence cut power that was not known to be off already (SAFE-8).
+        /// Whether this fence cut power that was not known to be off already (SAFE-8).
         has_cut_power: bool,
     },
-    /// Every power device of the first level has kept reading off, as a cold start requires. No order has cut the power.
+    /// Every power device of the first level has repeatedly read off, although no order of this host has cut
+    /// the power.
     FoundOff {
-        /// The devices.
+        /// The devices that were read.
         devices: Vec<DeviceId>,
     },
-    /// Every device of one level read off: no path of that kind is open to the host any more.
+    /// Every device of one level read off, so the host has no path left to the storage or network.
     Isolated {
         /// One entry per device.
         readings: Vec<OffReading>,
-        /// This fence cut a path that was not known to be cut already (SAFE-8).
+        /// Whether this fence cut a path that was not known to be cut already (SAFE-8).
         has_cut_path: bool,
     },
-    /// The host's own sealed word.
+    /// An authenticated message in which the host announced that it has left.
     Left,
-    /// A sealed, fresh heartbeat of the same machine.
+    /// An authenticated, fresh heartbeat from a later incarnation of the same machine.
     NewIncarnation {
-        /// The incarnation that spoke.
+        /// The sender of that heartbeat.
         new_incarnation: Incarnation,
     },
-    /// An armed watchdog that had no feed for long enough.
+    /// The victim had an armed watchdog, and has been without a quorum for long enough to be reset by it.
     WatchdogExpired {
-        /// How long the prover has been quorate without the victim, without a gap.
+        /// How long this host has continuously had a quorum that excludes the victim.
         silent_for: Duration,
-        /// The bound that the victim advertised.
+        /// The time within which the victim had announced that its watchdog would reset it.
         bound: Duration,
     },
-    /// A statement.
+    /// An operator's confirmation.
     Operator {
-        /// Who states it.
+        /// The operator's name.
         stated_by: String,
-        /// What was checked, in their words.
+        /// The operator's description of what they checked.
         statement: String,
     },
     /// Another member's proof.
     Gossiped {
-        /// Who holds it.
+        /// The member that has the proof.
         from: Incarnation,
-        /// It died by a fence that cut power.
+        /// Whether a fence cut the victim's power.
         fenced: bool,
     },
 }
 
-/// One incarnation can do no more harm; `kind` says in which sense.
+/// A proof that one incarnation, the victim, is dead or isolated.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[must_use = "record the proof and hand it to recovery, which needs it to start workloads"]
 pub struct FenceProof {
     victim: Incarnation,
     kind: ProofKind,
-    at: Time,
+    #[serde(rename = "at")]
+    proven_at: Time,
     evidence: ProofEvidence,
 }
 
 impl FenceProof {
-    /// The victim said, in an accepted packet, that this life of it has ended.
-    pub fn from_leave(victim: Incarnation, at: Time) -> Self {
-        Self { victim, kind: ProofKind::Left, at, evidence: ProofEvidence::Left }
+    /// Creates the proof for a victim that has announced, in an authenticated message, that it has left.
+    pub fn from_leave(victim: Incarnation, proven_at: Time) -> Self {
+        Self { victim, kind: ProofKind::Left, proven_at, evidence: ProofEvidence::Left }
     }
 
-    /// A packet of `by` was accepted, from the machine that the configuration pins. `None` unless `by` is another life of
-    /// the victim's host.
-    pub fn from_new_incarnation(victim: Incarnation, by: Incarnation, at: Time) -> Option<Self> {
-        (by.host == victim.host && by != victim).then_some(Self {
-            victim,
-            kind: ProofKind::NewIncarnation,
-            at,
-            evidence: ProofEvidence::NewIncarnation { new_incarnation: by },
-        })
+    /// Creates the proof for a victim whose machine has sent a fresh heartbeat as `new_incarnation`. The
+    /// caller must have checked the machine's identity.
+    ///
+    /// Returns `None` unless `new_incarnation` is a different incarnation of the victim's host.
+    pub fn from_new_incarnation(
+        victim: Incarnation,
+        new_incarnation: Incarnation,
+        proven_at: Time,
+    ) -> Option<Self> {
+        if new_incarnation.host != victim.host || new_incarnation == victim {
+            return None;
+        }
+        let evidence = ProofEvidence::NewIncarnation { new_incarnation };
+        Some(Self { victim, kind: ProofKind::NewIncarnation, proven_at, evidence })
     }
 
-    /// The prover has been quorate without the victim for `silent`, without a gap. `None` if that is shorter than the bound
-    /// which the victim advertised, or if it advertised none (zero).
+    /// Creates the proof for a victim that this host's quorum has continuously excluded for `silent_for`.
+    ///
+    /// Returns `None` if that is shorter than the victim's watchdog `bound`, or if the bound is zero, which
+    /// means that no watchdog is armed.
     pub fn from_watchdog_expiry(
         victim: Incarnation,
-        silent: Duration,
+        silent_for: Duration,
         bound: Duration,
-        at: Time,
+        proven_at: Time,
     ) -> Option<Self> {
-        (bound > Duration::ms(0) && silent >= bound).then_some(Self {
-            victim,
-            kind: ProofKind::WatchdogExpired,
-            at,
-            evidence: ProofEvidence::WatchdogExpired { silent_for: silent, bound },
-        })
+        let has_watchdog = bound > Duration::ms(0);
+        if !has_watchdog || silent_for < bound {
+            return None;
+        }
+        let evidence = ProofEvidence::WatchdogExpired { silent_for, bound };
+        Some(Self { victim, kind: ProofKind::WatchdogExpired, proven_at, evidence })
     }
 
-    /// An operator says so. The caller has checked who that is and that no member hears the host.
-    pub fn from_operator(victim: Incarnation, by: String, statement: String, at: Time) -> Self {
+    /// Creates the proof for an operator's confirmation. The caller must have authenticated the operator, and
+    /// checked that no member still hears the host.
+    pub fn from_operator(victim: Incarnation, stated_by: String, statement: String, proven_at: Time) -> Self {
         Self {
             victim,
             kind: ProofKind::Operator,
-            at,
-            evidence: ProofEvidence::Operator { stated_by: by, statement },
+            proven_at,
+            evidence: ProofEvidence::Operator { stated_by, statement },
         }
     }
 
-    /// An admitted member of the same electorate and lineage lists the victim as dead.
-    pub fn from_gossip(victim: Incarnation, from: Incarnation, fenced: bool, at: Time) -> Self {
-        Self { victim, kind: ProofKind::Gossiped, at, evidence: ProofEvidence::Gossiped { from, fenced } }
+    /// Creates the proof for a victim that `from`, an admitted member of the same cluster, lists as dead.
+    pub fn from_gossip(victim: Incarnation, from: Incarnation, fenced: bool, proven_at: Time) -> Self {
+        Self {
+            victim,
+            kind: ProofKind::Gossiped,
+            proven_at,
+            evidence: ProofEvidence::Gossiped { from, fenced },
+        }
     }
 
-    /// The victim was confirmed off by the readings of a cold start (PROTOCOL, "Cold start", rule 4). `None` without a device.
-    pub fn from_cold_start(victim: Incarnation, devices: Vec<DeviceId>, at: Time) -> Option<Self> {
+    /// Creates the proof for a victim whose `devices` have repeatedly read off while this host had no quorum,
+    /// as in a cold start. Returns `None` if `devices` is empty.
+    pub fn from_cold_start(victim: Incarnation, devices: Vec<DeviceId>, proven_at: Time) -> Option<Self> {
         if devices.is_empty() {
             return None;
         }
-        Some(Self { victim, kind: ProofKind::PowerOff, at, evidence: ProofEvidence::FoundOff { devices } })
+        Some(Self {
+            victim,
+            kind: ProofKind::PowerOff,
+            proven_at,
+            evidence: ProofEvidence::FoundOff { devices },
+        })
     }
 
-    /// SAFE-4: only the fence machine of this crate has such readings.
+    /// SAFE-4: this is not public, because only [`crate::Fence`] has readings that followed an order.
     pub(crate) fn from_off_readings(
         victim: Incarnation,
         effect: FenceEffect,
         readings: Vec<OffReading>,
-        cut: bool,
-        at: Time,
+        has_cut: bool,
+        proven_at: Time,
     ) -> Self {
         let evidence = match effect {
-            FenceEffect::Power => ProofEvidence::PowerOff { readings, has_cut_power: cut },
+            FenceEffect::Power => ProofEvidence::PowerOff { readings, has_cut_power: has_cut },
             FenceEffect::Storage | FenceEffect::Network => {
-                ProofEvidence::Isolated { readings, has_cut_path: cut }
+                ProofEvidence::Isolated { readings, has_cut_path: has_cut }
             }
         };
-        Self { victim, kind: effect.proof_kind(), at, evidence }
+        Self { victim, kind: effect.proof_kind(), proven_at, evidence }
     }
 
     /// The incarnation that can do no more harm.
@@ -226,36 +253,37 @@ impl FenceProof {
         self.victim
     }
 
-    /// Of which kind.
+    /// Returns the kind of the proof.
     #[must_use]
     pub fn kind(&self) -> ProofKind {
         self.kind
     }
 
-    /// When the prover had it, on its own clock.
+    /// Returns when the proof was made, on this host's clock.
     #[must_use]
     pub fn proven_at(&self) -> Time {
-        self.at
+        self.proven_at
     }
 
-    /// What it rests on.
+    /// Returns the evidence behind the proof.
     #[must_use]
     pub fn evidence(&self) -> &ProofEvidence {
         &self.evidence
     }
 
-    /// Whether the incarnation is dead, rather than only cut from shared state.
+    /// Whether the victim is dead, rather than only isolated.
     #[must_use]
     pub fn proves_death(&self) -> bool {
         self.kind.kills()
     }
 
-    /// SAFE-8: whether this counts against the fence budget: a fence cut what was not off already.
+    /// SAFE-8: whether a fence has cut something that was not off already. The cluster allows only a limited
+    /// number of such fences in a short time, its fence budget.
     #[must_use]
     pub fn counts_against_budget(&self) -> bool {
         match &self.evidence {
-            ProofEvidence::PowerOff { has_cut_power: cut, .. }
-            | ProofEvidence::Isolated { has_cut_path: cut, .. } => *cut,
+            ProofEvidence::PowerOff { has_cut_power: has_cut, .. }
+            | ProofEvidence::Isolated { has_cut_path: has_cut, .. } => *has_cut,
             ProofEvidence::Gossiped { fenced, .. } => *fenced,
             ProofEvidence::FoundOff { .. }
             | ProofEvidence::Left
@@ -266,7 +294,7 @@ impl FenceProof {
     }
 }
 
-/// One line for an operator.
+/// Describes the proof in one line for an operator.
 impl fmt::Display for FenceProof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let victim = &self.victim;
@@ -283,13 +311,13 @@ impl fmt::Display for FenceProof {
                     | ProofKind::Gossiped => write!(f, "{victim} is off: "),
                 }?;
                 for (index, reading) in readings.iter().enumerate() {
-                    let comma = if index == 0 { "" } else { ", " };
+                    let separator = if index == 0 { "" } else { ", " };
                     let answer = if reading.already_off {
                         "reported that it was already off"
                     } else {
                         "acknowledged the order"
                     };
-                    write!(f, "{comma}device {} {answer}, then reported `off`", reading.device)?;
+                    write!(f, "{separator}device {} {answer}, then reported `off`", reading.device)?;
                 }
                 Ok(())
             }
@@ -297,20 +325,20 @@ impl fmt::Display for FenceProof {
                 write!(f, "{victim} is off: its power devices have kept reporting `off`")
             }
             ProofEvidence::Left => write!(f, "{victim} has left the cluster"),
-            ProofEvidence::NewIncarnation { new_incarnation: by } => {
+            ProofEvidence::NewIncarnation { new_incarnation } => {
                 write!(
                     f,
-                    "{victim} no longer runs: its machine has restarted, and is now the new member {by}"
+                    "{victim} no longer runs: its machine has restarted, and is now the new member {new_incarnation}"
                 )
             }
-            ProofEvidence::WatchdogExpired { silent_for: silent, bound } => {
+            ProofEvidence::WatchdogExpired { silent_for, bound } => {
                 write!(
                     f,
-                    "{victim} was reset by its watchdog: the host was silent for {silent}, and its watchdog resets a silent host after at most {bound}"
+                    "{victim} was reset by its watchdog: the host was silent for {silent_for}, and its watchdog resets a silent host after at most {bound}"
                 )
             }
-            ProofEvidence::Operator { stated_by: by, statement } => {
-                write!(f, "{victim} is dead: {by} confirmed this and stated \"{statement}\"")
+            ProofEvidence::Operator { stated_by, statement } => {
+                write!(f, "{victim} is dead: {stated_by} confirmed this and stated \"{statement}\"")
             }
             ProofEvidence::Gossiped { from, .. } => write!(f, "{victim} is dead: {from} has proof of this"),
         }
@@ -322,21 +350,26 @@ mod tests {
     use super::*;
     use palisade_proto::HostId;
 
-    fn life(host: u8, life: u8) -> Incarnation {
-        Incarnation::new(HostId::new(host).unwrap(), [life; 8])
+    fn incarnation(host: u8, id: u8) -> Incarnation {
+        Incarnation::new(HostId::new(host).unwrap(), [id; 8])
     }
 
     #[test]
-    fn only_another_life_of_the_same_host_proves_a_rebirth() {
-        assert!(FenceProof::from_new_incarnation(life(1, 1), life(1, 2), Time(5)).is_some());
-        assert_eq!(FenceProof::from_new_incarnation(life(1, 1), life(1, 1), Time(5)), None);
-        assert_eq!(FenceProof::from_new_incarnation(life(1, 1), life(2, 2), Time(5)), None);
+    fn only_a_different_incarnation_of_the_same_host_proves_a_reboot() {
+        assert!(FenceProof::from_new_incarnation(incarnation(1, 1), incarnation(1, 2), Time(5)).is_some());
+        assert_eq!(FenceProof::from_new_incarnation(incarnation(1, 1), incarnation(1, 1), Time(5)), None);
+        assert_eq!(FenceProof::from_new_incarnation(incarnation(1, 1), incarnation(2, 2), Time(5)), None);
     }
 
     #[test]
     fn a_watchdog_proves_nothing_before_its_bound_or_without_one() {
         let proof = |silent, bound| {
-            FenceProof::from_watchdog_expiry(life(1, 1), Duration::ms(silent), Duration::ms(bound), Time(9))
+            FenceProof::from_watchdog_expiry(
+                incarnation(1, 1),
+                Duration::ms(silent),
+                Duration::ms(bound),
+                Time(9),
+            )
         };
         assert!(proof(32_300, 32_300).is_some());
         assert_eq!(proof(32_299, 32_300), None);
@@ -344,21 +377,27 @@ mod tests {
     }
 
     #[test]
-    fn isolation_is_not_death() {
+    fn isolation_does_not_prove_death() {
         for kind in [ProofKind::StorageRevoked, ProofKind::NetworkCut] {
             assert!(!kind.kills(), "{kind}");
         }
-        assert!(FenceProof::from_leave(life(1, 1), Time(0)).proves_death());
+        assert!(FenceProof::from_leave(incarnation(1, 1), Time(0)).proves_death());
     }
 
-    /// SAFE-8
+    /// SAFE-8: every member counts a fence, whichever member carried it out.
     #[test]
     fn a_gossiped_fence_counts_against_the_budget_and_other_deaths_do_not() {
-        assert!(FenceProof::from_gossip(life(1, 1), life(2, 1), true, Time(0)).counts_against_budget());
-        assert!(!FenceProof::from_gossip(life(1, 1), life(2, 1), false, Time(0)).counts_against_budget());
-        assert!(!FenceProof::from_leave(life(1, 1), Time(0)).counts_against_budget());
         assert!(
-            !FenceProof::from_operator(life(1, 1), "root".into(), "saw it".into(), Time(0))
+            FenceProof::from_gossip(incarnation(1, 1), incarnation(2, 1), true, Time(0))
+                .counts_against_budget()
+        );
+        assert!(
+            !FenceProof::from_gossip(incarnation(1, 1), incarnation(2, 1), false, Time(0))
+                .counts_against_budget()
+        );
+        assert!(!FenceProof::from_leave(incarnation(1, 1), Time(0)).counts_against_budget());
+        assert!(
+            !FenceProof::from_operator(incarnation(1, 1), "root".into(), "saw it".into(), Time(0))
                 .counts_against_budget()
         );
     }

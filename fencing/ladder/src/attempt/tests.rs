@@ -1,15 +1,15 @@
-//! Every step against every answer.
+//! Tests the state machine for a single device, with scripted answers and a simulated clock.
 
 use super::*;
 use crate::{DeviceIdentity, VerifiedFencePath};
 
-const DEADLINE: Duration = Duration::ms(4000);
+const ANSWER_TIMEOUT: Duration = Duration::ms(4000);
 const NOW: Time = Time(1000);
 
 fn device() -> PlannedDevice {
     PlannedDevice {
         id: DeviceId(7),
-        answer_timeout: DEADLINE,
+        answer_timeout: ANSWER_TIMEOUT,
         max_tries: 2,
         needs_second_reading: false,
         power_timeout: Duration(0),
@@ -20,40 +20,42 @@ fn device() -> PlannedDevice {
     }
 }
 
-fn course(goal: SwitchGoal) -> DeviceAttempt {
+fn new_attempt(goal: SwitchGoal) -> DeviceAttempt {
     DeviceAttempt::new(device(), goal, 0, NOW, Time(100_000))
 }
 
-/// A course with the order of the named step in flight.
-fn at(step: &str) -> DeviceAttempt {
-    let mut course = match step {
-        "look first" => course(SwitchGoal::Off(FenceStartMode::ReadFirst)),
-        "only if off" => course(SwitchGoal::Off(FenceStartMode::OnlyIfOff)),
-        "off" | "read back" => course(SwitchGoal::Off(FenceStartMode::CutAtOnce)),
-        "power on" | "read on" => course(SwitchGoal::On),
+/// Returns an attempt that is waiting for the answer to the named step. The steps "look first" and "only if
+/// off" are the reading before the order, in the modes `ReadFirst` and `OnlyIfOff`.
+fn attempt_at_step(step: &str) -> DeviceAttempt {
+    let mut attempt = match step {
+        "look first" => new_attempt(SwitchGoal::Off(FenceStartMode::ReadFirst)),
+        "only if off" => new_attempt(SwitchGoal::Off(FenceStartMode::OnlyIfOff)),
+        "off" | "read back" => new_attempt(SwitchGoal::Off(FenceStartMode::CutAtOnce)),
+        "power on" | "read on" => new_attempt(SwitchGoal::On),
         other => panic!("{other}"),
     };
-    let first = course.poll_order(NOW).unwrap();
+    let first = attempt.poll_order(NOW).unwrap();
     if matches!(step, "read back" | "read on") {
         assert_eq!(
-            course.handle_answer(first.command, first.attempt, Ok(DeviceResponse::Acknowledged), NOW),
+            attempt.handle_answer(first.command, first.attempt, Ok(DeviceResponse::Acknowledged), NOW),
             None
         );
-        assert_eq!(course.poll_order(NOW).unwrap().command, DeviceCommand::Read, "read back at once");
+        assert_eq!(attempt.poll_order(NOW).unwrap().command, DeviceCommand::Read, "read back at once");
     }
-    course
+    attempt
 }
 
-fn answers() -> Vec<(&'static str, Result<DeviceResponse, DeviceError>)> {
+fn all_answers() -> Vec<(&'static str, Result<DeviceResponse, DeviceError>)> {
     let identity = |name: &str| DeviceIdentity(name.into());
-    let proven = VerifiedFencePath { identity: identity("a1"), may_fence: true, reading: DeviceReading::Off };
+    let verified_path =
+        VerifiedFencePath { identity: identity("a1"), may_fence: true, reading: DeviceReading::Off };
     vec![
         ("ack", Ok(DeviceResponse::Acknowledged)),
         ("already", Ok(DeviceResponse::AlreadyInState)),
         ("on", Ok(DeviceResponse::Reading(DeviceReading::On))),
         ("off", Ok(DeviceResponse::Reading(DeviceReading::Off))),
         ("unknown", Ok(DeviceResponse::Reading(DeviceReading::Unknown))),
-        ("proven", Ok(DeviceResponse::PathVerified(proven))),
+        ("proven", Ok(DeviceResponse::PathVerified(verified_path))),
         ("no answer", Err(DeviceError::NoAnswer { waited_ms: 4000 })),
         ("unreachable", Err(DeviceError::Unreachable { error: "no route".into() })),
         ("login", Err(DeviceError::LoginRefused { step: "RAKP 4".into() })),
@@ -66,9 +68,10 @@ fn answers() -> Vec<(&'static str, Result<DeviceResponse, DeviceError>)> {
     ]
 }
 
-/// What the course does next, in a word.
-fn word(course: &DeviceAttempt) -> &'static str {
-    match course.state() {
+/// Returns a label for the attempt's next action. In these labels, "look" is the reading before the order,
+/// and "read" is a read-back.
+fn describe_state(attempt: &DeviceAttempt) -> &'static str {
+    match attempt.state() {
         AttemptState::GoalReached(_) => "REACHED",
         AttemptState::Failed(_) => "failed",
         AttemptState::WrongDevice(_) => "refused",
@@ -84,13 +87,13 @@ fn word(course: &DeviceAttempt) -> &'static str {
     }
 }
 
-/// SAFE-4: of all steps and answers, only a reading back that says the wanted state reaches the goal.
+/// SAFE-4: checks every combination of a step and an answer.
 #[test]
-fn every_step_against_every_answer() {
-    let off = |answer: &str| match answer {
+fn only_a_read_back_of_the_target_state_reaches_the_goal() {
+    let expected_after_switch = |answer: &str| match answer {
         "ack" | "already" => "read now",
         "identity" => "refused",
-        // It may hold the order in a queue of its own: it is asked before anything more is put there.
+        // The device may have queued the order, so it is read before it gets another one.
         "no answer" | "unreachable" | "garbage" | "cancelled" => "look later",
         _ => "switch later",
     };
@@ -104,7 +107,7 @@ fn every_step_against_every_answer() {
             "off" => "switch now",
             _ => "look later",
         },
-        "off" | "power on" => off(answer),
+        "off" | "power on" => expected_after_switch(answer),
         "read back" => match answer {
             "off" => "REACHED",
             "identity" => "refused",
@@ -118,146 +121,164 @@ fn every_step_against_every_answer() {
         other => panic!("{other}"),
     };
     for step in ["look first", "only if off", "off", "read back", "power on", "read on"] {
-        for (name, answer) in answers() {
-            let mut course = at(step);
-            course.apply_answer(answer, NOW);
-            assert_eq!(word(&course), expected(step, name), "{step} x {name}");
+        for (name, answer) in all_answers() {
+            let mut attempt = attempt_at_step(step);
+            attempt.apply_answer(answer, NOW);
+            assert_eq!(describe_state(&attempt), expected(step, name), "{step} x {name}");
         }
     }
 }
 
-/// SAFE-4: an answer counts for the order in flight and for no other.
+/// SAFE-4: only an answer to the command in flight counts.
 #[test]
 fn an_answer_to_another_attempt_changes_nothing() {
     for step in ["look first", "only if off", "off", "read back"] {
-        let mut course = at(step);
-        let (attempt, before) = (course.attempt_number(), course.state().clone());
+        let mut attempt = attempt_at_step(step);
+        let number = attempt.attempt_number();
+        let state_before = attempt.state().clone();
         for command in [DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read, DeviceCommand::VerifyPath]
         {
-            for (_, answer) in answers() {
-                assert_eq!(course.handle_answer(command, attempt + 1, answer.clone(), NOW), None);
-                assert_eq!(course.handle_answer(command, attempt.wrapping_sub(1), answer.clone(), NOW), None);
-                if !course.awaits_answer(command, attempt) {
-                    assert_eq!(course.handle_answer(command, attempt, answer, NOW), None);
+            for (_, answer) in all_answers() {
+                assert_eq!(attempt.handle_answer(command, number + 1, answer.clone(), NOW), None);
+                assert_eq!(attempt.handle_answer(command, number.wrapping_sub(1), answer.clone(), NOW), None);
+                if !attempt.awaits_answer(command, number) {
+                    assert_eq!(attempt.handle_answer(command, number, answer, NOW), None);
                 }
             }
         }
-        assert_eq!(course.state(), &before, "{step}");
+        assert_eq!(attempt.state(), &state_before, "{step}");
     }
 }
 
-/// SAFE-4: a look that was given up and answers late must not pass for the reading back.
+/// SAFE-4: the reading before the order times out, and its answer arrives during the read-back.
 #[test]
-fn a_late_look_is_not_a_reading_back() {
-    let mut course = course(SwitchGoal::Off(FenceStartMode::ReadFirst));
-    let look = course.poll_order(NOW).unwrap();
-    assert_eq!(look.deadline, NOW.after(FIRST_READING_TIMEOUT), "the look does not hold the off up");
-    assert_eq!(course.handle_time(look.deadline), None);
-    let off = course.poll_order(look.deadline).unwrap();
+fn a_late_first_reading_does_not_count_as_a_read_back() {
+    let mut attempt = new_attempt(SwitchGoal::Off(FenceStartMode::ReadFirst));
+    let first_reading = attempt.poll_order(NOW).unwrap();
+    assert_eq!(first_reading.deadline, NOW.after(FIRST_READING_TIMEOUT), "the look does not hold the off up");
+    assert_eq!(attempt.handle_time(first_reading.deadline), None);
+    let off = attempt.poll_order(first_reading.deadline).unwrap();
     assert_eq!(off.command, DeviceCommand::Off);
-    course.handle_answer(DeviceCommand::Off, off.attempt, Ok(DeviceResponse::Acknowledged), Time(1600));
-    assert_eq!(course.poll_order(Time(1600)).unwrap().command, DeviceCommand::Read);
-    course.handle_answer(
+    attempt.handle_answer(DeviceCommand::Off, off.attempt, Ok(DeviceResponse::Acknowledged), Time(1600));
+    assert_eq!(attempt.poll_order(Time(1600)).unwrap().command, DeviceCommand::Read);
+    attempt.handle_answer(
         DeviceCommand::Read,
-        look.attempt,
+        first_reading.attempt,
         Ok(DeviceResponse::Reading(DeviceReading::Off)),
         Time(1601),
     );
-    assert_eq!(word(&course), "in flight");
+    assert_eq!(describe_state(&attempt), "in flight");
 }
 
 #[test]
-fn readings_back_off_from_5_ms_to_1_s_and_end_with_the_device_deadline() {
-    let mut course = at("read back");
-    let (mut now, mut gaps) = (NOW, Vec::new());
-    while matches!(course.state(), AttemptState::InProgress { step: AttemptStep::ReadBack { .. }, .. }) {
-        course.handle_answer(
+fn read_backs_back_off_from_5_ms_to_1_s_and_end_at_the_answer_timeout() {
+    let mut attempt = attempt_at_step("read back");
+    let mut now = NOW;
+    let mut pauses = Vec::new();
+    while matches!(attempt.state(), AttemptState::InProgress { step: AttemptStep::ReadBack { .. }, .. }) {
+        attempt.handle_answer(
             DeviceCommand::Read,
-            course.attempt_number(),
+            attempt.attempt_number(),
             Ok(DeviceResponse::Reading(DeviceReading::On)),
             now,
         );
-        let wake = course.next_wakeup().unwrap();
-        gaps.push(wake.since(now).0);
-        now = wake;
-        course.poll_order(now);
+        let wakeup = attempt.next_wakeup().unwrap();
+        pauses.push(wakeup.since(now).0);
+        now = wakeup;
+        attempt.poll_order(now);
     }
-    assert_eq!(gaps, [5, 10, 20, 40, 80, 160, 320, 640, 1000, 1000, 100], "then the next try, after a pause");
-    assert!(now <= NOW.after(DEADLINE).after(RETRY_DELAY));
+    assert_eq!(
+        pauses,
+        [5, 10, 20, 40, 80, 160, 320, 640, 1000, 1000, 100],
+        "then the next try, after a pause"
+    );
+    assert!(now <= NOW.after(ANSWER_TIMEOUT).after(RETRY_DELAY));
 }
 
-/// SAFE-4: how long after the order a BMC is believed. It reads `look` before the order, and then `reads` at each ms after it.
+/// SAFE-4: measures the time from the order to the proof. The BMC reports `first_reading` before the order,
+/// and `reading_at(ms)` afterwards.
 #[test]
-fn a_bmc_must_read_off_for_longer_than_it_can_do_so_wrongly() {
-    let proven_after = |look: DeviceReading, reads: fn(u64) -> DeviceReading| {
+fn off_readings_of_a_bmc_must_outlast_a_false_off() {
+    let ms_until_proof = |first_reading: DeviceReading, reading_at: fn(u64) -> DeviceReading| {
         let device =
             PlannedDevice { needs_second_reading: true, power_timeout: Duration::secs(30), ..device() };
-        let mut course =
+        let mut attempt =
             DeviceAttempt::new(device, SwitchGoal::Off(FenceStartMode::ReadFirst), 0, NOW, Time(100_000));
-        let (mut now, mut orders) = (NOW, 0);
-        while let Some(order) = course.poll_order(now) {
+        let mut now = NOW;
+        let mut orders = 0;
+        while let Some(order) = attempt.poll_order(now) {
             let answer = match order.command {
-                DeviceCommand::Read => {
-                    DeviceResponse::Reading(if orders == 0 { look } else { reads(now.since(NOW).0) })
-                }
+                DeviceCommand::Read => DeviceResponse::Reading(if orders == 0 {
+                    first_reading
+                } else {
+                    reading_at(now.since(NOW).0)
+                }),
                 DeviceCommand::Off | DeviceCommand::On | DeviceCommand::VerifyPath => {
                     DeviceResponse::Acknowledged
                 }
             };
             orders += u32::from(order.command == DeviceCommand::Off);
-            course.handle_answer(order.command, order.attempt, Ok(answer), now);
-            now = course.next_wakeup().unwrap_or(now);
+            attempt.handle_answer(order.command, order.attempt, Ok(answer), now);
+            now = attempt.next_wakeup().unwrap_or(now);
         }
         assert_eq!(orders, 1);
-        (word(&course) == "REACHED").then(|| now.since(NOW).0)
+        if describe_state(&attempt) == "REACHED" { Some(now.since(NOW).0) } else { None }
     };
     use DeviceReading::{Off, On};
-    assert_eq!(proven_after(On, |_| Off), Some(0), "it was seen to change at once");
-    assert_eq!(proven_after(Off, |_| Off), Some(1000), "it was never seen to read on");
-    assert_eq!(proven_after(On, |ms| if ms < 20_000 { On } else { Off }), Some(20_455));
-    assert_eq!(proven_after(On, |ms| if ms % 1000 < 610 { On } else { Off }), None);
+    assert_eq!(ms_until_proof(On, |_| Off), Some(0), "it was seen to change at once");
+    assert_eq!(ms_until_proof(Off, |_| Off), Some(1000), "it was never seen to read on");
+    assert_eq!(ms_until_proof(On, |ms| if ms < 20_000 { On } else { Off }), Some(20_455));
+    assert_eq!(ms_until_proof(On, |ms| if ms % 1000 < 610 { On } else { Off }), None);
 }
 
-/// SAFE-4: two readings that are `MAX_FALSE_OFF_DURATION` apart, and between them only those that delay nothing.
+/// SAFE-4: a proof needs two readings that are `MAX_FALSE_OFF_DURATION` apart. Readings in between must not
+/// delay the second one.
 #[test]
 fn a_slow_bmc_is_not_asked_for_a_reading_that_proves_nothing() {
-    for (answers_in, readings) in [(0, 5), (150, 3), (400, 2), (1500, 2)] {
+    for (latency_ms, readings) in [(0, 5), (150, 3), (400, 2), (1500, 2)] {
         let device = PlannedDevice { power_timeout: Duration::secs(30), ..device() };
-        let mut course =
+        let mut attempt =
             DeviceAttempt::new(device, SwitchGoal::Off(FenceStartMode::CutAtOnce), 0, NOW, Time(100_000));
-        let (mut now, mut asked) = (NOW, Vec::new());
-        while let Some(order) = course.poll_order(now) {
+        let mut now = NOW;
+        let mut requested_at = Vec::new();
+        while let Some(order) = attempt.poll_order(now) {
             let answer = match order.command {
                 DeviceCommand::Read => {
-                    asked.push(now);
+                    requested_at.push(now);
                     DeviceResponse::Reading(DeviceReading::Off)
                 }
                 DeviceCommand::Off | DeviceCommand::On | DeviceCommand::VerifyPath => {
                     DeviceResponse::Acknowledged
                 }
             };
-            now = now.after(Duration(answers_in));
-            course.handle_answer(order.command, order.attempt, Ok(answer), now);
-            now = course.next_wakeup().unwrap_or(now);
+            now = now.after(Duration(latency_ms));
+            attempt.handle_answer(order.command, order.attempt, Ok(answer), now);
+            now = attempt.next_wakeup().unwrap_or(now);
         }
-        assert_eq!((word(&course), asked.len()), ("REACHED", readings), "{answers_in} ms");
-        let first_answered = asked[0].after(Duration(answers_in));
-        assert_eq!(asked.last(), Some(&first_answered.after(MAX_FALSE_OFF_DURATION)), "{answers_in} ms");
+        assert_eq!((describe_state(&attempt), requested_at.len()), ("REACHED", readings), "{latency_ms} ms");
+        let first_answered = requested_at[0].after(Duration(latency_ms));
+        assert_eq!(
+            requested_at.last(),
+            Some(&first_answered.after(MAX_FALSE_OFF_DURATION)),
+            "{latency_ms} ms"
+        );
     }
 }
 
-/// SAFE-8: the BMC switches at once, so no reading after the order can correct the look.
+/// SAFE-8: this BMC switches at once, so no reading after the order could reveal that the first `off` was
+/// false.
 #[test]
-fn one_wrong_look_does_not_make_a_running_host_already_off() {
-    for (wrong_for, is_cut) in [(MAX_FALSE_OFF_DURATION.0 - 1, true), (u64::MAX, false)] {
+fn one_false_off_does_not_make_a_running_host_count_as_already_off() {
+    for (false_off_ms, is_cut) in [(MAX_FALSE_OFF_DURATION.0 - 1, true), (u64::MAX, false)] {
         let device = PlannedDevice { power_timeout: Duration::secs(30), ..device() };
-        let mut course =
+        let mut attempt =
             DeviceAttempt::new(device, SwitchGoal::Off(FenceStartMode::ReadFirst), 0, NOW, Time(100_000));
-        let (mut now, mut is_ordered) = (NOW, false);
-        while let Some(order) = course.poll_order(now) {
+        let mut now = NOW;
+        let mut is_ordered = false;
+        while let Some(order) = attempt.poll_order(now) {
             is_ordered |= order.command == DeviceCommand::Off;
             let answer = match order.command {
-                DeviceCommand::Read if is_ordered || now.since(NOW).0 < wrong_for => {
+                DeviceCommand::Read if is_ordered || now.since(NOW).0 < false_off_ms => {
                     DeviceResponse::Reading(DeviceReading::Off)
                 }
                 DeviceCommand::Read => DeviceResponse::Reading(DeviceReading::On),
@@ -265,98 +286,122 @@ fn one_wrong_look_does_not_make_a_running_host_already_off() {
                     DeviceResponse::Acknowledged
                 }
             };
-            course.handle_answer(order.command, order.attempt, Ok(answer), now);
-            now = course.next_wakeup().unwrap_or(now);
+            attempt.handle_answer(order.command, order.attempt, Ok(answer), now);
+            now = attempt.next_wakeup().unwrap_or(now);
         }
         assert_eq!(
-            (word(&course), course.may_have_switched(), now.since(NOW)),
+            (describe_state(&attempt), attempt.may_have_switched(), now.since(NOW)),
             ("REACHED", is_cut, MAX_FALSE_OFF_DURATION)
         );
     }
 }
 
 #[test]
-fn a_device_is_tried_as_often_as_planned_and_no_more() {
-    let mut course = course(SwitchGoal::Off(FenceStartMode::CutAtOnce));
+fn a_device_is_tried_exactly_max_tries_times() {
+    let mut attempt = new_attempt(SwitchGoal::Off(FenceStartMode::CutAtOnce));
     let mut now = NOW;
-    for attempt in 1..=2 {
-        let order = course.poll_order(now).unwrap();
-        assert_eq!((order.command, order.attempt), (DeviceCommand::Off, attempt));
-        course.handle_answer(order.command, attempt, Err(DeviceError::Refused { code: "0xc0".into() }), now);
+    for number in 1..=2 {
+        let order = attempt.poll_order(now).unwrap();
+        assert_eq!((order.command, order.attempt), (DeviceCommand::Off, number));
+        attempt.handle_answer(order.command, number, Err(DeviceError::Refused { code: "0xc0".into() }), now);
         now = now.after(RETRY_DELAY);
     }
     assert_eq!(
-        course.state(),
+        attempt.state(),
         &AttemptState::Failed(AttemptFailure::Failed(DeviceError::Refused { code: "0xc0".into() }))
     );
-    assert_eq!(course.poll_order(now), None);
+    assert_eq!(attempt.poll_order(now), None);
 }
 
 #[test]
-fn an_acknowledgement_without_any_reading_is_assumed_and_said_so() {
-    let mut course = at("read back");
-    let (mut now, mut assumed) = (NOW, Vec::new());
-    while !matches!(course.state(), AttemptState::Failed(_)) {
-        let order = course.poll_order(now);
-        assumed.extend(course.handle_time(now));
+fn an_acknowledgement_without_a_reading_is_reported_as_unverified() {
+    let mut attempt = attempt_at_step("read back");
+    let mut now = NOW;
+    let mut events = Vec::new();
+    while !matches!(attempt.state(), AttemptState::Failed(_)) {
+        let order = attempt.poll_order(now);
+        events.extend(attempt.handle_time(now));
         if let Some(order) = order
             && order.command == DeviceCommand::Off
         {
-            assumed.extend(course.handle_answer(
+            events.extend(attempt.handle_answer(
                 order.command,
                 order.attempt,
                 Ok(DeviceResponse::Acknowledged),
                 now,
             ));
         }
-        now = course.next_wakeup().unwrap_or(now);
+        now = attempt.next_wakeup().unwrap_or(now);
     }
-    assert_eq!(assumed, [AttemptEvent::AcknowledgedUnverified, AttemptEvent::AcknowledgedUnverified]);
-    assert_eq!(course.state(), &AttemptState::Failed(AttemptFailure::ReadBackFailed));
+    assert_eq!(events, [AttemptEvent::AcknowledgedUnverified, AttemptEvent::AcknowledgedUnverified]);
+    assert_eq!(attempt.state(), &AttemptState::Failed(AttemptFailure::ReadBackFailed));
 }
 
-/// SAFE-8
+/// SAFE-8: only an order that may have cut the power counts against the limit on fences.
 #[test]
 fn power_counts_as_cut_unless_it_was_off_before() {
-    let run = |opening, look: Option<DeviceReading>, off: Result<DeviceResponse, DeviceError>| {
-        let mut course = course(SwitchGoal::Off(opening));
-        if let Some(power) = look {
-            let order = course.poll_order(NOW).unwrap();
-            course.handle_answer(order.command, order.attempt, Ok(DeviceResponse::Reading(power)), NOW);
+    let counts_as_cut = |start_mode,
+                         first_reading: Option<DeviceReading>,
+                         order_answer: Result<DeviceResponse, DeviceError>| {
+        let mut attempt = new_attempt(SwitchGoal::Off(start_mode));
+        if let Some(reading) = first_reading {
+            let order = attempt.poll_order(NOW).unwrap();
+            attempt.handle_answer(order.command, order.attempt, Ok(DeviceResponse::Reading(reading)), NOW);
         }
-        let order = course.poll_order(NOW).unwrap();
+        let order = attempt.poll_order(NOW).unwrap();
         assert_eq!(order.command, DeviceCommand::Off);
-        course.handle_answer(order.command, order.attempt, off, NOW);
-        course.may_have_switched()
+        attempt.handle_answer(order.command, order.attempt, order_answer, NOW);
+        attempt.may_have_switched()
     };
-    let late = || Err(DeviceError::NoAnswer { waited_ms: 4000 });
-    assert!(run(FenceStartMode::CutAtOnce, None, Ok(DeviceResponse::Acknowledged)));
-    assert!(!run(FenceStartMode::CutAtOnce, None, Ok(DeviceResponse::AlreadyInState)));
-    assert!(run(FenceStartMode::CutAtOnce, None, late()), "it may have acted");
-    assert!(!run(FenceStartMode::CutAtOnce, None, Err(DeviceError::LoginRefused { step: "RAKP 2".into() })));
-    assert!(run(FenceStartMode::ReadFirst, Some(DeviceReading::On), Ok(DeviceResponse::Acknowledged)));
-    assert!(run(FenceStartMode::ReadFirst, Some(DeviceReading::Unknown), Ok(DeviceResponse::Acknowledged)));
-    assert!(!run(FenceStartMode::ReadFirst, Some(DeviceReading::Off), Ok(DeviceResponse::Acknowledged)));
-    assert!(!run(FenceStartMode::OnlyIfOff, Some(DeviceReading::Off), Ok(DeviceResponse::Acknowledged)));
+    let no_answer = || Err(DeviceError::NoAnswer { waited_ms: 4000 });
+    assert!(counts_as_cut(FenceStartMode::CutAtOnce, None, Ok(DeviceResponse::Acknowledged)));
+    assert!(!counts_as_cut(FenceStartMode::CutAtOnce, None, Ok(DeviceResponse::AlreadyInState)));
+    assert!(counts_as_cut(FenceStartMode::CutAtOnce, None, no_answer()), "it may have acted");
+    assert!(!counts_as_cut(
+        FenceStartMode::CutAtOnce,
+        None,
+        Err(DeviceError::LoginRefused { step: "RAKP 2".into() })
+    ));
+    assert!(counts_as_cut(
+        FenceStartMode::ReadFirst,
+        Some(DeviceReading::On),
+        Ok(DeviceResponse::Acknowledged)
+    ));
+    assert!(counts_as_cut(
+        FenceStartMode::ReadFirst,
+        Some(DeviceReading::Unknown),
+        Ok(DeviceResponse::Acknowledged)
+    ));
+    assert!(!counts_as_cut(
+        FenceStartMode::ReadFirst,
+        Some(DeviceReading::Off),
+        Ok(DeviceResponse::Acknowledged)
+    ));
+    assert!(!counts_as_cut(
+        FenceStartMode::OnlyIfOff,
+        Some(DeviceReading::Off),
+        Ok(DeviceResponse::Acknowledged)
+    ));
 }
 
-/// SAFE-8
+/// SAFE-8: this mode applies once the limit on fences is reached.
 #[test]
-fn with_the_budget_spent_a_host_that_reads_on_is_looked_at_and_never_cut() {
-    let mut course = course(SwitchGoal::Off(FenceStartMode::OnlyIfOff));
-    let (mut now, mut notes) = (NOW, Vec::new());
-    for reads in [DeviceReading::On, DeviceReading::On, DeviceReading::Unknown, DeviceReading::On] {
-        let order = course.poll_order(now).unwrap();
+fn only_if_off_keeps_polling_a_running_host_and_sends_no_order() {
+    let mut attempt = new_attempt(SwitchGoal::Off(FenceStartMode::OnlyIfOff));
+    let mut now = NOW;
+    let mut events = Vec::new();
+    for reading in [DeviceReading::On, DeviceReading::On, DeviceReading::Unknown, DeviceReading::On] {
+        let order = attempt.poll_order(now).unwrap();
         assert_eq!(order.command, DeviceCommand::Read);
-        notes.extend(course.handle_answer(
+        events.extend(attempt.handle_answer(
             order.command,
             order.attempt,
-            Ok(DeviceResponse::Reading(reads)),
+            Ok(DeviceResponse::Reading(reading)),
             now,
         ));
-        now = course.next_wakeup().unwrap();
+        now = attempt.next_wakeup().unwrap();
     }
-    let told = [DeviceReading::On, DeviceReading::Unknown, DeviceReading::On]
-        .map(|reads| AttemptEvent::WithheldByBudget { reading: reads });
-    assert_eq!(notes, told, "told when it changes");
+    let expected = [DeviceReading::On, DeviceReading::Unknown, DeviceReading::On]
+        .map(|reading| AttemptEvent::WithheldByBudget { reading });
+    assert_eq!(events, expected, "told when it changes");
 }

@@ -1,4 +1,7 @@
-//! The ladder as a whole, and the one property that everything rests on: no proof without a reading.
+//! Tests whole fences with scripted devices and a simulated clock.
+//!
+//! The property tests at the end check the central rule: no sequence of answers yields a proof without a
+//! reading that follows the order.
 
 use super::*;
 use crate::attempt::{RETRY_DELAY, SETTLE_DEADLINE_FACTOR};
@@ -6,7 +9,7 @@ use crate::{DeviceIdentity, FenceEffect, FenceLevel, FenceStartMode, ProofEviden
 use palisade_proto::HostId;
 use proptest::prelude::*;
 
-const DEADLINE: Duration = Duration::ms(4000);
+const ANSWER_TIMEOUT: Duration = Duration::ms(4000);
 
 fn victim() -> Incarnation {
     Incarnation::new(HostId::new(2).unwrap(), [5; 8])
@@ -15,7 +18,7 @@ fn victim() -> Incarnation {
 fn plan(levels: &[&[u16]]) -> FencePlan {
     let device = |id: &u16| PlannedDevice {
         id: DeviceId(*id),
-        answer_timeout: DEADLINE,
+        answer_timeout: ANSWER_TIMEOUT,
         max_tries: 2,
         needs_second_reading: false,
         power_timeout: Duration(0),
@@ -47,9 +50,9 @@ fn is_proven(outcome: &Option<FenceOutcome>) -> bool {
     matches!(outcome, Some(FenceOutcome::Proven(_)))
 }
 
-/// SAFE-4
+/// SAFE-4: the acknowledgement alone must not yield a proof.
 #[test]
-fn off_acknowledged_and_read_back_is_the_proof() {
+fn an_acknowledged_order_and_an_off_reading_yield_a_proof() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
     let off = fence.poll_order(Time(0)).unwrap();
     assert_eq!((off.command, off.deadline), (DeviceCommand::Off, Time(4000)));
@@ -69,7 +72,7 @@ fn off_acknowledged_and_read_back_is_the_proof() {
     assert!(fence.is_done() && fence.poll_order(Time(30)).is_none());
 }
 
-/// SAFE-8
+/// SAFE-8: the budget limits only the fences that cut power.
 #[test]
 fn a_host_that_was_off_already_is_proven_and_costs_no_budget() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
@@ -96,21 +99,19 @@ fn every_device_of_a_level_must_read_off() {
 }
 
 #[test]
-fn the_next_level_works_when_one_cannot() {
+fn the_next_level_is_tried_when_a_level_fails() {
     let mut fence = Fence::new(victim(), plan(&[&[1, 2], &[3]]), Time(0));
     let mut now = Time(0);
-    let hanging = [fence.poll_order(now).unwrap(), fence.poll_order(now).unwrap()];
-    answer(&mut fence, hanging[0], refused(), now);
+    let first_orders = [fence.poll_order(now).unwrap(), fence.poll_order(now).unwrap()];
+    answer(&mut fence, first_orders[0], refused(), now);
     now = now.after(RETRY_DELAY);
-    let again = fence.poll_order(now).unwrap();
-    answer(&mut fence, again, refused(), now);
-    let Some(FenceOutcome::LevelFailed { level: 0, failures: setbacks }) = fence.poll_outcome() else {
-        panic!()
-    };
-    assert_eq!(setbacks[1], (DeviceId(2), AttemptFailure::Stopped), "its sibling is stopped");
+    let retry = fence.poll_order(now).unwrap();
+    answer(&mut fence, retry, refused(), now);
+    let Some(FenceOutcome::LevelFailed { level: 0, failures }) = fence.poll_outcome() else { panic!() };
+    assert_eq!(failures[1], (DeviceId(2), AttemptFailure::Stopped), "its sibling is stopped");
     let off = fence.poll_order(now).unwrap();
     assert_eq!((off.device, off.command), (DeviceId(3), DeviceCommand::Off));
-    answer(&mut fence, hanging[1], Ok(DeviceResponse::Acknowledged), now);
+    answer(&mut fence, first_orders[1], Ok(DeviceResponse::Acknowledged), now);
     assert_eq!(fence.poll_order(now), None, "the old level's late answer starts nothing");
     answer(&mut fence, off, Ok(DeviceResponse::Acknowledged), now);
     let read = fence.poll_order(now).unwrap();
@@ -118,9 +119,9 @@ fn the_next_level_works_when_one_cannot() {
     assert!(is_proven(&fence.poll_outcome()));
 }
 
-/// SAFE-4, ARCHITECTURE "Proof": what is proven is what the devices take, and isolation is not death.
+/// SAFE-4: cutting storage or network proves that the host is isolated, but not that it is dead.
 #[test]
-fn a_fence_proves_what_its_devices_take() {
+fn the_kind_of_proof_matches_the_effect_of_the_devices() {
     for (effect, kind) in
         [(FenceEffect::Storage, ProofKind::StorageRevoked), (FenceEffect::Network, ProofKind::NetworkCut)]
     {
@@ -142,9 +143,10 @@ fn a_fence_proves_what_its_devices_take() {
     }
 }
 
-/// A path is opened only once nothing that was sent earlier can still close it, or open it after a later cut.
+/// An unanswered order to switch on could undo a later fence, so the caller needs to know when it can no
+/// longer take effect.
 #[test]
-fn a_restore_gives_back_at_every_device_and_tells_when_it_is_settled() {
+fn a_restore_switches_every_device_on_and_reports_when_it_settles() {
     let mut fence = Fence::for_restore(
         victim(),
         FencePlan { effect: FenceEffect::Network, ..plan(&[&[1], &[2]]) },
@@ -157,39 +159,39 @@ fn a_restore_gives_back_at_every_device_and_tells_when_it_is_settled() {
     answer(&mut fence, second, Ok(DeviceResponse::AlreadyInState), Time(5));
     let read = fence.poll_order(Time(5)).unwrap();
     answer(&mut fence, read, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(6));
-    // The other one stays without an answer, is sent again, and reads on.
+    // The order to the other device gets no answer. That device is read, ordered again, and then reads on.
     fence.handle_time(Time(4000));
-    let look = fence.poll_order(Time(4100)).unwrap();
-    assert_eq!(look.command, DeviceCommand::Read, "first an answer to anything");
-    answer(&mut fence, look, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(4101));
-    let again = fence.poll_order(Time(4101)).unwrap();
-    answer(&mut fence, again, Ok(DeviceResponse::AlreadyInState), Time(4102));
+    let first_reading = fence.poll_order(Time(4100)).unwrap();
+    assert_eq!(first_reading.command, DeviceCommand::Read, "first an answer to anything");
+    answer(&mut fence, first_reading, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(4101));
+    let retry = fence.poll_order(Time(4101)).unwrap();
+    answer(&mut fence, retry, Ok(DeviceResponse::AlreadyInState), Time(4102));
     let read = fence.poll_order(Time(4102)).unwrap();
     answer(&mut fence, read, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(4103));
     let restored: Vec<_> = std::iter::from_fn(|| fence.poll_outcome()).collect();
     assert_eq!(restored, [2, 1].map(|device| FenceOutcome::AccessRestored { device: DeviceId(device) }));
     assert!(fence.is_done());
-    assert_eq!(fence.settles_at(), Time(4000).after(DEADLINE.times(SETTLE_DEADLINE_FACTOR)));
+    assert_eq!(fence.settles_at(), Time(4000).after(ANSWER_TIMEOUT.times(SETTLE_DEADLINE_FACTOR)));
 }
 
 #[test]
-fn runs_repeat_with_a_rest_that_doubles_up_to_a_minute() {
+fn the_pause_between_runs_doubles_up_to_a_minute() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
     let mut now = Time(0);
-    let mut rests = Vec::new();
-    while rests.len() < 8 {
+    let mut pauses = Vec::new();
+    while pauses.len() < 8 {
         if let Some(order) = fence.poll_order(now) {
             answer(&mut fence, order, refused(), now);
         }
         while let Some(outcome) = fence.poll_outcome() {
-            if let FenceOutcome::Exhausted { reason: why, retry_at } = outcome {
-                assert_eq!(why, ExhaustionReason::EveryLevelFailed);
-                rests.push(retry_at.unwrap().since(now).0);
+            if let FenceOutcome::Exhausted { reason, retry_at } = outcome {
+                assert_eq!(reason, ExhaustionReason::EveryLevelFailed);
+                pauses.push(retry_at.unwrap().since(now).0);
             }
         }
         now = fence.next_wakeup().unwrap();
     }
-    assert_eq!(rests, [1000, 2000, 4000, 8000, 16_000, 32_000, 60_000, 60_000]);
+    assert_eq!(pauses, [1000, 2000, 4000, 8000, 16_000, 32_000, 60_000, 60_000]);
 }
 
 #[test]
@@ -208,7 +210,7 @@ fn a_run_ends_with_the_order_deadline_whatever_the_device_does() {
 }
 
 #[test]
-fn another_hosts_device_is_refused_for_good() {
+fn a_device_of_another_host_is_never_retried() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
     let off = fence.poll_order(Time(0)).unwrap();
     let failure = DeviceError::WrongIdentity {
@@ -221,21 +223,22 @@ fn another_hosts_device_is_refused_for_good() {
         Some(FenceOutcome::WrongIdentity { device: DeviceId(1), error: failure })
     );
     assert!(matches!(fence.poll_outcome(), Some(FenceOutcome::LevelFailed { .. })));
-    let nothing = FenceOutcome::Exhausted { reason: ExhaustionReason::NothingToTry, retry_at: None };
-    assert_eq!(fence.poll_outcome(), Some(nothing));
+    let nothing_to_try = FenceOutcome::Exhausted { reason: ExhaustionReason::NothingToTry, retry_at: None };
+    assert_eq!(fence.poll_outcome(), Some(nothing_to_try));
     assert_eq!((fence.next_wakeup(), fence.poll_order(Time(1_000_000))), (None, None));
 }
 
 #[test]
-fn a_host_without_a_device_is_never_proven_and_says_so_at_once() {
+fn a_fence_without_devices_reports_nothing_to_try_at_once() {
     let mut fence = Fence::new(victim(), plan(&[]), Time(0));
-    let nothing = FenceOutcome::Exhausted { reason: ExhaustionReason::NothingToTry, retry_at: None };
-    assert_eq!(fence.poll_outcome(), Some(nothing));
+    let nothing_to_try = FenceOutcome::Exhausted { reason: ExhaustionReason::NothingToTry, retry_at: None };
+    assert_eq!(fence.poll_outcome(), Some(nothing_to_try));
 }
 
-/// SAFE-2: an order that lost its quorum between decision and sending is not lost and not counted.
+/// SAFE-2: the caller withdraws an order if it loses its quorum before sending. Such an order does not use up
+/// a try.
 #[test]
-fn a_withdrawn_order_comes_again() {
+fn a_withdrawn_order_is_due_again_after_a_pause() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
     for _ in 0..10 {
         let now = fence.next_wakeup().unwrap();
@@ -247,13 +250,13 @@ fn a_withdrawn_order_comes_again() {
 }
 
 #[test]
-fn power_comes_back_only_once_no_unanswered_off_can_execute() {
+fn power_is_restored_only_after_an_unanswered_order_has_settled() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
     assert!(!fence.begin_restore(Time(0)), "not before a proof");
     let _lost = fence.poll_order(Time(0)).unwrap();
     fence.handle_time(Time(4000));
-    let look = fence.poll_order(Time(4100)).unwrap();
-    answer(&mut fence, look, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(4105));
+    let first_reading = fence.poll_order(Time(4100)).unwrap();
+    answer(&mut fence, first_reading, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(4105));
     let off = fence.poll_order(Time(4105)).unwrap();
     answer(&mut fence, off, Ok(DeviceResponse::AlreadyInState), Time(4110));
     let read = fence.poll_order(Time(4110)).unwrap();
@@ -261,7 +264,7 @@ fn power_comes_back_only_once_no_unanswered_off_can_execute() {
     let Some(FenceOutcome::Proven(proof)) = fence.poll_outcome() else { panic!() };
     assert!(proof.counts_against_budget(), "the lost off may have cut it");
     assert!(fence.begin_restore(Time(4120)));
-    let settled = Time(4000).after(DEADLINE.times(SETTLE_DEADLINE_FACTOR));
+    let settled = Time(4000).after(ANSWER_TIMEOUT.times(SETTLE_DEADLINE_FACTOR));
     assert_eq!((fence.poll_order(Time(4120)), fence.next_wakeup()), (None, Some(settled)));
     let on = fence.poll_order(settled).unwrap();
     assert_eq!(on.command, DeviceCommand::On);
@@ -272,9 +275,10 @@ fn power_comes_back_only_once_no_unanswered_off_can_execute() {
     assert!(fence.is_done() && fence.poll_order(settled).is_none());
 }
 
-/// A slow device that queues what it is sent must not be given a second off before it has answered something.
+/// A slow device may queue its orders, and a second one could switch the host off again after it has been
+/// restored.
 #[test]
-fn an_unanswered_off_is_followed_by_looks_until_the_device_answers() {
+fn an_unanswered_order_is_not_repeated_until_the_device_answers_a_reading() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
     let mut now = Time(0);
     let mut offs = 0;
@@ -285,19 +289,19 @@ fn an_unanswered_off_is_followed_by_looks_until_the_device_answers() {
         now = fence.next_wakeup().unwrap();
     }
     assert_eq!(offs, 1, "nothing was ever answered");
-    let look = loop {
+    let first_reading = loop {
         if let Some(order) = fence.poll_order(now) {
             break order;
         }
         now = fence.next_wakeup().unwrap();
     };
-    assert_eq!(look.command, DeviceCommand::Read);
-    answer(&mut fence, look, Ok(DeviceResponse::Reading(DeviceReading::On)), now);
+    assert_eq!(first_reading.command, DeviceCommand::Read);
+    answer(&mut fence, first_reading, Ok(DeviceResponse::Reading(DeviceReading::On)), now);
     assert_eq!(fence.poll_order(now).unwrap().command, DeviceCommand::Off);
 }
 
 #[test]
-fn a_plan_that_leaves_the_power_off_never_gives_it_back() {
+fn a_plan_with_stay_off_does_not_restore_the_power() {
     let mut fence =
         Fence::new(victim(), FencePlan { after_off: AfterFence::StayOff, ..plan(&[&[1]]) }, Time(0));
     for reply in [DeviceResponse::Acknowledged, DeviceResponse::Reading(DeviceReading::Off)] {
@@ -312,19 +316,19 @@ fn a_plan_that_leaves_the_power_off_never_gives_it_back() {
 fn an_abandoned_fence_names_the_orders_to_cancel() {
     let mut fence = Fence::new(victim(), plan(&[&[1, 2]]), Time(0));
     let order = fence.poll_order(Time(0)).unwrap();
-    let settled_at = Time(7).after(DEADLINE.times(SETTLE_DEADLINE_FACTOR));
-    let left = AbandonedFence { victim: victim(), in_flight: vec![order.device], settles_at: settled_at };
-    assert_eq!(fence.abandon(Time(7)), left);
+    let settled_at = Time(7).after(ANSWER_TIMEOUT.times(SETTLE_DEADLINE_FACTOR));
+    let expected = AbandonedFence { victim: victim(), in_flight: vec![order.device], settles_at: settled_at };
+    assert_eq!(fence.abandon(Time(7)), expected);
 }
 
-/// SAFE-8: found by the simulation (seed 1549): the quorum was lost between an off and its answer, the next fence found the host
-/// off already, and nobody had counted the cut.
+/// SAFE-8: if the quorum is lost between an order and its answer, the next fence finds the host already off.
+/// The first fence therefore has to count against the budget.
 #[test]
-fn an_off_in_flight_may_have_cut() {
+fn an_order_in_flight_counts_as_possibly_having_cut_the_power() {
     let mut fence =
         Fence::new(victim(), FencePlan { start_mode: FenceStartMode::ReadFirst, ..plan(&[&[1]]) }, Time(0));
-    let look = fence.poll_order(Time(0)).unwrap();
-    answer(&mut fence, look, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(10));
+    let first_reading = fence.poll_order(Time(0)).unwrap();
+    answer(&mut fence, first_reading, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(10));
     assert!(!fence.may_have_cut());
     let off = fence.poll_order(Time(10)).unwrap();
     assert!(off.command == DeviceCommand::Off && fence.may_have_cut());
@@ -332,29 +336,30 @@ fn an_off_in_flight_may_have_cut() {
     assert!(!fence.may_have_cut(), "it was not sent");
 }
 
-/// One thing that the outside may do to a fence.
+/// Something that the caller can do to a fence.
 #[derive(Clone, Copy, Debug)]
-enum Act {
+enum CallerAction {
     Wait(u64),
     Poll,
-    /// Answers the n-th last order ever polled, whatever became of it.
+    /// Answers an earlier command, even one that has timed out. The fields are how many commands ago it was
+    /// polled, and a code for [`answer_for_code`].
     Answer(usize, u8),
     Withdraw,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn any_action() -> impl Strategy<Value = CallerAction> {
     prop_oneof![
-        (0u64..6000).prop_map(Act::Wait),
-        Just(Act::Poll),
-        Just(Act::Poll),
-        (0usize..6, 0u8..8).prop_map(|(order, answer)| Act::Answer(order, answer)),
-        (0usize..2, 0u8..4).prop_map(|(order, answer)| Act::Answer(order, answer)),
-        Just(Act::Withdraw),
+        (0u64..6000).prop_map(CallerAction::Wait),
+        Just(CallerAction::Poll),
+        Just(CallerAction::Poll),
+        (0usize..6, 0u8..8).prop_map(|(order, answer)| CallerAction::Answer(order, answer)),
+        (0usize..2, 0u8..4).prop_map(|(order, answer)| CallerAction::Answer(order, answer)),
+        Just(CallerAction::Withdraw),
     ]
 }
 
-fn any_answer(n: u8) -> Result<DeviceResponse, DeviceError> {
-    match n {
+fn answer_for_code(code: u8) -> Result<DeviceResponse, DeviceError> {
+    match code {
         0 => Ok(DeviceResponse::Acknowledged),
         1 => Ok(DeviceResponse::AlreadyInState),
         2 => Ok(DeviceResponse::Reading(DeviceReading::Off)),
@@ -369,54 +374,56 @@ fn any_answer(n: u8) -> Result<DeviceResponse, DeviceError> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// SAFE-4: whatever answers come, in whatever order and however late: a proof means that each device of one level
-    /// answered an off, and afterwards a reading that was sent after that answer said off, both of one attempt.
+    /// SAFE-4: answers arrive in any order and with any delay. A proof still requires that each device of one
+    /// level has answered the order, and has read off afterwards in the same attempt.
     #[test]
-    fn no_proof_without_a_reading_after_the_off(
-        acts in prop::collection::vec(act(), 1..120),
-        opening in prop_oneof![Just(FenceStartMode::CutAtOnce), Just(FenceStartMode::ReadFirst), Just(FenceStartMode::OnlyIfOff)],
+    fn every_proof_has_a_reading_that_follows_the_order(
+        actions in prop::collection::vec(any_action(), 1..120),
+        start_mode in prop_oneof![Just(FenceStartMode::CutAtOnce), Just(FenceStartMode::ReadFirst), Just(FenceStartMode::OnlyIfOff)],
         levels in prop_oneof![Just(vec![vec![1u16]]), Just(vec![vec![1, 2]]), Just(vec![vec![1], vec![2, 3]])],
     ) {
-        let refs: Vec<&[u16]> = levels.iter().map(Vec::as_slice).collect();
-        let mut fence = Fence::new(victim(), FencePlan { start_mode: opening, ..plan(&refs) }, Time(0));
+        let level_slices: Vec<&[u16]> = levels.iter().map(Vec::as_slice).collect();
+        let mut fence = Fence::new(victim(), FencePlan { start_mode, ..plan(&level_slices) }, Time(0));
         let mut now = Time(0);
         let mut orders: Vec<LadderOrder> = Vec::new();
-        let mut log: Vec<(LadderOrder, &str)> = Vec::new(); // "sent", then what was answered
-        for act in acts {
-            match act {
-                Act::Wait(ms) => now = now.after(Duration::ms(ms)),
-                Act::Poll => if let Some(order) = fence.poll_order(now) {
+        // Each command is logged as "sent", and each answer as "good" or "bad", depending on whether it
+        // supports a proof.
+        let mut log: Vec<(LadderOrder, &str)> = Vec::new();
+        for action in actions {
+            match action {
+                CallerAction::Wait(ms) => now = now.after(Duration::ms(ms)),
+                CallerAction::Poll => if let Some(order) = fence.poll_order(now) {
                     prop_assert!(order.command != DeviceCommand::VerifyPath);
                     prop_assert!(order.command != DeviceCommand::On, "never a cycle");
                     prop_assert!(order.deadline > now);
                     orders.push(order);
                     log.push((order, "sent"));
                 },
-                Act::Withdraw => if let Some(order) = orders.last() {
+                CallerAction::Withdraw => if let Some(order) = orders.last() {
                     fence.withdraw(order.device, now);
                 },
-                Act::Answer(back, n) => if let Some(order) = orders.iter().rev().nth(back).copied() {
-                    let fits = if order.command == DeviceCommand::Off { n <= 1 } else { n == 2 };
-                    log.push((order, if fits { "good" } else { "bad" }));
-                    answer(&mut fence, order, any_answer(n), now);
+                CallerAction::Answer(age, code) => if let Some(order) = orders.iter().rev().nth(age).copied() {
+                    let supports_proof = if order.command == DeviceCommand::Off { code <= 1 } else { code == 2 };
+                    log.push((order, if supports_proof { "good" } else { "bad" }));
+                    answer(&mut fence, order, answer_for_code(code), now);
                 },
             }
             while let Some(outcome) = fence.poll_outcome() {
                 let FenceOutcome::Proven(proof) = outcome else { continue };
                 let ProofEvidence::PowerOff { readings, .. } = proof.evidence() else { panic!() };
-                let proving: Vec<u16> = readings.iter().map(|reading| reading.device.0).collect();
-                prop_assert!(levels.contains(&proving), "a whole level");
+                let proving_devices: Vec<u16> = readings.iter().map(|reading| reading.device.0).collect();
+                prop_assert!(levels.contains(&proving_devices), "a whole level");
                 for reading in readings {
-                    let of = |want: DeviceCommand, what: &str| {
-                        log.iter().enumerate().filter(move |(_, (order, said))| {
+                    let log_positions = |command: DeviceCommand, wanted_label: &str| {
+                        log.iter().enumerate().filter(move |(_, (order, label))| {
                             order.device == reading.device && order.attempt == reading.attempt
-                                && order.command == want && *said == what
-                        }).map(|(at, _)| at).collect::<Vec<_>>()
+                                && order.command == command && *label == wanted_label
+                        }).map(|(position, _)| position).collect::<Vec<_>>()
                     };
-                    let answered = of(DeviceCommand::Off, "good");
+                    let answered = log_positions(DeviceCommand::Off, "good");
                     prop_assert!(!answered.is_empty());
-                    let sent = of(DeviceCommand::Read, "sent");
-                    let read = of(DeviceCommand::Read, "good");
+                    let sent = log_positions(DeviceCommand::Read, "sent");
+                    let read = log_positions(DeviceCommand::Read, "good");
                     prop_assert!(sent.iter().any(|sent| sent > &answered[0]) , "read sent after the answer to the off");
                     prop_assert!(read.iter().any(|read| read > &answered[0]));
                 }
@@ -424,32 +431,37 @@ proptest! {
         }
     }
 
-    /// A fence whose devices answer nothing, or nonsense, wakes for ever and never spins.
+    /// The devices give no answer or a useless one. The fence must keep scheduling wake-ups, each of them in
+    /// the future.
     #[test]
-    fn a_fence_that_is_kept_goes_on_for_ever_and_never_spins(seed in 0u8..8) {
+    fn a_failing_fence_retries_forever_without_spinning(answer_code in 0u8..8) {
         let mut fence = Fence::new(victim(), plan(&[&[1], &[2, 3]]), Time(0));
-        let (mut now, mut orders) = (Time(0), 0);
+        let mut now = Time(0);
+        let mut orders = 0;
         while now < Time(600_000) {
             while let Some(order) = fence.poll_order(now) {
                 orders += 1;
-                if seed != 0 && order.command == DeviceCommand::Off {
-                    answer(&mut fence, order, any_answer(seed), now);
+                if answer_code != 0 && order.command == DeviceCommand::Off {
+                    answer(&mut fence, order, answer_for_code(answer_code), now);
                 }
             }
             while let Some(outcome) = fence.poll_outcome() {
                 prop_assert!(!matches!(outcome, FenceOutcome::Proven(_)));
             }
-            let wake = fence.next_wakeup().unwrap();
-            prop_assert!(wake > now);
-            now = wake;
+            let wakeup = fence.next_wakeup().unwrap();
+            prop_assert!(wakeup > now);
+            now = wakeup;
         }
         prop_assert!(orders > 20 && orders < 2000, "{orders}");
     }
 }
 
-/// Runs a fence through a device with Redfish's defaults, which needs `reading` for each reading and also reads once before an order, unless
-/// the previous command was a reading that it answered. The host is off 3 s after the order. Returns the first outcome and its time.
-fn fence_slow_device(reading: Duration, slow_reading_timeout: Duration) -> (FenceOutcome, Time) {
+/// Fences a host through a slow device with the default settings for Redfish, and returns the first outcome
+/// and its time.
+///
+/// Each reading takes `reading_time`. An order takes as long, because the driver reads first, unless it
+/// directly follows a successful reading. The host goes off 3 s after the order.
+fn fence_slow_device(reading_time: Duration, slow_reading_timeout: Duration) -> (FenceOutcome, Time) {
     let mut plan = FencePlan { start_mode: FenceStartMode::ReadFirst, ..plan(&[&[1]]) };
     let device = &mut plan.levels[0].devices[0];
     *device = PlannedDevice {
@@ -472,9 +484,9 @@ fn fence_slow_device(reading: Duration, slow_reading_timeout: Duration) -> (Fenc
             now = fence.next_wakeup().unwrap();
             continue;
         };
-        let is_off = off_at.is_some_and(|at| at <= now);
+        let is_off = off_at.is_some_and(|off_at| off_at <= now);
         let is_order = order.command == DeviceCommand::Off;
-        let answered_at = if is_order && has_just_read { now } else { now.after(reading) };
+        let answered_at = if is_order && has_just_read { now } else { now.after(reading_time) };
         now = answered_at.min(order.deadline);
         has_just_read = !is_order && answered_at < order.deadline;
         if answered_at >= order.deadline {
@@ -483,14 +495,14 @@ fn fence_slow_device(reading: Duration, slow_reading_timeout: Duration) -> (Fenc
             off_at = Some(now.after(Duration::secs(3)));
             answer(&mut fence, order, Ok(DeviceResponse::Acknowledged), now);
         } else {
-            let power = if is_off { DeviceReading::Off } else { DeviceReading::On };
-            answer(&mut fence, order, Ok(DeviceResponse::Reading(power)), now);
+            let state = if is_off { DeviceReading::Off } else { DeviceReading::On };
+            answer(&mut fence, order, Ok(DeviceResponse::Reading(state)), now);
         }
     }
 }
 
 #[test]
-fn a_device_fences_with_any_reading_within_its_slow_reading_timeout() {
+fn a_fence_succeeds_if_readings_stay_within_the_slow_reading_timeout() {
     for (limit, longest) in [(60, 59), (12, 11)] {
         for seconds in 1..=longest {
             let (outcome, _) = fence_slow_device(Duration::secs(seconds), Duration::secs(limit));
@@ -502,8 +514,8 @@ fn a_device_fences_with_any_reading_within_its_slow_reading_timeout() {
 #[test]
 fn a_device_that_hangs_gets_the_time_of_a_slow_reading_only_once() {
     for (limit, fails_at) in [(0, 18_700), (12, 18_600), (60, 66_600)] {
-        let (outcome, at) = fence_slow_device(Duration::secs(3600), Duration::secs(limit));
+        let (outcome, failed_at) = fence_slow_device(Duration::secs(3600), Duration::secs(limit));
         assert!(matches!(outcome, FenceOutcome::LevelFailed { .. }), "{outcome:?}");
-        assert_eq!(at, Time(fails_at), "{limit} s");
+        assert_eq!(failed_at, Time(fails_at), "{limit} s");
     }
 }

@@ -1,0 +1,343 @@
+//! Evaluates a fence device's answers, and decides the next step of the try.
+//!
+//! Most of the rules here guard against a false `off`. A BMC (a server's management controller) can report
+//! `off` for a moment while its host runs, and a host's power supply keeps it running for a moment after its
+//! outlet is switched off. A power device therefore has to read `off` at least twice in a row, and often for
+//! a minimum time, before the goal counts as reached.
+
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, Time};
+
+use super::{
+    AttemptEvent, AttemptFailure, AttemptState, AttemptStep, DeviceAttempt, FIRST_READ_BACK_PAUSE,
+    MAX_FALSE_OFF_DURATION, MAX_POWER_OFF_READ_BACK_PAUSE, MAX_READ_BACK_PAUSE, ONLY_IF_OFF_POLL_INTERVAL,
+    OrderDispatch, ReadBack, SECOND_READING_DELAY, SwitchGoal, may_have_acted,
+};
+use crate::{DeviceError, DeviceReading, DeviceResponse, FenceStartMode, OffReading};
+
+type DeviceAnswer = Result<DeviceResponse, DeviceError>;
+
+impl DeviceAttempt {
+    /// Applies the answer to the current step's command.
+    pub(super) fn apply_answer(&mut self, answer: DeviceAnswer, now: Time) -> Option<AttemptEvent> {
+        let AttemptState::InProgress { step, dispatch } = self.state else { return None };
+        if let Err(error @ DeviceError::WrongIdentity { .. }) = &answer {
+            self.state = AttemptState::WrongDevice(error.clone());
+            return Some(AttemptEvent::WrongIdentity(error.clone()));
+        }
+        let (OrderDispatch::Sent { at: sent_at, .. } | OrderDispatch::Due(sent_at)) = dispatch;
+        match step {
+            AttemptStep::ReadBeforeSwitch => self.handle_reading_before_switch(answer, sent_at, now),
+            AttemptStep::Switch => {
+                if answer.as_ref().is_err_and(may_have_acted) {
+                    self.record_unanswered_switch(step, dispatch, now);
+                }
+                // A device that cannot be reached is read before it gets the next order.
+                self.must_read_first |= matches!(answer, Err(DeviceError::NotSent { .. }));
+                self.handle_switch_answer(answer, now);
+                self.has_just_answered = false;
+                None
+            }
+            AttemptStep::ReadBack { back } => self.handle_read_back(back, answer, sent_at, now),
+        }
+    }
+
+    /// A device that reads `on` is working normally, and needs no second reading.
+    fn record_on_reading(&mut self) {
+        self.device.needs_second_reading = false;
+        // SAFE-4: an `off` from before the fence was wrong or is outdated, so it confirms no later one.
+        self.device.read_off_before_fence = false;
+    }
+
+    /// Returns how long the readings must stay `off`. `may_be_false_off` is set if nothing else supports the
+    /// first of these readings.
+    fn required_off_duration(&self, may_be_false_off: bool) -> Duration {
+        let to_outlast_false_off = if self.device.needs_second_reading {
+            SECOND_READING_DELAY
+        } else if may_be_false_off && !mutant::is_active(Mutant::OffNeedNotLast) {
+            MAX_FALSE_OFF_DURATION
+        } else {
+            Duration(0)
+        };
+        if mutant::is_active(Mutant::OutletOffCountsAtOnce) {
+            return to_outlast_false_off;
+        }
+        to_outlast_false_off.max(self.device.min_off_time)
+    }
+}
+
+// Step 1: the reading before the order.
+impl DeviceAttempt {
+    fn handle_reading_before_switch(
+        &mut self,
+        answer: DeviceAnswer,
+        sent_at: Time,
+        now: Time,
+    ) -> Option<AttemptEvent> {
+        self.has_just_answered = answer.is_ok();
+        let reading = match answer {
+            Ok(response) => {
+                self.must_read_first = false;
+                reading_in(&response).unwrap_or(DeviceReading::Unknown)
+            }
+            Err(error) if self.failed_reading_ends_try() => {
+                self.charge_extra_tries(now.since(sent_at));
+                self.fail_try(AttemptFailure::Failed(error), now);
+                return None;
+            }
+            Err(_) => DeviceReading::Unknown,
+        };
+        let previous_reading = self.last_reading.replace(reading);
+        if reading == DeviceReading::Off {
+            self.handle_off_before_switch(now);
+            return None;
+        }
+        if reading == DeviceReading::On {
+            self.record_on_reading();
+        }
+        self.off_since = None;
+        if self.goal != SwitchGoal::Off(FenceStartMode::OnlyIfOff) {
+            self.schedule(AttemptStep::Switch, now);
+            return None;
+        }
+
+        // The host may be running, and this fence is not allowed to cut it off.
+        self.device.read_off_before_fence = false;
+        self.schedule(AttemptStep::ReadBeforeSwitch, now.after(ONLY_IF_OFF_POLL_INTERVAL));
+        if previous_reading == Some(reading) {
+            None
+        } else {
+            Some(AttemptEvent::WithheldByBudget { reading })
+        }
+    }
+
+    fn failed_reading_ends_try(&self) -> bool {
+        match self.goal {
+            SwitchGoal::Off(FenceStartMode::OnlyAfterReading) => true,
+            // This mode keeps polling, and sends no order anyway until it reads `off`.
+            SwitchGoal::Off(FenceStartMode::OnlyIfOff) => false,
+            SwitchGoal::Off(FenceStartMode::CutAtOnce | FenceStartMode::ReadFirst) | SwitchGoal::On => {
+                self.must_read_first
+            }
+        }
+    }
+
+    /// A failed reading uses up one try for each `answer_timeout` that it took. Otherwise a device that hangs
+    /// would get the long `slow_reading_timeout` for each of its tries. [`Self::fail_try`] counts the first
+    /// of these tries.
+    fn charge_extra_tries(&mut self, waited: Duration) {
+        if self.device.slow_reading_timeout <= self.device.answer_timeout {
+            return;
+        }
+        let timeout_ms = self.device.answer_timeout.0.max(1);
+        let rounded_timeouts = waited.0.saturating_add(timeout_ms / 2) / timeout_ms;
+        let tries = u32::try_from(rounded_timeouts).unwrap_or(u32::MAX);
+        self.failed_tries = self.failed_tries.saturating_add(tries.saturating_sub(1));
+    }
+
+    fn handle_off_before_switch(&mut self, now: Time) {
+        let may_be_false_off = self.switches_power() && !self.device.read_off_before_fence;
+        let is_first_off = self.off_since.is_none();
+        if is_first_off {
+            self.off_since = Some((now, self.required_off_duration(may_be_false_off)));
+        }
+        let relies_on_reading = match self.goal {
+            // One wrong reading must not cost a host its power.
+            SwitchGoal::Off(FenceStartMode::OnlyIfOff) => !mutant::is_active(Mutant::OneLookFindsOff),
+            // A host that was off before the order is not powered on again, and costs no fence budget.
+            SwitchGoal::Off(FenceStartMode::ReadFirst | FenceStartMode::OnlyAfterReading) => true,
+            SwitchGoal::Off(FenceStartMode::CutAtOnce) | SwitchGoal::On => false,
+        };
+        if is_first_off && may_be_false_off && relies_on_reading {
+            self.schedule(AttemptStep::ReadBeforeSwitch, now.after(MAX_FALSE_OFF_DURATION));
+        } else {
+            self.schedule(AttemptStep::Switch, now);
+        }
+    }
+}
+
+// Step 2: the order.
+impl DeviceAttempt {
+    fn handle_switch_answer(&mut self, answer: DeviceAnswer, now: Time) {
+        match answer {
+            Ok(response @ (DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState)) => {
+                let was_already_in_state = response == DeviceResponse::AlreadyInState;
+                self.begin_read_back(was_already_in_state, now);
+            }
+            Ok(response @ (DeviceResponse::Reading(_) | DeviceResponse::PathVerified(_))) => {
+                self.fail_try(AttemptFailure::Misfit(response), now);
+            }
+            Err(error) => self.fail_try(AttemptFailure::Failed(error), now),
+        }
+    }
+
+    fn begin_read_back(&mut self, was_already_in_state: bool, now: Time) {
+        if !was_already_in_state && self.last_reading != Some(self.goal.target_reading()) {
+            self.has_switched = true;
+        }
+        if !was_already_in_state && self.device.min_off_time > Duration(0) {
+            // SAFE-4: the outlet may have been on since its last reading, so `min_off_time` starts again.
+            self.off_since = None;
+        }
+        let read_back = ReadBack {
+            was_already_in_state,
+            answered_at: now,
+            switch_deadline: now.after(self.switch_timeout()),
+            pause: FIRST_READ_BACK_PAUSE,
+            last_reading: None,
+            was_on: self.last_reading == Some(DeviceReading::On),
+        };
+        if mutant::is_active(Mutant::ProofWithoutReading) {
+            self.reach_goal(&read_back, now);
+        } else {
+            self.schedule(AttemptStep::ReadBack { back: read_back }, now);
+        }
+    }
+}
+
+// Step 3: the readings after the order.
+impl DeviceAttempt {
+    fn handle_read_back(
+        &mut self,
+        mut read_back: ReadBack,
+        answer: DeviceAnswer,
+        sent_at: Time,
+        now: Time,
+    ) -> Option<AttemptEvent> {
+        let reading = answer.as_ref().ok().and_then(reading_in);
+        let previous_reading = read_back.last_reading;
+        read_back.last_reading = reading.or(previous_reading);
+        self.last_reading = reading.or(self.last_reading);
+        match reading {
+            Some(DeviceReading::On) => self.record_on_reading(),
+            Some(DeviceReading::Off | DeviceReading::Unknown) => {}
+            // A BMC that does not answer may be restarting, and may then report a false `off`.
+            None => self.device.needs_second_reading |= self.switches_power(),
+        }
+        if reading == Some(self.goal.target_reading()) {
+            self.handle_target_reading(read_back, previous_reading, sent_at, now);
+            None
+        } else {
+            self.handle_other_reading(read_back, reading, sent_at, now)
+        }
+    }
+
+    fn handle_target_reading(
+        &mut self,
+        mut read_back: ReadBack,
+        previous_reading: Option<DeviceReading>,
+        sent_at: Time,
+        now: Time,
+    ) {
+        if self.device.min_off_time > Duration(0) {
+            // The device has switched in time. One failed reading while it stays off must not end the try.
+            let extended_deadline = now.after(self.switch_timeout()).after(MAX_READ_BACK_PAUSE);
+            read_back.switch_deadline = read_back.switch_deadline.max(extended_deadline);
+        }
+        match self.next_confirmation_at(&read_back, previous_reading, sent_at, now) {
+            Some(due_at) => self.schedule(AttemptStep::ReadBack { back: read_back }, due_at),
+            // SAFE-4: this reading was requested after the device had answered the order of the same attempt.
+            None => self.reach_goal(&read_back, now),
+        }
+    }
+
+    /// Returns when the target state has to be read again, or `None` if the current reading is enough.
+    /// `previous_reading` is the one before it, since the order.
+    fn next_confirmation_at(
+        &mut self,
+        read_back: &ReadBack,
+        previous_reading: Option<DeviceReading>,
+        sent_at: Time,
+        now: Time,
+    ) -> Option<Time> {
+        let needs_confirmation = self.switches_power() || self.device.needs_second_reading;
+        if self.goal == SwitchGoal::On || !needs_confirmation {
+            return None;
+        }
+        // An `off` right after the order is credible if the state has just changed from `on`, or if it has
+        // been read before.
+        let is_first_reading = previous_reading.is_none();
+        let is_credible = is_first_reading
+            && (read_back.was_on || self.device.read_off_before_fence || self.device.verifies_own_commands);
+        let required_duration = self.required_off_duration(!is_credible);
+        let (off_since, required_duration) = *self.off_since.get_or_insert((now, required_duration));
+        let confirmed_at = off_since.after(required_duration);
+
+        let is_repeated = previous_reading == Some(DeviceReading::Off)
+            || (is_first_reading && self.device.verifies_own_commands)
+            || mutant::is_active(Mutant::OneReadingProves);
+        // The device may have taken the reading as early as `sent_at`.
+        let has_lasted = required_duration == Duration(0) || sent_at >= confirmed_at;
+        if is_repeated && has_lasted {
+            return None;
+        }
+
+        let pause = if self.switches_power() { Duration(required_duration.0 / 4) } else { required_duration };
+        let next_at = now.after(pause);
+        let round_trip = now.since(sent_at);
+        // A reading that is still in flight at `confirmed_at` proves nothing, and delays the one that does.
+        if next_at.after(round_trip) <= confirmed_at { Some(next_at) } else { Some(confirmed_at.max(now)) }
+    }
+
+    /// Handles a read-back that does not show the target state. `reading` is `None` if the read failed.
+    fn handle_other_reading(
+        &mut self,
+        mut read_back: ReadBack,
+        reading: Option<DeviceReading>,
+        sent_at: Time,
+        now: Time,
+    ) -> Option<AttemptEvent> {
+        self.off_since = None;
+        // Whatever an earlier reading said, the host is on, so the order has something to cut.
+        self.has_switched |= reading == Some(DeviceReading::On) && !read_back.was_already_in_state;
+
+        let next_at = now.after(read_back.pause);
+        // A slow reading may date from before the deadline, so it does not show that the device has missed
+        // the deadline.
+        let may_be_outdated = reading.is_some()
+            && sent_at < read_back.switch_deadline
+            && self.device.slow_reading_timeout > Duration(0)
+            && now.since(sent_at) > self.device.answer_timeout;
+        if next_at <= read_back.switch_deadline || may_be_outdated {
+            let is_urgent = self.switches_power() && self.goal != SwitchGoal::On && reading.is_some();
+            let max_pause = if is_urgent { MAX_POWER_OFF_READ_BACK_PAUSE } else { MAX_READ_BACK_PAUSE };
+            read_back.pause = read_back.pause.times(2).min(max_pause);
+            self.schedule(AttemptStep::ReadBack { back: read_back }, next_at);
+            return None;
+        }
+
+        // A device with a long `power_timeout` has used the time of all its tries.
+        if self.switch_timeout() > self.device.answer_timeout {
+            self.failed_tries = self.device.max_tries;
+        }
+        match read_back.last_reading {
+            Some(last_reading) => {
+                self.fail_try(AttemptFailure::Reads(last_reading), now);
+                None
+            }
+            None => {
+                self.fail_try(AttemptFailure::ReadBackFailed, now);
+                Some(AttemptEvent::AcknowledgedUnverified)
+            }
+        }
+    }
+
+    fn reach_goal(&mut self, read_back: &ReadBack, read_at: Time) {
+        self.state = AttemptState::GoalReached(OffReading {
+            device: self.device.id,
+            attempt: self.attempt,
+            already_off: read_back.was_already_in_state,
+            answered_at: read_back.answered_at,
+            read_at,
+        });
+    }
+}
+
+fn reading_in(response: &DeviceResponse) -> Option<DeviceReading> {
+    match response {
+        DeviceResponse::Reading(reading) => Some(*reading),
+        DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::PathVerified(_) => {
+            None
+        }
+    }
+}
