@@ -100,12 +100,12 @@ fn a_seq_is_not_forgotten_while_its_lease_binds() {
     assert_eq!(
         witness.handle(&ask(c, 2, ORDINARY, &view), now.after(VLS)),
         Ok(WitnessVerdict::Granted),
-        "a's has run out"
+        "the lease of host A has expired"
     );
     assert_eq!(
         witness.handle(&ask(a, 8, ORDINARY, &view), now.after(VLS)),
         Ok(WitnessVerdict::CapacityExceeded),
-        "b's has not"
+        "the lease of host B has not expired yet"
     );
 }
 
@@ -117,8 +117,16 @@ fn the_life_not_heard_for_longest_makes_room() {
     witness.handle(&beacon(b, 5), Time(20)).unwrap();
     witness.handle(&beacon(a, 6), Time(30)).unwrap();
     assert_eq!(witness.handle(&beacon(c, 5), Time(40)), Ok(WitnessVerdict::BeaconNoted));
-    assert_eq!(witness.handle(&beacon(a, 6), Time(50)), Err(IgnoreReason::OldSeq), "a is still known");
-    assert_eq!(witness.handle(&beacon(b, 5), Time(60)), Ok(WitnessVerdict::BeaconNoted), "b was forgotten");
+    assert_eq!(
+        witness.handle(&beacon(a, 6), Time(50)),
+        Err(IgnoreReason::OldSeq),
+        "host A should still be tracked"
+    );
+    assert_eq!(
+        witness.handle(&beacon(b, 5), Time(60)),
+        Ok(WitnessVerdict::BeaconNoted),
+        "host B should have been evicted"
+    );
 }
 
 /// PROTOCOL, counterexample 13: the witness restarts during a split of two: the lease flips and both fence.
@@ -214,7 +222,7 @@ fn an_ask_without_its_sender_in_the_view_is_ignored() {
     assert_eq!(
         witness.handle(&ask(a, 1, ORDINARY, &[a]), now),
         Ok(WitnessVerdict::Granted),
-        "nothing was noted"
+        "the ignored requests must not use up the sequence number"
     );
 }
 
@@ -236,7 +244,7 @@ fn a_cold_start_needs_a_witness_that_has_heard_of_no_electorate() {
     assert_eq!(
         witness.handle(&cold(a, 2), up),
         Ok(WitnessVerdict::Granted),
-        "a cold ask is no sign of an electorate"
+        "a cold start request does not show that the cluster is running"
     );
 
     for (seq, sign) in [(10, beacon(b, 10)), (20, ask(b, 20, ORDINARY, &[b]))] {
@@ -330,7 +338,9 @@ impl Truth {
         for (holder, (seq, view, _)) in &self.grants {
             let together = view.contains(ask.from) && ask.view.contains(*holder);
             if *holder != ask.from && !together {
-                return Err(format!("{now:?}: {ask:?} granted beside {holder}, seq {seq}, {view:?}"));
+                return Err(format!(
+                    "{now:?}: {ask:?} was granted in conflict with {holder}, seq {seq}, {view:?}"
+                ));
             }
         }
         let known = self.grants.get(&ask.from).map_or(0, |(seq, _, _)| *seq);

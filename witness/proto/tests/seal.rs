@@ -112,7 +112,7 @@ fn safe_7_every_changed_bit_is_noticed() {
             if len < HEADER_LEN + TAG_LEN { OpenError::TooShort } else { OpenError::AuthenticationFailed };
         assert_eq!(opener.open(&good[..len], &mut out).unwrap_err(), expected);
     }
-    assert!(opener.open(&good, &mut out).is_ok(), "the datagram as it was still opens");
+    assert!(opener.open(&good, &mut out).is_ok(), "the unmodified datagram should still open");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_nonce_is_never_used_twice() {
 fn keys_rotate_without_a_gap() {
     let old = sealed(ring("edge-a", &[1]), MessageKind::Heartbeat, host(0), 1);
     let new = sealed(ring("edge-a", &[2, 1]), MessageKind::Heartbeat, host(0), 2);
-    assert_eq!((old[2], new[2]), (1, 2), "the first key seals");
+    assert_eq!((old[2], new[2]), (1, 2), "the first key of the keyring is used for sealing");
     for both in [[1, 2], [2, 1]] {
         assert!(opened(ring("edge-a", &both), MessageKind::Heartbeat, &old).is_ok());
         assert!(opened(ring("edge-a", &both), MessageKind::Heartbeat, &new).is_ok());
@@ -177,7 +177,7 @@ fn safe_7_a_forged_life_takes_no_place_in_the_cache() {
         assert_eq!(opener.cached_key_count(), 1);
     }
     opener.open(&good, &mut out).unwrap();
-    assert_eq!(opener.cached_key_count(), 1, "a life has one place");
+    assert_eq!(opener.cached_key_count(), 1, "an incarnation is cached only once");
 }
 
 #[test]

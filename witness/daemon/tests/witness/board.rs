@@ -32,7 +32,7 @@ fn on_a_board(config: &Path) -> Process {
 }
 
 /// What it holds open for writing, other than sockets, pipes and the kernel's own objects.
-#[expect(clippy::disallowed_methods, reason = "a failure fails the test")]
+#[expect(clippy::disallowed_methods, reason = "a read error fails the test")]
 fn open_for_writing(witness: &Process) -> Vec<String> {
     let of = |what: &str| format!("/proc/{}/{what}", witness.pid());
     let mut open = Vec::new();
@@ -65,7 +65,7 @@ fn it_serves_from_a_read_only_root_and_writes_nothing() {
     witness.wait_for("listening");
     for point in ["", "/tmp", "/run", "/dev", "/var/tmp"] {
         let refused = File::create(format!("/proc/{}/root{point}/written", witness.pid())).unwrap_err();
-        assert_eq!(refused.raw_os_error(), Some(Errno::EROFS as i32), "{point}/: the board is none");
+        assert_eq!(refused.raw_os_error(), Some(Errno::EROFS as i32), "{point}/ should be read-only");
     }
 
     // What its shell has done by mounting counts as its own.

@@ -39,7 +39,7 @@ fn a_thousand_small_clusters_fit_three_megabytes_also_after_a_reload() {
         let (rss, anonymous, file) =
             (witness.status_kib("VmRSS"), witness.status_kib("RssAnon"), witness.status_kib("RssFile"));
         println!(
-            "{when}, {CLUSTERS} clusters: {rss} KiB (own memory {anonymous}, mapped files {file}), {idle} KiB before the first ask; peak {} KiB",
+            "{when}, {CLUSTERS} clusters: {rss} KiB (anonymous {anonymous}, mapped files {file}), {idle} KiB before the first request; peak {} KiB",
             witness.status_kib("VmHWM")
         );
         // What ships is static. Of a debug build, whose code is many times as large, and of one that maps the whole C library,

@@ -30,7 +30,7 @@ fn one_half_is_served_and_the_other_is_not() {
     assert_eq!(b.ask(ORDINARY, &[life(1)]), WitnessVerdict::ConflictingView);
     assert_eq!(b.ask(WitnessRequestKind::Beacon, &[]), WitnessVerdict::BeaconNoted);
     assert_eq!(b.ask(WitnessRequestKind::ColdStartConsent, &[life(1)]), WitnessVerdict::ElectorateMayBeAlive);
-    assert_eq!(other.ask(ORDINARY, &[life(0)]), WitnessVerdict::Granted, "another cluster is another matter");
+    assert_eq!(other.ask(ORDINARY, &[life(0)]), WitnessVerdict::Granted, "clusters are independent");
     // a stops asking: its lease runs out.
     let before = b.ask_until(ORDINARY, &[life(1)], WitnessVerdict::Granted);
     assert!(before.iter().all(|verdict| *verdict == WitnessVerdict::ConflictingView), "{before:?}");
@@ -57,7 +57,7 @@ fn a_broker_that_comes_back_is_subscribed_to_again() {
     let before = a.ask_until(ORDINARY, &[life(1)], WitnessVerdict::Granted);
     assert!(
         !before.contains(&WitnessVerdict::SilentPeriod),
-        "the witness itself did not start anew: {before:?}"
+        "a reconnection must not start a silent period: {before:?}"
     );
 }
 
@@ -118,14 +118,14 @@ fn a_reload_adds_a_cluster_and_costs_the_others_nothing() {
     let verdict = other.ask(ORDINARY, &[life(1)]);
     assert!(
         matches!(verdict, WitnessVerdict::ConflictingView | WitnessVerdict::Granted),
-        "it forgot what it had granted: {verdict:?}"
+        "the reload reset the state of an unchanged cluster: {verdict:?}"
     );
     let mut b = Host::new(port, "edge-b", 0, LEASE_MS);
     let before = b.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
     assert_eq!(
         before,
         [WitnessVerdict::SilentPeriod, WitnessVerdict::IncumbentsOnly],
-        "a new cluster finds it as after a start"
+        "a new cluster goes through the same phases as after a restart"
     );
 
     // What does not check changes nothing, not even what does.
@@ -273,7 +273,7 @@ fn a_retained_ask_is_no_ask() {
     assert_eq!(
         a.ask(WitnessRequestKind::Beacon, &[]),
         WitnessVerdict::BeaconNoted,
-        "the first answer is to this one"
+        "the retained request must not have been answered"
     );
     witness.signal(Signal::SIGTERM);
     let (_, lines) = witness.end();

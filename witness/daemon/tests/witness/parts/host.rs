@@ -112,7 +112,7 @@ impl Host {
         assert_eq!(
             (answer.requester, answer.request_seq),
             (self.me, self.seq),
-            "an answer to something else: {answer:?}"
+            "the answer belongs to another request: {answer:?}"
         );
         answer.verdict
     }
@@ -135,7 +135,7 @@ impl Host {
             if before.last() != Some(&got) {
                 before.push(got);
             }
-            assert!(Instant::now() < end, "never {verdict:?}, but {before:?}");
+            assert!(Instant::now() < end, "timed out waiting for {verdict:?} after {before:?}");
             // Not faster than a host would: the machine is shared with the other tests.
             let _ = self.connection.recv_timeout(PACE);
         }
@@ -147,7 +147,7 @@ impl Host {
         let mut payload = Vec::new();
         self.wait_until(|event| {
             let Event::Incoming(Incoming::Publish(publish)) = event else { return false };
-            assert!(!publish.retain, "an answer is never retained");
+            assert!(!publish.retain, "answers must not be retained");
             payload = publish.payload.to_vec();
             true
         });
@@ -167,7 +167,7 @@ impl Host {
                 return;
             }
         }
-        panic!("nothing came within {LIMIT:?}");
+        panic!("the expected event did not arrive within {LIMIT:?}");
     }
 }
 

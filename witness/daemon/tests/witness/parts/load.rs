@@ -144,7 +144,7 @@ impl Load {
             match kind {
                 0x30 => return,
                 0xc0 => self.pinged.store(true, Relaxed),
-                _ => panic!("no PUBLISH at QoS 0, not retained: {kind:#x} {body:?}"),
+                _ => panic!("expected an unretained PUBLISH with QoS 0: {kind:#x} {body:?}"),
             }
         }
     }

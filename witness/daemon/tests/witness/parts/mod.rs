@@ -1,6 +1,6 @@
 //! Real parts: a mosquitto on a loopback port, the witness's own binary, and hosts that ask it. Every wait is for an event and
 //! has a limit; a part that is missing fails the test.
-#![allow(dead_code, reason = "each test binary uses a part")]
+#![allow(dead_code, reason = "not every test binary uses every helper")]
 
 pub(crate) mod ca;
 pub(crate) mod host;
@@ -49,7 +49,7 @@ impl Directory {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
+        #[expect(clippy::disallowed_methods, reason = "the test created this directory")]
         let _ = fs::remove_dir_all(&self.0);
     }
 }
@@ -69,7 +69,7 @@ impl Process {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
-            .unwrap_or_else(|error| panic!("{name} does not start: {error} (is its package installed?)"));
+            .unwrap_or_else(|error| panic!("cannot start {name}: {error} (is its package installed?)"));
         let stderr: Box<dyn Read + Send> = Box::new(child.stderr.take().unwrap());
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
@@ -109,7 +109,7 @@ impl Process {
             match self.lines.recv_timeout(end.saturating_duration_since(Instant::now())) {
                 Ok(line) => self.seen.push(line),
                 Err(RecvTimeoutError::Disconnected) => break,
-                Err(RecvTimeoutError::Timeout) => panic!("it does not end: {:#?}", self.seen),
+                Err(RecvTimeoutError::Timeout) => panic!("the process did not exit: {:#?}", self.seen),
             }
         }
         (self.child.wait().unwrap(), std::mem::take(&mut self.seen))
