@@ -1,8 +1,17 @@
-//! The witness's rules (PROTOCOL, "Witness"), and the counterexamples of PROTOCOL that concern the witness.
+//! Tests the rules by which the witness votes (see "Witness" in `PROTOCOL.md`).
+//!
+//! When a cluster splits, each host asks the witness to vote for its *view*, the members that it can reach.
+//! A vote is a *lease*, which blocks conflicting views until it expires. Two views conflict unless each
+//! contains the other's sender. A restarted witness first grants nothing (the *silent period*), and then for
+//! one lease period serves only *incumbents*, the hosts that had its vote recently.
+//!
+//! An *incarnation* is one membership of a host, which ends when the host reboots or leaves. A *beacon* only
+//! tells the witness that the cluster is running, so that it does not consent to a *cold start*, in which
+//! hosts form a new cluster.
 
 use std::collections::BTreeMap;
 
-use crate::common::name;
+use crate::common::incarnation;
 use palisade_proto::arbiter::{BEACON_TTL, SmallArbiter};
 use palisade_proto::time::voter_lease;
 use palisade_proto::{
@@ -13,383 +22,483 @@ use proptest::prelude::*;
 
 const LEASE: Duration = Duration::ms(1000);
 const DRIFT: ClockDrift = ClockDrift { ppm: 10_000 };
-const VLS: Duration = voter_lease(LEASE, DRIFT);
-const ORDINARY: WitnessRequestKind = WitnessRequestKind::QuorumVote { is_incumbent: false };
-const INCUMBENT: WitnessRequestKind = WitnessRequestKind::QuorumVote { is_incumbent: true };
+/// How long the witness honors a vote: the lease plus a margin for clock drift.
+const VOTER_LEASE: Duration = voter_lease(LEASE, DRIFT);
+const VOTE: WitnessRequestKind = WitnessRequestKind::QuorumVote { is_incumbent: false };
+const INCUMBENT_VOTE: WitnessRequestKind = WitnessRequestKind::QuorumVote { is_incumbent: true };
 
-fn ask(from: Incarnation, seq: u64, kind: WitnessRequestKind, view: &[Incarnation]) -> WitnessRequest {
+fn request(from: Incarnation, seq: u64, kind: WitnessRequestKind, view: &[Incarnation]) -> WitnessRequest {
     WitnessRequest { from, seq, kind, view: view.iter().copied().collect(), lease: LEASE, drift: DRIFT }
 }
 
 fn beacon(from: Incarnation, seq: u64) -> WitnessRequest {
-    ask(from, seq, WitnessRequestKind::Beacon, &[])
+    request(from, seq, WitnessRequestKind::Beacon, &[])
 }
 
-fn started(at: Time) -> SmallArbiter {
-    SmallArbiter::new(at, LEASE, DRIFT)
+fn arbiter_started_at(start: Time) -> SmallArbiter {
+    SmallArbiter::new(start, LEASE, DRIFT)
 }
 
-/// An arbiter that started at 0, at the time from which it serves everyone.
-fn settled() -> (SmallArbiter, Time) {
-    (started(Time(0)), Time(0).after(VLS).after(VLS))
+/// Returns an arbiter that started at time 0, and the time from which it serves every host.
+fn ready_arbiter() -> (SmallArbiter, Time) {
+    (arbiter_started_at(Time(0)), Time(0).after(VOTER_LEASE).after(VOTER_LEASE))
 }
 
-fn later(time: Time, ms: u64) -> Time {
+fn after_ms(time: Time, ms: u64) -> Time {
     time.after(Duration::ms(ms))
 }
 
 #[test]
-fn two_halves_of_two_exclude_each_other() {
-    let (a, b) = (name(0, 1), name(1, 1));
-    let (mut witness, now) = settled();
-    assert_eq!(witness.handle(&ask(a, 1, ORDINARY, &[a]), now), Ok(WitnessVerdict::Granted));
-    assert_eq!(witness.handle(&ask(b, 1, ORDINARY, &[b]), now), Ok(WitnessVerdict::ConflictingView));
+fn only_one_half_of_a_split_cluster_holds_the_vote_at_a_time() {
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let (mut witness, now) = ready_arbiter();
+    assert_eq!(witness.handle(&request(host_a, 1, VOTE, &[host_a]), now), Ok(WitnessVerdict::Granted));
     assert_eq!(
-        witness.handle(&ask(b, 2, ORDINARY, &[b]), later(now, VLS.0 - 1)),
+        witness.handle(&request(host_b, 1, VOTE, &[host_b]), now),
         Ok(WitnessVerdict::ConflictingView)
     );
-    assert_eq!(witness.handle(&ask(b, 3, ORDINARY, &[b]), now.after(VLS)), Ok(WitnessVerdict::Granted));
+    assert_eq!(
+        witness.handle(&request(host_b, 2, VOTE, &[host_b]), after_ms(now, VOTER_LEASE.0 - 1)),
+        Ok(WitnessVerdict::ConflictingView)
+    );
+    assert_eq!(
+        witness.handle(&request(host_b, 3, VOTE, &[host_b]), now.after(VOTER_LEASE)),
+        Ok(WitnessVerdict::Granted)
+    );
 }
 
 #[test]
 fn nothing_is_granted_in_the_silent_period() {
-    let a = name(0, 1);
-    let mut witness = started(Time(500));
-    let end = Time(500).after(VLS);
-    for kind in [ORDINARY, INCUMBENT] {
-        let seq = u64::from(kind == INCUMBENT) + 1;
+    let host_a = incarnation(0, 1);
+    let mut witness = arbiter_started_at(Time(500));
+    let silence_end = Time(500).after(VOTER_LEASE);
+    for kind in [VOTE, INCUMBENT_VOTE] {
+        let seq = u64::from(kind == INCUMBENT_VOTE) + 1;
         assert_eq!(
-            witness.handle(&ask(a, seq, kind, &[a]), Time(end.0 - 1)),
+            witness.handle(&request(host_a, seq, kind, &[host_a]), Time(silence_end.0 - 1)),
             Ok(WitnessVerdict::SilentPeriod)
         );
     }
-    assert_eq!(witness.handle(&beacon(a, 3), Time(end.0 - 1)), Ok(WitnessVerdict::BeaconNoted));
-    assert_eq!(witness.handle(&ask(a, 4, INCUMBENT, &[a]), end), Ok(WitnessVerdict::Granted));
+    assert_eq!(witness.handle(&beacon(host_a, 3), Time(silence_end.0 - 1)), Ok(WitnessVerdict::BeaconNoted));
+    assert_eq!(
+        witness.handle(&request(host_a, 4, INCUMBENT_VOTE, &[host_a]), silence_end),
+        Ok(WitnessVerdict::Granted)
+    );
 }
 
-/// PROTOCOL, counterexample 2: a reordered old ask replaces a newer lease.
+/// See counterexample 2 in `PROTOCOL.md`.
 #[test]
-fn counterexample_2_a_reordered_old_ask_does_not_replace_a_newer_lease() {
-    let (a, b) = (name(0, 1), name(1, 1));
-    let (mut witness, now) = settled();
-    // a stood with b, then without; the ask from before comes late.
-    assert_eq!(witness.handle(&ask(a, 7, ORDINARY, &[a]), now), Ok(WitnessVerdict::Granted));
-    assert_eq!(witness.handle(&ask(a, 6, ORDINARY, &[a, b]), later(now, 1)), Err(IgnoreReason::OldSeq));
-    assert_eq!(witness.handle(&ask(a, 7, ORDINARY, &[a, b]), later(now, 1)), Err(IgnoreReason::OldSeq));
-    // With it, b would be served although a counts a grant for a view without b.
+fn counterexample_2_a_delayed_request_does_not_replace_a_newer_lease() {
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let (mut witness, now) = ready_arbiter();
+    // Host A has lost contact with B. A request from before that arrives late.
+    assert_eq!(witness.handle(&request(host_a, 7, VOTE, &[host_a]), now), Ok(WitnessVerdict::Granted));
     assert_eq!(
-        witness.handle(&ask(b, 1, ORDINARY, &[a, b]), later(now, 2)),
+        witness.handle(&request(host_a, 6, VOTE, &[host_a, host_b]), after_ms(now, 1)),
+        Err(IgnoreReason::OldSeq)
+    );
+    assert_eq!(
+        witness.handle(&request(host_a, 7, VOTE, &[host_a, host_b]), after_ms(now, 1)),
+        Err(IgnoreReason::OldSeq)
+    );
+    // Had the old request been accepted, B would get a vote while A relies on one for a view without B.
+    assert_eq!(
+        witness.handle(&request(host_b, 1, VOTE, &[host_a, host_b]), after_ms(now, 2)),
         Ok(WitnessVerdict::ConflictingView)
     );
 }
 
-/// PROTOCOL, counterexample 2: nor after so many other lives that its seq could have been forgotten.
+/// If the sequence number were forgotten, a delayed request could replace the lease.
 #[test]
-fn a_seq_is_not_forgotten_while_its_lease_binds() {
+fn a_full_table_does_not_evict_an_incarnation_with_an_unexpired_lease() {
     let mut witness: Arbiter<4, 2> = Arbiter::new(Time(0), LEASE, DRIFT);
-    let now = Time(0).after(VLS).after(VLS);
-    let (a, b, c) = (name(0, 1), name(1, 1), name(2, 1));
-    let view = [a, b, c];
-    assert_eq!(witness.handle(&ask(a, 7, ORDINARY, &view), now), Ok(WitnessVerdict::Granted));
-    assert_eq!(witness.handle(&ask(b, 1, ORDINARY, &view), later(now, 1)), Ok(WitnessVerdict::Granted));
+    let now = Time(0).after(VOTER_LEASE).after(VOTER_LEASE);
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let host_c = incarnation(2, 1);
+    let view = [host_a, host_b, host_c];
+    assert_eq!(witness.handle(&request(host_a, 7, VOTE, &view), now), Ok(WitnessVerdict::Granted));
     assert_eq!(
-        witness.handle(&ask(c, 1, ORDINARY, &view), later(now, 2)),
+        witness.handle(&request(host_b, 1, VOTE, &view), after_ms(now, 1)),
+        Ok(WitnessVerdict::Granted)
+    );
+    assert_eq!(
+        witness.handle(&request(host_c, 1, VOTE, &view), after_ms(now, 2)),
         Ok(WitnessVerdict::CapacityExceeded)
     );
-    assert_eq!(witness.handle(&ask(a, 6, ORDINARY, &[a]), later(now, 3)), Err(IgnoreReason::OldSeq));
     assert_eq!(
-        witness.handle(&ask(c, 2, ORDINARY, &view), now.after(VLS)),
+        witness.handle(&request(host_a, 6, VOTE, &[host_a]), after_ms(now, 3)),
+        Err(IgnoreReason::OldSeq)
+    );
+    assert_eq!(
+        witness.handle(&request(host_c, 2, VOTE, &view), now.after(VOTER_LEASE)),
         Ok(WitnessVerdict::Granted),
         "the lease of host A has expired"
     );
     assert_eq!(
-        witness.handle(&ask(a, 8, ORDINARY, &view), now.after(VLS)),
+        witness.handle(&request(host_a, 8, VOTE, &view), now.after(VOTER_LEASE)),
         Ok(WitnessVerdict::CapacityExceeded),
         "the lease of host B has not expired yet"
     );
 }
 
 #[test]
-fn the_life_not_heard_for_longest_makes_room() {
+fn a_full_table_evicts_the_least_recently_heard_incarnation() {
     let mut witness: Arbiter<4, 2> = Arbiter::new(Time(0), LEASE, DRIFT);
-    let (a, b, c) = (name(0, 1), name(1, 1), name(2, 1));
-    witness.handle(&beacon(a, 5), Time(10)).unwrap();
-    witness.handle(&beacon(b, 5), Time(20)).unwrap();
-    witness.handle(&beacon(a, 6), Time(30)).unwrap();
-    assert_eq!(witness.handle(&beacon(c, 5), Time(40)), Ok(WitnessVerdict::BeaconNoted));
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let host_c = incarnation(2, 1);
+    witness.handle(&beacon(host_a, 5), Time(10)).unwrap();
+    witness.handle(&beacon(host_b, 5), Time(20)).unwrap();
+    witness.handle(&beacon(host_a, 6), Time(30)).unwrap();
+    assert_eq!(witness.handle(&beacon(host_c, 5), Time(40)), Ok(WitnessVerdict::BeaconNoted));
     assert_eq!(
-        witness.handle(&beacon(a, 6), Time(50)),
+        witness.handle(&beacon(host_a, 6), Time(50)),
         Err(IgnoreReason::OldSeq),
         "host A should still be tracked"
     );
     assert_eq!(
-        witness.handle(&beacon(b, 5), Time(60)),
+        witness.handle(&beacon(host_b, 5), Time(60)),
         Ok(WitnessVerdict::BeaconNoted),
         "host B should have been evicted"
     );
 }
 
-/// PROTOCOL, counterexample 13: the witness restarts during a split of two: the lease flips and both fence.
+/// If a restart moved the vote to the other half of a split cluster, each half would fence the other. See
+/// counterexample 13 in `PROTOCOL.md`.
 #[test]
 fn counterexample_13_a_witness_restart_in_a_split_serves_the_incumbent_first() {
-    let (a, b) = (name(0, 1), name(1, 1));
-    let (mut before, now) = settled();
-    assert_eq!(before.handle(&ask(a, 1, ORDINARY, &[a]), now), Ok(WitnessVerdict::Granted));
-    assert_eq!(before.handle(&ask(b, 1, ORDINARY, &[b]), now), Ok(WitnessVerdict::ConflictingView));
-
-    let restart = later(now, 100);
-    let mut witness = started(restart);
-    let silent_ends = restart.after(VLS);
-    let all_served = silent_ends.after(VLS);
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let (mut old_witness, now) = ready_arbiter();
+    assert_eq!(old_witness.handle(&request(host_a, 1, VOTE, &[host_a]), now), Ok(WitnessVerdict::Granted));
     assert_eq!(
-        witness.handle(&ask(b, 2, ORDINARY, &[b]), later(restart, 1)),
+        old_witness.handle(&request(host_b, 1, VOTE, &[host_b]), now),
+        Ok(WitnessVerdict::ConflictingView)
+    );
+
+    let restart = after_ms(now, 100);
+    let mut witness = arbiter_started_at(restart);
+    let silence_end = restart.after(VOTER_LEASE);
+    let serves_all_at = silence_end.after(VOTER_LEASE);
+    assert_eq!(
+        witness.handle(&request(host_b, 2, VOTE, &[host_b]), after_ms(restart, 1)),
         Ok(WitnessVerdict::SilentPeriod)
     );
-    // The loser comes first, and stays the loser.
-    assert_eq!(witness.handle(&ask(b, 3, ORDINARY, &[b]), silent_ends), Ok(WitnessVerdict::IncumbentsOnly));
+    // Host B asks first, but is refused because it did not have the vote before the restart.
     assert_eq!(
-        witness.handle(&ask(a, 2, INCUMBENT, &[a]), later(silent_ends, 190)),
-        Ok(WitnessVerdict::Granted)
-    );
-    assert_eq!(
-        witness.handle(&ask(b, 4, ORDINARY, &[b]), Time(all_served.0 - 1)),
+        witness.handle(&request(host_b, 3, VOTE, &[host_b]), silence_end),
         Ok(WitnessVerdict::IncumbentsOnly)
     );
     assert_eq!(
-        witness.handle(&ask(a, 3, INCUMBENT, &[a]), Time(all_served.0 - 1)),
+        witness.handle(&request(host_a, 2, INCUMBENT_VOTE, &[host_a]), after_ms(silence_end, 190)),
         Ok(WitnessVerdict::Granted)
     );
-    assert_eq!(witness.handle(&ask(b, 5, ORDINARY, &[b]), all_served), Ok(WitnessVerdict::ConflictingView));
+    assert_eq!(
+        witness.handle(&request(host_b, 4, VOTE, &[host_b]), Time(serves_all_at.0 - 1)),
+        Ok(WitnessVerdict::IncumbentsOnly)
+    );
+    assert_eq!(
+        witness.handle(&request(host_a, 3, INCUMBENT_VOTE, &[host_a]), Time(serves_all_at.0 - 1)),
+        Ok(WitnessVerdict::Granted)
+    );
+    assert_eq!(
+        witness.handle(&request(host_b, 5, VOTE, &[host_b]), serves_all_at),
+        Ok(WitnessVerdict::ConflictingView)
+    );
 }
 
 #[test]
-fn without_an_incumbent_the_other_half_is_served_a_lease_later() {
-    let b = name(1, 1);
-    let mut witness = started(Time(0));
-    let all_served = Time(0).after(VLS).after(VLS);
-    let before = Time(all_served.0 - 1);
-    assert_eq!(witness.handle(&ask(b, 1, ORDINARY, &[b]), before), Ok(WitnessVerdict::IncumbentsOnly));
-    assert_eq!(witness.handle(&ask(b, 2, ORDINARY, &[b]), all_served), Ok(WitnessVerdict::Granted));
+fn a_non_incumbent_is_served_one_lease_after_the_silent_period() {
+    let host_b = incarnation(1, 1);
+    let mut witness = arbiter_started_at(Time(0));
+    let serves_all_at = Time(0).after(VOTER_LEASE).after(VOTER_LEASE);
+    let just_before = Time(serves_all_at.0 - 1);
+    assert_eq!(
+        witness.handle(&request(host_b, 1, VOTE, &[host_b]), just_before),
+        Ok(WitnessVerdict::IncumbentsOnly)
+    );
+    assert_eq!(
+        witness.handle(&request(host_b, 2, VOTE, &[host_b]), serves_all_at),
+        Ok(WitnessVerdict::Granted)
+    );
 }
 
-/// PROTOCOL, "Rules whose removal random search finds rarely": witness leases keyed by incarnation.
+/// Random simulation rarely notices if this rule is broken, so it has a test of its own.
 #[test]
 fn leases_are_keyed_by_incarnation() {
-    let (a, b, reborn) = (name(0, 1), name(1, 1), name(0, 2));
-    let (mut witness, now) = settled();
-    assert_eq!(witness.handle(&ask(a, 900, ORDINARY, &[a]), now), Ok(WitnessVerdict::Granted));
-    // Its next life counts seqs anew and inherits nothing: the old life may still act on its grant.
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let rebooted_a = incarnation(0, 2);
+    let (mut witness, now) = ready_arbiter();
+    assert_eq!(witness.handle(&request(host_a, 900, VOTE, &[host_a]), now), Ok(WitnessVerdict::Granted));
+    // After a reboot, A's sequence numbers start again. The new incarnation does not inherit the lease,
+    // because the old one may still be relying on it.
     assert_eq!(
-        witness.handle(&ask(reborn, 1, ORDINARY, &[reborn, b]), later(now, 1)),
+        witness.handle(&request(rebooted_a, 1, VOTE, &[rebooted_a, host_b]), after_ms(now, 1)),
         Ok(WitnessVerdict::ConflictingView)
     );
     assert_eq!(
-        witness.handle(&ask(b, 1, ORDINARY, &[reborn, b]), later(now, 1)),
+        witness.handle(&request(host_b, 1, VOTE, &[rebooted_a, host_b]), after_ms(now, 1)),
         Ok(WitnessVerdict::ConflictingView)
     );
     assert_eq!(
-        witness.handle(&ask(reborn, 2, ORDINARY, &[reborn, b]), now.after(VLS)),
+        witness.handle(&request(rebooted_a, 2, VOTE, &[rebooted_a, host_b]), now.after(VOTER_LEASE)),
         Ok(WitnessVerdict::Granted)
     );
     assert_eq!(
-        witness.handle(&ask(b, 2, ORDINARY, &[reborn, b]), now.after(VLS)),
+        witness.handle(&request(host_b, 2, VOTE, &[rebooted_a, host_b]), now.after(VOTER_LEASE)),
         Ok(WitnessVerdict::Granted)
     );
 }
 
 #[test]
-fn an_ask_with_other_timing_is_refused() {
-    let a = name(0, 1);
-    let (mut witness, now) = settled();
-    let other_lease = WitnessRequest { lease: Duration::ms(999), ..ask(a, 1, ORDINARY, &[a]) };
-    let other_drift = WitnessRequest { drift: ClockDrift { ppm: 1 }, ..ask(a, 2, INCUMBENT, &[a]) };
-    let other_beacon = WitnessRequest { lease: Duration::ms(250), ..beacon(a, 3) };
-    for other in [other_lease, other_drift, other_beacon] {
-        assert_eq!(witness.handle(&other, now), Ok(WitnessVerdict::TimingMismatch));
+fn a_request_with_a_different_lease_or_drift_is_refused() {
+    let host_a = incarnation(0, 1);
+    let (mut witness, now) = ready_arbiter();
+    let other_lease = WitnessRequest { lease: Duration::ms(999), ..request(host_a, 1, VOTE, &[host_a]) };
+    let other_drift =
+        WitnessRequest { drift: ClockDrift { ppm: 1 }, ..request(host_a, 2, INCUMBENT_VOTE, &[host_a]) };
+    let other_beacon = WitnessRequest { lease: Duration::ms(250), ..beacon(host_a, 3) };
+    for mismatched in [other_lease, other_drift, other_beacon] {
+        assert_eq!(witness.handle(&mismatched, now), Ok(WitnessVerdict::TimingMismatch));
     }
     assert!(witness.is_idle(now));
 }
 
 #[test]
-fn an_ask_without_its_sender_in_the_view_is_ignored() {
-    let (a, b) = (name(0, 1), name(1, 1));
-    let (mut witness, now) = settled();
-    assert_eq!(witness.handle(&ask(a, 1, ORDINARY, &[b]), now), Err(IgnoreReason::SenderNotInView));
+fn a_request_whose_view_lacks_its_sender_is_ignored() {
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let (mut witness, now) = ready_arbiter();
+    assert_eq!(witness.handle(&request(host_a, 1, VOTE, &[host_b]), now), Err(IgnoreReason::SenderNotInView));
     assert_eq!(
-        witness.handle(&ask(a, 1, WitnessRequestKind::ColdStartConsent, &[]), now),
+        witness.handle(&request(host_a, 1, WitnessRequestKind::ColdStartConsent, &[]), now),
         Err(IgnoreReason::SenderNotInView)
     );
     assert_eq!(
-        witness.handle(&ask(a, 1, ORDINARY, &[a]), now),
+        witness.handle(&request(host_a, 1, VOTE, &[host_a]), now),
         Ok(WitnessVerdict::Granted),
         "the ignored requests must not use up the sequence number"
     );
 }
 
 #[test]
-fn a_cluster_larger_than_the_arbiter_is_refused() {
-    let five: Vec<Incarnation> = (0..5).map(|host| name(host, 1)).collect();
-    let (mut witness, now) = settled();
-    assert_eq!(witness.handle(&ask(five[0], 1, ORDINARY, &five), now), Ok(WitnessVerdict::CapacityExceeded));
+fn a_view_that_exceeds_the_capacity_is_refused() {
+    let five_hosts: Vec<Incarnation> = (0..5).map(|host| incarnation(host, 1)).collect();
+    let (mut witness, now) = ready_arbiter();
+    assert_eq!(
+        witness.handle(&request(five_hosts[0], 1, VOTE, &five_hosts), now),
+        Ok(WitnessVerdict::CapacityExceeded)
+    );
     assert!(witness.is_idle(now));
 }
 
 #[test]
-fn a_cold_start_needs_a_witness_that_has_heard_of_no_electorate() {
-    let (a, b) = (name(0, 1), name(1, 1));
-    let cold = |from, seq| ask(from, seq, WitnessRequestKind::ColdStartConsent, &[from]);
-    let mut witness = started(Time(0));
-    let up = Time(0).after(BEACON_TTL);
-    assert_eq!(witness.handle(&cold(a, 1), Time(up.0 - 1)), Ok(WitnessVerdict::ElectorateMayBeAlive));
+fn a_cold_start_is_refused_until_the_cluster_has_been_silent_for_the_beacon_ttl() {
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let cold_start = |from, seq| request(from, seq, WitnessRequestKind::ColdStartConsent, &[from]);
+    let mut witness = arbiter_started_at(Time(0));
+    let earliest_consent = Time(0).after(BEACON_TTL);
     assert_eq!(
-        witness.handle(&cold(a, 2), up),
+        witness.handle(&cold_start(host_a, 1), Time(earliest_consent.0 - 1)),
+        Ok(WitnessVerdict::ElectorateMayBeAlive)
+    );
+    assert_eq!(
+        witness.handle(&cold_start(host_a, 2), earliest_consent),
         Ok(WitnessVerdict::Granted),
         "a cold start request does not show that the cluster is running"
     );
 
-    for (seq, sign) in [(10, beacon(b, 10)), (20, ask(b, 20, ORDINARY, &[b]))] {
-        let heard = up.after(BEACON_TTL.times(seq));
-        witness.handle(&sign, heard).unwrap();
-        let quiet = heard.after(BEACON_TTL);
+    for (seq, sign_of_life) in [(10, beacon(host_b, 10)), (20, request(host_b, 20, VOTE, &[host_b]))] {
+        let heard_at = earliest_consent.after(BEACON_TTL.times(seq));
+        witness.handle(&sign_of_life, heard_at).unwrap();
+        let beacon_expiry = heard_at.after(BEACON_TTL);
         assert_eq!(
-            witness.handle(&cold(a, seq), Time(quiet.0 - 1)),
+            witness.handle(&cold_start(host_a, seq), Time(beacon_expiry.0 - 1)),
             Ok(WitnessVerdict::ElectorateMayBeAlive)
         );
-        assert_eq!(witness.handle(&cold(a, seq + 1), quiet), Ok(WitnessVerdict::Granted));
+        assert_eq!(witness.handle(&cold_start(host_a, seq + 1), beacon_expiry), Ok(WitnessVerdict::Granted));
     }
 }
 
 #[test]
-fn a_witness_that_could_not_hear_has_not_heard_of_no_electorate() {
-    let a = name(0, 1);
-    let cold = |seq| ask(a, seq, WitnessRequestKind::ColdStartConsent, &[a]);
+fn the_wait_for_a_cold_start_begins_again_after_a_restart_or_reconnection() {
+    let host_a = incarnation(0, 1);
+    let cold_start = |seq| request(host_a, seq, WitnessRequestKind::ColdStartConsent, &[host_a]);
     let start = Time(70_000);
-    let mut witness = started(start);
+    let mut witness = arbiter_started_at(start);
     assert_eq!(
-        witness.handle(&cold(1), Time(start.0 + BEACON_TTL.0 - 1)),
+        witness.handle(&cold_start(1), Time(start.0 + BEACON_TTL.0 - 1)),
         Ok(WitnessVerdict::ElectorateMayBeAlive)
     );
-    let back = start.after(BEACON_TTL.times(9));
-    witness.note_reconnect(back);
+    let reconnected_at = start.after(BEACON_TTL.times(9));
+    witness.note_reconnect(reconnected_at);
     assert_eq!(
-        witness.handle(&cold(2), Time(back.0 + BEACON_TTL.0 - 1)),
+        witness.handle(&cold_start(2), Time(reconnected_at.0 + BEACON_TTL.0 - 1)),
         Ok(WitnessVerdict::ElectorateMayBeAlive)
     );
-    assert_eq!(witness.handle(&cold(3), back.after(BEACON_TTL)), Ok(WitnessVerdict::Granted));
+    assert_eq!(witness.handle(&cold_start(3), reconnected_at.after(BEACON_TTL)), Ok(WitnessVerdict::Granted));
 }
 
 #[test]
-fn a_beacon_without_room_for_it_is_a_sign_of_an_electorate_all_the_same() {
+fn a_beacon_that_exceeds_the_capacity_still_blocks_a_cold_start() {
     let mut witness: Arbiter<4, 2> = Arbiter::new(Time(0), LEASE, DRIFT);
-    let (a, b, c) = (name(0, 1), name(1, 1), name(2, 1));
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let host_c = incarnation(2, 1);
     let now = Time(0).after(BEACON_TTL);
-    for member in [a, b] {
+    for member in [host_a, host_b] {
         assert_eq!(
-            witness.handle(&ask(member, 1, WitnessRequestKind::ColdStartConsent, &[a, b]), now),
+            witness.handle(&request(member, 1, WitnessRequestKind::ColdStartConsent, &[host_a, host_b]), now),
             Ok(WitnessVerdict::Granted)
         );
     }
-    assert_eq!(witness.handle(&beacon(c, 1), now), Ok(WitnessVerdict::CapacityExceeded));
+    assert_eq!(witness.handle(&beacon(host_c, 1), now), Ok(WitnessVerdict::CapacityExceeded));
     assert_eq!(
-        witness.handle(&ask(a, 2, WitnessRequestKind::ColdStartConsent, &[a, b]), now),
+        witness.handle(&request(host_a, 2, WitnessRequestKind::ColdStartConsent, &[host_a, host_b]), now),
         Ok(WitnessVerdict::ElectorateMayBeAlive)
     );
 }
 
 #[test]
-fn an_ask_with_other_timing_is_a_sign_of_an_electorate_all_the_same() {
-    let (a, b) = (name(0, 1), name(1, 1));
-    let mut witness = started(Time(0));
+fn a_beacon_with_a_different_lease_still_blocks_a_cold_start() {
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let mut witness = arbiter_started_at(Time(0));
     let now = Time(0).after(BEACON_TTL);
-    witness.handle(&WitnessRequest { lease: Duration::ms(250), ..beacon(b, 1) }, now).unwrap();
+    witness.handle(&WitnessRequest { lease: Duration::ms(250), ..beacon(host_b, 1) }, now).unwrap();
     assert_eq!(
-        witness.handle(&ask(a, 1, WitnessRequestKind::ColdStartConsent, &[a]), now),
+        witness.handle(&request(host_a, 1, WitnessRequestKind::ColdStartConsent, &[host_a]), now),
         Ok(WitnessVerdict::ElectorateMayBeAlive)
     );
 }
 
 #[test]
-fn conflicting_cold_asks_exclude_each_other_and_ordinary_ones() {
-    let (a, b) = (name(0, 1), name(1, 1));
-    let mut witness = started(Time(0));
+fn consent_to_a_cold_start_blocks_conflicting_cold_starts_and_votes() {
+    let host_a = incarnation(0, 1);
+    let host_b = incarnation(1, 1);
+    let mut witness = arbiter_started_at(Time(0));
     let now = Time(0).after(BEACON_TTL);
     assert_eq!(
-        witness.handle(&ask(a, 1, WitnessRequestKind::ColdStartConsent, &[a]), now),
+        witness.handle(&request(host_a, 1, WitnessRequestKind::ColdStartConsent, &[host_a]), now),
         Ok(WitnessVerdict::Granted)
     );
     assert_eq!(
-        witness.handle(&ask(b, 1, WitnessRequestKind::ColdStartConsent, &[b]), now),
+        witness.handle(&request(host_b, 1, WitnessRequestKind::ColdStartConsent, &[host_b]), now),
         Ok(WitnessVerdict::ConflictingView)
     );
-    assert_eq!(witness.handle(&ask(b, 2, ORDINARY, &[b]), now), Ok(WitnessVerdict::ConflictingView));
+    assert_eq!(
+        witness.handle(&request(host_b, 2, VOTE, &[host_b]), now),
+        Ok(WitnessVerdict::ConflictingView)
+    );
 }
 
-/// What the world knows of the grants that were ever made, whatever witness process made them.
+/// A vote that its holder may still rely on.
+struct Grant {
+    seq: u64,
+    view: IncarnationSet,
+    expires_at: Time,
+}
+
+/// Tracks the latest grant of each incarnation. Unlike the witness, it does not forget them on a restart.
 #[derive(Default)]
-struct Truth {
-    /// By holder: the highest seq granted, its view, until when it may be counted.
-    grants: BTreeMap<Incarnation, (u64, IncarnationSet, Time)>,
+struct GrantLedger {
+    grants: BTreeMap<Incarnation, Grant>,
 }
 
-impl Truth {
-    /// I3: the witness never has two conflicting unexpired grants, restarts included.
-    fn granted(&mut self, ask: &WitnessRequest, now: Time) -> Result<(), String> {
-        self.grants.retain(|_, (_, _, expires)| now < *expires);
-        for (holder, (seq, view, _)) in &self.grants {
-            let together = view.contains(ask.from) && ask.view.contains(*holder);
-            if *holder != ask.from && !together {
+impl GrantLedger {
+    /// Records that `request` was granted. Fails if that conflicts with an unexpired grant.
+    fn record(&mut self, request: &WitnessRequest, now: Time) -> Result<(), String> {
+        self.grants.retain(|_, grant| now < grant.expires_at);
+        for (holder, Grant { seq, view, .. }) in &self.grants {
+            let views_are_compatible = view.contains(request.from) && request.view.contains(*holder);
+            if *holder != request.from && !views_are_compatible {
                 return Err(format!(
-                    "{now:?}: {ask:?} was granted in conflict with {holder}, seq {seq}, {view:?}"
+                    "{now:?}: {request:?} was granted in conflict with {holder}, seq {seq}, {view:?}"
                 ));
             }
         }
-        let known = self.grants.get(&ask.from).map_or(0, |(seq, _, _)| *seq);
-        if ask.seq > known {
-            self.grants.insert(ask.from, (ask.seq, ask.view.clone(), now.after(VLS)));
+
+        let latest_seq = self.grants.get(&request.from).map_or(0, |grant| grant.seq);
+        if request.seq > latest_seq {
+            let grant =
+                Grant { seq: request.seq, view: request.view.clone(), expires_at: now.after(VOTER_LEASE) };
+            self.grants.insert(request.from, grant);
         }
         Ok(())
     }
 }
 
+/// One step of a random history.
 #[derive(Clone, Debug)]
 enum Event {
-    Ask {
-        who: usize,
-        with: u8,
-        kind: u8,
-        incumbent: bool,
+    /// An incarnation sends a new request.
+    Request {
+        sender_index: usize,
+        /// Bit `n` is set if incarnation `n` is in the view. The sender is always in it.
+        view_mask: u8,
+        kind: WitnessRequestKind,
+        /// The request arrives only if a later `Replay` picks it.
+        is_delayed: bool,
     },
-    /// An ask sent earlier arrives (again).
+    /// An earlier request arrives late or for a second time.
     Replay {
-        which: prop::sample::Index,
+        request_index: prop::sample::Index,
     },
+    /// The witness restarts and loses its state.
     Restart,
     Wait {
         ms: u64,
     },
 }
 
+fn any_request_event() -> impl Strategy<Value = Event> {
+    const DELAYED_BIT: u8 = 0x80;
+    (0_usize..6, any::<u8>(), 0_u8..8, any::<bool>()).prop_map(
+        |(sender_index, bits, kind_choice, is_incumbent)| {
+            let kind = match kind_choice {
+                0 => WitnessRequestKind::Beacon,
+                1 => WitnessRequestKind::ColdStartConsent,
+                _ => WitnessRequestKind::QuorumVote { is_incumbent },
+            };
+            Event::Request {
+                sender_index,
+                view_mask: bits & !DELAYED_BIT,
+                kind,
+                is_delayed: bits & DELAYED_BIT != 0,
+            }
+        },
+    )
+}
+
 fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        12 => (0_usize..6, any::<u8>(), 0_u8..8, any::<bool>())
-            .prop_map(|(who, with, kind, incumbent)| Event::Ask { who, with, kind, incumbent }),
-        4 => any::<prop::sample::Index>().prop_map(|which| Event::Replay { which }),
+        12 => any_request_event(),
+        4 => any::<prop::sample::Index>().prop_map(|request_index| Event::Replay { request_index }),
         1 => Just(Event::Restart),
         6 => (0_u64..400).prop_map(|ms| Event::Wait { ms }),
         1 => (0_u64..20_000).prop_map(|ms| Event::Wait { ms }),
     ]
 }
 
-fn i3_holds(events: &[Event]) -> Result<u64, String> {
-    // Three hosts in two lives each.
-    let lives: Vec<Incarnation> = (0..6).map(|n| name(n % 3, 1 + n / 3)).collect();
+/// Plays `events` against a witness. Returns the number of grants, or a description of the first conflict.
+fn run_history(events: &[Event]) -> Result<u64, String> {
+    // There are three hosts with two incarnations each.
+    let incarnations: Vec<Incarnation> = (0..6).map(|index| incarnation(index % 3, 1 + index / 3)).collect();
     let mut now = Time(10_000);
     let mut witness: Arbiter<3, 4> = Arbiter::new(now, LEASE, DRIFT);
-    let (mut truth, mut sent, mut granted) = (Truth::default(), Vec::<WitnessRequest>::new(), 0);
+    let mut ledger = GrantLedger::default();
+    let mut sent: Vec<WitnessRequest> = Vec::new();
+    let mut grant_count = 0;
+
     for event in events {
         let arrived = match event {
             Event::Wait { ms } => {
-                now = later(now, *ms);
+                now = after_ms(now, *ms);
                 continue;
             }
             Event::Restart => {
@@ -397,50 +506,47 @@ fn i3_holds(events: &[Event]) -> Result<u64, String> {
                 continue;
             }
             Event::Replay { .. } if sent.is_empty() => continue,
-            Event::Replay { which } => which.get(&sent).clone(),
-            Event::Ask { who, with, kind, incumbent } => {
-                let view = lives.iter().enumerate().filter(|(at, _)| at == who || with & (1 << at) != 0);
-                let view: Vec<Incarnation> = view.map(|(_, name)| *name).collect();
-                let kind = match kind {
-                    0 => WitnessRequestKind::Beacon,
-                    1 => WitnessRequestKind::ColdStartConsent,
-                    _ => WitnessRequestKind::QuorumVote { is_incumbent: *incumbent },
-                };
-                let ask = ask(lives[*who], sent.len() as u64 + 1, kind, &view);
-                sent.push(ask.clone());
-                // Some are only on their way: they arrive by a later Replay.
-                if with & 0x80 != 0 {
+            Event::Replay { request_index } => request_index.get(&sent).clone(),
+            Event::Request { sender_index, view_mask, kind, is_delayed } => {
+                let view: Vec<Incarnation> = (0..incarnations.len())
+                    .filter(|index| index == sender_index || view_mask & (1 << index) != 0)
+                    .map(|index| incarnations[index])
+                    .collect();
+                let new_request = request(incarnations[*sender_index], sent.len() as u64 + 1, *kind, &view);
+                sent.push(new_request.clone());
+                if *is_delayed {
                     continue;
                 }
-                ask
+                new_request
             }
         };
         if witness.handle(&arrived, now) == Ok(WitnessVerdict::Granted) {
-            granted += 1;
-            truth.granted(&arrived, now)?;
+            grant_count += 1;
+            ledger.record(&arrived, now)?;
         }
     }
-    Ok(granted)
+    Ok(grant_count)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
+    /// This is invariant I3 of `PROTOCOL.md`. It must hold across restarts of the witness.
     #[test]
-    fn i3_never_two_conflicting_unexpired_grants(events in prop::collection::vec(any_event(), 0..120)) {
-        if let Err(violation) = i3_holds(&events) {
+    fn i3_unexpired_grants_never_conflict(events in prop::collection::vec(any_event(), 0..120)) {
+        if let Err(violation) = run_history(&events) {
             return Err(TestCaseError::fail(violation));
         }
     }
 }
 
-/// The property above would hold of a witness that grants nothing.
+/// The property above would hold trivially for a witness that grants nothing.
 #[test]
-fn the_random_histories_of_i3_do_contain_grants() {
+fn the_random_histories_contain_grants() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let histories = prop::collection::vec(any_event(), 120);
-    let granted: u64 =
-        (0..100).map(|_| i3_holds(&histories.new_tree(&mut runner).unwrap().current()).unwrap()).sum();
-    assert!(granted > 300, "{granted} grants in 100 histories");
+    let grant_count: u64 =
+        (0..100).map(|_| run_history(&histories.new_tree(&mut runner).unwrap().current()).unwrap()).sum();
+    assert!(grant_count > 300, "{grant_count} grants in 100 histories");
 }

@@ -1,8 +1,11 @@
-//! Golden bytes of each wire version, one file a message. They are never edited: other bytes are another version.
+//! Compares encoded messages with the files in `golden/`, to keep the wire format stable.
+//!
+//! Hosts with different releases must understand each other during an upgrade. So never edit a golden file.
+//! A change of the format needs a new wire version and a new file.
 
 use palisade_proto::message::{
     AdminOrders, DesiredWorkloads, HealthClass, HeartbeatEcho, HostMaintenance, MemberPresence,
-    NeighbourInfo, PendingPowerOffs, Placement, VoteGrant,
+    NeighbourInfo, PendingPowerOffs, Placement, StorageLossNotice, UnmanagedWorkload, VoteGrant,
 };
 use palisade_proto::replication::{
     NoticeAge, ReplicaMigration, ReplicaNotice, ReplicaState, SuccessorSet, SyncSet,
@@ -16,10 +19,10 @@ use palisade_proto::{
     WitnessRequest, WitnessRequestKind, WitnessVerdict, WorkloadId,
 };
 
-use crate::common::{bare, full, name};
+use crate::common::{full_heartbeat, incarnation, minimal_heartbeat};
 
-/// The bytes of a golden file: hexadecimal digits, white space between them, `#` starts a comment.
-fn golden(text: &str) -> Vec<u8> {
+/// Parses a golden file, which consists of hexadecimal digits, white space and `#` comments.
+fn parse_golden(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text
         .lines()
         .flat_map(|line| line.split('#').next().unwrap().chars().filter(|digit| !digit.is_whitespace()))
@@ -28,45 +31,54 @@ fn golden(text: &str) -> Vec<u8> {
     digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect()
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     let lines =
         bytes.chunks(32).map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
     lines.collect::<Vec<_>>().join("\n")
 }
 
+/// Asserts that `written` equals the bytes in the golden file `text`, and returns those bytes.
 #[track_caller]
-fn same(written: &[u8], text: &str) -> Vec<u8> {
-    let golden = golden(text);
-    assert!(written == golden, "written:\n{}\ngolden:\n{}", hex(written), hex(&golden));
+fn assert_matches_golden(written: &[u8], text: &str) -> Vec<u8> {
+    let golden = parse_golden(text);
+    assert!(written == golden, "written:\n{}\ngolden:\n{}", to_hex(written), to_hex(&golden));
     golden
 }
 
-/// A member of three that grants, echoes, places and knows of a death.
-fn heartbeat() -> Heartbeat {
-    let (a, b, c) = (name(0, 0xa1), name(1, 0xb1), name(2, 0xc1));
-    let names = |list: &[Incarnation]| list.iter().copied().collect::<IncarnationSet>();
+/// Returns the version 1 heartbeat of host A in a cluster of three, in which host C has been fenced.
+fn member_heartbeat() -> Heartbeat {
+    let host_a = incarnation(0, 0xa1);
+    let host_b = incarnation(1, 0xb1);
+    let host_c = incarnation(2, 0xc1);
+    let set_of = |members: &[Incarnation]| members.iter().copied().collect::<IncarnationSet>();
     Heartbeat {
         presence: MemberPresence::Admitted,
         in_silent_period: false,
         quorate: true,
-        lineage: Some(ColdStartId { decider: a, epoch: 8_000_000 }),
-        electorate: names(&[a, b, c]),
-        dead: names(&[c, name(1, 0xb0)]),
-        fenced: names(&[c]),
-        isolated: names(&[b]),
-        view: names(&[a, b]),
-        recently_heard: names(&[a, b]),
-        echoes: [HeartbeatEcho { sender: a, seq: 90_000_000 }, HeartbeatEcho { sender: b, seq: 70_000_000 }]
-            .into_iter()
-            .collect(),
-        grants: [VoteGrant { grantee: a, seq: 90_000_000 }, VoteGrant { grantee: b, seq: 69_999_990 }]
-            .into_iter()
-            .collect(),
-        cold_start_lock: Some(ColdStartId { decider: b, epoch: 5 }),
+        lineage: Some(ColdStartId { decider: host_a, epoch: 8_000_000 }),
+        electorate: set_of(&[host_a, host_b, host_c]),
+        dead: set_of(&[host_c, incarnation(1, 0xb0)]),
+        fenced: set_of(&[host_c]),
+        isolated: set_of(&[host_b]),
+        view: set_of(&[host_a, host_b]),
+        recently_heard: set_of(&[host_a, host_b]),
+        echoes: [
+            HeartbeatEcho { sender: host_a, seq: 90_000_000 },
+            HeartbeatEcho { sender: host_b, seq: 70_000_000 },
+        ]
+        .into_iter()
+        .collect(),
+        grants: [
+            VoteGrant { grantee: host_a, seq: 90_000_000 },
+            VoteGrant { grantee: host_b, seq: 69_999_990 },
+        ]
+        .into_iter()
+        .collect(),
+        cold_start_lock: Some(ColdStartId { decider: host_b, epoch: 5 }),
         busy_workloads: [1, 9].map(WorkloadId).into_iter().collect(),
         refused_workloads: [16].map(WorkloadId).into_iter().collect(),
-        awaited_claim_echoes: names(&[b]),
-        placements: [Placement { workload: WorkloadId(7), target: b }].into_iter().collect(),
+        awaited_claim_echoes: set_of(&[host_b]),
+        placements: [Placement { workload: WorkloadId(7), target: host_b }].into_iter().collect(),
         desired_workloads: DesiredWorkloads {
             version: 300,
             stopped: [0].map(WorkloadId).into_iter().collect(),
@@ -74,54 +86,108 @@ fn heartbeat() -> Heartbeat {
         health: HealthClass::Degraded,
         guest_memory_units: 250,
         watchdog_bound: Duration::ms(32_300),
-        ..bare(a, 90_000_001)
+        ..minimal_heartbeat(host_a, 90_000_001)
     }
 }
 
+/// Checks both the encoding and the decoding of `heartbeat` against the golden file `text`.
+#[track_caller]
+fn check_heartbeat(heartbeat: &Heartbeat, text: &str) {
+    let mut out = [0; MAX_DATAGRAM];
+    let len = encode_heartbeat(heartbeat, &mut out).unwrap();
+    let golden = assert_matches_golden(&out[..len], text);
+    assert_eq!(decode_heartbeat(heartbeat.from, heartbeat.seq, &golden).as_ref(), Ok(heartbeat));
+}
+
 #[test]
-fn heartbeats() {
-    let (left, full) =
-        (Heartbeat { presence: MemberPresence::Left, ..bare(name(5, 0x50), 77) }, full(32, 32));
-    let walls = [name(1, 0xb1), name(2, 0xc1)].into_iter().collect();
-    let walls = Heartbeat {
-        firewall_blocks: walls,
-        verified_firewall_blocks: [name(1, 0xb1)].into_iter().collect(),
-        ..heartbeat()
-    };
-    let admin_orders = AdminOrders {
+fn heartbeats_of_version_1_match_their_golden_files() {
+    check_heartbeat(&member_heartbeat(), include_str!("golden/heartbeat.hex"));
+    let farewell =
+        Heartbeat { presence: MemberPresence::Left, ..minimal_heartbeat(incarnation(5, 0x50), 77) };
+    check_heartbeat(&farewell, include_str!("golden/heartbeat-left.hex"));
+    check_heartbeat(&full_heartbeat(32, 32), include_str!("golden/heartbeat-full.hex"));
+}
+
+/// Each step adds the fields of the next wire version to the same heartbeat.
+#[test]
+fn heartbeats_of_versions_2_to_14_match_their_golden_files() {
+    let mut heartbeat = member_heartbeat();
+    heartbeat.firewall_blocks = [incarnation(1, 0xb1), incarnation(2, 0xc1)].into_iter().collect();
+    heartbeat.verified_firewall_blocks = [incarnation(1, 0xb1)].into_iter().collect();
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-walls.hex"));
+
+    heartbeat.failed_probes = [0x0102_0304, 0xdead_beef].into_iter().collect();
+    heartbeat.admin_orders = AdminOrders {
         version: 300,
         drained_hosts_mask: 2,
         disarmed_for: Duration::secs(3600),
         ..AdminOrders::default()
     };
-    let failed_probes = [0x0102_0304, 0xdead_beef].into_iter().collect();
-    let failed_probes = Heartbeat { failed_probes, admin_orders, ..walls.clone() };
-    let maintained = [(0, 0), (3, 14_400)].map(|(id, left)| HostMaintenance {
-        host: HostId::new(id).unwrap(),
-        remaining: Duration::secs(left),
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-ails.hex"));
+
+    let maintenance = [(0, 0), (3, 14_400)].map(|(host, remaining_secs)| HostMaintenance {
+        host: HostId::new(host).unwrap(),
+        remaining: Duration::secs(remaining_secs),
     });
-    let admin_orders =
-        AdminOrders { maintenance: maintained.into_iter().collect(), ..failed_probes.admin_orders.clone() };
-    let maintenance = Heartbeat { admin_orders, ..failed_probes.clone() };
-    let knows = [0, 7].map(WorkloadId).into_iter().collect();
-    let knows = Heartbeat { known_workloads: knows, ..maintenance.clone() };
-    let fenced_ago = knows.fenced.iter().map(|_| 431).collect();
-    let fenced_ago = Heartbeat { fenced_secs_ago: fenced_ago, ..knows.clone() };
-    // Ethernet, and InfiniBand.
-    let macs = [vec![2, 0x77, 0, 0, 1, 1], vec![0x80; 20]].into_iter().map(|mac| mac.into_iter().collect());
-    let neighbour = NeighbourInfo {
-        macs: macs.collect(),
+    heartbeat.admin_orders.maintenance = maintenance.into_iter().collect();
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-maintenance.hex"));
+
+    heartbeat.known_workloads = [0, 7].map(WorkloadId).into_iter().collect();
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-knows.hex"));
+
+    heartbeat.fenced_secs_ago = heartbeat.fenced.iter().map(|_| 431).collect();
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-fenced-ago.hex"));
+
+    let ethernet_mac = [2, 0x77, 0, 0, 1, 1].into_iter().collect();
+    let infiniband_mac = [0x80; 20].into_iter().collect();
+    heartbeat.neighbour_info = NeighbourInfo {
+        macs: [ethernet_mac, infiniband_mac].into_iter().collect(),
         conflicting_addresses: [9].map(WorkloadId).into_iter().collect(),
     };
-    let neighbour = Heartbeat { neighbour_info: neighbour, ..fenced_ago.clone() };
-    let copy = ReplicaNotice {
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-neighbour.hex"));
+
+    heartbeat.replica_notices = [replica_notice()].into_iter().collect();
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-copies.hex"));
+
+    heartbeat.replica_notices[0].sync_set.successors = SuccessorSet(0b1000_0011);
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-successors.hex"));
+
+    heartbeat.replica_notices[0].migration = ReplicaMigration::InvitesTarget;
+    heartbeat.notice_ages = [(2, 255), (9, 0)]
+        .map(|(id, age)| NoticeAge { workload: WorkloadId(id), unchanged_heartbeats: age })
+        .into_iter()
+        .collect();
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-guests.hex"));
+
+    heartbeat.pending_power_offs = PendingPowerOffs::from_orders(0b10, 1 << 31);
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-offs.hex"));
+
+    // The files of the later versions have no unmanaged workloads, so this step changes a copy.
+    let mut with_unmanaged = heartbeat.clone();
+    let unmanaged = UnmanagedWorkload { workload: WorkloadId(9), remaining_secs: 7200 };
+    with_unmanaged.admin_orders.unmanaged = [unmanaged].into_iter().collect();
+    with_unmanaged.admin_orders.is_disarm_acknowledged = true;
+    check_heartbeat(&with_unmanaged, include_str!("golden/heartbeat-unmanaged.hex"));
+
+    heartbeat.pending_power_offs.power_on_owed_mask = 0b100;
+    heartbeat.pending_power_offs.confirmed_off_mask = 0b1000;
+    heartbeat.pending_power_offs.no_exclusion_for_ms = 61_000;
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-owed.hex"));
+
+    heartbeat.replica_notices[0].is_disk_unread = true;
+    heartbeat.replica_notices[0].standby_timeout = Some(Duration::secs(30));
+    check_heartbeat(&heartbeat, include_str!("golden/heartbeat-standby.hex"));
+}
+
+fn replica_notice() -> ReplicaNotice {
+    ReplicaNotice {
         workload: WorkloadId(9),
         sync_set: SyncSet {
             generations: [0x0102_0304_0506_0708].into_iter().collect(),
             term: 300,
             version: 2,
-            written_by: Some(name(0, 0xa1)),
-            complete_replicas: [name(0, 0xa1), name(1, 0xb1)].into_iter().collect(),
+            written_by: Some(incarnation(0, 0xa1)),
+            complete_replicas: [incarnation(0, 0xa1), incarnation(1, 0xb1)].into_iter().collect(),
             successors: SuccessorSet::default(),
         },
         state: ReplicaState::Usable,
@@ -130,100 +196,60 @@ fn heartbeats() {
         migration: ReplicaMigration::None,
         is_disk_unread: false,
         standby_timeout: None,
-    };
-    let copies = Heartbeat { replica_notices: [copy].into_iter().collect(), ..neighbour.clone() };
-    let mut successors = copies.clone();
-    successors.replica_notices[0].sync_set.successors = SuccessorSet(0b1000_0011);
-    let mut guests = successors.clone();
-    guests.replica_notices[0].migration = ReplicaMigration::InvitesTarget;
-    guests.notice_ages = [(2, 255), (9, 0)]
-        .map(|(id, age)| NoticeAge { workload: WorkloadId(id), unchanged_heartbeats: age })
-        .into_iter()
-        .collect();
-    let offs =
-        Heartbeat { pending_power_offs: PendingPowerOffs::from_orders(0b10, 1 << 31), ..guests.clone() };
-    let mut unmanaged = offs.clone();
-    let one = palisade_proto::message::UnmanagedWorkload { workload: WorkloadId(9), remaining_secs: 7200 };
-    unmanaged.admin_orders.unmanaged = [one].into_iter().collect();
-    unmanaged.admin_orders.is_disarm_acknowledged = true;
-    let owed = Heartbeat {
-        pending_power_offs: PendingPowerOffs {
-            power_on_owed_mask: 0b100,
-            confirmed_off_mask: 0b1000,
-            no_exclusion_for_ms: 61_000,
-            ..offs.pending_power_offs
-        },
-        ..offs.clone()
-    };
-    let mut standby = owed.clone();
-    standby.replica_notices[0].is_disk_unread = true;
-    standby.replica_notices[0].standby_timeout = Some(Duration::secs(30));
-    let notice = palisade_proto::message::StorageLossNotice {
+    }
+}
+
+#[test]
+fn a_heartbeat_of_version_15_matches_its_golden_file() {
+    let storage_loss = StorageLossNotice {
         has_stranded_guests: true,
         requests_fence: true,
         consent_mask: 0b10,
         reboot_order_mask: 0b100,
     };
-    let storage_loss = Heartbeat { storage_loss: notice, ..heartbeat() };
-    for (heartbeat, text) in [
-        (heartbeat(), include_str!("golden/heartbeat.hex")),
-        (left, include_str!("golden/heartbeat-left.hex")),
-        (full, include_str!("golden/heartbeat-full.hex")),
-        (walls, include_str!("golden/heartbeat-walls.hex")),
-        (failed_probes, include_str!("golden/heartbeat-ails.hex")),
-        (maintenance, include_str!("golden/heartbeat-maintenance.hex")),
-        (knows, include_str!("golden/heartbeat-knows.hex")),
-        (fenced_ago, include_str!("golden/heartbeat-fenced-ago.hex")),
-        (neighbour, include_str!("golden/heartbeat-neighbour.hex")),
-        (copies, include_str!("golden/heartbeat-copies.hex")),
-        (successors, include_str!("golden/heartbeat-successors.hex")),
-        (guests, include_str!("golden/heartbeat-guests.hex")),
-        (offs, include_str!("golden/heartbeat-offs.hex")),
-        (unmanaged, include_str!("golden/heartbeat-unmanaged.hex")),
-        (owed, include_str!("golden/heartbeat-owed.hex")),
-        (standby, include_str!("golden/heartbeat-standby.hex")),
-        (storage_loss, include_str!("golden/heartbeat-storage-loss.hex")),
-    ] {
-        let mut out = [0; MAX_DATAGRAM];
-        let len = encode_heartbeat(&heartbeat, &mut out).unwrap();
-        let golden = same(&out[..len], text);
-        assert_eq!(decode_heartbeat(heartbeat.from, heartbeat.seq, &golden), Ok(heartbeat));
-    }
+    check_heartbeat(
+        &Heartbeat { storage_loss, ..member_heartbeat() },
+        include_str!("golden/heartbeat-storage-loss.hex"),
+    );
 }
 
 #[test]
-fn asks() {
-    let (a, b) = (name(0, 0xa1), name(1, 0xb1));
-    let ask = |kind, view: &[Incarnation]| WitnessRequest {
-        from: a,
+fn witness_requests_match_their_golden_files() {
+    let host_a = incarnation(0, 0xa1);
+    let host_b = incarnation(1, 0xb1);
+    let request = |kind, view: &[Incarnation]| WitnessRequest {
+        from: host_a,
         seq: 90_000_002,
         kind,
         view: view.iter().copied().collect(),
         lease: Duration::ms(1000),
         drift: ClockDrift { ppm: 10_000 },
     };
-    for (ask, text) in [
+    for (request, text) in [
         (
-            ask(WitnessRequestKind::QuorumVote { is_incumbent: false }, &[a, b]),
+            request(WitnessRequestKind::QuorumVote { is_incumbent: false }, &[host_a, host_b]),
             include_str!("golden/ask.hex"),
         ),
         (
-            ask(WitnessRequestKind::QuorumVote { is_incumbent: true }, &[a]),
+            request(WitnessRequestKind::QuorumVote { is_incumbent: true }, &[host_a]),
             include_str!("golden/ask-incumbent.hex"),
         ),
-        (ask(WitnessRequestKind::ColdStartConsent, &[a, b]), include_str!("golden/ask-cold.hex")),
-        (ask(WitnessRequestKind::Beacon, &[]), include_str!("golden/ask-beacon.hex")),
-        (ask(WitnessRequestKind::VoteHistoryQuery, &[]), include_str!("golden/ask-votes.hex")),
+        (
+            request(WitnessRequestKind::ColdStartConsent, &[host_a, host_b]),
+            include_str!("golden/ask-cold.hex"),
+        ),
+        (request(WitnessRequestKind::Beacon, &[]), include_str!("golden/ask-beacon.hex")),
+        (request(WitnessRequestKind::VoteHistoryQuery, &[]), include_str!("golden/ask-votes.hex")),
     ] {
         let mut out = [0; MAX_DATAGRAM];
-        let len = encode_request(&ask, &mut out).unwrap();
-        let golden = same(&out[..len], text);
-        assert_eq!(decode_request(ask.from, ask.seq, &golden), Ok(ask));
+        let len = encode_request(&request, &mut out).unwrap();
+        let golden = assert_matches_golden(&out[..len], text);
+        assert_eq!(decode_request(request.from, request.seq, &golden), Ok(request));
     }
 }
 
 #[test]
-fn answers() {
+fn witness_answers_match_their_golden_files() {
     let verdicts = [
         WitnessVerdict::Granted,
         WitnessVerdict::BeaconNoted,
@@ -234,20 +260,21 @@ fn answers() {
         WitnessVerdict::TimingMismatch,
         WitnessVerdict::CapacityExceeded,
     ];
-    same(&written_answers(&verdicts), include_str!("golden/answers.hex"));
-    same(
-        &written_answers(&[WitnessVerdict::NotExcludedForMs(61_000)]),
+    assert_matches_golden(&encode_answers(&verdicts), include_str!("golden/answers.hex"));
+    assert_matches_golden(
+        &encode_answers(&[WitnessVerdict::NotExcludedForMs(61_000)]),
         include_str!("golden/answer-voted.hex"),
     );
 }
 
-fn written_answers(verdicts: &[WitnessVerdict]) -> Vec<u8> {
+/// Returns the concatenated encodings of one answer for each verdict, and checks that each decodes again.
+fn encode_answers(verdicts: &[WitnessVerdict]) -> Vec<u8> {
     let mut written = Vec::new();
     for &verdict in verdicts {
         let answer = WitnessAnswer {
             witness_start_id: [0x77; 8],
             seq: 3,
-            requester: name(0, 0xa1),
+            requester: incarnation(0, 0xa1),
             request_seq: 90_000_002,
             verdict,
         };
@@ -261,66 +288,74 @@ fn written_answers(verdicts: &[WitnessVerdict]) -> Vec<u8> {
 
 #[cfg(feature = "seal")]
 #[test]
-fn sealed_datagrams() {
+fn sealed_datagrams_match_their_golden_files() {
+    use palisade_proto::IncarnationId;
     use palisade_proto::seal::{Keyring, MessageKind, MessageSender, Opener, RootKey, Sealer};
-    use palisade_proto::{HostId, IncarnationId};
 
-    let root = RootKey::parse(b"000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n").unwrap();
-    let ring = || Keyring::new("edge-a", [(5, root.clone())]).unwrap();
+    let root_key =
+        RootKey::parse(b"000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n").unwrap();
+    let keyring = || Keyring::new("edge-a", [(5, root_key.clone())]).unwrap();
     let host = MessageSender::Host(HostId::new(3).unwrap());
     for (kind, sender, text) in [
         (MessageKind::Heartbeat, host, include_str!("golden/sealed-heartbeat.hex")),
         (MessageKind::WitnessRequest, host, include_str!("golden/sealed-ask.hex")),
         (MessageKind::WitnessAnswer, MessageSender::Witness, include_str!("golden/sealed-answer.hex")),
     ] {
-        let life = IncarnationId(*b"lifename");
+        let incarnation_id = IncarnationId(*b"lifename");
         let mut out = [0; MAX_DATAGRAM];
-        let mut sealer = Sealer::new(&ring(), kind, sender, life).unwrap();
+        let mut sealer = Sealer::new(&keyring(), kind, sender, incarnation_id).unwrap();
         let len = sealer.seal(0x0102_0304_0506, b"\x01the message", &mut out).unwrap();
-        let golden = same(&out[..len], text);
-        let opened = Opener::<1>::new(ring(), kind).open(&golden, &mut out).unwrap().message.to_vec();
+        let golden = assert_matches_golden(&out[..len], text);
+        let opened = Opener::<1>::new(keyring(), kind).open(&golden, &mut out).unwrap().message.to_vec();
         assert_eq!(opened, b"\x01the message");
     }
 }
 
-/// A whole exchange between two hosts, in the order in which it goes over the wire.
+/// An exchange is an encrypted request from one host to another, with its handshake and its answer. The file
+/// has the bytes of both directions in the order in which they are sent.
 #[cfg(feature = "seal")]
 #[test]
-fn an_exchange_between_hosts_has_these_bytes() {
+fn an_exchange_between_hosts_matches_its_golden_file() {
     use palisade_proto::seal::{ExchangeHello, HELLO_LEN, Keyring, OneTimeKey, RootKey};
+    use palisade_proto::wire::TAG_LEN;
 
     let host = |id| HostId::new(id).unwrap();
     let keyring = Keyring::new("edge-a", [(3, RootKey::new([7; 32]))]).unwrap();
-    let opening = ExchangeHello::new(&keyring, host(0), host(2), [0x11; 32]).unwrap();
-    let reply = [0x22; 32];
-    let keys = opening.derive_keys(&keyring, &reply).unwrap();
-    let message = |key: OneTimeKey, text: &[u8]| {
+    let hello = ExchangeHello::new(&keyring, host(0), host(2), [0x11; 32]).unwrap();
+    let server_random = [0x22; 32];
+    let keys = hello.derive_keys(&keyring, &server_random).unwrap();
+    let seal = |key: OneTimeKey, text: &[u8]| {
         let mut message = text.to_vec();
         let tag = key.seal(&mut message).unwrap();
         [message, tag.to_vec()].concat()
     };
-    let framed =
+    let with_length_prefix =
         |sealed: Vec<u8>| [&u32::try_from(sealed.len()).unwrap().to_le_bytes(), &sealed[..]].concat();
     let request = b"{\"path\":\"/v1/arm\",\"uid\":0,\"pid\":7}\n{\"reason\":\"done\"}";
     let answer = b"\xca\x00{\"outcome\":\"accepted\",\"message\":\"armed\"}\n";
     let written = [
-        opening.to_bytes().to_vec(),
-        reply.to_vec(),
-        message(keys.greeting, b""),
-        framed(message(keys.request, request)),
-        framed(message(keys.answer, answer)),
+        hello.to_bytes().to_vec(),
+        server_random.to_vec(),
+        seal(keys.greeting, b""),
+        with_length_prefix(seal(keys.request, request)),
+        with_length_prefix(seal(keys.answer, answer)),
     ]
     .concat();
-    let golden = same(&written, include_str!("golden/exchange.hex"));
+    let golden = assert_matches_golden(&written, include_str!("golden/exchange.hex"));
 
-    let opening = ExchangeHello::parse(golden[..HELLO_LEN].try_into().unwrap()).unwrap();
-    assert_eq!((opening.from, opening.to), (host(0), host(2)));
-    // The keys of another exchange, of another cluster, and of the other direction open nothing.
-    let sealed = &golden[HELLO_LEN + 32 + 16 + 4..][..request.len() + 16];
-    let opens = |key: OneTimeKey| key.open(&mut sealed.to_vec()).map(|text| text.to_vec()).ok();
-    let other = Keyring::new("edge-b", [(3, RootKey::new([7; 32]))]).unwrap();
-    assert_eq!(opens(opening.derive_keys(&keyring, &reply).unwrap().request).as_deref(), Some(&request[..]));
-    assert_eq!(opens(opening.derive_keys(&keyring, &reply).unwrap().answer), None);
-    assert_eq!(opens(opening.derive_keys(&keyring, &[0x23; 32]).unwrap().request), None);
-    assert_eq!(opens(opening.derive_keys(&other, &reply).unwrap().request), None);
+    let hello = ExchangeHello::parse(golden[..HELLO_LEN].try_into().unwrap()).unwrap();
+    assert_eq!((hello.from, hello.to), (host(0), host(2)));
+
+    // The request must not open with a key of the other direction, another exchange or another cluster.
+    let request_offset = HELLO_LEN + server_random.len() + TAG_LEN + size_of::<u32>();
+    let sealed = &golden[request_offset..][..request.len() + TAG_LEN];
+    let open_request = |key: OneTimeKey| key.open(&mut sealed.to_vec()).map(|text| text.to_vec()).ok();
+    let other_cluster = Keyring::new("edge-b", [(3, RootKey::new([7; 32]))]).unwrap();
+    assert_eq!(
+        open_request(hello.derive_keys(&keyring, &server_random).unwrap().request).as_deref(),
+        Some(&request[..])
+    );
+    assert_eq!(open_request(hello.derive_keys(&keyring, &server_random).unwrap().answer), None);
+    assert_eq!(open_request(hello.derive_keys(&keyring, &[0x23; 32]).unwrap().request), None);
+    assert_eq!(open_request(hello.derive_keys(&other_cluster, &server_random).unwrap().request), None);
 }

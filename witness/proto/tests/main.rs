@@ -1,4 +1,6 @@
-//! The protocol from outside: its bytes, its seals and the rules of the witness. One program: most of what a test costs is to build it.
+//! Integration tests for the wire format, the encryption of messages, and the witness's voting rules.
+//!
+//! All tests are in one binary, because building a binary takes longer than running its tests.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a test may panic")]
 
