@@ -1,32 +1,34 @@
-//! What the witness takes with 1,000 clusters of 2 to 4 hosts: time for an answer, processor time, memory.
+//! Measures the latency, CPU time and memory use of the witness with 1,000 clusters of 2 to 4 hosts.
 //!
-//! `ask_bench PROGRAM`: the witness to measure. Through mosquitto on this machine, and behind a fake broker of this program's own,
-//! which costs next to nothing and so shows the witness alone. Exit status 0: within the budgets of ARCHITECTURE.
+//! Run it as `ask_bench PROGRAM`, where `PROGRAM` is the witness binary. The benchmark runs twice: through a
+//! local Mosquitto, and through a fake broker that costs almost nothing and so shows the witness alone. The
+//! exit status is 0 if the results are within the budgets in `agent/ARCHITECTURE.md`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a benchmark may panic")]
 
-#[path = "../tests/witness/parts/mod.rs"]
-mod parts;
+#[path = "../tests/witness/support/mod.rs"]
+mod support;
 
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
-use parts::load::Load;
-use parts::{Directory, Process, broker, free_port, start, thousand};
+use support::load::LoadGenerator;
+use support::{Process, TempDir, free_port, start_broker, write_thousand_clusters};
 
 const CLUSTERS: usize = 1000;
-const ASKS_A_SECOND: u32 = 10_000;
-const WARM_UP: Duration = Duration::from_secs(2);
-const MEASURED: Duration = Duration::from_secs(10);
-/// Rounds of one ask in each cluster, as fast as they are answered.
-const ROUNDS: u32 = 100;
+const REQUESTS_PER_SECOND: u32 = 10_000;
+const WARM_UP_TIME: Duration = Duration::from_secs(2);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(10);
+/// The number of rounds in the throughput test. In each round, every cluster sends one request.
+const THROUGHPUT_ROUNDS: u32 = 100;
+const US_PER_CPU_TICK: f64 = 10_000.0;
 
-const P99_MAX: Duration = Duration::from_millis(5);
-/// One core's time for so many asks.
-const WITNESS_US_MAX: f64 = 1e6 / ASKS_A_SECOND as f64;
-/// 3 MB.
-const RSS_KIB_MAX: u64 = 3 * 1000 * 1000 / 1024;
+const MAX_P99_LATENCY: Duration = Duration::from_millis(5);
+/// The CPU time for each request, in microseconds, at which the witness would saturate one core.
+const MAX_CPU_US_PER_REQUEST: f64 = 1e6 / REQUESTS_PER_SECOND as f64;
+/// The budget for resident memory is 3 MB.
+const MAX_RSS_KIB: u64 = 3 * 1000 * 1000 / 1024;
 
 fn main() -> ExitCode {
     let Some(program) = std::env::args_os().nth(1) else {
@@ -36,8 +38,8 @@ fn main() -> ExitCode {
     let program = Path::new(&program);
     let size = std::fs::metadata(program).unwrap().len();
     println!(
-        "{CLUSTERS} clusters, {ASKS_A_SECOND} requests a second for {} s; {} ({size} bytes)",
-        MEASURED.as_secs(),
+        "{CLUSTERS} clusters, {REQUESTS_PER_SECOND} requests a second for {} s; {} ({size} bytes)",
+        MEASUREMENT_TIME.as_secs(),
         program.display()
     );
     println!(
@@ -45,50 +47,64 @@ fn main() -> ExitCode {
         "", "p50 ms", "p99 ms", "max ms", "witness us", "broker us"
     );
 
-    let (directory, port) = (Directory::new(), free_port());
-    let mosquitto = broker(&directory, port);
-    let mut witness = run(program, &thousand(&directory, port));
-    witness.wait_for("listening");
-    let through = measure("mosquitto", &mut Load::connect(port, CLUSTERS), &witness, Some(&mosquitto));
+    let directory = TempDir::new();
+    let port = free_port();
+    let mosquitto = start_broker(&directory, port);
+    let mut witness = start_program(program, &write_thousand_clusters(&directory, port));
+    witness.wait_for_line("listening");
+    let passed_with_mosquitto =
+        measure("mosquitto", &mut LoadGenerator::connect(port, CLUSTERS), &witness, Some(&mosquitto));
     let rss_kib = witness.status_kib("VmRSS");
-    drop((witness, mosquitto));
+    drop(witness);
+    drop(mosquitto);
 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let path = thousand(&directory, listener.local_addr().unwrap().port());
-    let mut witness = run(program, &path);
-    let mut load = Load::fake_broker(&listener, CLUSTERS);
-    witness.wait_for("listening");
-    let alone = measure("a fake broker", &mut load, &witness, None);
+    let config_path = write_thousand_clusters(&directory, listener.local_addr().unwrap().port());
+    let mut witness = start_program(program, &config_path);
+    let mut load = LoadGenerator::fake_broker(&listener, CLUSTERS);
+    witness.wait_for_line("listening");
+    let passed_with_fake_broker = measure("a fake broker", &mut load, &witness, None);
 
-    println!("resident memory: {rss_kib} KiB (limit: {RSS_KIB_MAX} KiB)");
-    if through && alone && rss_kib <= RSS_KIB_MAX { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    println!("resident memory: {rss_kib} KiB (limit: {MAX_RSS_KIB} KiB)");
+    if passed_with_mosquitto && passed_with_fake_broker && rss_kib <= MAX_RSS_KIB {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
-fn run(program: &Path, config: &Path) -> Process {
+fn start_program(program: &Path, config: &Path) -> Process {
     let mut command = Command::new(program);
     command.arg("--config").arg(config).env_remove("JOURNAL_STREAM");
-    start(command)
+    Process::start(command)
 }
 
-/// One row; whether it is within the budgets.
-fn measure(name: &str, load: &mut Load, witness: &Process, broker: Option<&Process>) -> bool {
-    load.ask_steadily(ASKS_A_SECOND, WARM_UP);
-    let ticks = || (witness.cpu_ticks(), broker.map_or(0, Process::cpu_ticks));
-    let before = ticks();
-    let waited = load.ask_steadily(ASKS_A_SECOND, MEASURED);
-    let after = ticks();
-    let us_each = |ticks: u64| ticks as f64 * 10_000.0 / waited.len() as f64;
-    let (witness_us, broker_us) = (us_each(after.0 - before.0), us_each(after.1 - before.1));
-    let ms = |share: f64| waited[((waited.len() - 1) as f64 * share) as usize].as_secs_f64() * 1000.0;
+/// Prints one row of results, and returns whether the latency and the CPU time are within their budgets.
+fn measure(label: &str, load: &mut LoadGenerator, witness: &Process, broker: Option<&Process>) -> bool {
+    load.request_at_rate(REQUESTS_PER_SECOND, WARM_UP_TIME);
+
+    let broker_ticks = || broker.map_or(0, Process::cpu_ticks);
+    let witness_ticks_before = witness.cpu_ticks();
+    let broker_ticks_before = broker_ticks();
+    let latencies = load.request_at_rate(REQUESTS_PER_SECOND, MEASUREMENT_TIME);
+    let us_per_request = |ticks: u64| ticks as f64 * US_PER_CPU_TICK / latencies.len() as f64;
+    let witness_us = us_per_request(witness.cpu_ticks() - witness_ticks_before);
+    let broker_us = us_per_request(broker_ticks() - broker_ticks_before);
+    let quantile_ms =
+        |quantile: f64| latencies[((latencies.len() - 1) as f64 * quantile) as usize].as_secs_f64() * 1000.0;
     println!(
-        "{name:<20} {:>8.2} {:>8.2} {:>8.2} {witness_us:>12.1} {broker_us:>11.1}",
-        ms(0.5),
-        ms(0.99),
-        ms(1.0)
+        "{label:<20} {:>8.2} {:>8.2} {:>8.2} {witness_us:>12.1} {broker_us:>11.1}",
+        quantile_ms(0.5),
+        quantile_ms(0.99),
+        quantile_ms(1.0)
     );
-    let began = Instant::now();
-    (0..ROUNDS).for_each(|_| load.ask_everywhere());
-    let most = f64::from(ROUNDS) * CLUSTERS as f64 / began.elapsed().as_secs_f64();
-    println!("{:<20} highest rate: {most:.0} requests a second", "");
-    ms(0.99) <= P99_MAX.as_secs_f64() * 1000.0 && witness_us <= WITNESS_US_MAX
+
+    let start_time = Instant::now();
+    for _ in 0..THROUGHPUT_ROUNDS {
+        load.request_from_all_clusters();
+    }
+    let highest_rate = f64::from(THROUGHPUT_ROUNDS) * CLUSTERS as f64 / start_time.elapsed().as_secs_f64();
+    println!("{:<20} highest rate: {highest_rate:.0} requests a second", "");
+
+    quantile_ms(0.99) <= MAX_P99_LATENCY.as_secs_f64() * 1000.0 && witness_us <= MAX_CPU_US_PER_REQUEST
 }

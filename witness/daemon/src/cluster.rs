@@ -57,7 +57,11 @@ pub(crate) struct FixedSizeCluster<const HOSTS: usize, const INCARNATIONS: usize
 }
 
 impl<const HOSTS: usize, const INCARNATIONS: usize> FixedSizeCluster<HOSTS, INCARNATIONS> {
-    pub(crate) fn new(config: ClusterConfig, start_id: IncarnationId, now: Time) -> Result<Self, KeyringError> {
+    pub(crate) fn new(
+        config: ClusterConfig,
+        start_id: IncarnationId,
+        now: Time,
+    ) -> Result<Self, KeyringError> {
         let ClusterConfig { name, keyring, lease, drift, max_hosts: _ } = config;
         let sealer = answer_sealer(&keyring, start_id)?;
         let opener = Opener::new(keyring, MessageKind::WitnessRequest);
@@ -97,7 +101,8 @@ impl<const HOSTS: usize, const INCARNATIONS: usize> ServedCluster for FixedSizeC
             return Err(DropReason::SenderTopicMismatch);
         }
         let from = Incarnation { host, id: opened.incarnation };
-        let request = wire::decode_request(from, opened.seq, opened.message).map_err(DropReason::Undecodable)?;
+        let request =
+            wire::decode_request(from, opened.seq, opened.message).map_err(DropReason::Undecodable)?;
         // SAFE-7: the arbiter ignores a replayed request.
         let verdict = self.arbiter.handle(&request, now).map_err(DropReason::Ignored)?;
 

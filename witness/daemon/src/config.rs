@@ -142,8 +142,8 @@ fn parse(
     let raw: RawConfig = toml::from_str(source.text).map_err(|error| source.toml_error(&error))?;
     let login = load_login(source, raw.username, raw.password, read_file)?;
     let broker_span = raw.broker.span();
-    let broker =
-        values::parse_broker_address(raw.broker.get_ref()).map_err(|message| source.error(broker_span.clone(), message))?;
+    let broker = values::parse_broker_address(raw.broker.get_ref())
+        .map_err(|message| source.error(broker_span.clone(), message))?;
     let tls = tls::RawTlsConfig { ca: raw.ca, certificate: raw.certificate, key: raw.key };
     let tls = tls.load(source, &broker, broker_span, read_file)?;
     let mut clusters = ClusterConfigs::default();
@@ -171,8 +171,14 @@ fn load_login(
     };
     let span = password.span();
     let password_error = |message: String| source.error(span.clone(), message);
-    let bytes = password.into_inner().into_location().and_then(|location| read_file(&location)).map_err(password_error)?;
-    let text = std::str::from_utf8(trim_secret(&bytes)).map_err(|_| password_error("the password is not UTF-8. Save the password file as UTF-8".to_owned()))?;
+    let bytes = password
+        .into_inner()
+        .into_location()
+        .and_then(|location| read_file(&location))
+        .map_err(password_error)?;
+    let text = std::str::from_utf8(trim_secret(&bytes)).map_err(|_| {
+        password_error("the password is not UTF-8. Save the password file as UTF-8".to_owned())
+    })?;
     let password = Zeroizing::new(text.to_owned());
     Ok(Some(Login { username, password }))
 }

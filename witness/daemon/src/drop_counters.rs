@@ -81,7 +81,12 @@ pub(crate) struct DropCounters {
 
 impl DropCounters {
     pub(crate) const fn new() -> Self {
-        Self { counts: [0; REASON_COUNT], logged_counts: [0; REASON_COUNT], last_logged_at: None, last_oversized: None }
+        Self {
+            counts: [0; REASON_COUNT],
+            logged_counts: [0; REASON_COUNT],
+            last_logged_at: None,
+            last_oversized: None,
+        }
     }
 
     pub(crate) fn count(&mut self, reason: DropReason) {

@@ -13,12 +13,12 @@ mod drop_counters;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod log;
-#[cfg(test)]
-#[path = "../tests/witness/parts/mod.rs"]
-mod parts;
 mod pool;
 mod realtime;
 mod session;
+#[cfg(test)]
+#[path = "../tests/witness/support/mod.rs"]
+mod support;
 #[cfg_attr(not(feature = "tls"), path = "tls_absent.rs")]
 mod tls;
 mod witness;
@@ -198,7 +198,8 @@ async fn wait_for_valid_reload(hangup: &mut Signal, path: &Path) -> WitnessConfi
 /// watchdog.
 async fn run_housekeeping(witness: &RefCell<Witness>) -> std::convert::Infallible {
     let watchdog_interval = sd_notify::watchdog_enabled().map(|timeout| timeout / 2);
-    let mut tick = tokio::time::interval(watchdog_interval.unwrap_or(HOUSEKEEPING_INTERVAL).min(HOUSEKEEPING_INTERVAL));
+    let mut tick =
+        tokio::time::interval(watchdog_interval.unwrap_or(HOUSEKEEPING_INTERVAL).min(HOUSEKEEPING_INTERVAL));
     loop {
         tick.tick().await;
         witness.borrow_mut().run_housekeeping();

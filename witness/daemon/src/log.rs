@@ -26,7 +26,8 @@ impl Subscriber for StderrSubscriber {
 
     fn event(&self, event: &Event<'_>) {
         let level = *event.metadata().level();
-        let mut line = if self.is_journald { journald_prefix(level).to_owned() } else { format!("{level}: ") };
+        let mut line =
+            if self.is_journald { journald_prefix(level).to_owned() } else { format!("{level}: ") };
         event.record(&mut LineWriter(&mut line));
         line.push('\n');
         // There is no other place to report a failure to write the log.

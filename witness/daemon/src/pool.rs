@@ -45,7 +45,11 @@ impl ClusterPool {
                 SizeClass::Large => large.push(LargeCluster::new(cluster, start_id, now)?),
             }
         }
-        Ok(Self { small: sorted_by_name(small), medium: sorted_by_name(medium), large: sorted_by_name(large) })
+        Ok(Self {
+            small: sorted_by_name(small),
+            medium: sorted_by_name(medium),
+            large: sorted_by_name(large),
+        })
     }
 
     pub(crate) fn find(&mut self, name: &str) -> Option<&mut dyn ServedCluster> {
@@ -178,8 +182,9 @@ mod tests {
         let len =
             pool.find("a").unwrap().answer_request(from.host, &sealed[..len], now, seq, &mut answer).unwrap();
         let mut plaintext = [0; MAX_DATAGRAM];
-        let opened =
-            Opener::<2>::new(keyring(), MessageKind::WitnessAnswer).open(&answer[..len], &mut plaintext).unwrap();
+        let opened = Opener::<2>::new(keyring(), MessageKind::WitnessAnswer)
+            .open(&answer[..len], &mut plaintext)
+            .unwrap();
         wire::decode_answer(opened.incarnation.0, opened.seq, opened.message).unwrap().verdict
     }
 
@@ -198,7 +203,8 @@ mod tests {
                 cluster.restart(reload);
             }
             let silent_until = reload.after(voter_lease(long, DRIFT));
-            let verdicts = [Time(silent_until.0 - 1), silent_until].map(|now| request_as_incumbent(&mut new, new_lease, now.0, now));
+            let verdicts = [Time(silent_until.0 - 1), silent_until]
+                .map(|now| request_as_incumbent(&mut new, new_lease, now.0, now));
             assert_eq!(
                 verdicts,
                 [WitnessVerdict::SilentPeriod, WitnessVerdict::Granted],

@@ -119,7 +119,10 @@ impl<'run> Session<'run> {
             options.set_credentials(login.username.as_str(), login.password.as_str());
         }
         let filters: Vec<String> = witness.borrow().topic_filters().collect();
-        let pending_subscriptions = filters.chunks(FILTERS_PER_SUBSCRIBE).map(|chunk| PendingSubscription { packet_id: None, filters: chunk.to_vec() }).collect();
+        let pending_subscriptions = filters
+            .chunks(FILTERS_PER_SUBSCRIBE)
+            .map(|chunk| PendingSubscription { packet_id: None, filters: chunk.to_vec() })
+            .collect();
         let subscription_count = filters.len().div_ceil(FILTERS_PER_SUBSCRIBE);
         let (client, connection) = MqttConnection::new(options, NETWORK_TIMEOUT, subscription_count);
         let connection = match &settings.tls {
@@ -127,7 +130,15 @@ impl<'run> Session<'run> {
             None => connection,
         };
         let broker_host = settings.broker.host().to_owned();
-        Self { connection, client, broker_host, witness, has_connected: false, has_unflushed_answers: false, pending_subscriptions }
+        Self {
+            connection,
+            client,
+            broker_host,
+            witness,
+            has_connected: false,
+            has_unflushed_answers: false,
+            pending_subscriptions,
+        }
     }
 
     /// Serves requests until the connection fails, and returns the reason.
@@ -183,7 +194,8 @@ impl<'run> Session<'run> {
 
     fn subscribe(&mut self) -> Result<(), String> {
         for pending in &self.pending_subscriptions {
-            let filters = pending.filters.iter().map(|filter| SubscribeFilter::new(filter.clone(), QoS::AtMostOnce));
+            let filters =
+                pending.filters.iter().map(|filter| SubscribeFilter::new(filter.clone(), QoS::AtMostOnce));
             self.client.try_subscribe_many(filters).map_err(|error| format!("cannot subscribe: {error}"))?;
         }
         Ok(())
@@ -192,13 +204,19 @@ impl<'run> Session<'run> {
     /// SUBSCRIBE packets are sent in the order in which they were queued, so `id` belongs to the first one
     /// without an id.
     fn record_subscribe_sent(&mut self, id: u16) {
-        if let Some(pending) = self.pending_subscriptions.iter_mut().find(|pending| pending.packet_id.is_none()) {
+        if let Some(pending) =
+            self.pending_subscriptions.iter_mut().find(|pending| pending.packet_id.is_none())
+        {
             pending.packet_id = Some(id);
         }
     }
 
     fn handle_sub_ack(&mut self, ack: &SubAck) {
-        let Some(index) = self.pending_subscriptions.iter().position(|pending| pending.packet_id == Some(ack.pkid)) else { return };
+        let Some(index) =
+            self.pending_subscriptions.iter().position(|pending| pending.packet_id == Some(ack.pkid))
+        else {
+            return;
+        };
         let filters = self.pending_subscriptions.swap_remove(index).filters;
         for (filter, code) in filters.iter().zip(&ack.return_codes) {
             if *code == SubscribeReasonCode::Failure {
@@ -216,10 +234,11 @@ impl<'run> Session<'run> {
     }
 
     async fn handle_request(&mut self, request: &Publish) -> Result<(), String> {
-        let reply = self.witness.borrow_mut().handle(&request.topic, &request.payload, request.retain).map(|reply| {
-            // An answer is neither retained nor retransmitted, because a late one is useless.
-            Publish::new(reply.topic, QoS::AtMostOnce, reply.payload)
-        });
+        let reply =
+            self.witness.borrow_mut().handle(&request.topic, &request.payload, request.retain).map(|reply| {
+                // An answer is neither retained nor retransmitted, because a late one is useless.
+                Publish::new(reply.topic, QoS::AtMostOnce, reply.payload)
+            });
         if let Some(reply) = reply {
             self.has_unflushed_answers = true;
             with_write_timeout(self.connection.write(Packet::Publish(reply))).await?;

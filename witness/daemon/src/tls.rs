@@ -117,8 +117,8 @@ mod tests {
     use rustls::{ClientConnection, StreamOwned};
 
     use super::*;
-    use crate::parts::ca::Ca;
-    use crate::parts::{TempDir, WAIT_LIMIT, free_port, start_tls_broker};
+    use crate::support::ca::Ca;
+    use crate::support::{TempDir, WAIT_LIMIT, free_port, start_tls_broker};
 
     /// The clock of a machine that has just booted without knowing the date.
     fn in_1970() -> Duration {
@@ -128,7 +128,8 @@ mod tests {
     #[test]
     #[ignore = "needs openssl and mosquitto"]
     fn a_clock_in_1970_does_not_keep_the_witness_from_its_broker() {
-        let (directory, port) = (TempDir::new(), free_port());
+        let directory = TempDir::new();
+        let port = free_port();
         let ca = Ca::new(&directory);
         ca.sign("broker", "IP:127.0.0.1");
         let _broker = start_tls_broker(&directory, port, "");
@@ -148,7 +149,8 @@ mod tests {
         // The certificate was issued just now, so the test uses today as the date of the source code.
         let today = wall_clock();
         assert_eq!(connect(CertificateClock { clock: in_1970, earliest: today }), Ok(()));
-        let not_yet_valid = connect(CertificateClock { clock: in_1970, earliest: Duration::ZERO }).unwrap_err();
+        let not_yet_valid =
+            connect(CertificateClock { clock: in_1970, earliest: Duration::ZERO }).unwrap_err();
         assert!(not_yet_valid.contains("not valid yet"), "{not_yet_valid}");
         let week = Duration::from_secs(7 * 86_400);
         let expired = connect(CertificateClock { clock: wall_clock, earliest: today + week }).unwrap_err();

@@ -71,7 +71,14 @@ impl Witness {
         SystemRandom::new().fill(&mut start_id.0).map_err(|_| StartError::Random)?;
         let clusters = ClusterPool::new(clusters, start_id, clock.now())?;
         tracing::info!("started ({start_id}): {clusters}");
-        Ok(Self { clusters, clock, start_id, seq: 0, drop_counters: DropCounters::new(), reply_buffer: Box::new([0; MAX_DATAGRAM]) })
+        Ok(Self {
+            clusters,
+            clock,
+            start_id,
+            seq: 0,
+            drop_counters: DropCounters::new(),
+            reply_buffer: Box::new([0; MAX_DATAGRAM]),
+        })
     }
 
     /// Replaces the set of clusters. An unchanged cluster keeps the votes that it was granted. A new or

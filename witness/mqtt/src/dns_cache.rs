@@ -80,7 +80,8 @@ impl DnsCache {
         if entries.len() == MAX_ENTRIES {
             // A running lookup holds a reference to its entry, so that entry is not evicted.
             let unused = entries.iter().position(|entry| Arc::strong_count(entry) == 1);
-            entries.remove(unused.ok_or_else(|| resolve_error(host, "too many other lookups have not ended"))?);
+            entries
+                .remove(unused.ok_or_else(|| resolve_error(host, "too many other lookups have not ended"))?);
         }
         entries.push(Arc::clone(&new_entry));
         Ok(new_entry)
@@ -99,14 +100,18 @@ impl DnsEntry {
         }
         let lookup = self.current_or_new_lookup(resolve);
         let is_known = !lock(&self.state).addresses.is_empty();
-        let deadline = if is_known { lookup.started_at + REFRESH_TIMEOUT } else { Instant::now() + LOOKUP_TIMEOUT };
+        let deadline =
+            if is_known { lookup.started_at + REFRESH_TIMEOUT } else { Instant::now() + LOOKUP_TIMEOUT };
         let has_ended = timeout_at(deadline, lookup.ended.recv_async()).await.is_ok();
         let state = lock(&self.state);
         if !state.addresses.is_empty() {
             return Ok(state.addresses.clone());
         }
         let reason = if has_ended { state.last_error.as_ref().map(ToString::to_string) } else { None };
-        Err(resolve_error(&self.host, reason.as_deref().unwrap_or("no name server has answered with an address")))
+        Err(resolve_error(
+            &self.host,
+            reason.as_deref().unwrap_or("no name server has answered with an address"),
+        ))
     }
 
     /// Moves `address` to the front of the list if the login succeeded, and to the back otherwise. A
@@ -188,7 +193,8 @@ pub(crate) mod tests {
     }
 
     /// A resolver that hangs until it is sent its answer, or until the sender is dropped.
-    pub(crate) fn slow_resolver() -> (mpsc::Sender<LookupResult>, impl FnOnce(&str) -> LookupResult + Send + 'static) {
+    pub(crate) fn slow_resolver()
+    -> (mpsc::Sender<LookupResult>, impl FnOnce(&str) -> LookupResult + Send + 'static) {
         let (answer, answered) = mpsc::channel::<LookupResult>();
         (answer, move |_: &str| answered.recv().unwrap_or_else(|_| Ok(Vec::new())))
     }

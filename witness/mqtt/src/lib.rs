@@ -140,7 +140,8 @@ impl MqttConnection {
     /// Returns how long the next connection must wait so that the broker does not reject it.
     #[must_use]
     pub fn reconnect_delay(&self) -> Duration {
-        self.connect_sent_at.map_or(Duration::ZERO, |sent_at| MIN_CONNECT_INTERVAL.saturating_sub(sent_at.elapsed()))
+        self.connect_sent_at
+            .map_or(Duration::ZERO, |sent_at| MIN_CONNECT_INTERVAL.saturating_sub(sent_at.elapsed()))
     }
 
     async fn connect(&mut self) -> Result<ConnAck, ConnectionError> {
@@ -223,7 +224,11 @@ impl MqttConnection {
 
 /// Handles `first` and the packets that are already buffered after it. Stops at an oversized message and
 /// returns it, so that it is reported before later packets.
-async fn handle_batch(first: ReadOutcome, stream: &mut PacketStream, state: &mut MqttState) -> Result<Option<OversizedMessage>, StateError> {
+async fn handle_batch(
+    first: ReadOutcome,
+    stream: &mut PacketStream,
+    state: &mut MqttState,
+) -> Result<Option<OversizedMessage>, StateError> {
     let mut next = Some(first);
     let mut handled = 0;
     while let Some(outcome) = next {

@@ -59,7 +59,14 @@ pub(crate) struct PacketStream {
 
 impl PacketStream {
     pub(crate) fn new(stream: Box<dyn Stream>, max_packet_len: usize) -> Self {
-        Self { stream, input: BytesMut::new(), output: BytesMut::new(), bytes_to_skip: 0, has_skip_progress: false, max_packet_len }
+        Self {
+            stream,
+            input: BytesMut::new(),
+            output: BytesMut::new(),
+            bytes_to_skip: 0,
+            has_skip_progress: false,
+            max_packet_len,
+        }
     }
 
     /// Waits for the next packet. This is cancel-safe, because partial data stays in the buffer.

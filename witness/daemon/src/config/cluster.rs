@@ -76,7 +76,9 @@ impl ClusterConfigs {
         &mut self,
         source: &ConfigSource<'_>,
         raw: RawClusterConfig,
-        inline_keys: InlineKeys, read_file: ReadFileFn, ) -> Result<(), ConfigError> {
+        inline_keys: InlineKeys,
+        read_file: ReadFileFn,
+    ) -> Result<(), ConfigError> {
         let span = raw.name.span();
         let config = validate_cluster(source, raw, inline_keys, read_file)?;
         if let Some(first_location) = self.defined_at.get(&config.name) {
@@ -102,7 +104,10 @@ impl ClusterConfigs {
     fn add_file(&mut self, path: &Path, read_file: ReadFileFn) -> Result<(), ConfigError> {
         let bytes = file_location::read_private(path).map_err(|error| ConfigError::for_file(path, error))?;
         let text = std::str::from_utf8(&bytes).map_err(|error| ConfigError::for_file(path, error))?;
-        self.add_text(&ConfigSource { name: &path.display().to_string(), text: super::strip_bom(text) }, read_file)
+        self.add_text(
+            &ConfigSource { name: &path.display().to_string(), text: super::strip_bom(text) },
+            read_file,
+        )
     }
 
     /// Adds the cluster that the content of a private cluster file defines.
@@ -143,7 +148,12 @@ fn list_toml_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn validate_cluster(source: &ConfigSource<'_>, raw: RawClusterConfig, inline_keys: InlineKeys, read_file: ReadFileFn) -> Result<ClusterConfig, ConfigError> {
+fn validate_cluster(
+    source: &ConfigSource<'_>,
+    raw: RawClusterConfig,
+    inline_keys: InlineKeys,
+    read_file: ReadFileFn,
+) -> Result<ClusterConfig, ConfigError> {
     let keys_span = raw.keys.span();
     let raw_keys = raw.keys.into_inner();
     if raw_keys.len() > MAX_KEYS {
@@ -152,7 +162,8 @@ fn validate_cluster(source: &ConfigSource<'_>, raw: RawClusterConfig, inline_key
     let mut keys = Vec::with_capacity(raw_keys.len());
     for raw_key in raw_keys {
         let key_span = raw_key.span();
-        let key = load_key(raw_key.into_inner(), inline_keys, read_file).map_err(|message| source.error(key_span, message))?;
+        let key = load_key(raw_key.into_inner(), inline_keys, read_file)
+            .map_err(|message| source.error(key_span, message))?;
         keys.push(key);
     }
     let name = parse_value(source, &raw.name, values::parse_cluster_name)?;

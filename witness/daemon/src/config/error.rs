@@ -84,7 +84,11 @@ impl ConfigSource<'_> {
     pub(super) fn toml_error(&self, error: &toml::de::Error) -> ConfigError {
         let parser_message = error.message().trim().replace('\n', "; ");
         let Some(span) = error.span() else {
-            return ConfigError { file: self.name.to_owned(), position: None, message: printable(&parser_message) };
+            return ConfigError {
+                file: self.name.to_owned(),
+                position: None,
+                message: printable(&parser_message),
+            };
         };
         let (message, setting) = self.explain(&parser_message, span.start);
         match setting.and_then(find_example) {
@@ -121,7 +125,8 @@ impl ConfigSource<'_> {
 
     /// Returns the line that contains the byte at `offset`.
     fn line_at(&self, offset: usize) -> &str {
-        let start = self.text.get(..offset).and_then(|before| before.rfind('\n')).map_or(0, |newline| newline + 1);
+        let start =
+            self.text.get(..offset).and_then(|before| before.rfind('\n')).map_or(0, |newline| newline + 1);
         self.text.get(start..).and_then(|rest| rest.lines().next()).unwrap_or_default()
     }
 
@@ -153,7 +158,8 @@ fn is_within_one_typo(written: &str, known: &str) -> bool {
     let is_equal = |(a, b): &(u8, u8)| a == b;
     let prefix_len = written.bytes().zip(known.bytes()).take_while(is_equal).count();
     let max_suffix_len = written.len().min(known.len()) - prefix_len;
-    let suffix_len = written.bytes().rev().zip(known.bytes().rev()).take(max_suffix_len).take_while(is_equal).count();
+    let suffix_len =
+        written.bytes().rev().zip(known.bytes().rev()).take(max_suffix_len).take_while(is_equal).count();
 
     let written_rest = written.get(prefix_len..written.len() - suffix_len).unwrap_or_default().as_bytes();
     let known_rest = known.get(prefix_len..known.len() - suffix_len).unwrap_or_default().as_bytes();

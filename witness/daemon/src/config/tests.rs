@@ -34,7 +34,9 @@ impl TempDir {
         let path = self.0.join("witness.toml");
         let path_prefix = format!("{}: ", path.display());
         let config = WitnessConfig::read(&path);
-        config.map_err(|error| error.to_string().replace(&path_prefix, "").replace(self.0.to_str().unwrap(), "DIR"))
+        config.map_err(|error| {
+            error.to_string().replace(&path_prefix, "").replace(self.0.to_str().unwrap(), "DIR")
+        })
     }
 }
 
@@ -66,8 +68,7 @@ hosts = 4
 fn a_valid_configuration_is_read() {
     let directory = TempDir::new("good");
     directory.write("password", "hunter2\n", 0o400);
-    let WitnessConfig { settings, clusters, skipped_cluster_errors } =
-        directory.read(VALID_CONFIG).unwrap();
+    let WitnessConfig { settings, clusters, skipped_cluster_errors } = directory.read(VALID_CONFIG).unwrap();
     assert!(skipped_cluster_errors.is_empty(), "{skipped_cluster_errors:?}");
     assert_eq!(settings.broker.to_string(), "mqtt://127.0.0.1:1884");
     let login = settings.login.unwrap();
@@ -128,7 +129,10 @@ fn each_mistake_is_reported_with_its_line_and_column() {
             with_key_file("DIR/open"),
             "line 6, column 10: DIR/open: other users can read or change the file. Its mode is 0644, but must be 0600",
         ),
-        (with_key_file("DIR/missing"), "line 6, column 10: DIR/missing: No such file or directory (os error 2)"),
+        (
+            with_key_file("DIR/missing"),
+            "line 6, column 10: DIR/missing: No such file or directory (os error 2)",
+        ),
         (
             with_key_file("DIR/short"),
             "line 6, column 10: DIR/short: a key must have 64 hexadecimal digits, not 2 characters",
@@ -290,8 +294,10 @@ fn an_invalid_cluster_file_is_skipped_and_its_error_shows_no_key() {
         .iter()
         .map(|error| error.to_string().replace(directory.0.to_str().unwrap(), "DIR"))
         .collect();
-    let expected: Vec<String> =
-        invalid_files.iter().map(|(name, .., message)| format!("DIR/clusters.d/{name}.toml: {message}")).collect();
+    let expected: Vec<String> = invalid_files
+        .iter()
+        .map(|(name, .., message)| format!("DIR/clusters.d/{name}.toml: {message}"))
+        .collect();
     assert_eq!(skipped_cluster_errors, expected);
     // SAFE-6: the main file may be world-readable, so it must not contain a key.
     let error = directory.read(&format!("broker = \"mqtt://b\"\n[[cluster]]\n{EDGE_A}")).unwrap_err();

@@ -70,7 +70,7 @@ impl RawTlsConfig {
                         Add ca = \"/path\" with the certificate of the CA that signed the broker's certificate";
             return Err(source.error(broker_span, message));
         };
-        
+
         let ca_span = ca.span();
         let certificate_span = self.certificate.as_ref().map(Spanned::span).unwrap_or_default();
         let key_span = self.key.as_ref().map(Spanned::span).unwrap_or_default();
@@ -102,7 +102,11 @@ impl RawTlsConfig {
     }
 }
 
-fn read_certificates(source: &ConfigSource<'_>, path: Spanned<String>, read_file: ReadFileFn) -> Result<SecretBytes, ConfigError> {
+fn read_certificates(
+    source: &ConfigSource<'_>,
+    path: Spanned<String>,
+    read_file: ReadFileFn,
+) -> Result<SecretBytes, ConfigError> {
     let span = path.span();
     let path = path.into_inner();
     if !Path::new(&path).is_absolute() {
@@ -111,7 +115,11 @@ fn read_certificates(source: &ConfigSource<'_>, path: Spanned<String>, read_file
     read_file(&FileLocation::Certificates(path.into())).map_err(|message| source.error(span, message))
 }
 
-fn read_private_key(source: &ConfigSource<'_>, key: Spanned<RawSecretLocation>, read_file: ReadFileFn) -> Result<SecretBytes, ConfigError> {
+fn read_private_key(
+    source: &ConfigSource<'_>,
+    key: Spanned<RawSecretLocation>,
+    read_file: ReadFileFn,
+) -> Result<SecretBytes, ConfigError> {
     let span = key.span();
     let bytes = key.into_inner().into_location().and_then(|location| read_file(&location));
     bytes.map_err(|message| source.error(span, message))

@@ -16,8 +16,8 @@ use palisade_proto::seal::{Keyring, MessageKind, MessageSender, Opener, RootKey,
 use palisade_proto::time::voter_lease;
 use palisade_proto::wire::{self, MAX_MESSAGE};
 use palisade_proto::{
-    ClockDrift, Duration, HostId, IgnoreReason, Incarnation, IncarnationSet, Time, WitnessRequest, WitnessRequestKind,
-    WitnessVerdict,
+    ClockDrift, Duration, HostId, IgnoreReason, Incarnation, IncarnationSet, Time, WitnessRequest,
+    WitnessRequestKind, WitnessVerdict,
 };
 
 use super::*;
@@ -186,11 +186,17 @@ fn arbitrary_message(from: Incarnation, bytes: &mut FuzzInput<'_>) -> Vec<u8> {
     out[..len].to_vec()
 }
 
-
 /// Decrypts an answer, checks that it belongs to the given request, and returns its verdict.
-fn open_answer(answer_opener: &mut Opener<2>, sealed: &[u8], requester: Incarnation, request_seq: Seq, seq: Seq) -> WitnessVerdict {
+fn open_answer(
+    answer_opener: &mut Opener<2>,
+    sealed: &[u8],
+    requester: Incarnation,
+    request_seq: Seq,
+    seq: Seq,
+) -> WitnessVerdict {
     let mut plaintext = [0; MAX_DATAGRAM];
-    let opened = answer_opener.open(sealed, &mut plaintext).expect("the answer of the witness cannot be decrypted");
+    let opened =
+        answer_opener.open(sealed, &mut plaintext).expect("the answer of the witness cannot be decrypted");
     assert_eq!((opened.sender, opened.incarnation, opened.seq), (MessageSender::Witness, START_ID, seq));
     let answer = wire::decode_answer(opened.incarnation.0, opened.seq, opened.message).unwrap();
     assert_eq!((answer.requester, answer.request_seq), (requester, request_seq));

@@ -1,24 +1,24 @@
-//! A small board: its root can be read alone, and its power goes at any moment.
+//! Tests the witness under the conditions of a single-board computer, which has a read-only root file system
+//! and can lose power at any moment.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a test may panic")]
 
-use crate::parts;
-
+use std::config_path::Path;
 use std::fs::{self, File};
-use std::path::Path;
 use std::process::Command;
 
 use nix::errno::Errno;
 use nix::sys::signal::Signal;
 use palisade_proto::WitnessVerdict;
-use parts::host::{Host, ORDINARY, life};
-use parts::{Directory, Process, broker, config, free_port, start, witness_command};
+
+use crate::support::host::{TestHost, VOTE, incarnation};
+use crate::support::{Process, TempDir, free_port, start_broker, witness_command, write_config};
 
 const LEASE_MS: u64 = 400;
 const LEASE: &str = "400ms";
-const ASKS: usize = 100;
+const REQUEST_COUNT: usize = 100;
 
-/// The witness with every file system read-only, in a mount namespace of its own: no /tmp, no /run, nowhere to write.
-fn on_a_board(config: &Path) -> Process {
+/// Starts the witness in its own mount namespace, in which all file systems are read-only.
+fn start_read_only_witness(config: &Path) -> Process {
     let witness = witness_command(config);
     let mut command = Command::new("unshare");
     command.args(["--mount", "--propagation", "private", "sh", "-euc"]);
@@ -28,27 +28,27 @@ fn on_a_board(config: &Path) -> Process {
          exec \"$@\"",
     );
     command.arg("sh").arg(witness.get_program()).args(witness.get_args()).env_remove("JOURNAL_STREAM");
-    start(command)
+    Process::start(command)
 }
 
-/// What it holds open for writing, other than sockets, pipes and the kernel's own objects.
+/// Returns the files that the witness has open for writing. Sockets, pipes and `/dev/null` do not count.
 #[expect(clippy::disallowed_methods, reason = "a read error fails the test")]
-fn open_for_writing(witness: &Process) -> Vec<String> {
-    let of = |what: &str| format!("/proc/{}/{what}", witness.pid());
-    let mut open = Vec::new();
-    for entry in fs::read_dir(of("fd")).unwrap() {
+fn files_open_for_writing(witness: &Process) -> Vec<String> {
+    let proc_path = |name: &str| format!("/proc/{}/{name}", witness.pid());
+    let mut files = Vec::new();
+    for entry in fs::read_dir(proc_path("fd")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
-        let target = fs::read_link(of(&format!("fd/{name}"))).unwrap().display().to_string();
-        let info = fs::read_to_string(of(&format!("fdinfo/{name}"))).unwrap();
+        let target = fs::read_link(proc_path(&format!("fd/{name}"))).unwrap().display().to_string();
+        let info = fs::read_to_string(proc_path(&format!("fdinfo/{name}"))).unwrap();
         let flags = info.lines().find_map(|line| line.strip_prefix("flags:")).unwrap().trim().to_owned();
-        // O_WRONLY and O_RDWR are the last two bits.
-        let writes = i64::from_str_radix(&flags, 8).unwrap() & 3 != 0;
+        // O_WRONLY and O_RDWR are the two lowest bits.
+        let is_writable = i64::from_str_radix(&flags, 8).unwrap() & 3 != 0;
         let is_file = target.starts_with('/') && target != "/dev/null";
-        if writes && is_file {
-            open.push(target);
+        if is_writable && is_file {
+            files.push(target);
         }
     }
-    open
+    files
 }
 
 fn written_bytes(witness: &Process) -> u64 {
@@ -58,54 +58,71 @@ fn written_bytes(witness: &Process) -> u64 {
 
 #[test]
 #[ignore = "needs mosquitto"]
-fn it_serves_from_a_read_only_root_and_writes_nothing() {
-    let (directory, port) = (Directory::new(), free_port());
-    let _broker = broker(&directory, port);
-    let mut witness = on_a_board(&config(&directory, port, &["edge-a"], LEASE));
-    witness.wait_for("listening");
-    for point in ["", "/tmp", "/run", "/dev", "/var/tmp"] {
-        let refused = File::create(format!("/proc/{}/root{point}/written", witness.pid())).unwrap_err();
-        assert_eq!(refused.raw_os_error(), Some(Errno::EROFS as i32), "{point}/ should be read-only");
+fn the_witness_runs_on_a_read_only_root_and_writes_nothing() {
+    let directory = TempDir::new();
+    let port = free_port();
+    let _broker = start_broker(&directory, port);
+    let mut witness = start_read_only_witness(&write_config(&directory, port, &["edge-a"], LEASE));
+    witness.wait_for_line("listening");
+    for mount_point in ["", "/tmp", "/run", "/dev", "/var/tmp"] {
+        let error = File::create(format!("/proc/{}/root{mount_point}/written", witness.pid())).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(Errno::EROFS as i32), "{mount_point}/ should be read-only");
     }
 
-    // What its shell has done by mounting counts as its own.
-    let before = written_bytes(&witness);
-    let mut host = Host::new(port, "edge-a", 0, LEASE_MS);
-    host.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
-    for _ in 0..ASKS {
-        assert_eq!(host.ask(ORDINARY, &[life(0)]), WitnessVerdict::Granted);
+    // The process's counter includes what the shell wrote before it executed the witness.
+    let bytes_before = written_bytes(&witness);
+    let mut host = TestHost::new(port, "edge-a", 0, LEASE_MS);
+    host.request_until(VOTE, &[incarnation(0)], WitnessVerdict::Granted);
+    for _ in 0..REQUEST_COUNT {
+        assert_eq!(host.request(VOTE, &[incarnation(0)]), WitnessVerdict::Granted);
     }
-    assert_eq!(open_for_writing(&witness), [""; 0]);
-    assert_eq!(written_bytes(&witness), before);
+    assert_eq!(files_open_for_writing(&witness), [""; 0]);
+    assert_eq!(written_bytes(&witness), bytes_before);
+}
+
+/// The stages that the witness goes through after it starts, in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Spawned,
+    ConfigLoaded,
+    Listening,
+    /// The witness answers, but grants nothing until the votes of its previous run have expired.
+    SilentPeriod,
+    VoteGranted,
 }
 
 #[test]
 #[ignore = "needs mosquitto"]
-fn power_cuts_at_any_moment_cost_no_more_than_the_silence_after_a_start() {
-    let (directory, port) = (Directory::new(), free_port());
-    let _broker = broker(&directory, port);
-    let path = config(&directory, port, &["edge-a"], LEASE);
-    let mut host = Host::new(port, "edge-a", 0, LEASE_MS);
-    // As it begins, has read its clusters, listens, is silent, and has granted.
-    for reached in 0..5 {
-        let mut witness = on_a_board(&path);
-        if reached > 0 {
-            witness.wait_for("the witness serves");
+fn the_witness_starts_normally_after_a_power_cut_at_any_stage() {
+    let directory = TempDir::new();
+    let port = free_port();
+    let _broker = start_broker(&directory, port);
+    let config_path = write_config(&directory, port, &["edge-a"], LEASE);
+    let mut host = TestHost::new(port, "edge-a", 0, LEASE_MS);
+
+    // SIGKILL simulates a power cut at each stage.
+    for kill_at in
+        [Stage::Spawned, Stage::ConfigLoaded, Stage::Listening, Stage::SilentPeriod, Stage::VoteGranted]
+    {
+        let mut witness = start_read_only_witness(&config_path);
+        if kill_at >= Stage::ConfigLoaded {
+            witness.wait_for_line("the witness serves");
         }
-        if reached > 1 {
-            witness.wait_for("listening");
+        if kill_at >= Stage::Listening {
+            witness.wait_for_line("listening");
         }
-        if reached > 2 {
-            assert_eq!(host.ask(ORDINARY, &[life(0)]), WitnessVerdict::SilentPeriod);
+        if kill_at >= Stage::SilentPeriod {
+            assert_eq!(host.request(VOTE, &[incarnation(0)]), WitnessVerdict::SilentPeriod);
         }
-        if reached > 3 {
-            host.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
+        if kill_at >= Stage::VoteGranted {
+            host.request_until(VOTE, &[incarnation(0)], WitnessVerdict::Granted);
         }
         witness.signal(Signal::SIGKILL);
-        witness.end();
+        witness.wait_for_exit();
     }
-    let mut witness = on_a_board(&path);
-    witness.wait_for("listening");
-    let before = host.ask_until(ORDINARY, &[life(0)], WitnessVerdict::Granted);
-    assert_eq!(before, [WitnessVerdict::SilentPeriod, WitnessVerdict::IncumbentsOnly]);
+
+    let mut witness = start_read_only_witness(&config_path);
+    witness.wait_for_line("listening");
+    let earlier_verdicts = host.request_until(VOTE, &[incarnation(0)], WitnessVerdict::Granted);
+    assert_eq!(earlier_verdicts, [WitnessVerdict::SilentPeriod, WitnessVerdict::IncumbentsOnly]);
 }

@@ -1,53 +1,56 @@
-//! What the witness may cost (ARCHITECTURE, "Budgets"): memory with 1,000 clusters. Speed is for `examples/ask_bench.rs`.
+//! Checks that the witness stays within its memory budget with 1,000 clusters (see "Budgets" in
+//! `agent/ARCHITECTURE.md`). Its speed is measured by `examples/ask_bench.rs`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a test may panic")]
-
-use crate::parts;
 
 use std::time::Instant;
 
 use nix::sys::signal::Signal;
 use palisade_proto::WitnessVerdict;
-use parts::host::{Host, ORDINARY, life};
-use parts::load::{Load, cluster};
-use parts::{Directory, broker, free_port, thousand, witness};
 
-/// 3 MB.
-const RSS_KIB_MAX: u64 = 3 * 1000 * 1000 / 1024;
+use crate::support::host::{TestHost, VOTE, incarnation};
+use crate::support::load::{LoadGenerator, cluster_name};
+use crate::support::{TempDir, free_port, start_broker, start_witness, write_thousand_clusters};
+
+/// The budget for resident memory is 3 MB.
+const MAX_RSS_KIB: u64 = 3 * 1000 * 1000 / 1024;
 const CLUSTERS: usize = 1000;
 
 #[test]
 #[ignore = "needs mosquitto"]
-fn a_thousand_small_clusters_fit_three_megabytes_also_after_a_reload() {
-    let (directory, port) = (Directory::new(), free_port());
-    let _broker = broker(&directory, port);
-    let path = thousand(&directory, port);
-    let began = Instant::now();
-    let mut witness = witness(&path);
-    let start = witness.wait_for("the witness serves");
-    witness.wait_for("listening");
-    println!("{start}; listening after {:?}", began.elapsed());
-    let idle = witness.status_kib("VmRSS");
+fn a_thousand_clusters_fit_into_three_megabytes_before_and_after_a_reload() {
+    let directory = TempDir::new();
+    let port = free_port();
+    let _broker = start_broker(&directory, port);
+    let config_path = write_thousand_clusters(&directory, port);
+    let start_time = Instant::now();
+    let mut witness = start_witness(&config_path);
+    let startup_line = witness.wait_for_line("the witness serves");
+    witness.wait_for_line("listening");
+    println!("{startup_line}; listening after {:?}", start_time.elapsed());
+    let idle_kib = witness.status_kib("VmRSS");
 
-    // Every cluster has asked: whatever memory is touched by serving is touched.
-    let mut load = Load::connect(port, CLUSTERS);
-    let mut host = Host::new(port, &cluster(7), 1, 1000);
-    for when in ["started", "reloaded"] {
+    // Every cluster sends requests before the measurement, so that all memory needed to serve it is resident.
+    let mut load = LoadGenerator::connect(port, CLUSTERS);
+    let mut host = TestHost::new(port, &cluster_name(7), 1, 1000);
+    for phase in ["started", "reloaded"] {
         for _ in 0..3 {
-            load.ask_everywhere();
+            load.request_from_all_clusters();
         }
-        host.ask_until(ORDINARY, &[life(1)], WitnessVerdict::Granted);
-        let (rss, anonymous, file) =
-            (witness.status_kib("VmRSS"), witness.status_kib("RssAnon"), witness.status_kib("RssFile"));
+        host.request_until(VOTE, &[incarnation(1)], WitnessVerdict::Granted);
+        let rss_kib = witness.status_kib("VmRSS");
+        let anonymous_kib = witness.status_kib("RssAnon");
+        let file_kib = witness.status_kib("RssFile");
         println!(
-            "{when}, {CLUSTERS} clusters: {rss} KiB (anonymous {anonymous}, mapped files {file}), {idle} KiB before the first request; peak {} KiB",
+            "{phase}, {CLUSTERS} clusters: {rss_kib} KiB (anonymous {anonymous_kib}, mapped files {file_kib}), {idle_kib} KiB before the first request; peak {} KiB",
             witness.status_kib("VmHWM")
         );
-        // What ships is static. Of a debug build, whose code is many times as large, and of one that maps the whole C library,
-        // only its own memory counts.
-        let ships = cfg!(all(target_env = "musl", not(debug_assertions)));
-        let counted = if ships { rss } else { anonymous };
-        assert!(counted <= RSS_KIB_MAX, "{when}: {counted} KiB");
+
+        // The released binary is optimized and statically linked. Other builds map far more code or the whole
+        // C library, so only their anonymous memory counts.
+        let is_release_build = cfg!(all(target_env = "musl", not(debug_assertions)));
+        let counted_kib = if is_release_build { rss_kib } else { anonymous_kib };
+        assert!(counted_kib <= MAX_RSS_KIB, "{phase}: {counted_kib} KiB");
         witness.signal(Signal::SIGHUP);
-        witness.wait_for("listening");
+        witness.wait_for_line("listening");
     }
 }

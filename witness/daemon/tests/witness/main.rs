@@ -1,4 +1,4 @@
-//! The witness's program at a real broker.
+//! Integration tests that run the `palisade-witness` binary against an MQTT broker.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,7 +10,7 @@
 
 mod board;
 mod budget;
-mod nonsense;
-mod parts;
+mod faulty_broker;
 mod service;
+mod support;
 mod tls;

@@ -1,48 +1,57 @@
-//! TLS with a real broker.
+//! Tests mutual TLS authentication between the witness and a real broker.
 #![cfg(feature = "tls")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a test may panic")]
 
-use crate::parts;
-
 use palisade_proto::{WitnessRequestKind, WitnessVerdict};
-use parts::ca::Ca;
-use parts::host::Host;
-use parts::{Directory, config_at, free_port, tls_broker, witness};
+
+use crate::support::ca::Ca;
+use crate::support::host::TestHost;
+use crate::support::{TempDir, free_port, start_tls_broker, start_witness, write_config_with_broker};
 
 #[test]
 #[ignore = "needs openssl and mosquitto"]
-fn only_the_broker_of_the_ca_is_believed_and_only_a_witness_of_the_ca_is_let_in() {
-    let (directory, others) = (Directory::new(), Directory::new());
-    for of in [&directory, &others] {
-        let ca = Ca::new(of);
+fn the_witness_and_the_broker_connect_only_with_certificates_of_the_same_ca() {
+    // Each directory has its own certificate authority (CA). The broker uses the first one.
+    let directory = TempDir::new();
+    let other_directory = TempDir::new();
+    for ca_directory in [&directory, &other_directory] {
+        let ca = Ca::new(ca_directory);
         ca.sign("broker", "IP:127.0.0.1");
         ca.sign("witness", "DNS:witness");
     }
-    let (port, plain) = (free_port(), free_port());
-    // The hosts of this test come without.
-    let more = format!("require_certificate true\nlistener {plain} 127.0.0.1\n");
-    let _broker = tls_broker(&directory, port, &more);
-    let reach = |ca: &Directory, client: Option<&Directory>| {
-        let mut text =
-            format!("broker = \"mqtts://127.0.0.1:{port}\"\nca = \"{}\"\n", ca.path("ca.pem").display());
-        if let Some(client) = client {
-            let (certificate, key) = (client.path("witness.pem"), client.path("witness.key"));
-            text += &format!("certificate = {certificate:?}\nkey = {{ file = {key:?} }}\n");
+    let tls_port = free_port();
+    let plain_port = free_port();
+    // The test host does not use TLS, so the broker gets a second listener for it.
+    let extra_settings = format!("require_certificate true\nlistener {plain_port} 127.0.0.1\n");
+    let _broker = start_tls_broker(&directory, tls_port, &extra_settings);
+    let start_tls_witness = |ca_directory: &TempDir, client_directory: Option<&TempDir>| {
+        let mut settings = format!(
+            "broker = \"mqtts://127.0.0.1:{tls_port}\"\nca = \"{}\"\n",
+            ca_directory.path("ca.pem").display()
+        );
+        if let Some(client_directory) = client_directory {
+            let certificate = client_directory.path("witness.pem");
+            let key = client_directory.path("witness.key");
+            settings += &format!("certificate = {certificate:?}\nkey = {{ file = {key:?} }}\n");
         }
-        witness(&config_at(&directory, &text, &["edge-a"], "400ms"))
+        start_witness(&write_config_with_broker(&directory, &settings, &["edge-a"], "400ms"))
     };
 
-    let mut believed = reach(&directory, Some(&directory));
-    believed.wait_for("listening");
+    let mut trusted_witness = start_tls_witness(&directory, Some(&directory));
+    trusted_witness.wait_for_line("listening");
     assert_eq!(
-        Host::new(plain, "edge-a", 0, 400).ask(WitnessRequestKind::Beacon, &[]),
+        TestHost::new(plain_port, "edge-a", 0, 400).request(WitnessRequestKind::Beacon, &[]),
         WitnessVerdict::BeaconNoted
     );
-    drop(believed);
-    let stranger = reach(&others, Some(&directory)).wait_for("WARN: broker");
-    assert!(stranger.contains("not signed by any certificate in `ca`"), "{stranger}");
-    let unnamed = reach(&directory, None).wait_for("WARN: broker");
-    assert!(unnamed.contains("Set `certificate` and `key`"), "{unnamed}");
-    // The broker ends it.
-    reach(&directory, Some(&others)).wait_for("WARN: broker");
+    drop(trusted_witness);
+
+    let wrong_ca_warning =
+        start_tls_witness(&other_directory, Some(&directory)).wait_for_line("WARN: broker");
+    assert!(wrong_ca_warning.contains("not signed by any certificate in `ca`"), "{wrong_ca_warning}");
+
+    let no_certificate_warning = start_tls_witness(&directory, None).wait_for_line("WARN: broker");
+    assert!(no_certificate_warning.contains("Set `certificate` and `key`"), "{no_certificate_warning}");
+
+    // The broker closes the connection if another CA has signed the witness's certificate.
+    start_tls_witness(&directory, Some(&other_directory)).wait_for_line("WARN: broker");
 }

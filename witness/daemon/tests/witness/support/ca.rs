@@ -1,27 +1,28 @@
-//! Certificates as an operator makes them.
+//! Creates TLS certificates for tests with the `openssl` command, as an operator would.
 
 use std::process::Command;
 
-use super::Directory;
+use super::TempDir;
 
-/// A CA, whose files lie in the test's directory: `ca.pem`, and `NAME.pem` and `NAME.key` for whom it signs.
+/// A certificate authority whose certificate is `ca.pem` in the test's directory.
 pub(crate) struct Ca<'test> {
-    directory: &'test Directory,
+    directory: &'test TempDir,
 }
 
 impl<'test> Ca<'test> {
     #[track_caller]
-    pub(crate) fn new(directory: &'test Directory) -> Self {
+    pub(crate) fn new(directory: &'test TempDir) -> Self {
         let ca = Self { directory };
         ca.openssl("req -x509 -nodes -days 2 -subj /CN=ca -keyout ca.key -out ca.pem");
         ca
     }
 
-    /// For this common name, at this address.
+    /// Issues a certificate for the common name `name`. Writes it to `NAME.pem` and its key to `NAME.key`.
+    /// `alt_name` is a subject alternative name such as `IP:127.0.0.1`.
     #[track_caller]
-    pub(crate) fn sign(&self, name: &str, at: &str) {
+    pub(crate) fn sign(&self, name: &str, alt_name: &str) {
         self.openssl(&format!(
-            "req -nodes -subj /CN={name} -addext subjectAltName={at} -keyout {name}.key -out {name}.csr"
+            "req -nodes -subj /CN={name} -addext subjectAltName={alt_name} -keyout {name}.key -out {name}.csr"
         ));
         self.openssl(&format!(
             "x509 -req -in {name}.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -copy_extensions copy -out {name}.pem"
