@@ -198,23 +198,26 @@ mod tests {
 
     #[test]
     fn a_voter_grants_nothing_in_its_silent_period() {
-        let (a, b) = (host(0), host(1));
-        assert_eq!(voter().grant(a, &[a, b], Time(1010)), Err(VoteRefusal::SilentPeriod));
-        assert_eq!(voter().grant(a, &[a, b], Time(1011)), Ok(()));
+        let host_a = host(0);
+        let host_b = host(1);
+        assert_eq!(voter().grant(host_a, &[host_a, host_b], Time(1010)), Err(VoteRefusal::SilentPeriod));
+        assert_eq!(voter().grant(host_a, &[host_a, host_b], Time(1011)), Ok(()));
     }
 
     #[test]
     fn leases_conflict_unless_each_host_is_in_the_others_view() {
-        let (a, b, c) = (host(0), host(1), host(2));
+        let host_a = host(0);
+        let host_b = host(1);
+        let host_c = host(2);
         // The lease's holder and view, the request's sender and view, and whether they conflict.
         type Case<'a> = (Incarnation, &'a [Incarnation], Incarnation, &'a [Incarnation], bool);
         let table: [Case<'_>; 6] = [
-            (a, &[a, b], b, &[a, b], false),
-            (a, &[a], b, &[a, b], true),
-            (a, &[a, b], b, &[b], true),
-            (a, &[a], b, &[b], true),
-            (a, &[a, b], a, &[a], false),
-            (a, &[a, b, c], c, &[a, c], false),
+            (host_a, &[host_a, host_b], host_b, &[host_a, host_b], false),
+            (host_a, &[host_a], host_b, &[host_a, host_b], true),
+            (host_a, &[host_a, host_b], host_b, &[host_b], true),
+            (host_a, &[host_a], host_b, &[host_b], true),
+            (host_a, &[host_a, host_b], host_a, &[host_a], false),
+            (host_a, &[host_a, host_b, host_c], host_c, &[host_a, host_c], false),
         ];
         for (holder, lease_view, requester, view, conflict) in table {
             let mut voter = voter();
@@ -231,11 +234,12 @@ mod tests {
 
     #[test]
     fn a_conflict_lasts_until_the_lease_expires() {
-        let (a, b) = (host(0), host(1));
+        let host_a = host(0);
+        let host_b = host(1);
         let mut voter = voter();
-        voter.grant(a, &[a], AFTER_SILENT_PERIOD).unwrap();
-        assert!(voter.grant(b, &[b], Time(AFTER_SILENT_PERIOD.0 + 1010)).is_err());
-        assert!(voter.grant(b, &[b], Time(AFTER_SILENT_PERIOD.0 + 1011)).is_ok());
+        voter.grant(host_a, &[host_a], AFTER_SILENT_PERIOD).unwrap();
+        assert!(voter.grant(host_b, &[host_b], Time(AFTER_SILENT_PERIOD.0 + 1010)).is_err());
+        assert!(voter.grant(host_b, &[host_b], Time(AFTER_SILENT_PERIOD.0 + 1011)).is_ok());
     }
 
     #[test]

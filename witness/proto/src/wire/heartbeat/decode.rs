@@ -7,8 +7,9 @@ use heapless::Vec;
 use serde::Deserialize;
 
 use super::{
-    Body, Care, FLAG_QUORATE, FLAG_SILENT_PERIOD, HandsOff, MS_PER_MINUTE, Maintained, NO_GRANT,
-    PowerDebtSection, PowerOffSection, Sections, TableMask, WireColdStartId, find_duplicate_host,
+    Body, FLAG_QUORATE, FLAG_SILENT_PERIOD, MS_PER_MINUTE, MaintenanceSection, NO_GRANT, PowerDebtSection,
+    PowerOffSection, ProbesAndOrdersSection, Sections, TableMask, UnmanagedSection, WireColdStartId,
+    find_duplicate_host,
 };
 use crate::message::{
     AdminOrders, DesiredWorkloads, HealthClass, HeartbeatEcho, HostMaintenance, MAX_INCARNATIONS,
@@ -105,7 +106,8 @@ fn check_versions_2_to_4(version: u8, sections: &Sections<'_>) -> Result<(), Dec
             DecodeError::VerifiedBlockNotListed
         });
     }
-    if version == PROBES_AND_ADMIN_VERSION && sections.probes_and_orders == Care::default() {
+    if version == PROBES_AND_ADMIN_VERSION && sections.probes_and_orders == ProbesAndOrdersSection::default()
+    {
         return Err(DecodeError::MissingProbesAndOrders);
     }
     if version == MAINTENANCE_VERSION && sections.maintenance.hosts == 0 {
@@ -156,7 +158,7 @@ fn check_power_sections(version: u8, sections: &Sections<'_>) -> Result<(), Deco
 }
 
 fn check_unmanaged(version: u8, sections: &Sections<'_>) -> Result<(), DecodeError> {
-    let is_missing = version == UNMANAGED_VERSION && sections.unmanaged == HandsOff::default();
+    let is_missing = version == UNMANAGED_VERSION && sections.unmanaged == UnmanagedSection::default();
     let is_sorted = sections.unmanaged.workloads.is_sorted_by(|a, b| a.workload < b.workload);
     if is_missing || !is_sorted { Err(DecodeError::UnmanagedNotSorted) } else { Ok(()) }
 }
@@ -295,7 +297,7 @@ fn decode_placements(
     Ok(placements)
 }
 
-fn decode_maintenance(section: &Maintained) -> Result<Vec<HostMaintenance, MAX_HOSTS>, DecodeError> {
+fn decode_maintenance(section: &MaintenanceSection) -> Result<Vec<HostMaintenance, MAX_HOSTS>, DecodeError> {
     let all_hosts = (0..).take(MAX_HOSTS).filter_map(HostId::new);
     let hosts = all_hosts.filter(|host| section.hosts & (1 << host.number()) != 0);
     if hosts.clone().count() != section.remaining_minutes.len() {

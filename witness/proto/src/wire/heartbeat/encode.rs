@@ -8,9 +8,9 @@ use heapless::Vec;
 use serde::Serialize;
 
 use super::{
-    Body, Care, FLAG_QUORATE, FLAG_SILENT_PERIOD, HandsOff, MS_PER_MINUTE, Maintained, NO_GRANT,
-    NeighbourSection, PowerDebtSection, PowerOffSection, Sections, TableMask, Walls, WireColdStartId,
-    WireEcho, find_duplicate_host,
+    Body, FLAG_QUORATE, FLAG_SILENT_PERIOD, FirewallSection, MS_PER_MINUTE, MaintenanceSection, NO_GRANT,
+    NeighbourSection, PowerDebtSection, PowerOffSection, ProbesAndOrdersSection, Sections, TableMask,
+    UnmanagedSection, WireColdStartId, WireEcho, find_duplicate_host,
 };
 use crate::message::{AdminOrders, HealthClass, HostMaintenance, MAX_INCARNATIONS, MemberPresence};
 use crate::replication::{NoticeAge, ReplicaNotice};
@@ -148,7 +148,7 @@ fn try_encode(
             expected_off_mask: power.expected_off_mask,
             possibly_off_mask: power.possibly_off_mask,
         },
-        unmanaged: HandsOff {
+        unmanaged: UnmanagedSection {
             workloads: heartbeat.admin_orders.unmanaged.clone(),
             is_disarm_acknowledged: heartbeat.admin_orders.is_disarm_acknowledged,
         },
@@ -183,7 +183,7 @@ fn lowest_version(sections: &Sections<'_>) -> u8 {
         STANDBY_VERSION
     } else if sections.power_debt != PowerDebtSection::default() {
         POWER_DEBT_VERSION
-    } else if sections.unmanaged != HandsOff::default() {
+    } else if sections.unmanaged != UnmanagedSection::default() {
         UNMANAGED_VERSION
     } else if sections.power_offs != PowerOffSection::default() {
         POWER_OFFS_VERSION
@@ -201,9 +201,9 @@ fn lowest_version(sections: &Sections<'_>) -> u8 {
         KNOWN_WORKLOADS_VERSION
     } else if sections.maintenance.hosts != 0 {
         MAINTENANCE_VERSION
-    } else if sections.probes_and_orders != Care::default() {
+    } else if sections.probes_and_orders != ProbesAndOrdersSection::default() {
         PROBES_AND_ADMIN_VERSION
-    } else if sections.firewall != Walls::default() {
+    } else if sections.firewall != FirewallSection::default() {
         PEER_FIREWALL_VERSION
     } else {
         BASE_VERSION
@@ -313,14 +313,17 @@ fn encode_echoes(
     Ok((encode_set(&senders, table), wire_echoes.collect()))
 }
 
-fn encode_firewall_blocks(heartbeat: &Heartbeat, table: &IncarnationSet) -> Walls {
+fn encode_firewall_blocks(heartbeat: &Heartbeat, table: &IncarnationSet) -> FirewallSection {
     let blocks = encode_set(&heartbeat.firewall_blocks, table);
-    Walls { blocks, verified_blocks: encode_set(&heartbeat.verified_firewall_blocks, table) & blocks }
+    FirewallSection {
+        blocks,
+        verified_blocks: encode_set(&heartbeat.verified_firewall_blocks, table) & blocks,
+    }
 }
 
-fn encode_probes_and_orders(heartbeat: &Heartbeat) -> Care {
+fn encode_probes_and_orders(heartbeat: &Heartbeat) -> ProbesAndOrdersSection {
     let orders = &heartbeat.admin_orders;
-    Care {
+    ProbesAndOrdersSection {
         failed_probes: sorted_without_duplicates(&heartbeat.failed_probes),
         orders_version: orders.version,
         drained_hosts_mask: orders.drained_hosts_mask,
@@ -329,11 +332,11 @@ fn encode_probes_and_orders(heartbeat: &Heartbeat) -> Care {
 }
 
 /// If a host is listed twice, the shorter remaining time wins.
-fn encode_maintenance(orders: &AdminOrders) -> Maintained {
+fn encode_maintenance(orders: &AdminOrders) -> MaintenanceSection {
     let mut entries = orders.maintenance.clone();
     entries.sort_unstable_by_key(|entry| (entry.host, entry.remaining.0));
 
-    let mut section = Maintained::default();
+    let mut section = MaintenanceSection::default();
     for HostMaintenance { host, remaining } in entries {
         let host_bit = 1 << host.number();
         if section.hosts & host_bit == 0 {
