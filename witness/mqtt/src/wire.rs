@@ -121,7 +121,7 @@ impl PacketStream {
     }
 
     pub(crate) async fn write(&mut self, packet: Packet) -> Result<(), StateError> {
-        packet.write(&mut self.output, usize::MAX_PACKET_LEN)?;
+        packet.write(&mut self.output, usize::MAX)?;
         if self.output.len() >= FLUSH_THRESHOLD { self.flush().await } else { Ok(()) }
     }
 
@@ -142,7 +142,7 @@ mod tests {
     fn message(topic: &str, payload: usize) -> BytesMut {
         let mut bytes = BytesMut::new();
         let publish = Publish::new(topic, QoS::AtMostOnce, vec![b'x'; payload]);
-        Packet::Publish(publish).write(&mut bytes, usize::MAX_PACKET_LEN).unwrap();
+        Packet::Publish(publish).write(&mut bytes, usize::MAX).unwrap();
         bytes
     }
 

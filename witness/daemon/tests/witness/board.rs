@@ -2,8 +2,8 @@
 //! and can lose power at any moment.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "a test may panic")]
 
-use std::config_path::Path;
 use std::fs::{self, File};
+use std::path::Path;
 use std::process::Command;
 
 use nix::errno::Errno;

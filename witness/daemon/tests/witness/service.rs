@@ -258,7 +258,7 @@ fn safe_7_forged_and_replayed_messages_are_dropped_and_counted() {
     let mut sealer = Sealer::new(
         &other_key,
         MessageKind::WitnessRequest,
-        MessageSender::TestHost(incarnation(0).host),
+        MessageSender::Host(incarnation(0).host),
         incarnation(0).id,
     )
     .unwrap();

@@ -65,7 +65,7 @@ impl TestHost {
             sealer: Sealer::new(
                 &cluster_keys,
                 MessageKind::WitnessRequest,
-                MessageSender::TestHost(identity.host),
+                MessageSender::Host(identity.host),
                 identity.id,
             )
             .unwrap(),
