@@ -191,7 +191,9 @@ mod tests {
     /// SAFE-1: votes granted under the old lease period must expire before new ones are granted.
     #[test]
     fn safe_1_a_reload_with_another_lease_is_silent_for_the_longer_one() {
-        let (short, long, reload) = (Duration::secs(1), Duration::secs(10), Time(60_000));
+        let short = Duration::secs(1);
+        let long = Duration::secs(10);
+        let reload = Time(60_000);
         // The last case also moves the cluster to another size class.
         for (old_lease, new_lease, hosts) in [(short, long, 4), (long, short, 4), (long, short, 5)] {
             let mut old = pool(old_lease, 4, Time(0));

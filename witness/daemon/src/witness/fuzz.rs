@@ -67,7 +67,9 @@ fn fuzz_raw_message(bytes: &mut FuzzInput<'_>) {
         drop_counters: DropCounters::new(),
         reply_buffer,
     };
-    let (retained, topic, payload) = (bytes.read_u8() % 2 == 1, bytes.read_chunk(), bytes.rest());
+    let retained = bytes.read_u8() % 2 == 1;
+    let topic = bytes.read_chunk();
+    let payload = bytes.rest();
     let valid_topics = ["palisade/t/witness/ask/1", "palisade/u/witness/ask/7", "palisade/v/witness/ask/31"];
     let topic = match std::str::from_utf8(topic) {
         Ok("") => valid_topics[payload.len() % valid_topics.len()],
