@@ -1,59 +1,76 @@
-//! Proves that lost members are off where no fence can do that (PROTOCOL, "Cold start", rule 6).
+//! Proves that lost members are off when no fence can do so.
 //!
-//! After a power dip, the hosts that still run may have no quorum, so they fence nothing and admit no host that has rebooted. If every
-//! silent member reads `off`, they use the procedure of the cold start, which takes the power of no host. The same helps a quorum that has
-//! no member at the site which can reach a lost host's devices.
+//! After a power dip, the hosts that are still running may be too few for a quorum. They can then neither
+//! fence the others nor admit a host that has rebooted. If every silent member reads `off`, they use the
+//! procedure in `confirm_off`, which needs no quorum because it switches off no running host. The same
+//! procedure helps a cluster that has quorum, but no member at the site from which a lost host's power
+//! devices can be switched.
+//!
+//! The work is done by the host with the lowest id in the *view*, the set of fully connected members. The
+//! full rules are in `witness/proto/PROTOCOL.md`, "Cold start", rule 6.
 
-use palisade_ladder::FenceProof;
+use palisade_config::FencingMode;
+use palisade_ladder::{DeviceId, FenceProof};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
+use super::HINT_READINGS;
 use crate::engine::Engine;
 use crate::record;
-use palisade_config::FencingMode;
 
-/// The members that this host is confirming off.
+/// The members that this host is trying to confirm off.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LostMembers {
     members: Vec<Incarnation>,
-    /// Only readings from this time on count, because an earlier one may be older than the incarnation.
+    /// Only readings from this time on count, because an earlier one may date from before the member booted.
     since: Time,
+    /// Whether the decision has been written to the journal.
     is_recorded: bool,
 }
 
 impl LostMembers {
-    /// From when on readings count for this host, if it is one of the lost members.
+    /// Returns the time from which readings of `host` count, if it is one of the lost members.
     pub(super) fn readings_count_since(&self, host: HostId) -> Option<Time> {
-        self.members.iter().any(|who| who.host == host).then_some(self.since)
+        if self.members.iter().any(|member| member.host == host) { Some(self.since) } else { None }
     }
 }
 
 impl Engine {
+    /// Takes the next step towards proving the lost members off, and marks them as dead when the proof is
+    /// complete.
     pub(super) fn confirm_lost_members_off(&mut self) {
         let members = self.members_to_confirm_off();
         if members.is_empty() {
-            self.cold_start.lost_members = None;
-            self.cold_start.asking_witness_since = None;
+            self.stop_confirming_lost_members();
             return;
         }
-        self.cold_start.lost_members.take_if(|lost| lost.members != members);
-        let new = LostMembers { members: members.clone(), since: self.now, is_recorded: false };
-        let since = self.cold_start.lost_members.get_or_insert(new).since;
-        let hosts: Vec<HostId> = members.iter().map(|who| who.host).collect();
 
-        // The search stops at the first host that is not off. Otherwise, each host behind a failed switch would occupy every BMC.
-        if !hosts.iter().all(|host| self.poll_power_off(*host, since, 1)) {
+        // Start over whenever the set of lost members changes.
+        self.cold_start.lost_members.take_if(|attempt| attempt.members != members);
+        let new_attempt = LostMembers { members: members.clone(), since: self.now, is_recorded: false };
+        let since = self.cold_start.lost_members.get_or_insert(new_attempt).since;
+        let hosts: Vec<HostId> = members.iter().map(|member| member.host).collect();
+
+        // Stop at the first host that is not off. Otherwise, a failed switch would make every host poll every
+        // BMC.
+        if !hosts.iter().all(|host| self.poll_power_off(*host, since, HINT_READINGS)) {
             self.cold_start.asking_witness_since = None;
             return;
         }
-        let are_off = self.try_confirm_hosts_off(&hosts, since);
+
+        let are_confirmed_off = self.try_confirm_hosts_off(&hosts, since);
         if self.cold_start.asking_witness_since.is_some() && !self.is_quorate(self.now) {
-            self.set_witness_consent_request(self.quorum.view().clone(), true);
+            self.cold_start.request_consent(self.quorum.view().clone());
         }
-        if are_off {
-            self.go_on_without(&members);
+        if are_confirmed_off {
+            self.continue_without_members(&members);
         }
+    }
+
+    fn stop_confirming_lost_members(&mut self) {
+        self.cold_start.lost_members = None;
+        self.cold_start.asking_witness_since = None;
     }
 
     fn members_to_confirm_off(&mut self) -> Vec<Incarnation> {
@@ -61,87 +78,94 @@ impl Engine {
             && !self.is_disarmed()
             && self.health.journal_error().is_none()
             && !mutant::is_active(Mutant::OffNeedsQuorum);
-        if !is_enabled || self.exit_state.has_begun() || self.quorum.view().first() != Some(&self.me) {
+        let is_lowest_in_view = self.quorum.view().first() == Some(&self.me);
+        if !is_enabled || !is_lowest_in_view || self.exit_state.has_begun() {
             return Vec::new();
         }
-        let mut members: Vec<Incarnation> = self
+
+        let mut silent_members: Vec<Incarnation> = self
             .electorate
             .living_voters()
-            .filter(|who| *who != self.me && self.current_heartbeat(who.host).is_none())
+            .filter(|member| *member != self.me && self.current_heartbeat(member.host).is_none())
             .collect();
         if self.is_quorate(self.now) {
-            members.retain(|who| self.power_switcher_of(who.host).is_none());
+            // With quorum, an ordinary fence handles every host whose power some member can switch.
+            silent_members.retain(|member| self.power_switcher_of(member.host).is_none());
         } else if !self.is_in_quorum_gap() {
+            // Quorum was lost only a moment ago, and may be about to return.
             return Vec::new();
         }
         if mutant::is_active(Mutant::OneOffIsEnough) {
-            members.truncate(1);
+            silent_members.truncate(1);
         }
-        // A fence that has sent its order reads the device by itself.
-        if members
+
+        // Wait for a fence that has sent its order, since it reads the device itself. Also wait until each
+        // host has been silent for `boot_wait`.
+        let must_wait = silent_members
             .iter()
-            .any(|who| self.is_switching_off(*who) || self.boot_wait_ended_at(who.host).is_none())
-        {
-            return Vec::new();
-        }
-        members
+            .any(|member| self.is_switching_off(*member) || self.boot_wait_ended_at(member.host).is_none());
+        if must_wait { Vec::new() } else { silent_members }
     }
 
-    /// The alarm about a lost member that reads `off`, while only the consent of the witness is missing.
+    /// Returns an alarm message if `host` reads `off`, and only the consent of the witness is missing.
     pub(super) fn describe_wait_for_witness(&self, host: HostId) -> Option<String> {
-        self.cold_start.lost_members.as_ref()?.readings_count_since(host)?;
-        // A witness that can consent at once does so within a lease.
-        let is_late = self.now >= self.cold_start.asking_witness_since?.after(self.timing().lease);
-        (is_late && self.witness_blocks_cold_start()).then(|| {
-            format!(
-                "the fence device of {} reports `off`. This host goes on without it as soon as the witness agrees, or has not answered for 20 s",
-                self.host_name(host)
-            )
-        })
+        let is_lost_member = self.cold_start.lost_members.as_ref()?.readings_count_since(host).is_some();
+        // A witness that has no objection consents within one lease.
+        let is_consent_overdue = self.now >= self.cold_start.asking_witness_since?.after(self.timing().lease);
+        if !is_lost_member || !is_consent_overdue || !self.witness_blocks_cold_start() {
+            return None;
+        }
+        Some(format!(
+            "the fence device of {} reports `off`. This host goes on without it as soon as the witness agrees, or has not answered for 20 s",
+            self.host_name(host)
+        ))
     }
 
-    /// Records the decision once, before the first order or the proof.
+    /// Writes the decision to the journal, once, before the first order is sent or the proof is applied.
     pub(super) fn record_lost_members(&mut self) {
-        let Some(lost) = self.cold_start.lost_members.as_mut().filter(|lost| !lost.is_recorded) else {
+        let Some(attempt) = &mut self.cold_start.lost_members else { return };
+        if attempt.is_recorded {
             return;
-        };
-        lost.is_recorded = true;
-        for who in lost.members.clone() {
-            let (because, reason) = self.fence_reason(who);
+        }
+        attempt.is_recorded = true;
+        for member in attempt.members.clone() {
+            let (reason_text, reason) = self.fence_reason(member);
             self.record(record::FenceDecided {
-                victim: self.named_incarnation(who),
-                reason_text: because,
+                victim: self.named_incarnation(member),
+                reason_text,
                 reason: Some(reason),
             });
         }
     }
 
-    fn go_on_without(&mut self, members: &[Incarnation]) {
+    fn continue_without_members(&mut self, members: &[Incarnation]) {
         if !self.is_quorate(self.now)
             && self.may_have_been_isolated()
             && !mutant::is_active(Mutant::IsolatedSurvivorGoesOn)
         {
-            // Only a new incarnation gets its paths back. It finds the same hosts off in its cold start.
-            return self
-                .end_incarnation("the other members are off, and may have isolated this host before that");
+            // An isolation is lifted only for a host that joins anew. So this host leaves, and the cold start
+            // that follows finds the same hosts off.
+            self.end_incarnation("the other members are off, and may have isolated this host before that");
+            return;
         }
-        for who in members {
-            let devices: Vec<_> =
-                self.first_level_devices(who.host).into_iter().map(|(device, _)| device).collect();
-            for device in &devices {
-                self.record_off_reading(*who, *device);
+
+        for &member in members {
+            let devices: Vec<DeviceId> =
+                self.first_level_devices(member.host).iter().map(|device| device.id).collect();
+            for &device in &devices {
+                self.record_off_reading(member, device);
             }
-            if let Some(proof) = FenceProof::from_cold_start(*who, devices, self.now) {
+            if let Some(proof) = FenceProof::from_cold_start(member, devices, self.now) {
                 self.apply_power_proof(proof);
             }
         }
-        self.cold_start.lost_members = None;
-        self.cold_start.asking_witness_since = None;
+        self.stop_confirming_lost_members();
     }
 
-    /// Whether the lost members could have closed the paths of a host in this view, and run its workloads, before they went off.
+    /// Whether the lost members could have cut a host of our view off from its storage or network, and taken
+    /// over its workloads, before they went off.
     fn may_have_been_isolated(&self) -> bool {
-        self.quorum.view().iter().any(|who| self.isolation_effect(who.host).is_some())
+        self.quorum.view().iter().any(|member| self.isolation_effect(member.host).is_some())
             && self.others_may_have_had_quorum()
     }
 }

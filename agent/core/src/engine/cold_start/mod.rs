@@ -1,5 +1,20 @@
-//! Cold start: how a first electorate forms when none may live. "No electorate may form while an older one may live. So every
-//! host of H must be in the new one or proven off."
+//! Forms a cluster when none is running, for example after a power failure. This is called a *cold start*.
+//!
+//! A host that hears no cluster cannot tell whether there is none, or whether it is merely cut off from one
+//! that is still running the workloads. So a new cluster forms only when every configured host is accounted
+//! for: the host takes part, has announced that it left, or is confirmed to be off.
+//!
+//! One host, the *decider*, does this accounting. Every other host takes a *lock* on the decider, which is a
+//! promise to join no cluster but the one that this decider forms. The *witness* is an optional tie-breaker
+//! outside the cluster. Its *consent* says that it hears no other cluster.
+//!
+//! - `start` chooses the decider, and forms the cluster.
+//! - `readings` polls the power devices of silent hosts, and `confirm_off` turns the readings into a proof.
+//! - `silent_hosts` powers off a host that stays silent although it does not read `off`.
+//! - `statement` handles an operator's confirmation that a host is dead.
+//! - `lost_members` applies the same proof to a running cluster that cannot fence its lost members.
+//!
+//! The full rules are in `witness/proto/PROTOCOL.md`, "Cold start".
 
 mod confirm_off;
 mod lost_members;
@@ -18,49 +33,59 @@ use serde::{Deserialize, Serialize};
 
 use crate::action::DeviceOrderId;
 use lost_members::LostMembers;
-pub(crate) use readings::CONFIRMING_READINGS;
+pub(crate) use readings::{CONFIRMING_READINGS, HINT_READINGS};
 use statement::DeathStatement;
 
-/// The state of a cold start: this host's lock and, if it decides, how far it is.
+/// The number of unanswered consent requests to remember. An answer to an older one would have expired on
+/// arrival.
+const MAX_CONSENT_REQUESTS: usize = 64;
+
+/// This host's state in a cold start.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ColdStart {
     lock: Option<ColdStartId>,
+    /// Set only on the decider.
     commit: Option<ColdStartCommit>,
-    power_readings: BTreeMap<HostId, Reads>,
-    /// Hosts that an operator stated to be dead in this cold start.
+    power_readings: BTreeMap<HostId, PowerReadings>,
+    /// The hosts that an operator has confirmed to be dead during this cold start.
     confirmed_dead_hosts: BTreeSet<HostId>,
-    /// The decider that this host was locked on was heard as another incarnation, or is dead.
+    /// Set when the decider has restarted or died, so that our lock can be released. The text goes to the
+    /// journal.
     decider_gone_reason: Option<String>,
+    /// The group of hosts that our consent requests are about.
     consent_requested_for: BTreeSet<Incarnation>,
+    /// The unanswered requests, each with the time at which its consent would expire.
     consent_requests: BTreeMap<Seq, Time>,
     consent_until: Option<Time>,
-    /// The hosts that the next ask for consent names, while one is wanted.
+    /// The group of hosts to name in the next request, or `None` if no consent is needed.
     next_consent_request: Option<BTreeSet<Incarnation>>,
-    /// The statements of operators about silent hosts while this host had no quorum. A member needs them, too.
+    /// The confirmations that operators gave while this host had no quorum. Members use these too.
     #[serde(default)]
     death_statements: BTreeMap<HostId, DeathStatement>,
-    /// Since when the witness has consented without a gap.
+    /// Since when the witness has consented without interruption.
     #[serde(default)]
     consent_since: Option<Time>,
-    /// Since when the witness is asked whether the cluster may form without the hosts that read off.
+    /// Since when we have been asking the witness whether we may go on without the hosts that read `off`.
     #[serde(default)]
     asking_witness_since: Option<Time>,
     #[serde(default)]
     lost_members: Option<LostMembers>,
 }
 
-/// The decider's way to a commit.
+/// The decider's attempt to form the cluster. The attempt begins when every other host is locked on the
+/// decider, has left or is silent, and starts over if any of that changes. Only evidence from after its start
+/// counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ColdStartCommit {
-    /// "that point": every host of H is locked here, left or silent.
+    /// The sequence number of the decider's first message in this attempt.
     start_seq: Seq,
     started_at: Time,
     host_states: BTreeMap<HostId, ColdStartHostState>,
-    /// Set once the last answer is in: every locked host must echo this seq or a later one.
+    /// Set once all evidence is in. Every locked host then has to acknowledge this message or a later one.
     confirm_seq: Option<Seq>,
 }
 
-/// How a host presents itself to the decider.
+/// The state of another host, as the decider sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum ColdStartHostState {
     Locked(Incarnation),
@@ -68,35 +93,44 @@ enum ColdStartHostState {
     Silent,
 }
 
-/// The readings of one host's power devices.
+/// The polled readings of one host's power devices. A reading is dated by the time at which it was requested.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Reads {
+#[serde(rename = "Reads")]
+struct PowerReadings {
     in_flight: BTreeMap<DeviceOrderId, (DeviceId, Time)>,
+    /// The time of each device's last reading, if that was `off`.
     read_off_at: BTreeMap<DeviceId, Time>,
     next_read_at: Option<Time>,
-    /// The last answer, in words.
+    /// A description of the last answer, which completes the phrase "its power ...".
     last_answer: Option<String>,
     /// Whether the last answer was `on`.
     #[serde(default)]
     is_on: bool,
-    /// When the last readings of each device were asked for, as long as each of them said `off`.
+    /// The times of each device's latest unbroken series of `off` readings.
     #[serde(default)]
     consecutive_off_readings: BTreeMap<DeviceId, Vec<Time>>,
-    /// When each device accepted the order to power off, unless it has read otherwise since.
+    /// When each device accepted a power-off order, if it has only read `off` since.
     #[serde(default)]
     ordered_off_at: BTreeMap<DeviceId, Time>,
-    /// When the next order may be sent.
+    /// The earliest time for the next power-off order.
     #[serde(default)]
     next_order_at: Option<Time>,
-    /// Why the last order has failed.
+    /// The error of the last power-off order, if it failed.
     #[serde(default)]
     order_error: Option<String>,
-    /// The time of a member's last heartbeat, once its devices were read for the silence after it.
+    /// The heartbeat after which the host was last read ahead of a fence, so that this happens once per
+    /// silence.
     #[serde(default)]
     read_ahead_heartbeat_at: Option<Time>,
-    /// When each device first reported `off`, as long as it has been read regularly and has reported nothing else.
+    /// Since when each device is known to have been off without interruption.
     #[serde(default)]
     off_since: BTreeMap<DeviceId, Time>,
+}
+
+impl PowerReadings {
+    fn has_off_reading(&self) -> bool {
+        !self.read_off_at.is_empty()
+    }
 }
 
 impl ColdStart {
@@ -116,14 +150,15 @@ impl ColdStart {
         *self = Self::default();
     }
 
-    /// The configuration changed: device ids mean something else now.
+    /// Drops all state that refers to devices, whose ids lose their meaning when the configuration is
+    /// reloaded.
     pub(crate) fn forget_devices(&mut self) {
         self.power_readings.clear();
         self.commit = None;
         self.lost_members = None;
     }
 
-    /// A device has answered an order to power off. It is read at once.
+    /// Applies a device's answer to a power-off order, and makes the next reading due at once.
     pub(crate) fn apply_off_answer(
         &mut self,
         host: HostId,
@@ -131,27 +166,29 @@ impl ColdStart {
         answer: &Result<DeviceResponse, DeviceError>,
         now: Time,
     ) {
-        let reads = self.power_readings.entry(host).or_default();
-        (reads.next_read_at, reads.order_error) = (None, answer.as_ref().err().map(ToString::to_string));
+        let readings = self.power_readings.entry(host).or_default();
+        readings.next_read_at = None;
+        readings.order_error = answer.as_ref().err().map(ToString::to_string);
         if matches!(answer, Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState)) {
-            reads.ordered_off_at.insert(device, now);
+            readings.ordered_off_at.insert(device, now);
         }
         if *answer != Ok(DeviceResponse::AlreadyInState) {
-            // SAFE-4: an outlet may have been on since its last reading, so its `min_off_time` begins anew.
-            reads.off_since.insert(device, now);
+            // SAFE-4: an outlet may have been on since its last reading, so its `min_off_time` starts over.
+            readings.off_since.insert(device, now);
         }
     }
 
-    /// The host has been powered on, so its earlier readings of `off` are outdated.
+    /// Discards the `off` readings of a host that has been powered on.
     pub(crate) fn forget_readings(&mut self, host: HostId) {
-        if let Some(reads) = self.power_readings.get_mut(&host) {
-            reads.read_off_at.clear();
-            reads.consecutive_off_readings.clear();
-            reads.ordered_off_at.clear();
+        if let Some(readings) = self.power_readings.get_mut(&host) {
+            readings.read_off_at.clear();
+            readings.consecutive_off_readings.clear();
+            readings.ordered_off_at.clear();
         }
     }
 
-    /// SAFE-4: the device has reported `on`, perhaps to a fence or a path test. Its earlier readings of `off` must not confirm a later one.
+    /// SAFE-4: a proof needs consecutive `off` readings. So they are discarded whenever the device reports
+    /// `on`, even if that was to a fence or a device test.
     pub(crate) fn forget_off_readings(&mut self, host: HostId, device: DeviceId) {
         if let Some(readings) = self.power_readings.get_mut(&host) {
             readings.read_off_at.remove(&device);
@@ -160,33 +197,38 @@ impl ColdStart {
     }
 
     pub(crate) fn last_reading(&self, host: HostId) -> Option<DeviceReading> {
-        let reads = self.power_readings.get(&host)?;
-        if reads.is_on {
+        let readings = self.power_readings.get(&host)?;
+        if readings.is_on {
             Some(DeviceReading::On)
+        } else if readings.has_off_reading() {
+            Some(DeviceReading::Off)
         } else {
-            (!reads.read_off_at.is_empty()).then_some(DeviceReading::Off)
+            None
         }
     }
 
-    /// Growing, while locked: only what stems from this lock may be joined.
-    pub(crate) fn may_join(&mut self, me: Incarnation, found: Option<ColdStartId>) -> bool {
+    /// Whether our lock allows joining the cluster that was formed in the cold start `cluster_origin`. If
+    /// this host is the decider itself, it gives up its own attempt and may join any cluster.
+    pub(crate) fn may_join(&mut self, me: Incarnation, cluster_origin: Option<ColdStartId>) -> bool {
         match self.lock {
             Some(lock) if lock.decider == me => {
                 self.lock = None;
                 self.commit = None;
                 true
             }
-            Some(lock) => found == Some(lock) || mutant::is_active(Mutant::LockedJoinsAnyone),
+            Some(lock) => cluster_origin == Some(lock) || mutant::is_active(Mutant::LockedJoinsAnyone),
             None => true,
         }
     }
 
-    pub(crate) fn check_decider_restart(&mut self, from: Incarnation) {
-        if self.lock.is_some_and(|lock| lock.decider.host == from.host && lock.decider != from) {
+    /// Checks whether a heartbeat from `sender` shows that our decider has restarted.
+    pub(crate) fn check_decider_restart(&mut self, sender: Incarnation) {
+        if self.lock.is_some_and(|lock| lock.decider.host == sender.host && lock.decider != sender) {
             self.decider_gone_reason = Some("the host that should form the cluster has restarted".to_owned());
         }
     }
 
+    /// Checks whether a peer's list of `dead` members includes our decider.
     pub(crate) fn check_decider_death(&mut self, dead: &IncarnationSet) {
         if self.lock.is_some_and(|lock| dead.contains(lock.decider)) {
             self.decider_gone_reason =
@@ -194,29 +236,47 @@ impl ColdStart {
         }
     }
 
-    pub(crate) fn note_witness_consent(&mut self, ask: Seq, now: Time) {
-        if let Some(until) = self.consent_requests.remove(&ask) {
-            if self.consent_until.is_none_or(|until| now >= until) {
-                self.consent_since = Some(now);
-            }
-            self.consent_until = self.consent_until.max(Some(until));
+    pub(crate) fn note_witness_consent(&mut self, request_seq: Seq, now: Time) {
+        let Some(expires_at) = self.consent_requests.remove(&request_seq) else { return };
+        if !self.has_consent(now) {
+            self.consent_since = Some(now);
         }
+        self.consent_until = self.consent_until.max(Some(expires_at));
     }
 
-    /// How far the witness's consent to an off reaches.
+    fn has_consent(&self, now: Time) -> bool {
+        self.consent_until.is_some_and(|until| now < until)
+    }
+
+    /// Returns the time at which the witness's consent expires.
     pub(crate) fn consent_until(&self) -> Option<Time> {
         self.consent_until
     }
 
-    pub(crate) fn note_consent_request(&mut self, ask: Seq, until: Time) {
-        // A lease's worth: older asks cannot be answered in time any more.
-        while self.consent_requests.len() >= 64 {
+    pub(crate) fn note_consent_request(&mut self, request_seq: Seq, expires_at: Time) {
+        while self.consent_requests.len() >= MAX_CONSENT_REQUESTS {
             self.consent_requests.pop_first();
         }
-        self.consent_requests.insert(ask, until);
+        self.consent_requests.insert(request_seq, expires_at);
     }
 
-    /// An operator's word was about the silence before: a host that speaks takes it back.
+    /// Sets the group of hosts that consent is requested for. Consent that was given to another group is
+    /// discarded.
+    fn set_consent_group(&mut self, group: &BTreeSet<Incarnation>) {
+        if self.consent_requested_for != *group {
+            self.consent_until = None;
+            self.consent_requests.clear();
+            self.consent_requested_for.clone_from(group);
+        }
+    }
+
+    /// Makes the next message to the witness ask whether `group` may act without the other hosts.
+    fn request_consent(&mut self, group: BTreeSet<Incarnation>) {
+        self.set_consent_group(&group);
+        self.next_consent_request = Some(group);
+    }
+
+    /// Discards an operator's confirmation that `host` is dead, because the host has been heard since.
     pub(crate) fn note_host_heard(&mut self, host: HostId) {
         self.confirmed_dead_hosts.remove(&host);
         self.death_statements.remove(&host);

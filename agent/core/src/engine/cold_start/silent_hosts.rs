@@ -1,165 +1,194 @@
-//! Hosts that are silent during a cold start: after a long wait, their power is cut with the consent of the witness.
+//! Powers off a host that blocks a cold start, because it stays silent and does not read `off`.
+//!
+//! Such a host may hang in its boot, but it may also be running workloads behind a broken network. So it is
+//! powered off only after `cold_off_wait`, by a group of at least half of the configured hosts, and with the
+//! *consent* of the witness: a tie-breaker outside the cluster, which confirms that it hears no other group.
+//!
+//! The *decider* is the host that forms the cluster, and the other hosts of the group hold a *lock* on it.
+//! Normally the decider sends the order. If the decider is the silent host, the lowest host of the group
+//! does. The full rules are in `witness/proto/PROTOCOL.md`, "Cold start", rule 5.
 
 use std::collections::BTreeSet;
 
-use palisade_proto::mutant::Mutant;
-use palisade_proto::{ColdStartId, HostId, Incarnation, mutant};
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{ColdStartId, Duration, HostId, Incarnation};
 
-use super::CONFIRMING_READINGS;
+use super::{CONFIRMING_READINGS, HINT_READINGS, PowerReadings};
 use crate::engine::Engine;
 
 impl Engine {
-    /// A decider at the other site cannot power the hosts of this site on. So this host has to know which of them are off.
-    pub(super) fn read_local_site_power(&mut self, decider: HostId) {
-        let is_ours = |host: &HostId| {
-            *host != self.me.host
-                && !self.cluster.can_reach_power_devices(decider, *host)
-                && self.cluster.fencing.powers_on_after_outage
-        };
-        for host in self.cluster.hosts.iter().map(|host| host.id).filter(is_ours).collect::<Vec<_>>() {
-            if let Some(from) = self.boot_wait_ended_at(host) {
-                self.poll_off_with_alarm(host, from, CONFIRMING_READINGS);
-            }
-        }
-    }
-
-    /// This host joins the cluster that such a decider has formed.
-    pub(in crate::engine) fn note_local_hosts_off(&mut self) {
-        let Some(lock) = self.cold_start.lock.filter(|lock| self.membership.cold_start_id() == Some(*lock))
-        else {
-            return;
-        };
-        let off = self
-            .cold_start
-            .power_readings
-            .iter()
-            .filter(|(_, reads)| !reads.read_off_at.is_empty())
-            .map(|(host, _)| *host);
-        let is_ours = |host: &HostId| {
-            !self.cluster.can_reach_power_devices(lock.decider.host, *host)
-                && self.cluster.can_reach_power_devices(self.me.host, *host)
-                && self.is_out_of_cluster(*host)
-        };
-        off.filter(is_ours).collect::<Vec<_>>().into_iter().for_each(|host| self.note_without_power(host));
-    }
-
-    /// "5. A host silent to d for cold_off_wait (10 min, also since d's process start) that reads "on" or cannot be read: [...]
-    /// with |present| >= N/2 and W's consent, d (or a host locked on a silent d) sends OFF and reads again."
     pub(super) fn power_off_silent_hosts(&mut self) {
         let Some(lock) = self.cold_start.lock else { return };
-        let wait = self.timing().cold_off_wait;
-        let hosts: Vec<HostId> = if lock.decider == self.me {
-            self.cluster.hosts.iter().map(|host| host.id).filter(|host| *host != self.me.host).collect()
-        } else {
-            vec![lock.decider.host]
-        };
-        let mut overdue = Vec::new();
-        for host in hosts {
-            let last = self
-                .last_accepted(host)
-                .map_or(self.started_at, |accepted| accepted.received_at.max(self.started_at));
-            let from = last.after(wait);
-            if self.is_kept_out_for_maintenance(host) {
-                continue;
-            }
-            let known_off =
-                self.cold_start.power_readings.get(&host).is_some_and(|reads| !reads.read_off_at.is_empty());
-            let rested = self.cold_start.power_readings.get(&host).and_then(|reads| reads.next_order_at);
-            if self.now >= from && !known_off && !self.cold_start.confirmed_dead_hosts.contains(&host) {
-                match rested.filter(|next| self.now < *next) {
-                    Some(next) => self.wake_at(next),
-                    // "... that reads "on" or cannot be read": looked at first, in any case.
-                    None if self.poll_off_with_alarm(host, from, 1) => {}
-                    None if self
-                        .cold_start
-                        .power_readings
-                        .get(&host)
-                        .is_some_and(|reads| reads.last_answer.is_some()) =>
-                    {
-                        overdue.push(host)
-                    }
-                    None => {}
-                }
-            } else if self.now < from {
-                self.wake_at(from);
-            }
+        let is_decider = lock.decider == self.me;
+        let mut overdue_hosts =
+            if is_decider { self.other_configured_hosts() } else { vec![lock.decider.host] };
+        overdue_hosts.retain(|host| self.poll_overdue_silent_host(*host));
+
+        let acting_group = self.group_allowed_to_power_off();
+        if acting_group.is_none() {
+            overdue_hosts.clear();
         }
-        let forces = self.may_force();
-        overdue.retain(|_| forces.is_some());
-        // An operator has said that the other hosts are dead, so the decider asks only for the hosts that are there.
-        // It goes on asking after the consent, which has to last until those hosts have confirmed their locks.
-        let decides = lock.decider == self.me
+
+        // The decider also needs consent to go on without hosts that read `off`, or that an operator has
+        // confirmed dead. It keeps asking, because the consent has to last until the cluster is formed.
+        let decider_needs_consent = is_decider
             && (!self.cold_start.death_statements.is_empty()
                 || self.cold_start.asking_witness_since.is_some());
-        let present = forces.or_else(|| decides.then(|| self.locked_with_me(lock))).unwrap_or_default();
-        let wanted =
-            !present.is_empty() && (!overdue.is_empty() || decides || self.is_single_host_with_witness());
-        self.set_witness_consent_request(present, wanted);
-        for host in overdue {
+        let group = match acting_group {
+            Some(group) => group,
+            None if decider_needs_consent => self.hosts_sharing_lock(lock),
+            None => BTreeSet::new(),
+        };
+        let needs_consent =
+            !overdue_hosts.is_empty() || decider_needs_consent || self.is_single_host_with_witness();
+        if needs_consent && !group.is_empty() {
+            self.cold_start.request_consent(group);
+        } else {
+            self.cold_start.set_consent_group(&group);
+            self.cold_start.next_consent_request = None;
+        }
+
+        for host in overdue_hosts {
             if self.has_consent_to_power_off(host)
                 && self.may_send_cold_start_order(host)
                 && !self.has_cold_start_order(host)
             {
-                self.cold_start.power_readings.entry(host).or_default().next_order_at =
-                    Some(self.now.after(self.power_timeout(host)));
+                let next_order_at = self.now.after(self.power_timeout(host));
+                self.cold_start.power_readings.entry(host).or_default().next_order_at = Some(next_order_at);
                 self.power_off_for_cold_start(host, |_| true);
             }
         }
     }
 
-    /// Whether the witness is asked to consent to what these hosts are about to do.
-    pub(super) fn set_witness_consent_request(&mut self, present: BTreeSet<Incarnation>, wanted: bool) {
-        if self.cold_start.consent_requested_for != present {
-            // The witness's consent was to those present then.
-            self.cold_start.consent_until = None;
-            self.cold_start.consent_requests.clear();
-            self.cold_start.consent_requested_for.clone_from(&present);
+    /// Whether a power-off order for `host` is due: it has been silent for `cold_off_wait`, and it reads `on`
+    /// or cannot be read. Once that time has passed, this also polls its power.
+    fn poll_overdue_silent_host(&mut self, host: HostId) -> bool {
+        if self.is_kept_out_for_maintenance(host) {
+            return false;
         }
-        self.cold_start.next_consent_request = wanted.then_some(present);
+        let overdue_at = self.host_silent_since(host).after(self.timing().cold_off_wait);
+        if self.now < overdue_at {
+            self.wake_at(overdue_at);
+            return false;
+        }
+
+        let readings = self.cold_start.power_readings.get(&host);
+        if readings.is_some_and(PowerReadings::has_off_reading)
+            || self.cold_start.confirmed_dead_hosts.contains(&host)
+        {
+            return false;
+        }
+        if let Some(next_order_at) = readings.and_then(|readings| readings.next_order_at)
+            && self.now < next_order_at
+        {
+            self.wake_at(next_order_at);
+            return false;
+        }
+
+        // No order is sent before at least one attempt to read the host has ended.
+        let is_off = self.poll_off_with_alarm(host, overdue_at, HINT_READINGS);
+        !is_off
+            && self
+                .cold_start
+                .power_readings
+                .get(&host)
+                .is_some_and(|readings| readings.last_answer.is_some())
     }
 
-    /// The only host of its file was two: the other one was lost and taken out. If that one boots with its old file, which has the same
-    /// witness, both would be whole. PROTOCOL has no cluster of one: such a host asks the witness whether an electorate lives.
+    /// Whether this is the only configured host, and there is a witness. A second host may have been removed
+    /// from the configuration while it was down. If that host boots with its old configuration, two clusters
+    /// could form, so a single host asks the witness before it forms one.
     pub(in crate::engine) fn is_single_host_with_witness(&self) -> bool {
         self.cluster.hosts.len() == 1 && self.cluster.witness.is_some()
     }
 
     pub(super) fn has_witness_consent(&self) -> bool {
-        self.cold_start.consent_until.is_some_and(|until| self.now < until)
+        self.cold_start.has_consent(self.now)
     }
 
-    /// "with |present| >= N/2 and W's consent, d (or a host locked on a silent d)": who is present, if this host may act for them.
-    fn may_force(&self) -> Option<BTreeSet<Incarnation>> {
+    /// Returns the hosts that share our lock, if they may power a silent host off and this host acts for
+    /// them.
+    fn group_allowed_to_power_off(&self) -> Option<BTreeSet<Incarnation>> {
         let lock = self.cold_start.lock?;
-        let present = self.locked_with_me(lock);
-        let acts = lock.decider == self.me || present.first() == Some(&self.me);
-        let half = present.len() * 2 >= self.cluster.hosts.len();
-        (acts && half && self.cluster.witness.is_some()).then_some(present)
+        let group = self.hosts_sharing_lock(lock);
+        let acts_for_group = lock.decider == self.me || group.first() == Some(&self.me);
+        let is_at_least_half = group.len() * 2 >= self.cluster.hosts.len();
+        if acts_for_group && is_at_least_half && self.cluster.witness.is_some() { Some(group) } else { None }
     }
 
-    /// This host and those that it is linked with and that have the same lock.
-    fn locked_with_me(&self, lock: ColdStartId) -> BTreeSet<Incarnation> {
-        let shares = |who: &Incarnation| {
-            self.heartbeat_of(*who).is_some_and(|heartbeat| heartbeat.cold_start_lock == Some(lock))
+    /// Returns this host, and the connected hosts that hold the same `lock`.
+    fn hosts_sharing_lock(&self, lock: ColdStartId) -> BTreeSet<Incarnation> {
+        let has_same_lock = |peer: &Incarnation| {
+            self.heartbeat_of(*peer).is_some_and(|heartbeat| heartbeat.cold_start_lock == Some(lock))
         };
-        self.linked_joining_hosts().into_iter().filter(shares).chain([self.me]).collect()
+        self.linked_joining_hosts().into_iter().filter(has_same_lock).chain([self.me]).collect()
     }
 
-    /// The right that `power_off_silent_hosts` acts on, checked again right before the command is sent.
+    /// Whether this host may power off the silent `host`. This is checked again immediately before the order
+    /// is sent.
     pub(in crate::engine) fn has_consent_to_power_off(&self, host: HostId) -> bool {
-        let silent = self
+        let is_silent = self
             .last_accepted(host)
-            .is_none_or(|accepted| self.now >= accepted.received_at.after(self.timing().cold_off_wait));
-        // I5: other hosts may have had the consent before, and may have ordered this host off.
-        let wait = if mutant::is_active(Mutant::ColdOffAtOnce) {
-            Default::default()
+            .is_none_or(|last| self.now >= last.received_at.after(self.timing().cold_off_wait));
+        let is_consent_for_our_group = self
+            .group_allowed_to_power_off()
+            .is_some_and(|group| group == self.cold_start.consent_requested_for);
+
+        // Another group may have had the consent before us, and may have sent an order to power this host
+        // off. Wait until that order would have taken effect, so that the groups do not power each other off.
+        let min_consent_age = if mutant::is_active(Mutant::ColdOffAtOnce) {
+            Duration(0)
         } else {
             self.power_timeout(self.me.host)
         };
-        let has_waited = self.cold_start.consent_since.is_some_and(|since| self.now >= since.after(wait));
+        let has_waited =
+            self.cold_start.consent_since.is_some_and(|since| self.now >= since.after(min_consent_age));
+
         !self.is_admitted()
-            && silent
-            && self.may_force().is_some_and(|present| present == self.cold_start.consent_requested_for)
+            && is_silent
+            && is_consent_for_our_group
             && ((self.has_witness_consent() && has_waited) || mutant::is_active(Mutant::ColdOffUnasked))
+    }
+}
+
+// Silent hosts whose power devices the decider cannot reach, because it is at another site.
+impl Engine {
+    /// Polls the power of these hosts. The decider cannot power them on later, so we have to know which ones
+    /// are off.
+    pub(super) fn read_local_site_power(&mut self, decider: HostId) {
+        if !self.cluster.fencing.powers_on_after_outage {
+            return;
+        }
+        for host in self.other_configured_hosts() {
+            if !self.cluster.can_reach_power_devices(decider, host)
+                && let Some(since) = self.boot_wait_ended_at(host)
+            {
+                self.poll_off_with_alarm(host, since, CONFIRMING_READINGS);
+            }
+        }
+    }
+
+    /// When we join the decider's cluster, takes on the job of powering on those of these hosts that have
+    /// read `off`.
+    pub(in crate::engine) fn note_local_hosts_off(&mut self) {
+        let Some(lock) = self.cold_start.lock else { return };
+        if self.membership.cold_start_id() != Some(lock) {
+            return;
+        }
+        let hosts_to_power_on: Vec<HostId> = self
+            .cold_start
+            .power_readings
+            .iter()
+            .filter(|(_, readings)| readings.has_off_reading())
+            .map(|(host, _)| *host)
+            .filter(|host| {
+                !self.cluster.can_reach_power_devices(lock.decider.host, *host)
+                    && self.cluster.can_reach_power_devices(self.me.host, *host)
+                    && self.is_out_of_cluster(*host)
+            })
+            .collect();
+        for host in hosts_to_power_on {
+            self.power_on_when_mains_return(host);
+        }
     }
 }

@@ -1,6 +1,12 @@
-//! An operator's statement that a host is dead, on a host without a quorum. Such a host may be the one that is cut off, while the others
-//! go on. The witness would know, so the statement waits for it (PROTOCOL, "Death and shrinking").
+//! Decides when an operator's statement that a host is dead (`palisade confirm`) takes effect.
+//!
+//! On a host with quorum, the statement counts at once. A host without quorum may be the one that is cut off,
+//! while the others keep running the workloads, and the operator may have misjudged the situation. The
+//! *witness*, a tie-breaker outside the cluster, would hear those other hosts. So the statement is *pending*
+//! until the witness consents, or has stopped answering. The full rules are in `witness/proto/PROTOCOL.md`,
+//! "Death and shrinking".
 
+use palisade_config::{KILL_TIMEOUT, OnQuorumLoss};
 use palisade_ladder::FenceProof;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WitnessVerdict};
@@ -8,78 +14,104 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::Engine;
 use crate::record::{AlarmCode, WithheldReason, WithheldStep};
-use palisade_config::{KILL_TIMEOUT, OnQuorumLoss};
 
-/// A witness that has not answered for so long is taken for lost. If it lives, it consents or refuses earlier: a quorum that has ended is
-/// forgotten after 15 s (`BEACON_TTL`).
-const UNANSWERED: Duration = Duration::secs(20);
+/// A witness that has not answered for this long is considered to be down. A working witness reaches its
+/// verdict sooner, because it forgets a cluster 15 s (`BEACON_TTL`) after it last heard it.
+const WITNESS_SILENCE_TIMEOUT: Duration = Duration::secs(20);
 
-/// The statement of an operator about a host, with its time.
+/// An operator's statement that a host is dead.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct DeathStatement {
+    /// When the statement was made.
     at: Time,
+    /// The name of the operator.
     by: String,
     reason: String,
 }
 
 impl Engine {
-    /// Takes an operator's statement. True if it counts at once.
-    pub(in crate::engine) fn accept_death_statement(&mut self, host: HostId, reason: &str, by: &str) -> bool {
+    /// Accepts the statement of `operator` that `host` is dead. Returns whether it takes effect at once.
+    pub(in crate::engine) fn accept_death_statement(
+        &mut self,
+        host: HostId,
+        reason: &str,
+        operator: &str,
+    ) -> bool {
         if self.is_quorate(self.now) {
-            self.bury_as_stated(host, by, reason);
+            self.mark_dead_by_statement(host, operator, reason);
             return true;
         }
-        let statement = DeathStatement { at: self.now, by: by.to_owned(), reason: reason.to_owned() };
+        let statement = DeathStatement { at: self.now, by: operator.to_owned(), reason: reason.to_owned() };
         self.cold_start.death_statements.insert(host, statement);
         self.apply_death_statements();
         !self.has_pending_statement(host)
     }
 
-    /// Whether a statement about this host waits for the witness.
+    /// Whether a statement about `host` is waiting for the witness.
     pub(super) fn has_pending_statement(&self, host: HostId) -> bool {
         let Some(statement) = self.cold_start.death_statements.get(&host) else { return false };
-        // While this host has a quorum, no other one has. What lost it has killed its workloads by then.
-        let end = Duration(self.timing().quorum_loss_grace.0.saturating_add(KILL_TIMEOUT.0));
-        let grace_began = |since: Time| since.max(self.quorum.disarm_end().unwrap_or(since));
-        let holds = self.quorum.held_since().is_some_and(|since| self.now >= grace_began(since).after(end))
-            && !self.others_may_run_on();
-        !(holds && self.is_quorate(self.now))
+        !self.must_other_hosts_have_stopped()
             && self.witness_may_object(statement.at)
             && !mutant::is_active(Mutant::StatementUndoubted)
     }
 
-    /// Whether a host without a quorum may run its workloads for longer than the witness remembers it.
-    fn others_may_run_on(&self) -> bool {
-        let runs_on = self.cluster.on_quorum_loss == OnQuorumLoss::Keep
+    /// While this host has quorum, no other group does. Returns whether that has lasted long enough for the
+    /// hosts of any other group to have killed their workloads.
+    fn must_other_hosts_have_stopped(&self) -> bool {
+        let Some(quorum_since) = self.quorum.held_since() else { return false };
+        // The grace period of a host without quorum does not run while fencing is disarmed.
+        let grace_start = quorum_since.max(self.quorum.disarm_end().unwrap_or(quorum_since));
+        let stopped_at = grace_start.after(self.timing().quorum_loss_grace).after(KILL_TIMEOUT);
+        self.is_quorate(self.now) && self.now >= stopped_at && !self.may_workloads_outlast_quorum()
+    }
+
+    /// Whether a host that has lost quorum may keep running its workloads after the witness has forgotten
+    /// about it.
+    fn may_workloads_outlast_quorum(&self) -> bool {
+        let keeps_running = self.cluster.on_quorum_loss == OnQuorumLoss::Keep
             || self.timing().watchdog_grace().0 > 0
             || self.cluster.stop_implied_by_watchdog
             || self.is_disarmed();
-        runs_on && !mutant::is_active(Mutant::StatementOutlives)
+        keeps_running && !mutant::is_active(Mutant::StatementOutlives)
     }
 
-    /// The witness has heard other hosts after the statement. If it forgets them later, that does not show that their workloads have ended.
-    fn drop_refuted_statements(&mut self) {
-        let objects = matches!(
+    fn witness_hears_other_hosts(&self) -> bool {
+        matches!(
             self.witness.verdict(),
             Some(WitnessVerdict::ElectorateMayBeAlive | WitnessVerdict::ConflictingView)
-        );
-        if !self.others_may_run_on() || !(objects || self.is_quorate(self.now)) {
+        )
+    }
+
+    /// Drops each statement that the witness still does not consent to, long after it was made. The witness
+    /// must then have heard other hosts since. A later consent would only show that those hosts have lost
+    /// quorum, and not that their workloads have ended.
+    fn drop_refuted_statements(&mut self) {
+        if !self.may_workloads_outlast_quorum() {
             return;
         }
-        let is_refuted = |(host, statement): (&HostId, &DeathStatement)| {
-            let is_late =
-                self.witness.last_answer_at().is_some_and(|at| at >= statement.at.after(UNANSWERED));
-            (is_late && self.has_pending_statement(*host)).then_some(*host)
-        };
-        for host in self.cold_start.death_statements.iter().filter_map(is_refuted).collect::<Vec<_>>() {
+        if !self.witness_hears_other_hosts() && !self.is_quorate(self.now) {
+            return;
+        }
+        let Some(last_answer_at) = self.witness.last_answer_at() else { return };
+        let refuted_hosts: Vec<HostId> = self
+            .cold_start
+            .death_statements
+            .iter()
+            .filter(|(host, statement)| {
+                last_answer_at >= statement.at.after(WITNESS_SILENCE_TIMEOUT)
+                    && self.has_pending_statement(**host)
+            })
+            .map(|(host, _)| *host)
+            .collect();
+
+        for host in refuted_hosts {
             self.cold_start.note_host_heard(host);
-            let what = format!("counting {} as off, as an operator has confirmed", self.host_name(host));
-            let why =
-                "the witness has heard of a running cluster since then. Check the host again".to_owned();
+            let action = format!("counting {} as off, as an operator has confirmed", self.host_name(host));
+            let explanation = "the witness has heard of a running cluster since then. Check the host again";
             self.record_withheld_step(
                 host,
-                (what, WithheldStep::AcceptProof),
-                (why, WithheldReason::NotConfirmed),
+                (action, WithheldStep::AcceptProof),
+                (explanation.to_owned(), WithheldReason::NotConfirmed),
             );
             if self.is_admitted() && self.cold_start.death_statements.is_empty() {
                 self.cold_start.next_consent_request = None;
@@ -87,58 +119,61 @@ impl Engine {
         }
     }
 
-    /// Whether a question that was first asked `at` has neither the consent of the witness nor been unanswered for long enough.
-    pub(super) fn witness_may_object(&self, at: Time) -> bool {
+    /// Whether the witness, which we first asked at `asked_at`, has neither consented nor been silent for
+    /// long enough.
+    pub(super) fn witness_may_object(&self, asked_at: Time) -> bool {
         if self.cluster.witness.is_none() || self.has_witness_consent() {
             return false;
         }
-        // A witness that cannot serve this cluster answers, and knows nothing.
-        let is_blind = matches!(
+        // A witness that refuses to serve this cluster knows nothing about it, so it is treated as silent.
+        let refuses_service = matches!(
             self.witness.verdict(),
             Some(WitnessVerdict::CapacityExceeded | WitnessVerdict::TimingMismatch)
         );
-        let silent = if is_blind { Some(at) } else { self.witness.unanswered_since() };
-        silent.is_none_or(|since| self.now < since.max(at).after(UNANSWERED))
+        let silent_since = if refuses_service { Some(asked_at) } else { self.witness.unanswered_since() };
+        silent_since.is_none_or(|since| self.now < since.max(asked_at).after(WITNESS_SILENCE_TIMEOUT))
     }
 
-    /// Applies the statements that a member has received: a host is dead as soon as the statement about it counts.
-    pub(in crate::engine) fn apply_death_statements(&mut self) {
+    /// On a member, applies the statements that are no longer pending, and keeps asking the witness about the
+    /// rest.
+    pub(super) fn apply_death_statements(&mut self) {
         if !self.is_admitted() || self.cold_start.death_statements.is_empty() {
             return;
         }
-        self.set_witness_consent_request(self.quorum.view().clone(), true);
-        let certain: Vec<HostId> = self
-            .cold_start
-            .death_statements
-            .keys()
-            .copied()
-            .filter(|host| !self.has_pending_statement(*host))
-            .collect();
-        for host in certain {
-            let Some(DeathStatement { by, reason, .. }) = self.cold_start.death_statements.remove(&host)
-            else {
-                continue;
-            };
-            self.bury_as_stated(host, &by, &reason);
+        self.cold_start.request_consent(self.quorum.view().clone());
+
+        let stated_hosts = self.cold_start.death_statements.keys().copied();
+        let dead_hosts: Vec<HostId> =
+            stated_hosts.filter(|host| !self.has_pending_statement(*host)).collect();
+        for host in dead_hosts {
+            if let Some(statement) = self.cold_start.death_statements.remove(&host) {
+                self.mark_dead_by_statement(host, &statement.by, &statement.reason);
+            }
         }
         if self.cold_start.death_statements.is_empty() {
             self.cold_start.next_consent_request = None;
         }
     }
 
-    fn bury_as_stated(&mut self, host: HostId, by: &str, reason: &str) {
-        let victims: Vec<Incarnation> = self
+    fn mark_dead_by_statement(&mut self, host: HostId, operator: &str, reason: &str) {
+        let members: Vec<Incarnation> = self
             .electorate
             .incarnations_of(host)
-            .filter(|who| self.electorate.is_living_voter(*who))
+            .filter(|member| self.electorate.is_living_voter(*member))
             .collect();
-        for victim in victims {
-            self.mark_dead(FenceProof::from_operator(victim, by.to_owned(), reason.to_owned(), self.now));
+        for member in members {
+            self.mark_dead(FenceProof::from_operator(
+                member,
+                operator.to_owned(),
+                reason.to_owned(),
+                self.now,
+            ));
         }
     }
 
-    /// Tells which hosts are not taken for dead yet, though an operator has said so.
-    pub(super) fn report_pending_statements(&mut self) {
+    /// Drops refuted statements, and keeps an alarm raised for each host whose death is waiting for the
+    /// witness.
+    pub(super) fn review_pending_statements(&mut self) {
         if self.cold_start.death_statements.is_empty()
             && self.cold_start.lost_members.is_none()
             && !self.alarms.has_any()
@@ -146,30 +181,31 @@ impl Engine {
             return;
         }
         self.drop_refuted_statements();
-        let lives = matches!(
-            self.witness.verdict(),
-            Some(WitnessVerdict::ElectorateMayBeAlive | WitnessVerdict::ConflictingView)
-        );
-        let why = match lives
-            && self.witness.unanswered_since().is_none_or(|since| self.now < since.after(UNANSWERED))
-        {
-            true => {
-                "the witness supports other hosts, or did so in the last 15 s. If these hosts run, repair the network to them"
-            }
-            false => {
-                "the witness has not agreed yet. If it does not answer, the confirmation counts after 20 s"
-            }
-        };
-        let cluster = std::sync::Arc::clone(&self.cluster);
-        for host in &cluster.hosts {
-            let what = self.has_pending_statement(host.id).then(|| {
-                format!(
-                    "{} does not count as off yet, although an operator has confirmed it: {why}",
-                    host.name
-                )
-            });
-            let what = what.or_else(|| self.describe_wait_for_witness(host.id));
-            self.alarms.set(&mut self.actions, (host.id, AlarmCode::ConfirmationWaits), what);
+
+        let hosts: Vec<HostId> = self.cluster.hosts.iter().map(|host| host.id).collect();
+        for host in hosts {
+            let message = if self.has_pending_statement(host) {
+                Some(self.describe_pending_statement(host))
+            } else {
+                self.describe_wait_for_witness(host)
+            };
+            self.alarms.set(&mut self.actions, (host, AlarmCode::ConfirmationWaits), message);
         }
+    }
+
+    fn describe_pending_statement(&self, host: HostId) -> String {
+        let is_witness_up = self
+            .witness
+            .unanswered_since()
+            .is_none_or(|since| self.now < since.after(WITNESS_SILENCE_TIMEOUT));
+        let explanation = if is_witness_up && self.witness_hears_other_hosts() {
+            "the witness supports other hosts, or did so in the last 15 s. If these hosts run, repair the network to them"
+        } else {
+            "the witness has not agreed yet. If it does not answer, the confirmation counts after 20 s"
+        };
+        format!(
+            "{} does not count as off yet, although an operator has confirmed it: {explanation}",
+            self.host_name(host)
+        )
     }
 }

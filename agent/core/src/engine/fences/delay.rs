@@ -1,293 +1,348 @@
-//! How long a lost host may take to return (PROTOCOL, "Brief disturbances").
+//! Gives a lost host time to return before it is fenced, because a loose cable is more common than a dead
+//! host.
 //!
-//! Decides: when a fence may begin, and when a failed check may be the doing of the network. Never: that a host is dead. Every member keeps
-//! this account, because each may become the coordinator.
+//! A member that drops out of the *view*, the set of fully connected members, gets `fence_delay` to come
+//! back. Its power is read in the meantime, so a host that is really off is not waited for. The delay is
+//! longer after a network outage, and shrinks for a host that keeps dropping out. Nothing here proves a host
+//! dead. Every member tracks the delays, because any of them may become the coordinator that does the
+//! fencing.
+//!
+//! A *quorum gap* is a time in which this host has lacked quorum for so long that other hosts may have had
+//! one without it. The full rules are in `witness/proto/PROTOCOL.md`, "Brief disturbances".
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_ladder::{DeviceId, DeviceReading};
+use palisade_ladder::{DeviceId, DeviceReading, Fence};
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
 use super::FenceAuthority;
 use crate::engine::Engine;
+use crate::engine::cold_start::HINT_READINGS;
 use crate::record::{AlarmCode, WithheldReason, WithheldStep};
 
-/// The losses of a host may add up to so many times `fence_delay`.
-const DELAYS_IN_ALL: u64 = 3;
-/// One part in so many of the time since its return is taken off that sum.
-const FORGIVEN_ONE_IN: u64 = 10;
-/// So many returns within this time raise an alarm.
-const FLAPS: (usize, Duration) = (3, Duration::secs(3600));
-/// Checks and probes have so many times `fence_delay` to recover from a disturbance.
-const DELAYS_TO_RECOVER: u64 = 3;
-/// A gap of so many times `suspect` may be the restart of a switch. A shorter one is a late answer.
-const SUSPECTS_IN_AN_OUTAGE: u64 = 3;
+/// The total delay that a member gets for repeated absences, as a multiple of `fence_delay`.
+const TOTAL_DELAY_FACTOR: u64 = 3;
+/// A member earns back one second of used delay for this many seconds since its last return.
+const DELAY_REFILL_DIVISOR: u64 = 10;
+/// A link is reported as flapping when its host has returned this many times within [`FLAP_WINDOW`].
+const FLAP_THRESHOLD: usize = 3;
+const FLAP_WINDOW: Duration = Duration::secs(3600);
+/// The time that health checks get to recover from a network disturbance, as a multiple of `fence_delay`.
+const RECOVERY_DELAY_FACTOR: u64 = 3;
+/// A quorum gap of this multiple of `suspect_after` counts as a network outage, such as the restart of a
+/// switch. A shorter gap may be just a late answer.
+const OUTAGE_SUSPECT_FACTOR: u64 = 3;
 
-/// The members that are absent, or have been.
+/// The current and past absences of members.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct FenceDelays {
     absent: BTreeMap<Incarnation, Absence>,
-    /// The sum of the earlier losses of each life, and when it last returned.
+    /// How much delay each member has used in earlier absences, and when it last returned.
     used: BTreeMap<Incarnation, (Duration, Time)>,
-    /// The last returns of each host.
+    /// The times of each host's most recent returns.
     returns: BTreeMap<HostId, Vec<Time>>,
-    /// Since when this host has been in a gap.
+    /// The start of this host's quorum gap, while it is in one.
     gap_since: Option<Time>,
-    /// Until when a failed check or probe may stem from a disturbance.
+    /// The time until which a failed health check may be due to a network disturbance.
     disturbed_until: Option<Time>,
 }
 
+/// The state of one member while it is outside the view.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Absence {
-    /// When the delay began. It stands still while this host is in a gap.
+    /// When the delay began. Time in a quorum gap does not count, so this moves forward after each gap.
     from: Time,
-    /// The sum of the earlier losses at that time.
+    /// How much delay the member had already used when this absence began.
     used: Duration,
+    /// This host has been in a quorum gap during the absence.
     follows_gap: bool,
-    /// The host has left the view without a word. It neither joins, nor restarts its agent, nor is fencing disarmed.
+    /// The member dropped out unexpectedly: it is not joining or restarting, and fencing is not disarmed.
     is_loss: bool,
-    /// This host has had a quorum without it.
+    /// This host has had quorum without the member.
     was_outvoted: bool,
-    /// The gap was over too soon for the restart of a switch.
+    /// No quorum gap during the absence was long enough to count as an outage.
     #[serde(default)]
     was_gap_brief: bool,
-    /// The host's power devices that have failed to give a reading during this absence, and have not given one since.
+    /// The member's power devices that have failed to give a reading during the absence, and have not
+    /// recovered.
     #[serde(default)]
     silent_devices: BTreeSet<DeviceId>,
-    /// The end of the second delay, which the host gets once if such a device answers `on`.
+    /// The end of the second delay, which the member gets once if a silent device recovers and reads `on`.
     #[serde(default)]
     renewed_until: Option<Time>,
 }
 
 impl Engine {
-    /// Until when a lost host is not powered off or isolated. `None`: that time is over.
-    pub(super) fn fence_delay_end(&self, who: Incarnation) -> Option<Time> {
-        let (absence, timing) = (self.lost_hosts.fence_delays.absent.get(&who)?, self.timing());
-        let left = Duration(timing.fence_delay.times(DELAYS_IN_ALL).0.saturating_sub(absence.used.0));
-        let delay = match () {
-            () if mutant::is_active(Mutant::DelayIgnored) => return None,
-            () if absence.follows_gap
-                && !absence.was_gap_brief
-                && !mutant::is_active(Mutant::DelayShortAfterGap) =>
-            {
-                timing.fence_delay_after_outage()
-            }
-            () if mutant::is_active(Mutant::DelayForEver) => timing.fence_delay,
-            () => timing.fence_delay.min(left),
+    /// Returns the time until which `member` is neither powered off nor isolated, or `None` if it has no
+    /// delay left.
+    pub(super) fn fence_delay_end(&self, member: Incarnation) -> Option<Time> {
+        let absence = self.lost_hosts.fence_delays.absent.get(&member)?;
+        if mutant::is_active(Mutant::DelayIgnored) {
+            return None;
+        }
+
+        let timing = self.timing();
+        let follows_outage = absence.follows_gap && !absence.was_gap_brief;
+        let delay = if follows_outage && !mutant::is_active(Mutant::DelayShortAfterGap) {
+            // The ports of a restarted switch come back one by one.
+            timing.fence_delay_after_outage()
+        } else if mutant::is_active(Mutant::DelayForEver) {
+            timing.fence_delay
+        } else {
+            let total_delay = timing.fence_delay.times(TOTAL_DELAY_FACTOR);
+            timing.fence_delay.min(Duration(total_delay.0.saturating_sub(absence.used.0)))
         };
         Some(absence.from.after(delay)).max(absence.renewed_until).filter(|end| self.now < *end)
     }
 
-    pub(super) fn has_silent_fence_device(&self, who: Incarnation) -> bool {
-        self.lost_hosts
-            .fence_delays
-            .absent
-            .get(&who)
-            .is_some_and(|absence| !absence.silent_devices.is_empty())
+    pub(super) fn has_silent_fence_device(&self, member: Incarnation) -> bool {
+        let absence = self.lost_hosts.fence_delays.absent.get(&member);
+        absence.is_some_and(|absence| !absence.silent_devices.is_empty())
     }
 
-    /// A device that answers `on` after a silence has probably shared a switch with its host, whose port may be the next one to return.
+    /// Tracks which power devices of an absent host are silent, and restarts the delay if one recovers and
+    /// reads `on`. Such a device probably shares a switch with its host, whose port may be the next to come
+    /// back.
     pub(super) fn note_reading_in_delay(
         &mut self,
         host: HostId,
         device: DeviceId,
         reading: DeviceReading,
-        asked: Time,
+        requested_at: Time,
     ) {
-        let Some((who, absence)) =
-            self.lost_hosts.fence_delays.absent.iter_mut().find(|(who, _)| who.host == host)
+        let Some((&member, absence)) =
+            self.lost_hosts.fence_delays.absent.iter_mut().find(|(member, _)| member.host == host)
         else {
             return;
         };
         if reading == DeviceReading::Unknown {
-            if asked >= absence.from {
+            if requested_at >= absence.from {
                 absence.silent_devices.insert(device);
             }
             return;
         }
-        let has_returned = absence.silent_devices.remove(&device) && reading == DeviceReading::On;
-        if has_returned
+
+        let was_silent = absence.silent_devices.remove(&device);
+        if was_silent
+            && reading == DeviceReading::On
             && absence.renewed_until.is_none()
             && !mutant::is_active(Mutant::ReturnedDeviceFencesAtOnce)
         {
-            let who = *who;
-            self.renew_delay(who);
+            self.renew_fence_delay(member);
         }
     }
 
-    fn renew_delay(&mut self, who: Incarnation) {
-        let fence = self.fences.running.get(&who);
-        let is_by_operator = fence.is_some_and(|fence| fence.authority != FenceAuthority::Coordinator);
+    fn renew_fence_delay(&mut self, member: Incarnation) {
+        let fence = self.fences.running.get(&member);
+        let is_manual_fence = fence.is_some_and(|fence| fence.authority != FenceAuthority::Coordinator);
         let is_being_isolated =
-            fence.and_then(|fence| fence.isolation_fence.as_ref()).is_some_and(|it| it.may_have_cut());
-        // In the last three cases, the host cannot return unharmed any more.
-        if is_by_operator
-            || is_being_isolated
-            || self.electorate.is_isolated(who)
-            || self.has_pending_power_off(who)
-        {
+            fence.and_then(|fence| fence.isolation_fence.as_ref()).is_some_and(Fence::may_have_cut);
+        let is_too_late_to_return =
+            is_being_isolated || self.electorate.is_isolated(member) || self.has_pending_power_off(member);
+        if is_manual_fence || is_too_late_to_return {
             return;
         }
-        let until = self.now.after(self.timing().fence_delay);
-        if let Some(absence) = self.lost_hosts.fence_delays.absent.get_mut(&who) {
-            absence.renewed_until = Some(until);
+
+        let renewed_until = self.now.after(self.timing().fence_delay);
+        if let Some(absence) = self.lost_hosts.fence_delays.absent.get_mut(&member) {
+            absence.renewed_until = Some(renewed_until);
         }
-        if self.is_fencing(who) {
-            self.abandon_fence(who);
-            let what = format!("powering {} off", self.host_name(who.host));
-            let why = "its fence device answers again, so the host may be about to return too".to_owned();
+        if self.is_fencing(member) {
+            self.abandon_fence(member);
+            let action = format!("powering {} off", self.host_name(member.host));
+            let explanation = "its fence device answers again, so the host may be about to return too";
             self.record_withheld_step(
-                who.host,
-                (what, WithheldStep::PowerOff),
-                (why, WithheldReason::WithinFenceDelay),
+                member.host,
+                (action, WithheldStep::PowerOff),
+                (explanation.to_owned(), WithheldReason::WithinFenceDelay),
             );
         }
     }
 
-    /// Until when a lost host is waited for, because nothing suggests that it is off.
-    pub(in crate::engine) fn return_awaited_until(&self, who: Incarnation) -> Option<Time> {
-        self.fence_delay_end(who).filter(|_| !self.fences.running.contains_key(&who))
+    /// Returns the time until which this host waits for `member`, or `None` once a fence is running.
+    pub(in crate::engine) fn return_awaited_until(&self, member: Incarnation) -> Option<Time> {
+        if self.fences.running.contains_key(&member) {
+            return None;
+        }
+        self.fence_delay_end(member)
     }
 
-    /// Whether the fence of a lost host waits. Its power is read meanwhile, and one `off` begins a fence that only confirms it.
-    pub(super) fn may_still_return(&mut self, who: Incarnation) -> bool {
-        if self.return_awaited_until(who).is_none() {
+    /// Whether the fence of `member` has to wait for its delay. This also polls the member's power devices.
+    /// One reading of `off` ends the wait, and the fence that follows then confirms the reading.
+    pub(super) fn may_still_return(&mut self, member: Incarnation) -> bool {
+        if self.return_awaited_until(member).is_none() {
             return false;
         }
-        if !self.cluster.can_reach_power_devices(self.me.host, who.host)
+        if !self.cluster.can_reach_power_devices(self.me.host, member.host)
             || mutant::is_active(Mutant::DelayForOff)
         {
             return true;
         }
-        let spoke = self.last_accepted(who.host).map_or(self.started_at, |last| last.received_at);
-        !(self.has_read_off(who.host, spoke, 1) || self.poll_power_off(who.host, spoke, 1))
+        let last_heard_at = self.last_accepted(member.host).map_or(self.started_at, |last| last.received_at);
+        let appears_off = self.has_read_off(member.host, last_heard_at, HINT_READINGS)
+            || self.poll_power_off(member.host, last_heard_at, HINT_READINGS);
+        !appears_off
     }
 
-    /// Whether this host expects a lost quorum to return in time.
+    /// Whether a loss of quorum is treated as temporary, because the other hosts will not fence this one at
+    /// once.
     pub(in crate::engine) fn expects_quorum_to_return(&self) -> bool {
         self.timing().fence_delay.0 > 0 || self.is_disarmed()
     }
 
-    /// Whether the network may be the cause of a failed check or probe, so that a restart or a move would only do harm.
+    /// Whether the network may be the cause of a failed health check. Restarting or moving the workload would
+    /// then only do harm.
     pub(in crate::engine) fn is_network_disturbed(&self) -> bool {
-        let recovers = self.lost_hosts.fence_delays.disturbed_until.is_some_and(|until| self.now < until);
-        (recovers || self.is_disarmed()) && !mutant::is_active(Mutant::RemediesAtOnce)
+        let is_recovering =
+            self.lost_hosts.fence_delays.disturbed_until.is_some_and(|until| self.now < until);
+        (is_recovering || self.is_disarmed()) && !mutant::is_active(Mutant::RemediesAtOnce)
     }
 
     pub(super) fn run_fence_delays(&mut self) {
-        let delay = self.timing().fence_delay;
-        if delay.0 == 0 || !self.is_admitted() || self.is_announcing_exit() {
+        if self.timing().fence_delay.0 == 0 || !self.is_admitted() || self.is_announcing_exit() {
             self.lost_hosts.fence_delays.absent.clear();
-            return self.tell_flapping();
+        } else {
+            self.track_absences();
+            self.apply_quorum_gap_to_absences();
+            self.watch_running_delays();
         }
-        let (now, electorate) = (self.now, &self.electorate);
-        self.lost_hosts.fence_delays.absent.retain(|who, _| electorate.is_living_voter(*who));
-        self.lost_hosts.fence_delays.used.retain(|who, _| electorate.is_living_voter(*who));
-        let is_absent = |who: &Incarnation| *who != self.me && !self.quorum.view().contains(who);
-        let has_changed =
-            |who: &Incarnation| is_absent(who) != self.lost_hosts.fence_delays.absent.contains_key(who);
-        for who in self.electorate.living_voters().filter(has_changed).collect::<Vec<_>>() {
-            match self.lost_hosts.fence_delays.absent.remove(&who) {
-                Some(absence) => self.note_return(who, absence),
-                None => self.note_absence(who),
+        self.update_flapping_alarms();
+    }
+
+    /// Notes which members have left the view or returned to it since the last call.
+    fn track_absences(&mut self) {
+        let delays = &mut self.lost_hosts.fence_delays;
+        delays.absent.retain(|member, _| self.electorate.is_living_voter(*member));
+        delays.used.retain(|member, _| self.electorate.is_living_voter(*member));
+
+        let has_changed = |member: &Incarnation| {
+            let is_absent = *member != self.me && !self.quorum.view().contains(member);
+            is_absent != self.lost_hosts.fence_delays.absent.contains_key(member)
+        };
+        let changed_members: Vec<Incarnation> = self.electorate.living_voters().filter(has_changed).collect();
+        for member in changed_members {
+            match self.lost_hosts.fence_delays.absent.remove(&member) {
+                Some(absence) => self.end_absence(member, absence),
+                None => self.begin_absence(member),
             }
         }
-        let (gap_since, is_quorate) =
-            (self.quorum.lost_since().filter(|_| self.is_in_quorum_gap()), self.is_quorate(now));
-        let is_outage = gap_since.is_some_and(|since| {
-            now >= since.after(self.timing().suspect_after.times(SUSPECTS_IN_AN_OUTAGE))
-        });
+    }
+
+    fn apply_quorum_gap_to_absences(&mut self) {
+        let now = self.now;
+        let is_quorate = self.is_quorate(now);
+        let gap_since = if self.is_in_quorum_gap() { self.quorum.lost_since() } else { None };
+        let min_outage = self.timing().suspect_after.times(OUTAGE_SUSPECT_FACTOR);
+        let is_outage = gap_since.is_some_and(|since| now >= since.after(min_outage));
+
         let delays = &mut self.lost_hosts.fence_delays;
-        let ended_gap = std::mem::replace(&mut delays.gap_since, gap_since).filter(|_| gap_since.is_none());
+        let previous_gap_since = std::mem::replace(&mut delays.gap_since, gap_since);
         for absence in delays.absent.values_mut() {
             absence.follows_gap |= gap_since.is_some();
             absence.was_gap_brief &= !is_outage;
             absence.was_outvoted |= is_quorate;
-            if let Some(since) = ended_gap {
-                absence.from = absence.from.after(now.since(since.max(absence.from)));
+            // When a gap ends, extend the delay by the part of the absence that fell into the gap.
+            if gap_since.is_none()
+                && let Some(gap_start) = previous_gap_since
+            {
+                let time_in_gap = now.since(gap_start.max(absence.from));
+                absence.from = absence.from.after(time_in_gap);
             }
         }
-        for (who, absence) in self.lost_hosts.fence_delays.absent.clone() {
-            let end = self.fence_delay_end(who);
-            self.wake_at(end.unwrap_or(now));
-            if absence.is_loss && (end.is_some() || gap_since.is_some()) {
-                self.lost_hosts.fence_delays.disturbed_until =
-                    Some(now.after(delay.times(DELAYS_TO_RECOVER)));
-            }
-        }
-        self.tell_flapping();
     }
 
-    fn note_absence(&mut self, who: Incarnation) {
-        let lost = self.quorum.outside_since(who);
-        let is_away = self.peers.get(who.host).is_some_and(|peer| peer.away_since.is_some());
-        let used = self.lost_hosts.fence_delays.used.get(&who);
-        let used =
-            used.map_or(0, |(used, at)| used.0.saturating_sub(self.now.since(*at).0 / FORGIVEN_ONE_IN));
+    /// Schedules a wakeup for the end of each delay, and marks the network as disturbed while a lost member
+    /// is waited for.
+    fn watch_running_delays(&mut self) {
+        let is_in_gap = self.lost_hosts.fence_delays.gap_since.is_some();
+        let recovery_time = self.timing().fence_delay.times(RECOVERY_DELAY_FACTOR);
+        for (member, absence) in self.lost_hosts.fence_delays.absent.clone() {
+            let delay_end = self.fence_delay_end(member);
+            if let Some(delay_end) = delay_end {
+                self.wake_at(delay_end);
+            }
+            if absence.is_loss && (delay_end.is_some() || is_in_gap) {
+                self.lost_hosts.fence_delays.disturbed_until = Some(self.now.after(recovery_time));
+            }
+        }
+    }
+
+    fn begin_absence(&mut self, member: Incarnation) {
+        let was_in_view = self.quorum.outside_since(member).is_some();
+        let is_restarting = self.peers.get(member.host).is_some_and(|peer| peer.away_since.is_some());
+        let used_delay = match self.lost_hosts.fence_delays.used.get(&member) {
+            Some((used, returned_at)) => {
+                let refilled_ms = self.now.since(*returned_at).0 / DELAY_REFILL_DIVISOR;
+                Duration(used.0.saturating_sub(refilled_ms))
+            }
+            None => Duration(0),
+        };
         let absence = Absence {
-            from: lost.unwrap_or_else(|| self.counted_since(who)),
-            used: Duration(used),
+            from: self.member_lost_at(member),
+            used: used_delay,
             follows_gap: false,
-            is_loss: lost.is_some() && !is_away && !self.is_disarmed(),
+            is_loss: was_in_view && !is_restarting && !self.is_disarmed(),
             was_outvoted: false,
             was_gap_brief: true,
             silent_devices: BTreeSet::new(),
             renewed_until: None,
         };
-        self.lost_hosts.fence_delays.absent.insert(who, absence);
+        self.lost_hosts.fence_delays.absent.insert(member, absence);
     }
 
-    fn note_return(&mut self, who: Incarnation, absence: Absence) {
+    fn end_absence(&mut self, member: Incarnation, absence: Absence) {
         if !absence.is_loss {
             return;
         }
-        let returns = self.lost_hosts.fence_delays.returns.entry(who.host).or_default();
+        let returns = self.lost_hosts.fence_delays.returns.entry(member.host).or_default();
         returns.push(self.now);
-        returns.drain(..returns.len().saturating_sub(FLAPS.0));
-        // In a gap, this host may have been the one that was cut off.
+        returns.drain(..returns.len().saturating_sub(FLAP_THRESHOLD));
+
+        // The absence is not charged to the member if this host may have been the one that was cut off.
         if !absence.was_outvoted || absence.follows_gap {
             return;
         }
-        let silent = Duration(self.now.since(absence.from).0.saturating_add(self.timing().suspect_after.0));
-        self.lost_hosts
-            .fence_delays
-            .used
-            .insert(who, (Duration(absence.used.0.saturating_add(silent.0)), self.now));
-        if !self.fences.running.contains_key(&who) && !self.expects_power_off(who.host) {
-            let what = format!("fencing {}", self.host_name(who.host));
-            let why = format!("the host is reachable again after {silent}");
+        // The member had been silent for `suspect_after` before it left the view.
+        let silence = Duration(self.now.since(absence.from).0.saturating_add(self.timing().suspect_after.0));
+        let used_delay = Duration(absence.used.0.saturating_add(silence.0));
+        self.lost_hosts.fence_delays.used.insert(member, (used_delay, self.now));
+
+        if !self.fences.running.contains_key(&member) && !self.expects_power_off(member.host) {
+            let action = format!("fencing {}", self.host_name(member.host));
+            let explanation = format!("the host is reachable again after {silence}");
             self.record_withheld_step(
-                who.host,
-                (what, WithheldStep::Fence),
-                (why, WithheldReason::HostReturned),
+                member.host,
+                (action, WithheldStep::Fence),
+                (explanation, WithheldReason::HostReturned),
             );
         }
     }
 
-    fn tell_flapping(&mut self) {
-        let (now, (times, within)) = (self.now, FLAPS);
+    fn update_flapping_alarms(&mut self) {
         for (host, mut returns) in std::mem::take(&mut self.lost_hosts.fence_delays.returns) {
-            returns.retain(|at| now < at.after(within));
-            let what = (returns.len() >= times && self.cluster.host(host).is_some()).then(|| {
-                format!(
-                    "the link between {} and {} was lost {times} times within an hour. If this goes on, one of the hosts is fenced. Check their cables and switch ports",
-                    self.with_links(self.me.host),
-                    self.with_links(host)
-                )
-            });
-            self.alarms.set(&mut self.actions, (host, AlarmCode::LinkFlaps), what);
-            self.lost_hosts.fence_delays.returns.extend((!returns.is_empty()).then_some((host, returns)));
+            returns.retain(|returned_at| self.now < returned_at.after(FLAP_WINDOW));
+            let alarm = (host, AlarmCode::LinkFlaps);
+            if returns.len() >= FLAP_THRESHOLD && self.cluster.host(host).is_some() {
+                let message = format!(
+                    "the link between {} and {} was lost {FLAP_THRESHOLD} times within an hour. If this goes on, one of the hosts is fenced. Check their cables and switch ports",
+                    self.host_name_with_addresses(self.me.host),
+                    self.host_name_with_addresses(host)
+                );
+                self.alarms.raise(&mut self.actions, alarm, message);
+            } else {
+                self.alarms.clear(&mut self.actions, alarm);
+            }
+            if !returns.is_empty() {
+                self.lost_hosts.fence_delays.returns.insert(host, returns);
+            }
         }
     }
 
-    fn with_links(&self, host: HostId) -> String {
-        let links = self.cluster.host(host).into_iter().flat_map(|host| &host.link_addresses);
-        format!(
-            "{} ({})",
-            self.host_name(host),
-            links.map(|link| link.ip().to_string()).collect::<Vec<_>>().join(", ")
-        )
+    fn host_name_with_addresses(&self, host: HostId) -> String {
+        let links = self.cluster.host(host).into_iter().flat_map(|config| &config.link_addresses);
+        let addresses: Vec<String> = links.map(|link| link.ip().to_string()).collect();
+        format!("{} ({})", self.host_name(host), addresses.join(", "))
     }
 }

@@ -1,564 +1,687 @@
-//! Whom the coordinator fences, and how a fence goes on: its power, and beside it or after it one way of isolation.
+//! Chooses the hosts to fence, and drives each fence to its end.
+//!
+//! A member is *lost* when it is outside this host's *view*, the set of fully connected members, and is not
+//! proven dead. The *coordinator*, which is the host with the lowest id in a view that has quorum, fences
+//! lost members. A fence targets one *incarnation*: one membership of a host, until it reboots or leaves.
+//!
+//! Each fence tries to power its victim off. If the victim also has devices that isolate it from storage or
+//! the network, a second [`Fence`] may run alongside. A [`Fence`] decides which command goes to which device.
+//! This module decides when a fence starts and when it is given up.
+//!
+//! While the victim may not be powered off, for example because the fence budget is spent, it gets a
+//! *read-only* fence ([`FenceStartMode::OnlyIfOff`]). Such a fence can prove that a host is already off, but
+//! sends no power-off order to a host that reads `on`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use palisade_config::{Device, FencingMode, PowerAfterFence};
 use palisade_ladder::attempt::MAX_FALSE_OFF_DURATION;
 use palisade_ladder::{
     AbandonedFence, AfterFence, DeviceCommand, DeviceId, Fence, FenceEffect, FenceLevel, FencePlan,
     FenceStartMode,
 };
 use palisade_proto::message::MemberPresence;
-use palisade_proto::mutant::Mutant;
-use palisade_proto::{HostId, Incarnation, Time, mutant};
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{HostId, Incarnation, Time};
 
+use super::orders::DeviceGroup;
 use super::{FenceAuthority, OrderPurpose, RunningFence};
-use crate::action::{DeviceOrderId, EngineAction};
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, FenceReason, WithheldReason, WithheldStep};
-use palisade_config::{Device, FencingMode, PowerAfterFence};
 
-/// The most victims fenced at once, most workloads first (ARCHITECTURE, "Proof").
-const MAX_AT_ONCE: usize = 4;
+/// No automatic fence starts while this many fences are waiting for their proof.
+const MAX_CONCURRENT_FENCES: usize = 4;
 
 impl Engine {
+    /// Advances everything that concerns fencing. The engine calls this after each input.
     pub(in crate::engine) fn run_fences(&mut self) {
-        let shadow = self.cluster.fencing.mode == FencingMode::Shadow;
-        let what = shadow.then(|| {
-            "fencing is in shadow mode: no host is fenced. To end shadow mode, run `palisade enforce`"
-                .to_owned()
-        });
-        self.alarms.set(&mut self.actions, AlarmCode::FencingShadowed, what);
-        self.note_heard_again();
+        self.update_shadow_mode_alarm();
+        self.track_reconnecting_members();
         self.run_fence_delays();
-        self.give_up_unwanted();
+        self.give_up_unwanted_fences();
+        self.give_up_isolations();
+        self.wake_when_restart_holds_end();
         self.run_power_states();
         self.read_power_ahead();
         self.open_closed_paths();
         self.unfence_self();
-        self.report_quarantine();
-        self.start_fences();
+        self.update_quarantine_alarms();
+        self.start_automatic_fences();
         self.drive_fences();
         self.watch_returning_hosts();
         self.run_peer_firewalls();
     }
 
-    /// PROTOCOL, "Acting": "The coordinator of a quorate view fences every member of E\D not in V (except un-admitted ones it
-    /// hears, within join_timeout, and those `AgentRestarting`, within restart_hold)."
-    pub(in crate::engine) fn needs_fencing(&self, who: Incarnation) -> bool {
-        if !self.electorate.is_living_voter(who) || self.quorum.view().contains(&who) || who == self.me {
-            return false;
+    fn update_shadow_mode_alarm(&mut self) {
+        if self.is_fencing_in_shadow_mode() {
+            let message =
+                "fencing is in shadow mode: no host is fenced. To end shadow mode, run `palisade enforce`";
+            self.alarms.raise(&mut self.actions, AlarmCode::FencingShadowed, message.to_owned());
+        } else {
+            self.alarms.clear(&mut self.actions, AlarmCode::FencingShadowed);
         }
-        // Another life of that host stands in the view: its power is not ours to cut, and its heartbeat proves the old one dead.
-        if self.quorum.view().iter().any(|member| member.host == who.host) {
-            return false;
-        }
-        let timely = self.now < self.counted_since(who).after(self.timing().join_timeout);
-        !(timely && self.hears_joining(who)) && self.restart_hold_end(who).is_none_or(|end| self.now >= end)
     }
 
-    fn hears_joining(&self, who: Incarnation) -> bool {
-        self.recent_heartbeat_of(who).is_some_and(|heartbeat| heartbeat.presence == MemberPresence::Joining)
+    /// In shadow mode, the agent records what it would do, but switches no device.
+    pub(super) fn is_fencing_in_shadow_mode(&self) -> bool {
+        self.cluster.fencing.mode == FencingMode::Shadow
+    }
+}
+
+// Which members have to be fenced.
+impl Engine {
+    /// Whether `member` is lost and has no excuse for it. A member that is still joining is excused for
+    /// `join_timeout`, and one that restarts its agent for `restart_hold`.
+    pub(in crate::engine) fn needs_fencing(&self, member: Incarnation) -> bool {
+        let view = self.quorum.view();
+        if !self.electorate.is_living_voter(member) || view.contains(&member) || member == self.me {
+            return false;
+        }
+        // If the host is back as another incarnation, its heartbeats prove the old one dead. A fence would
+        // hit the new one.
+        if view.iter().any(|connected| connected.host == member.host) {
+            return false;
+        }
+        let join_deadline = self.counted_since(member).after(self.timing().join_timeout);
+        if self.now < join_deadline && self.is_heard_joining(member) {
+            return false;
+        }
+        self.restart_hold_end(member).is_none_or(|hold_end| self.now >= hold_end)
     }
 
-    /// "The coordinator does not fence x until restart_hold [...] after it first accepted `AgentRestarting`". A process in whose view a
-    /// member has never stood cannot know whether that has said `AgentRestarting`: agents that are restarted together, as an upgrade
-    /// does, miss one another's word. So it waits as long from its own beginning on.
-    pub(in crate::engine) fn restart_hold_end(&self, who: Incarnation) -> Option<Time> {
-        let away = self.peers.get(who.host).and_then(|peer| peer.away_since);
-        let said =
-            away.filter(|_| self.heartbeat_of(who).is_some() && !mutant::is_active(Mutant::HoldIgnored));
-        let unknown = self.quorum.outside_since(who).is_none()
-            && !self.hears_joining(who)
+    pub(super) fn is_heard_joining(&self, member: Incarnation) -> bool {
+        self.recent_heartbeat_of(member)
+            .is_some_and(|heartbeat| heartbeat.presence == MemberPresence::Joining)
+    }
+
+    /// Returns the time until which `member` is not fenced because its agent may be restarting.
+    ///
+    /// The hold normally begins when the member announces its restart. Agents that restart together, as in an
+    /// upgrade, miss each other's announcements. So a member that this process has never had in its view gets
+    /// the same hold, from the time at which this process began to count it.
+    pub(in crate::engine) fn restart_hold_end(&self, member: Incarnation) -> Option<Time> {
+        let mut hold_start = None;
+        if self.heartbeat_of(member).is_some() && !mutant::is_active(Mutant::HoldIgnored) {
+            hold_start = self.peers.get(member.host).and_then(|peer| peer.away_since);
+        }
+        let may_have_missed_announcement = self.quorum.outside_since(member).is_none()
+            && !self.is_heard_joining(member)
             && !mutant::is_active(Mutant::UnknownsFenced);
-        let since = said.max(unknown.then(|| self.counted_since(who)));
-        Some(since?.after(self.timing().restart_hold))
+        if may_have_missed_announcement {
+            hold_start = hold_start.max(Some(self.counted_since(member)));
+        }
+        Some(hold_start?.after(self.timing().restart_hold))
     }
 
-    /// A host that is reachable again has not had the time to receive our heartbeats: where a split heals, the witness may answer one side
-    /// before the two are linked. The same holds for a host that left the view in favour of a process that has just begun. The hold is
-    /// given once for each loss of a host. A fence that has begun does not wait for it.
-    fn note_heard_again(&mut self) {
-        let outside: Vec<Incarnation> = self
+    fn wake_when_restart_holds_end(&mut self) {
+        let hold_ends: Vec<Time> = self
             .electorate
             .living_voters()
-            .filter(|who| !self.quorum.view().contains(who) && *who != self.me)
+            .filter(|member| !self.quorum.view().contains(member))
+            .filter_map(|member| self.restart_hold_end(member))
             .collect();
-        self.lost_hosts.heard_again_at.retain(|who, _| outside.contains(who));
-        for who in outside {
-            let silent = self.recent_heartbeat_of(who).is_none();
-            match self.lost_hosts.heard_again_at.get(&who) {
-                // Lost without a word, so far.
-                None if silent => {
-                    self.lost_hosts.heard_again_at.insert(who, None);
-                }
-                Some(None) if !silent => {
-                    self.lost_hosts.heard_again_at.insert(who, Some(self.now));
-                }
-                None if self.lacks_only_new_links(who) => {
-                    self.lost_hosts.heard_again_at.insert(who, Some(self.now));
-                }
-                Some(_) | None => {}
+        for hold_end in hold_ends {
+            self.wake_at(hold_end);
+        }
+    }
+
+    /// Gives lost members time to reconnect once there is a sign that they can.
+    ///
+    /// When a network partition heals, one side may regain quorum through the witness before the two sides
+    /// have exchanged heartbeats. A healthy member can also drop out of the view because a newly started
+    /// agent has not heard it yet. The grace period is granted once per loss, and does not stop a running
+    /// fence.
+    fn track_reconnecting_members(&mut self) {
+        let lost_members: Vec<Incarnation> = self
+            .electorate
+            .living_voters()
+            .filter(|member| !self.quorum.view().contains(member) && *member != self.me)
+            .collect();
+        self.lost_hosts.heard_again_at.retain(|member, _| lost_members.contains(member));
+
+        for member in lost_members {
+            let entry = self.lost_hosts.heard_again_at.get(&member).copied();
+            if self.recent_heartbeat_of(member).is_none() {
+                self.lost_hosts.heard_again_at.entry(member).or_insert(None);
+                continue;
+            }
+            let starts_grace_period = match entry {
+                // The member was silent, and this may be the first time that it is heard again.
+                Some(heard_again_at) => heard_again_at.is_none(),
+                None => self.lacks_only_links_to_new_agents(member),
+            };
+            if starts_grace_period {
+                self.lost_hosts.heard_again_at.insert(member, Some(self.now));
             }
         }
     }
 
-    /// The witness answers again after a silence. Possibly this host was cut off and is back, and the witness is the first that it can reach.
-    /// Then the hosts that it lost meanwhile may be the next.
+    /// Handles the witness answering again after a silence. This host may have been the one that was cut off,
+    /// so the members that it lost get time to reconnect too.
     pub(in crate::engine) fn note_witness_returned(&mut self) {
-        self.lost_hosts.heard_again_at.values_mut().for_each(|again| *again = again.or(Some(self.now)));
+        for heard_again_at in self.lost_hosts.heard_again_at.values_mut() {
+            heard_again_at.get_or_insert(self.now);
+        }
     }
 
-    fn links_until(&self, who: Incarnation) -> Option<Time> {
-        (*self.lost_hosts.heard_again_at.get(&who)?).map(|again| again.after(self.timing().suspect_after))
+    fn reconnect_deadline(&self, member: Incarnation) -> Option<Time> {
+        let heard_again_at = self.lost_hosts.heard_again_at.get(&member).copied().flatten()?;
+        Some(heard_again_at.after(self.timing().suspect_after))
     }
 
-    /// Whether a reachable host lacks only links to processes that have just begun, its own process among them. Such a process has not
-    /// heard all hosts yet, and the view may hold it in the place of a host that it cannot hear.
-    fn lacks_only_new_links(&self, who: Incarnation) -> bool {
-        let Some(its) = self.recent_heartbeat_of(who) else { return false };
-        self.quorum.view().iter().filter(|member| **member != self.me).all(|member| {
-            let Some(said) = self.recent_heartbeat_of(*member) else { return false };
-            said.in_silent_period
-                || its.in_silent_period
-                || (said.recently_heard.contains(who) && its.recently_heard.contains(*member))
+    /// Whether every missing link between `member` and our view has a newly started agent at one end. Such an
+    /// agent is still in its *silent period*, in which it cannot vote and may not have heard all hosts.
+    fn lacks_only_links_to_new_agents(&self, member: Incarnation) -> bool {
+        let Some(member_heartbeat) = self.recent_heartbeat_of(member) else { return false };
+        self.quorum.view().iter().filter(|peer| **peer != self.me).all(|peer| {
+            let Some(peer_heartbeat) = self.recent_heartbeat_of(*peer) else { return false };
+            let are_linked = peer_heartbeat.recently_heard.contains(member)
+                && member_heartbeat.recently_heard.contains(*peer);
+            are_linked || peer_heartbeat.in_silent_period || member_heartbeat.in_silent_period
         })
     }
 
-    /// Since when this process has counted a member: since it learned of it, or since it began.
-    pub(super) fn counted_since(&self, who: Incarnation) -> Time {
-        self.peers.counted_since(who).unwrap_or(self.started_at)
+    /// Returns since when this process has counted `member` as a voter.
+    fn counted_since(&self, member: Incarnation) -> Time {
+        self.peers.counted_since(member).unwrap_or(self.started_at)
     }
 
-    fn give_up_unwanted(&mut self) {
-        let unwanted: Vec<Incarnation> = self
-            .fences
-            .running
-            .iter()
-            .filter(|(who, running)| {
-                !running.power_fence.has_proven()
-                    && !self.is_fence_wanted(**who, &running.authority)
-                    && !self.reads_back(**who)
-            })
-            .map(|(who, _)| *who)
-            .collect();
-        unwanted.into_iter().for_each(|who| self.give_up_fence(who));
-        for who in self.fences.running.keys().copied().filter(|who| self.reads_back(*who)).collect::<Vec<_>>()
-        {
-            let flights = self
-                .fences
-                .in_flight
-                .values_mut()
-                .filter(|flight| flight.purpose == OrderPurpose::Fence(who));
-            // SAFE-2: what has not left yet does not leave under the next quorum either.
-            flights.for_each(|flight| flight.has_outlived_quorum = true);
-        }
-        self.give_up_isolations();
-        let outside = self.electorate.living_voters().filter(|who| !self.quorum.view().contains(who));
-        let holds: Vec<Time> = outside.filter_map(|who| self.restart_hold_end(who)).collect();
-        holds.into_iter().for_each(|end| self.wake_at(end));
+    /// Returns when `member` left the view. If it was never in it, this is when we began to count it.
+    pub(super) fn member_lost_at(&self, member: Incarnation) -> Time {
+        self.quorum.outside_since(member).unwrap_or_else(|| self.counted_since(member))
     }
 
-    fn give_up_fence(&mut self, who: Incarnation) {
-        let authority = self.fences.running.get(&who).map(|running| running.authority.clone());
-        self.abandon_fence(who);
-        let what = format!("completing the fence of {}", self.host_name(who.host));
-        let is_automatic = authority == Some(FenceAuthority::Coordinator);
-        let is_of_outsider = authority == Some(FenceAuthority::OperatorForNonMember);
-        let (why, reason) = match () {
-            () if is_of_outsider && !self.is_out_of_cluster(who.host) => {
-                ("the host has joined again", WithheldReason::HostReturned)
-            }
-            () if !is_of_outsider && self.electorate.is_dead(who) => {
-                ("the host is confirmed off", WithheldReason::AlreadyDead)
-            }
-            () if is_automatic && self.quorum.view().contains(&who) => {
-                ("the host is reachable again", WithheldReason::HostReturned)
-            }
-            () if is_automatic && self.is_disarmed() => {
-                ("an operator has disarmed fencing", WithheldReason::Disarmed)
-            }
-            () if !self.is_quorate(self.now) => ("this host has lost its quorum", WithheldReason::QuorumLost),
-            () => ("this host is no longer the coordinator", WithheldReason::NotCoordinator),
-        };
-        self.record_withheld_step(who.host, (what, WithheldStep::Fence), (why.to_owned(), reason));
-    }
-
-    /// Whether a fence goes on without a quorum: its order has been sent, and the readings after it change nothing.
-    fn reads_back(&self, who: Incarnation) -> bool {
-        !self.is_quorate(self.now)
-            && self.is_admitted()
-            && !self.exit_state.has_begun()
-            && self.has_pending_power_off(who)
-            && self.electorate.is_living_voter(who)
-            && !mutant::is_active(Mutant::ReadingsNeedQuorum)
-    }
-
-    pub(super) fn is_fence_wanted(&self, who: Incarnation, authority: &FenceAuthority) -> bool {
-        match authority {
-            FenceAuthority::Coordinator => {
-                self.is_responsible_for_fence(who) && self.needs_fencing(who) && !self.is_disarmed()
-            }
-            FenceAuthority::Operator => {
-                self.is_quorate(self.now) && !self.is_about_to_leave() && self.electorate.is_living_voter(who)
-            }
-            FenceAuthority::OperatorForNonMember => {
-                self.is_quorate(self.now) && !self.is_about_to_leave() && self.is_out_of_cluster(who.host)
-            }
-        }
-    }
-
-    pub(super) fn abandon_fence(&mut self, who: Incarnation) {
-        self.note_fence_end(who);
-        self.abandon_isolation(who);
-        let Some(running) = self.fences.running.remove(&who) else { return };
-        // The alarm is outdated: the host is back or dead, or the next fence reports its own result.
-        for code in [AlarmCode::FenceFailed, AlarmCode::IsolationFailed] {
-            self.alarms.clear(&mut self.actions, (who.host, code));
-        }
-        let cut_in_vain = running.power_fence.may_have_cut() && !running.power_fence.has_proven();
-        let AbandonedFence { in_flight, settles_at: settled_at, .. } = running.power_fence.abandon(self.now);
-        if cut_in_vain && running.authority != FenceAuthority::OperatorForNonMember {
-            self.spend_budget(who);
-        }
-        self.note_unanswered_order(who.host, FenceEffect::Power, settled_at);
-        self.cancel_device_orders(OrderPurpose::Fence(who), true, &in_flight);
-    }
-
-    /// Withdraws the orders that were not sent yet, either for power or for isolation, and forgets the orders sent to these devices.
-    pub(super) fn cancel_device_orders(
-        &mut self,
-        purpose: OrderPurpose,
-        power: bool,
-        in_flight: &[DeviceId],
-    ) {
-        let cluster = &self.cluster;
-        let is_power = |device: DeviceId| {
-            let device = cluster.devices.get(usize::from(device.0));
-            device.is_none_or(|device| device.effect == FenceEffect::Power)
-        };
-        self.fences
-            .orders_awaiting_journal
-            .retain(|_, intended| intended.purpose != purpose || is_power(intended.order.device) != power);
-        let is_meant = |device: DeviceId| in_flight.contains(&device);
-        let cancelled: Vec<DeviceOrderId> = self
-            .fences
-            .in_flight
-            .iter()
-            .filter(|(_, flight)| flight.purpose == purpose && is_meant(flight.device))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in cancelled {
-            self.fences.in_flight.remove(&id);
-            self.actions.push_back(EngineAction::CancelDeviceOrder(id));
-        }
-    }
-
-    /// Whether the host has come back by itself.
-    pub(super) fn hears_other_incarnation(&self, who: Incarnation) -> bool {
-        self.last_accepted(who.host).is_some_and(|last| {
-            let now = last.heartbeat.from;
-            now != who && !self.electorate.is_dead(now) && last.heartbeat.presence != MemberPresence::Left
+    /// Whether the host of `victim` has come back as another incarnation.
+    pub(super) fn hears_other_incarnation(&self, victim: Incarnation) -> bool {
+        self.last_accepted(victim.host).is_some_and(|last| {
+            let sender = last.heartbeat.from;
+            sender != victim
+                && !self.electorate.is_dead(sender)
+                && last.heartbeat.presence != MemberPresence::Left
         })
     }
+}
 
-    fn start_fences(&mut self) {
+// Starting fences.
+impl Engine {
+    fn start_automatic_fences(&mut self) {
+        // Other members fence only if power devices can be reached from their own site alone.
         if !self.is_coordinator(self.now) && !self.cluster.fencing.power_devices_site_local {
             self.lost_hosts.shadow_fenced.clear();
             self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
-            return self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
+            self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
+            return;
         }
-        let mut victims: Vec<Incarnation> = self
-            .electorate
-            .living_voters()
-            .filter(|who| self.needs_fencing(*who) && self.is_responsible_for_fence(*who))
-            .collect();
-        victims.retain(|who| !self.may_still_return(*who));
+
+        let mut victims = self.members_due_for_fencing();
         if victims.is_empty() {
             self.lost_hosts.shadow_fenced.clear();
             self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
-            return self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
+            self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
+            return;
         }
-        // SAFE-5: "If the journal cannot be written, automatic fencing stops and says so".
-        if let Some(error) = self.health.journal_error().cloned() {
-            let what = format!(
+
+        // SAFE-5: every order is recorded before it is sent, so nothing is fenced without a working journal.
+        if let Some(error) = self.health.journal_error() {
+            let message = format!(
                 "automatic fencing has stopped, because the audit log cannot be written ({error}): check the disk of /var/lib/palisade"
             );
-            return self.alarms.raise(&mut self.actions, AlarmCode::FencingSuspended, what);
+            self.alarms.raise(&mut self.actions, AlarmCode::FencingSuspended, message);
+            return;
         }
         self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
-        if self.cluster.fencing.mode == FencingMode::Shadow {
+
+        if self.is_fencing_in_shadow_mode() {
             self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
-            let why = "fencing is in shadow mode, so lost hosts are not fenced";
-            return self.tell_shadows(victims, why, WithheldReason::ShadowMode);
+            let explanation = "fencing is in shadow mode, so lost hosts are not fenced";
+            self.record_withheld_fences(victims, explanation, WithheldReason::ShadowMode);
+            return;
         }
         if self.is_disarmed() {
             self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
-            let why = "an operator has disarmed fencing";
-            return self.tell_shadows(victims, why, WithheldReason::Disarmed);
+            let explanation = "an operator has disarmed fencing";
+            self.record_withheld_fences(victims, explanation, WithheldReason::Disarmed);
+            return;
         }
-        victims.sort_by_key(|who| {
-            std::cmp::Reverse(self.heartbeat_of(*who).map_or(0, |heartbeat| heartbeat.busy_workloads.len()))
+
+        // The hosts with the most workloads go first.
+        victims.sort_by_key(|victim| {
+            Reverse(self.heartbeat_of(*victim).map_or(0, |heartbeat| heartbeat.busy_workloads.len()))
         });
-        for who in victims {
-            let links = self
-                .links_until(who)
-                .max(self.other_site_spared_until(who))
-                .filter(|until| self.now < *until);
-            if let Some(until) = links.filter(|_| !self.fences.running.contains_key(&who)) {
-                self.wake_at(until);
-                continue;
-            }
-            let may_cut = self.fence_delay_end(who).is_none()
-                && self.has_fence_budget(who)
-                && self.will_one_host_stay_on();
-            let opening = if may_cut { FenceStartMode::ReadFirst } else { FenceStartMode::OnlyIfOff };
-            match self.fences.running.get(&who) {
-                // A fence that could only look may cut now.
-                Some(running)
-                    if running.start_mode == FenceStartMode::OnlyIfOff
-                        && may_cut
-                        && !running.power_fence.has_proven() =>
-                {
-                    self.abandon_fence(who)
-                }
-                Some(_) => continue,
-                None => {}
-            }
-            // An isolated host waits for its power, and takes no other host's place.
-            let waits = |who: &Incarnation| self.electorate.is_isolated_under(*who, self.config_digest);
-            let running = self.fences.running.iter();
-            let under_way =
-                running.filter(|(who, running)| !running.power_fence.has_proven() && !waits(who)).count();
-            if under_way >= MAX_AT_ONCE {
-                break;
-            }
-            let (because, reason) = self.fence_reason(who);
-            self.start_fence(who, FenceAuthority::Coordinator, opening, because, reason);
-        }
-        let what = self.describe_spent_budget();
-        self.alarms.set(&mut self.actions, AlarmCode::FenceBudgetSpent, what);
+        self.start_fences_of(victims);
+        let budget_alarm = self.describe_spent_budget();
+        self.alarms.set(&mut self.actions, AlarmCode::FenceBudgetSpent, budget_alarm);
     }
 
-    /// Records the fences that were not ordered, and why, once for each victim.
-    fn tell_shadows(&mut self, victims: Vec<Incarnation>, why: &str, hindrance: WithheldReason) {
-        self.lost_hosts.shadow_fenced.retain(|who| victims.contains(who));
-        for who in victims {
-            if !self.lost_hosts.shadow_fenced.insert(who) {
+    /// Returns the lost members that this host has to fence, and is no longer waiting for.
+    fn members_due_for_fencing(&mut self) -> Vec<Incarnation> {
+        let mut victims: Vec<Incarnation> = self
+            .electorate
+            .living_voters()
+            .filter(|member| self.needs_fencing(*member) && self.is_responsible_for_fence(*member))
+            .collect();
+        victims.retain(|victim| !self.may_still_return(*victim));
+        victims
+    }
+
+    fn start_fences_of(&mut self, victims: Vec<Incarnation>) {
+        for victim in victims {
+            if let Some(wait_until) =
+                self.reconnect_deadline(victim).max(self.other_site_spared_until(victim))
+                && self.now < wait_until
+                && !self.fences.running.contains_key(&victim)
+            {
+                self.wake_at(wait_until);
                 continue;
             }
-            let (because, reason) = self.fence_reason(who);
+
+            let may_power_off = self.fence_delay_end(victim).is_none()
+                && self.has_fence_budget(victim)
+                && self.will_one_host_stay_on();
+            if let Some(fence) = self.fences.running.get(&victim) {
+                // A read-only fence is replaced as soon as the victim may be powered off.
+                let needs_replacing = may_power_off
+                    && fence.start_mode == FenceStartMode::OnlyIfOff
+                    && !fence.power_fence.has_proven();
+                if !needs_replacing {
+                    continue;
+                }
+                self.abandon_fence(victim);
+            }
+            if self.concurrent_fence_count() >= MAX_CONCURRENT_FENCES {
+                break;
+            }
+
+            let start_mode =
+                if may_power_off { FenceStartMode::ReadFirst } else { FenceStartMode::OnlyIfOff };
+            let (reason_text, reason) = self.fence_reason(victim);
+            self.start_fence(victim, FenceAuthority::Coordinator, start_mode, reason_text, reason);
+        }
+    }
+
+    /// Counts the fences that have no proof yet. The fence of an isolated host keeps trying to power the host
+    /// off, but must not hold up other fences.
+    fn concurrent_fence_count(&self) -> usize {
+        self.fences
+            .running
+            .iter()
+            .filter(|(victim, fence)| {
+                !fence.power_fence.has_proven()
+                    && !self.electorate.is_isolated_under(**victim, self.config_digest)
+            })
+            .count()
+    }
+
+    /// Records, once per victim, the fence that would have been ordered and why it was not.
+    fn record_withheld_fences(
+        &mut self,
+        victims: Vec<Incarnation>,
+        explanation: &str,
+        reason: WithheldReason,
+    ) {
+        self.lost_hosts.shadow_fenced.retain(|recorded| victims.contains(recorded));
+        for victim in victims {
+            let is_new = self.lost_hosts.shadow_fenced.insert(victim);
+            if !is_new {
+                continue;
+            }
+            let (reason_text, fence_reason) = self.fence_reason(victim);
             self.record(record::FenceDecided {
-                victim: self.named_incarnation(who),
-                reason_text: because,
-                reason: Some(reason),
+                victim: self.named_incarnation(victim),
+                reason_text,
+                reason: Some(fence_reason),
             });
-            let mut devices: Vec<(u8, &str)> = self
-                .cluster
-                .devices_of(who.host)
-                .map(|device| (device.level, device.name.as_str()))
-                .collect();
-            devices.sort_unstable();
-            let devices: Vec<String> =
-                devices.iter().map(|(level, name)| format!("{name} (level {level})")).collect();
-            let what = format!("sending `off` to {}", devices.join(", "));
+            let action = format!("sending `off` to {}", self.describe_fence_devices(victim.host));
             self.record_withheld_step(
-                who.host,
-                (what, WithheldStep::DeviceOrder),
-                (why.to_owned(), hindrance),
+                victim.host,
+                (action, WithheldStep::DeviceOrder),
+                (explanation.to_owned(), reason),
             );
         }
     }
 
+    fn describe_fence_devices(&self, host: HostId) -> String {
+        let mut devices: Vec<(u8, &str)> =
+            self.cluster.devices_of(host).map(|device| (device.level, device.name.as_str())).collect();
+        devices.sort_unstable();
+        let descriptions: Vec<String> =
+            devices.iter().map(|(level, name)| format!("{name} (level {level})")).collect();
+        descriptions.join(", ")
+    }
+
+    /// Records the decision to fence `victim`, and starts the fence. [`Self::drive_fences`] sends its orders.
     pub(in crate::engine) fn start_fence(
         &mut self,
-        who: Incarnation,
+        victim: Incarnation,
         authority: FenceAuthority,
-        opening: FenceStartMode,
-        because: String,
+        start_mode: FenceStartMode,
+        reason_text: String,
         reason: FenceReason,
     ) {
-        // An earlier fence of this life may still be giving its power back.
-        self.abandon_fence(who);
-        // An order to a silent device could arrive just when the device and its host return.
-        let is_blind = authority == FenceAuthority::Coordinator
-            && opening == FenceStartMode::ReadFirst
-            && self.has_silent_fence_device(who);
-        let power_opening = if is_blind { FenceStartMode::OnlyAfterReading } else { opening };
+        // An earlier fence of this incarnation may still be powering the host on again.
+        self.abandon_fence(victim);
+
+        // An order to an unreachable device could arrive just when the device and its host come back. So an
+        // automatic fence waits until such a device has answered a reading.
+        let must_wait_for_reading = authority == FenceAuthority::Coordinator
+            && start_mode == FenceStartMode::ReadFirst
+            && self.has_silent_fence_device(victim);
+        let power_start_mode =
+            if must_wait_for_reading { FenceStartMode::OnlyAfterReading } else { start_mode };
         let plan = FencePlan {
-            follows_earlier_off: self.has_ordered_off(who),
-            ..self.fence_plan(who.host, FenceEffect::Power, power_opening)
+            follows_earlier_off: self.has_ordered_off(victim),
+            ..self.fence_plan(victim.host, FenceEffect::Power, power_start_mode)
         };
-        self.fences.power.clear_confirmed_off(who.host);
-        self.forget_reading_ahead(who.host);
+
+        self.fences.power.clear_confirmed_off(victim.host);
+        self.forget_reading_ahead(victim.host);
         self.fences.recorded_readings.clear();
         if authority != FenceAuthority::Coordinator {
-            self.note_manual_fence(who);
+            self.note_manual_fence(victim);
         }
-        let victim = self.named_incarnation(who);
-        self.record(record::FenceDecided { victim, reason_text: because, reason: Some(reason) });
-        let power = Fence::new(who, plan, self.now);
-        let (isolation, power_failed, setbacks) = (None, None, String::new());
-        let running = RunningFence {
-            power_fence: power,
-            isolation_fence: isolation,
+        self.record(record::FenceDecided {
+            victim: self.named_incarnation(victim),
+            reason_text,
+            reason: Some(reason),
+        });
+        let fence = RunningFence {
+            power_fence: Fence::new(victim, plan, self.now),
+            isolation_fence: None,
             authority,
-            start_mode: opening,
-            failed_power_level: power_failed,
-            last_failures: setbacks,
+            start_mode,
+            failed_power_level: None,
+            last_failures: String::new(),
         };
-        self.fences.running.insert(who, running);
+        self.fences.running.insert(victim, fence);
     }
 
-    pub(in crate::engine) fn is_fencing(&self, who: Incarnation) -> bool {
-        self.fences.running.get(&who).is_some_and(|running| !running.power_fence.has_proven())
-    }
-
-    /// Whether a fence of this incarnation has sent an order to power off, and waits for its effect.
-    pub(in crate::engine) fn is_switching_off(&self, who: Incarnation) -> bool {
-        self.is_fencing(who) && self.has_pending_power_off(who)
-    }
-
-    /// Whether a fence of any incarnation of this host is running, or is still powering the host on again.
-    pub(in crate::engine) fn has_running_fence(&self, host: HostId) -> bool {
-        self.fences.running.keys().any(|who| who.host == host)
-    }
-
-    /// Ends a fence that may only look: whether there was one.
-    pub(in crate::engine) fn abandon_read_only_fence(&mut self, who: Incarnation) -> bool {
-        let looks = self.has_read_only_fence(who);
-        if looks {
-            self.abandon_fence(who);
+    /// Builds the plan for switching the devices of `host` that have the given `effect`. The devices are
+    /// grouped into levels, which are tried in ascending order.
+    pub(super) fn fence_plan(
+        &self,
+        host: HostId,
+        effect: FenceEffect,
+        mut start_mode: FenceStartMode,
+    ) -> FencePlan {
+        // A slow device would not finish the initial reading in time, so that reading would only delay the
+        // fence.
+        let all_read_quickly =
+            self.reachable_fence_devices(host, effect).all(|(_, device)| device.kind.has_fast_read());
+        if start_mode == FenceStartMode::ReadFirst && !all_read_quickly {
+            start_mode = FenceStartMode::CutAtOnce;
         }
-        looks
+
+        // A reading from before the fence (see `read_power_ahead`) can shorten it. A read-only fence uses
+        // that reading only if it is so much older than its own that one glitch of the device cannot explain
+        // both.
+        let outlasts_glitch = self.read_ahead_lead_time() >= MAX_FALSE_OFF_DURATION;
+        let may_use_earlier_reading =
+            start_mode != FenceStartMode::OnlyIfOff || (self.timing().fence_delay.0 > 0 && outlasts_glitch);
+
+        let mut levels: BTreeMap<u8, FenceLevel> = BTreeMap::new();
+        for (id, device) in self.reachable_fence_devices(host, effect) {
+            let has_read_on = self.fences.path_tests.get(&id).is_some_and(|test| test.has_read_on);
+            let mut planned_device = device.to_planned(id, has_read_on);
+            planned_device.read_off_before_fence =
+                may_use_earlier_reading && self.has_read_off_ahead(host, id);
+            levels.entry(device.level).or_default().devices.push(planned_device);
+        }
+
+        FencePlan {
+            effect,
+            levels: levels.into_values().collect(),
+            start_mode,
+            after_off: match self.cluster.fencing.after_off {
+                PowerAfterFence::On => AfterFence::SwitchBackOn,
+                PowerAfterFence::Off => AfterFence::StayOff,
+            },
+            order_deadline: self.timing().order_deadline,
+            follows_earlier_off: false,
+        }
     }
 
-    pub(super) fn has_read_only_fence(&self, who: Incarnation) -> bool {
-        self.fences.running.get(&who).is_some_and(|running| running.start_mode == FenceStartMode::OnlyIfOff)
-    }
-
-    /// Of the devices that this host can reach.
+    /// Returns the devices of `host` that have the given `effect`, and that this host can reach.
     pub(in crate::engine) fn reachable_fence_devices(
         &self,
         host: HostId,
         effect: FenceEffect,
     ) -> impl Iterator<Item = (DeviceId, &Device)> {
-        (0u16..).map(DeviceId).zip(&self.cluster.devices).filter(move |(_, device)| {
+        self.fence_devices_with_ids().filter(move |(_, device)| {
             device.target_host == host
                 && device.effect == effect
                 && self.cluster.can_reach_device(self.me.host, device)
         })
     }
+}
 
-    pub(super) fn device_effect(&self, device: DeviceId) -> FenceEffect {
-        self.cluster.devices.get(usize::from(device.0)).map_or(FenceEffect::Power, |device| device.effect)
-    }
-
-    pub(super) fn fence_plan(&self, host: HostId, effect: FenceEffect, opening: FenceStartMode) -> FencePlan {
-        let mut levels: BTreeMap<u8, FenceLevel> = BTreeMap::new();
-        let reads_soon =
-            self.reachable_fence_devices(host, effect).all(|(_, device)| device.kind.has_fast_read());
-        // A look that is cut off tells nothing, and costs its time.
-        let opening = match opening {
-            FenceStartMode::ReadFirst if !reads_soon => FenceStartMode::CutAtOnce,
-            FenceStartMode::ReadFirst
-            | FenceStartMode::CutAtOnce
-            | FenceStartMode::OnlyIfOff
-            | FenceStartMode::OnlyAfterReading => opening,
-        };
-        // During the delay, the reading ahead is the first of two, unless one error of the device could last for both.
-        let outlasts_error = self.timing().suspect_after.0 * 2 / 5 >= MAX_FALSE_OFF_DURATION.0;
-        let may_hurry =
-            opening != FenceStartMode::OnlyIfOff || (self.timing().fence_delay.0 > 0 && outlasts_error);
-        for (id, device) in self.reachable_fence_devices(host, effect) {
-            let read_on = self.fences.path_tests.get(&id).is_some_and(|path| path.has_read_on);
-            let mut planned = device.to_planned(id, read_on);
-            planned.read_off_before_fence = may_hurry && self.has_read_off_ahead(host, id);
-            levels.entry(device.level).or_default().devices.push(planned);
-        }
-        let after_off = match self.cluster.fencing.after_off {
-            PowerAfterFence::On => AfterFence::SwitchBackOn,
-            PowerAfterFence::Off => AfterFence::StayOff,
-        };
-        let order_deadline = self.timing().order_deadline;
-        FencePlan {
-            effect,
-            levels: levels.into_values().collect(),
-            start_mode: opening,
-            after_off,
-            order_deadline,
-            follows_earlier_off: false,
-        }
-    }
-
+// Driving running fences.
+impl Engine {
+    /// Sends the orders that are due, and applies the outcomes, for all fences and restores.
     pub(super) fn drive_fences(&mut self) {
         let victims: Vec<Incarnation> = self.fences.running.keys().copied().collect();
-        for who in victims {
-            // It may have got its power back in this very turn else.
-            if self.is_kept_out_for_maintenance(who.host) && self.electorate.is_dead(who) {
-                self.abandon_fence(who);
-                continue;
-            }
-            self.begin_isolation(who);
-            // An outcome may begin something (giving the power back) that orders in the same turn.
-            let beside = self.isolation_effect(who.host).unwrap_or(FenceEffect::Storage);
-            while self.drive_fence(who, FenceEffect::Power) || self.drive_fence(who, beside) {
-                self.begin_isolation(who);
-            }
-            let Some(running) = self.fences.running.get(&who) else { continue };
-            // Nothing waits for the fence of a host that is not a member, so it must not strike long after the operator has given up.
-            let has_failed = running.authority == FenceAuthority::OperatorForNonMember
-                && running.failed_power_level == Some(u8::MAX);
-            if running.power_fence.is_done() || has_failed {
-                self.abandon_fence(who);
-                continue;
-            }
-            let wakes: Vec<Time> = [&running.power_fence]
-                .into_iter()
-                .chain(&running.isolation_fence)
-                .filter_map(Fence::next_wakeup)
-                .collect();
-            wakes.into_iter().for_each(|at| self.wake_at(at));
+        for victim in victims {
+            self.drive_fence(victim);
         }
         self.drive_restores();
     }
 
-    /// One order or outcome of one chain of a fence; false when there is neither.
-    fn drive_fence(&mut self, who: Incarnation, effect: FenceEffect) -> bool {
+    fn drive_fence(&mut self, victim: Incarnation) {
+        // This check comes first, because the fence could otherwise power on a host that is in maintenance.
+        if self.is_kept_out_for_maintenance(victim.host) && self.electorate.is_dead(victim) {
+            self.abandon_fence(victim);
+            return;
+        }
+
+        // An outcome can make further orders due, such as the power-on after a proof.
+        self.begin_isolation_if_due(victim);
+        let isolation_effect = self.isolation_effect(victim.host).unwrap_or(FenceEffect::Storage);
+        while self.step_fence(victim, FenceEffect::Power) || self.step_fence(victim, isolation_effect) {
+            self.begin_isolation_if_due(victim);
+        }
+
+        let Some(fence) = self.fences.running.get(&victim) else { return };
+        // The fence of a non-member is not retried. No workload waits for it, and it must not take effect
+        // long after the operator has given up.
+        let has_failed_for_good =
+            fence.authority == FenceAuthority::OperatorForNonMember && fence.has_power_fence_failed();
+        if fence.power_fence.is_done() || has_failed_for_good {
+            self.abandon_fence(victim);
+            return;
+        }
+
+        let power_wakeup = fence.power_fence.next_wakeup();
+        let isolation_wakeup = fence.isolation_fence.as_ref().and_then(Fence::next_wakeup);
+        for wakeup in [power_wakeup, isolation_wakeup].into_iter().flatten() {
+            self.wake_at(wakeup);
+        }
+    }
+
+    /// Handles the next order or outcome of the power fence or the isolation fence of `victim`. Returns
+    /// whether there may be more to do.
+    fn step_fence(&mut self, victim: Incarnation, effect: FenceEffect) -> bool {
         let now = self.now;
-        let Some(chain) = self.fences.running.get_mut(&who).and_then(|running| running.fence_mut(effect))
+        let Some(fence) = self.fences.running.get_mut(&victim).and_then(|running| running.fence_mut(effect))
         else {
             return false;
         };
-        if let Some(order) = chain.poll_order(now) {
-            if order.command == DeviceCommand::Off && effect == FenceEffect::Power && !self.is_quorate(now) {
-                self.withdraw_order(who, order.device);
-                self.give_up_fence(who);
+        if let Some(order) = fence.poll_order(now) {
+            let is_power_off = order.command == DeviceCommand::Off && effect == FenceEffect::Power;
+            if is_power_off && !self.is_quorate(now) {
+                self.withdraw_power_order(victim, order.device);
+                self.give_up_fence(victim);
                 return false;
             }
-            self.record_order_intent(OrderPurpose::Fence(who), order);
+            self.submit_device_order(OrderPurpose::Fence(victim), order);
             return true;
         }
-        if let Some(outcome) = chain.poll_outcome() {
-            self.apply_fence_outcome(who, effect, outcome);
+        if let Some(outcome) = fence.poll_outcome() {
+            self.apply_fence_outcome(victim, effect, outcome);
             return true;
         }
         false
     }
 
-    fn withdraw_order(&mut self, who: Incarnation, device: DeviceId) {
-        if let Some(running) = self.fences.running.get_mut(&who) {
-            running.power_fence.withdraw(device, self.now);
+    fn withdraw_power_order(&mut self, victim: Incarnation, device: DeviceId) {
+        if let Some(fence) = self.fences.running.get_mut(&victim) {
+            fence.power_fence.withdraw(device, self.now);
         }
     }
 
-    /// The configuration changed: device ids mean something else now.
+    /// Whether a fence of `victim` is running and has not proven it off yet.
+    pub(in crate::engine) fn is_fencing(&self, victim: Incarnation) -> bool {
+        self.fences.running.get(&victim).is_some_and(|fence| !fence.power_fence.has_proven())
+    }
+
+    /// Whether a fence of `victim` has sent a power-off order, and is waiting for it to take effect.
+    pub(in crate::engine) fn is_switching_off(&self, victim: Incarnation) -> bool {
+        self.is_fencing(victim) && self.has_pending_power_off(victim)
+    }
+
+    /// Whether any incarnation of `host` has a fence, including one that is powering the host on again.
+    pub(in crate::engine) fn has_running_fence(&self, host: HostId) -> bool {
+        self.fences.running.keys().any(|victim| victim.host == host)
+    }
+
+    pub(super) fn has_read_only_fence(&self, victim: Incarnation) -> bool {
+        self.fences.running.get(&victim).is_some_and(|fence| fence.start_mode == FenceStartMode::OnlyIfOff)
+    }
+}
+
+// Ending fences.
+impl Engine {
+    /// Whether the conditions under which `authority` may fence `victim` still hold.
+    pub(super) fn is_fence_wanted(&self, victim: Incarnation, authority: &FenceAuthority) -> bool {
+        match authority {
+            FenceAuthority::Coordinator => {
+                self.is_responsible_for_fence(victim) && self.needs_fencing(victim) && !self.is_disarmed()
+            }
+            FenceAuthority::Operator => {
+                self.is_quorate(self.now)
+                    && !self.is_about_to_leave()
+                    && self.electorate.is_living_voter(victim)
+            }
+            FenceAuthority::OperatorForNonMember => {
+                self.is_quorate(self.now) && !self.is_about_to_leave() && self.is_out_of_cluster(victim.host)
+            }
+        }
+    }
+
+    /// Whether the fence of `victim` continues although quorum is lost. Once its power-off order has been
+    /// sent, a fence only reads the device, which is harmless.
+    fn is_verifying_without_quorum(&self, victim: Incarnation) -> bool {
+        !self.is_quorate(self.now)
+            && self.is_admitted()
+            && !self.exit_state.has_begun()
+            && self.has_pending_power_off(victim)
+            && self.electorate.is_living_voter(victim)
+            && !mutant::is_active(Mutant::ReadingsNeedQuorum)
+    }
+
+    fn give_up_unwanted_fences(&mut self) {
+        let unwanted: Vec<Incarnation> = self
+            .fences
+            .running
+            .iter()
+            .filter(|(victim, fence)| {
+                !fence.power_fence.has_proven()
+                    && !self.is_fence_wanted(**victim, &fence.authority)
+                    && !self.is_verifying_without_quorum(**victim)
+            })
+            .map(|(victim, _)| *victim)
+            .collect();
+        for victim in unwanted {
+            self.give_up_fence(victim);
+        }
+
+        // SAFE-2: an order that is still queued in the driver must not be transmitted under a later quorum.
+        let without_quorum: Vec<Incarnation> = self
+            .fences
+            .running
+            .keys()
+            .copied()
+            .filter(|victim| self.is_verifying_without_quorum(*victim))
+            .collect();
+        for victim in without_quorum {
+            for order in self.fences.in_flight.values_mut() {
+                if order.purpose == OrderPurpose::Fence(victim) {
+                    order.has_outlived_quorum = true;
+                }
+            }
+        }
+    }
+
+    /// Abandons the fence of `victim`, and records why it was not completed.
+    fn give_up_fence(&mut self, victim: Incarnation) {
+        let authority = self.fences.running.get(&victim).map(|fence| fence.authority.clone());
+        self.abandon_fence(victim);
+
+        let is_automatic = authority == Some(FenceAuthority::Coordinator);
+        let is_for_non_member = authority == Some(FenceAuthority::OperatorForNonMember);
+        let (explanation, reason) = if is_for_non_member && !self.is_out_of_cluster(victim.host) {
+            ("the host has joined again", WithheldReason::HostReturned)
+        } else if !is_for_non_member && self.electorate.is_dead(victim) {
+            ("the host is confirmed off", WithheldReason::AlreadyDead)
+        } else if is_automatic && self.quorum.view().contains(&victim) {
+            ("the host is reachable again", WithheldReason::HostReturned)
+        } else if is_automatic && self.is_disarmed() {
+            ("an operator has disarmed fencing", WithheldReason::Disarmed)
+        } else if !self.is_quorate(self.now) {
+            ("this host has lost its quorum", WithheldReason::QuorumLost)
+        } else {
+            ("this host is no longer the coordinator", WithheldReason::NotCoordinator)
+        };
+        let action = format!("completing the fence of {}", self.host_name(victim.host));
+        self.record_withheld_step(
+            victim.host,
+            (action, WithheldStep::Fence),
+            (explanation.to_owned(), reason),
+        );
+    }
+
+    /// Removes the fence of `victim`, whether or not it has finished, and cancels its outstanding orders.
+    pub(super) fn abandon_fence(&mut self, victim: Incarnation) {
+        self.note_manual_fence_end(victim);
+        self.abandon_isolation(victim);
+        let Some(fence) = self.fences.running.remove(&victim) else { return };
+
+        // These alarms are outdated: the host is back or dead, or the next fence will report its own result.
+        for code in [AlarmCode::FenceFailed, AlarmCode::IsolationFailed] {
+            self.alarms.clear(&mut self.actions, (victim.host, code));
+        }
+
+        let may_have_cut_without_proof = fence.power_fence.may_have_cut() && !fence.power_fence.has_proven();
+        let AbandonedFence { in_flight, settles_at, .. } = fence.power_fence.abandon(self.now);
+        if may_have_cut_without_proof && fence.authority != FenceAuthority::OperatorForNonMember {
+            self.spend_budget(victim);
+        }
+        self.note_unanswered_order(victim.host, FenceEffect::Power, settles_at);
+        self.cancel_device_orders(OrderPurpose::Fence(victim), DeviceGroup::Power, &in_flight);
+    }
+
+    /// Abandons the fence of `victim` if it is read-only. Returns whether there was such a fence.
+    pub(in crate::engine) fn abandon_read_only_fence(&mut self, victim: Incarnation) -> bool {
+        let is_read_only = self.has_read_only_fence(victim);
+        if is_read_only {
+            self.abandon_fence(victim);
+        }
+        is_read_only
+    }
+
+    /// Drops all state that refers to devices. Device ids are indexes into the configuration, so they lose
+    /// their meaning when it is reloaded.
     pub(in crate::engine) fn forget_devices(&mut self) {
-        let running: Vec<Incarnation> = self.fences.running.keys().copied().collect();
-        running.into_iter().for_each(|who| self.abandon_fence(who));
+        let victims: Vec<Incarnation> = self.fences.running.keys().copied().collect();
+        for victim in victims {
+            self.abandon_fence(victim);
+        }
         let restores: Vec<(HostId, FenceEffect)> = self.fences.restores.keys().copied().collect();
-        restores.into_iter().for_each(|(host, effect)| self.drop_restore(host, effect));
+        for (host, effect) in restores {
+            self.drop_restore(host, effect);
+        }
+
         self.fences.unfenced_incarnations.clear();
-        // Orders to the devices of the previous configuration are awaited as if another host had sent them.
+        // Like a new coordinator, we now have to wait for earlier orders to settle before we open any paths.
         self.lost_hosts.coordinator_since = None;
         self.fences.orders_awaiting_journal.clear();
         self.fences.in_flight.clear();

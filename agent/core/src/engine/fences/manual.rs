@@ -1,6 +1,8 @@
-//! What becomes of an operator's `fence` and `unfence`, so that the command can follow it. No decision depends on this.
+//! Tracks the progress of `palisade fence` and `palisade unfence`, so that these commands can report it.
+//!
+//! This state is only shown to operators. No fencing decision depends on it.
 
-use palisade_ladder::FenceEffect;
+use palisade_ladder::{Fence, FenceEffect};
 use palisade_proto::{HostId, Incarnation, Time};
 
 use super::{FenceAuthority, RunningFence};
@@ -8,13 +10,19 @@ use crate::engine::Engine;
 use crate::record::AlarmCode;
 use crate::status::{ManualFenceState, ManualFenceStatus};
 
-/// The last such order about one host.
+/// An operator's most recent request to fence or unfence a host.
 #[derive(Debug)]
 pub(super) struct ManualFenceOrder {
-    given: Time,
+    requested_at: Time,
     state: ManualFenceState,
-    /// The answers of the devices that have failed, once the fence has ended.
-    setbacks: String,
+    /// The errors of the devices that failed. Empty until the fence has ended.
+    device_failures: String,
+}
+
+impl ManualFenceOrder {
+    fn new(state: ManualFenceState, requested_at: Time) -> Self {
+        Self { requested_at, state, device_failures: String::new() }
+    }
 }
 
 impl Engine {
@@ -24,78 +32,77 @@ impl Engine {
         now: Time,
     ) -> Option<ManualFenceStatus> {
         let order = self.fences.manual_orders.get(&host)?;
-        let mut all = self.fences.running.iter();
-        let state = match all
-            .find(|(who, running)| who.host == host && running.authority != FenceAuthority::Coordinator)
-        {
-            Some((who, running)) if order.state == ManualFenceState::Fencing => {
-                self.progress_of(*who, running)
+        let manual_fence =
+            self.fences.running.iter().find(|(victim, fence)| {
+                victim.host == host && fence.authority != FenceAuthority::Coordinator
+            });
+        let state = match manual_fence {
+            Some((victim, fence)) if order.state == ManualFenceState::Fencing => {
+                self.manual_fence_progress(*victim, fence)
             }
             Some(_) | None => order.state.clone(),
         };
         Some(ManualFenceStatus {
             state,
-            age_ms: now.since(order.given).0,
-            device_failures: order.setbacks.clone(),
+            age_ms: now.since(order.requested_at).0,
+            device_failures: order.device_failures.clone(),
         })
     }
 
-    fn progress_of(&self, who: Incarnation, running: &RunningFence) -> ManualFenceState {
-        let may_isolate = running.isolation_fence.is_some()
-            && !self.alarms.is_active((who.host, AlarmCode::IsolationFailed));
-        match () {
-            () if running.power_fence.has_proven() => ManualFenceState::Off,
-            () if running.failed_power_level != Some(u8::MAX) => ManualFenceState::Fencing,
-            () if self.electorate.is_isolated(who) => ManualFenceState::Isolated,
-            () if may_isolate => ManualFenceState::Fencing,
-            () => ManualFenceState::Failed,
+    fn manual_fence_progress(&self, victim: Incarnation, fence: &RunningFence) -> ManualFenceState {
+        let is_still_isolating = fence.isolation_fence.is_some()
+            && !self.alarms.is_active((victim.host, AlarmCode::IsolationFailed));
+        if fence.power_fence.has_proven() {
+            ManualFenceState::Off
+        } else if !fence.has_power_fence_failed() {
+            ManualFenceState::Fencing
+        } else if self.electorate.is_isolated(victim) {
+            ManualFenceState::Isolated
+        } else if is_still_isolating {
+            ManualFenceState::Fencing
+        } else {
+            ManualFenceState::Failed
         }
     }
 
-    pub(super) fn note_manual_fence(&mut self, who: Incarnation) {
-        self.fences.manual_orders.insert(
-            who.host,
-            ManualFenceOrder { given: self.now, state: ManualFenceState::Fencing, setbacks: String::new() },
-        );
+    pub(super) fn note_manual_fence(&mut self, victim: Incarnation) {
+        let order = ManualFenceOrder::new(ManualFenceState::Fencing, self.now);
+        self.fences.manual_orders.insert(victim.host, order);
     }
 
-    /// The fence of this life is about to end. An operator or the coordinator has ordered it.
-    pub(super) fn note_fence_end(&mut self, who: Incarnation) {
-        let Some(running) = self.fences.running.get(&who) else { return };
-        let Some(order) = self.fences.manual_orders.get_mut(&who.host) else { return };
-        if running.authority == FenceAuthority::Coordinator || order.state != ManualFenceState::Fencing {
+    /// Stores the result of the fence of `victim`, if an operator ordered it. Call this before the fence is
+    /// removed.
+    pub(super) fn note_manual_fence_end(&mut self, victim: Incarnation) {
+        let Some(fence) = self.fences.running.get(&victim) else { return };
+        let Some(order) = self.fences.manual_orders.get_mut(&victim.host) else { return };
+        if fence.authority == FenceAuthority::Coordinator || order.state != ManualFenceState::Fencing {
             return;
         }
-        order.setbacks.clone_from(&running.last_failures);
-        order.state = match () {
-            () if running.power_fence.has_proven() => ManualFenceState::Off,
-            () if running.isolation_fence.as_ref().is_some_and(|fence| fence.has_proven()) => {
-                ManualFenceState::Isolated
-            }
-            () if running.authority == FenceAuthority::Operator && !self.electorate.is_living_voter(who) => {
-                ManualFenceState::Superseded
-            }
-            () => ManualFenceState::GivenUp,
+
+        order.device_failures.clone_from(&fence.last_failures);
+        order.state = if fence.power_fence.has_proven() {
+            ManualFenceState::Off
+        } else if fence.isolation_fence.as_ref().is_some_and(Fence::has_proven) {
+            ManualFenceState::Isolated
+        } else if fence.authority == FenceAuthority::Operator && !self.electorate.is_living_voter(victim) {
+            ManualFenceState::Superseded
+        } else {
+            ManualFenceState::GivenUp
         };
     }
 
     pub(in crate::engine) fn note_unfence(&mut self, host: HostId) {
-        let state = match self.reachable_fence_devices(host, FenceEffect::Power).next() {
-            Some(_) => ManualFenceState::PoweringOn,
-            None => ManualFenceState::MayReturn,
-        };
-        self.fences
-            .manual_orders
-            .insert(host, ManualFenceOrder { given: self.now, state, setbacks: String::new() });
+        let can_power_on = self.reachable_fence_devices(host, FenceEffect::Power).next().is_some();
+        let state = if can_power_on { ManualFenceState::PoweringOn } else { ManualFenceState::MayReturn };
+        self.fences.manual_orders.insert(host, ManualFenceOrder::new(state, self.now));
     }
 
-    /// An attempt to give something back to a host has ended, with each device read or with a failure.
-    pub(super) fn note_restore_end(&mut self, host: HostId, effect: FenceEffect, reads_on: bool) {
-        let Some(order) = self.fences.manual_orders.get_mut(&host) else { return };
-        if effect == FenceEffect::Power
-            && [ManualFenceState::PoweringOn, ManualFenceState::PowerOnFailed].contains(&order.state)
+    /// Stores the result of an attempt to power `host` on, if an operator's `unfence` is waiting for one.
+    pub(super) fn note_unfence_result(&mut self, host: HostId, result: ManualFenceState) {
+        if let Some(order) = self.fences.manual_orders.get_mut(&host)
+            && matches!(order.state, ManualFenceState::PoweringOn | ManualFenceState::PowerOnFailed)
         {
-            order.state = if reads_on { ManualFenceState::On } else { ManualFenceState::PowerOnFailed };
+            order.state = result;
         }
     }
 }

@@ -1,7 +1,27 @@
-//! Fencing: the orders under way, and the hosts that were lost.
+//! Fences lost hosts, so that their workloads can safely start elsewhere.
+//!
+//! A host that stops answering may still be running its workloads. Before another host takes them over, the
+//! cluster *fences* the lost host: it powers the host off through a *fence device* such as a BMC, or isolates
+//! it from shared storage or the network. A fence succeeds only when the device is read back in the new
+//! state. Such a result is called a *proof*.
+//!
+//! These terms are used in all submodules. `witness/proto/PROTOCOL.md` has the full rules.
+//!
+//! - An *incarnation* is one membership of a host, which lasts until the host reboots or leaves. A fence is
+//!   aimed at one incarnation, its *victim*.
+//! - The *electorate* is the list of voting members. The *view* is the part of the electorate that is fully
+//!   connected with this host. A member is *lost* while it is outside the view and not proven dead.
+//! - The *coordinator* is the host with the lowest id in a view that has quorum.
+//! - An *order* is a command to a fence device.
+//! - A host's *paths* are its connections to shared storage or the network. Isolation closes them.
+//!
+//! This file holds the shared state. To follow a fence from start to end, read `fence` (who is fenced, and
+//! when), `orders` (how a command reaches a device), `outcomes` (what follows from the result) and `power`
+//! (how the host is powered on again).
 
 mod budget;
 mod delay;
+mod device_checks;
 mod fence;
 mod isolation;
 mod manual;
@@ -27,50 +47,50 @@ use serde::{Deserialize, Serialize};
 
 use crate::action::{DeviceOrderId, JournalTicket};
 use crate::persisted::{LocalPowerOff, PersistedState};
+use peer_firewall::PeerFirewall;
 use power::PowerStates;
+use restore::PendingRestore;
 
-/// The rest after a try that failed to give something back; it doubles up to [`MAX_RESTORE_RETRY_DELAY`].
-const RESTORE_REST: Duration = Duration::secs(5);
-const MAX_RESTORE_RETRY_DELAY: Duration = Duration::secs(60);
+/// The value of [`RunningFence::failed_power_level`] once the power fence has run out of options.
+const ALL_POWER_LEVELS: u8 = u8::MAX;
 
-/// After this time, a reading of a firewall is too old to count.
-const FIREWALL_STALE: Duration = Duration::secs(3);
-/// The pause before a failed change of a firewall is tried again; it doubles up to [`FIREWALL_REST_MAX`].
-const FIREWALL_RETRY_DELAY: Duration = Duration::secs(1);
-const FIREWALL_REST_MAX: Duration = Duration::secs(60);
+/// The expiry time of an order whose authorization does not depend on a quorum.
+const NEVER_EXPIRES: Time = Time(u64::MAX);
 
-/// Everything under way with fence devices.
+/// The state of all fences and device orders in progress.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct FencingState {
     running: BTreeMap<Incarnation, RunningFence>,
     restores: BTreeMap<(HostId, FenceEffect), PendingRestore>,
-    /// Lives that are not counted yet whose paths read open, by an order that nothing of ours can undo any more.
+    /// The joining incarnations whose paths have been opened, and can no longer be closed by an earlier
+    /// order.
     unfenced_incarnations: BTreeSet<Incarnation>,
-    /// Until when an order that was never answered may execute, of those that open or close the paths of a host.
+    /// The time until which a device may still execute an order that it never answered.
     unanswered_orders_until: BTreeMap<(HostId, FenceEffect), Time>,
-    /// Whose paths this host closed in a life that is dead, and has not opened since.
+    /// The hosts whose paths this host may have closed, and has not opened since.
     hosts_with_closed_paths: BTreeSet<HostId>,
-    /// The state of this host's own firewall towards each other host.
+    /// The state of the local firewall's rules against each other host.
     peer_firewalls: BTreeMap<HostId, PeerFirewall>,
-    /// The seq that whoever answers the last order about everybody's firewalls has heard.
+    /// For each host, the first heartbeat that carried our latest order to block or unblock it. A peer's
+    /// report about its firewall counts only if the peer has received that heartbeat or a later one.
     firewall_order_seqs: BTreeMap<HostId, Seq>,
     orders_awaiting_journal: BTreeMap<JournalTicket, OrderAwaitingJournal>,
     in_flight: BTreeMap<DeviceOrderId, InFlightOrder>,
     next_order_id: u64,
-    /// The last proof of each path, and what is wrong with it.
-    path_tests: BTreeMap<DeviceId, Path>,
-    /// The last reading of each device since its last order. The journal gets no repetitions.
+    path_tests: BTreeMap<DeviceId, FencePathTest>,
+    /// The last reading of each device in the journal, so that identical readings are not recorded again.
     #[serde(default)]
     recorded_readings: BTreeMap<DeviceId, DeviceReading>,
-    /// The votes of this process for other hosts.
+    /// The votes that this agent process has given to other hosts.
     #[serde(default)]
     vote_history: VoteHistory<MAX_HOSTS>,
-    /// The last question for the votes of the witness that was answered, when, and for how long they had named this host.
+    /// The witness's last report about its votes: the sequence number of our request, the time of the answer,
+    /// and for how long every vote of the witness had included this host.
     #[serde(default)]
     witness_vote_report: Option<(Seq, Time, Duration)>,
     #[serde(default)]
     power: PowerStates,
-    /// Only for people, so recordings leave it out.
+    /// Used only for status output, so it is left out of recordings.
     #[serde(skip)]
     manual_orders: BTreeMap<HostId, manual::ManualFenceOrder>,
 }
@@ -88,28 +108,30 @@ impl FencingState {
         self.vote_history.record(view, now);
     }
 
-    pub(crate) fn note_witness_votes(&mut self, ask: Seq, now: Time, voted: Duration) {
-        self.witness_vote_report = Some((ask, now, voted));
+    pub(crate) fn note_witness_votes(&mut self, request_seq: Seq, now: Time, included_for: Duration) {
+        self.witness_vote_report = Some((request_seq, now, included_for));
     }
 
     pub(super) fn power(&self) -> &PowerStates {
         &self.power
     }
 
-    pub(crate) fn path_test(&self, device: DeviceId) -> Option<&Path> {
+    pub(crate) fn path_test(&self, device: DeviceId) -> Option<&FencePathTest> {
         self.path_tests.get(&device)
     }
 }
 
-/// When a fence path was last proven, and how the last try ended.
+/// The results of the periodic test that checks whether this host can use a fence device.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Path {
+#[serde(rename = "Path")]
+pub(crate) struct FencePathTest {
     pub(crate) last_success_at: Option<Time>,
+    /// The error of the last test, if it failed.
     pub(crate) error: Option<String>,
-    /// Whether the host read on when the device was last asked.
+    /// Whether the device read `on` in the last successful test.
     #[serde(default)]
     pub(crate) has_read_on: bool,
-    /// When the last try ended. Only for people: nothing is decided by it, and recordings leave it out.
+    /// When the last test ended. Used only for status output, so it is left out of recordings.
     #[serde(skip)]
     pub(crate) tested_at: Option<Time>,
 }
@@ -117,24 +139,28 @@ pub(crate) struct Path {
 /// Who ordered a fence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FenceAuthority {
-    /// SAFE-2: the coordinator of a quorate view, or the member that switches the power for it.
+    /// SAFE-2: an automatic fence needs quorum. It is run by the coordinator, or by the member that switches
+    /// the victim's power on the coordinator's behalf.
     Coordinator,
-    /// An operator at this quorate host.
+    /// An operator ordered the fence through this host, which must have quorum.
     Operator,
-    /// An operator, for a host that is not a member, and may hang in its shutdown or boot. No workload waits for this fence.
+    /// An operator ordered the fence of a host that is not a member, for example because it hangs while it
+    /// boots. No workload waits for such a fence.
     OperatorForNonMember,
 }
 
+/// A fence in progress. Powering the victim off and isolating it are tracked separately, and can overlap.
 #[derive(Debug, Serialize, Deserialize)]
 struct RunningFence {
     power_fence: Fence,
-    /// Its storage or its network; absent while power alone is tried, and where there is no such device.
+    /// `None` until isolation begins, and for a host that has no device for isolation.
     isolation_fence: Option<Fence>,
     authority: FenceAuthority,
     start_mode: FenceStartMode,
-    /// The highest level of power that failed: what comes after it in the ladder may begin.
+    /// The highest level of power devices that has failed, or [`ALL_POWER_LEVELS`]. Levels are tried in
+    /// ascending order, so this decides when isolation begins.
     failed_power_level: Option<u8>,
-    /// The answers of the devices of the level that failed last.
+    /// The device errors of the level that failed last.
     last_failures: String,
 }
 
@@ -145,15 +171,21 @@ impl RunningFence {
             FenceEffect::Storage | FenceEffect::Network => self.isolation_fence.as_mut(),
         }
     }
+
+    fn has_power_fence_failed(&self) -> bool {
+        self.failed_power_level == Some(ALL_POWER_LEVELS)
+    }
 }
 
-/// The purpose of an order.
+/// Why an order is sent. This decides what authorizes the order, and who receives the answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum OrderPurpose {
     Fence(Incarnation),
+    /// Power a host on again, or open its paths.
     Restore(HostId, FenceEffect),
+    /// Make sure that a silent host is off, so that a cluster can form or continue without it.
     ColdStart(HostId),
-    /// To keep this life out by this host's own firewall, or to let its host through again.
+    /// Block or unblock an incarnation in the local firewall.
     PeerFirewall(Incarnation),
 }
 
@@ -166,12 +198,14 @@ impl OrderPurpose {
     }
 }
 
+/// An order that is held back until its journal record is on disk.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct OrderAwaitingJournal {
     purpose: OrderPurpose,
     order: LadderOrder,
 }
 
+/// An order that has been handed to the device driver, and has not been answered yet.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct InFlightOrder {
     purpose: OrderPurpose,
@@ -179,128 +213,40 @@ struct InFlightOrder {
     command: DeviceCommand,
     attempt: u32,
     sent_at: Time,
-    /// The order to power off that still stands if the device rejects this one.
+    /// The previous power-off order to this device, which is still pending if the device rejects this one.
     #[serde(default)]
     earlier_power_off: Option<LocalPowerOff>,
-    /// The quorum under which it was given has ended. Its answer still counts.
+    /// The quorum that authorized the order has been lost. The driver may no longer transmit the order, but
+    /// an answer is still processed.
     #[serde(default)]
     has_outlived_quorum: bool,
 }
 
-/// Something that a host is to get back.
-#[derive(Debug, Serialize, Deserialize)]
-struct PendingRestore {
-    /// For which life; for power, whichever comes.
-    incarnation: Incarnation,
-    /// Absent while it rests after a try that failed.
-    running_attempt: Option<Fence>,
-    retry_at: Time,
-    retry_delay: Duration,
-    /// The answer of the last device that failed to restore the host.
-    last_error: Option<String>,
-}
-
-impl PendingRestore {
-    /// To begin at `retry_at`.
-    fn new(whom: Incarnation, again_at: Time) -> Self {
-        Self {
-            incarnation: whom,
-            running_attempt: None,
-            retry_at: again_at,
-            retry_delay: RESTORE_REST,
-            last_error: None,
-        }
-    }
-}
-
-/// The state of this host's own firewall towards one other host.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct PeerFirewall {
-    /// The life that is kept out, or was; without a name while a new process looks what an earlier one has left.
-    incarnation: Incarnation,
-    /// Whether it is to be kept out. Else the wall goes, and then this.
-    should_block: bool,
-    /// Read from the firewall after the last change.
-    last_reading: Option<DeviceReading>,
-    read_at: Time,
-    /// When to do the next thing, or to look again.
-    due_at: Time,
-    /// Before the next try, if this one does not help.
-    retry_delay: Duration,
-    /// A switch was sent since it last read as it should.
-    has_switched: bool,
-    /// Until when an answer is awaited.
-    answer_deadline: Option<Time>,
-}
-
-impl PeerFirewall {
-    fn restored(against: Incarnation, now: Time) -> Self {
-        let (reads, asked) = (None, None);
-        Self {
-            incarnation: against,
-            should_block: true,
-            last_reading: reads,
-            read_at: now,
-            due_at: now,
-            retry_delay: FIREWALL_RETRY_DELAY,
-            has_switched: false,
-            answer_deadline: asked,
-        }
-    }
-
-    /// Of a host that nothing is known about.
-    fn unknown(host: HostId, now: Time) -> Self {
-        Self { should_block: false, ..Self::restored(Incarnation::new(host, [0; 8]), now) }
-    }
-
-    /// Whether it has a life to name.
-    fn has_incarnation(&self) -> bool {
-        self.incarnation.id.0 != [0; 8]
-    }
-
-    fn is_blocking(&self, now: Time) -> bool {
-        self.should_block
-            && self.last_reading == Some(DeviceReading::Off)
-            && now < self.read_at.after(FIREWALL_STALE)
-    }
-
-    /// Begins anew.
-    fn set_should_block(&mut self, wanted: bool, now: Time) {
-        (self.should_block, self.last_reading, self.due_at, self.retry_delay, self.has_switched) =
-            (wanted, None, now, FIREWALL_RETRY_DELAY, false);
-    }
-
-    /// The change has failed. The next attempts follow at growing intervals.
-    fn back_off(&mut self, now: Time) {
-        self.due_at = now.after(self.retry_delay);
-        self.retry_delay = Duration(self.retry_delay.0.saturating_mul(2).min(FIREWALL_REST_MAX.0));
-    }
-}
-
-/// The hosts that were lost, and what becomes of them.
+/// What this host remembers about the hosts that were lost or fenced.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LostHosts {
-    /// Which lives lost their power by a fence, and when (SAFE-8).
+    /// The fences that count towards the fence budget and quarantine (SAFE-8), oldest first.
     fence_times: Vec<(Incarnation, Time)>,
-    /// Hosts that were fenced too often: until one of their lives is counted again, or an operator lets them return.
+    /// The hosts that were fenced too often. A quarantine ends when an operator lets the host return, or when
+    /// the host becomes a voter again.
     quarantined: BTreeSet<HostId>,
-    /// Hosts that an operator lets return, until they are counted.
+    /// The hosts that an operator has allowed to return, and that are not voters yet.
     allowed_to_return: BTreeSet<HostId>,
-    /// Since when only the fences of a host count towards a quarantine: since an operator let it return.
+    /// When each host was last allowed to return. Earlier fences do not count towards its next quarantine.
     fences_counted_from: BTreeMap<HostId, Time>,
-    /// Lives outside the view that were lost without a word, and when each, or the witness after a silence, was first heard since. A life
-    /// that is heard, and lacks the links of new processes alone, counts from when it was lost.
+    /// For each lost member, the start of the time that it gets to reconnect. `None` while neither the member
+    /// nor the witness has been heard again. See `track_reconnecting_members`.
     heard_again_at: BTreeMap<Incarnation, Option<Time>>,
-    /// The lives that a fence in shadow mode would have been for.
+    /// The incarnations that would have been fenced, had fencing not been in shadow mode or disarmed.
     shadow_fenced: BTreeSet<Incarnation>,
-    /// Since when this host has been the coordinator.
     coordinator_since: Option<Time>,
-    /// Hosts that were fenced, have their power back as far as this host knows, and are not counted: since when.
+    /// Since when each fenced host has been expected to boot and rejoin.
     #[serde(default)]
     expected_back_since: BTreeMap<HostId, Time>,
     #[serde(default)]
     fence_delays: delay::FenceDelays,
-    /// The boot clock has no time for a fence before the boot. It has the time zero in `fence_times`, and was so much earlier.
+    /// How long before this host's boot each fence happened. The clock starts at boot, so `fence_times` lists
+    /// these fences at time zero.
     #[serde(default)]
     fences_before_boot: BTreeMap<Incarnation, Duration>,
     #[serde(default)]
@@ -329,14 +275,14 @@ impl LostHosts {
     }
 
     pub(crate) fn fences_before_boot(&self) -> Vec<(Incarnation, Duration)> {
-        self.fences_before_boot.iter().map(|(who, before)| (*who, *before)).collect()
+        self.fences_before_boot.iter().map(|(victim, before_boot)| (*victim, *before_boot)).collect()
     }
 
-    /// Each fenced life, and how long ago its fence was.
+    /// Returns each fenced incarnation with the age of its fence.
     pub(crate) fn fence_ages(&self, now: Time) -> impl Iterator<Item = (Incarnation, Duration)> {
-        self.fence_times.iter().map(move |(who, time)| {
-            let before = self.fences_before_boot.get(who).map_or(0, |before| before.0);
-            (*who, Duration(now.since(*time).0.saturating_add(before)))
+        self.fence_times.iter().map(move |(victim, fenced_at)| {
+            let before_boot = self.fences_before_boot.get(victim).copied().unwrap_or_default();
+            (*victim, Duration(now.since(*fenced_at).0.saturating_add(before_boot.0)))
         })
     }
 
@@ -344,14 +290,26 @@ impl LostHosts {
         &self.quarantined
     }
 
-    /// Notes whether this host is the coordinator.
-    pub(crate) fn set_coordinator(&mut self, coordinates: bool, now: Time) {
-        let since = self.coordinator_since.unwrap_or(now);
-        self.coordinator_since = coordinates.then_some(since);
+    /// Tracks since when this host has been the coordinator.
+    pub(crate) fn set_coordinator(&mut self, is_coordinator: bool, now: Time) {
+        if is_coordinator {
+            self.coordinator_since.get_or_insert(now);
+        } else {
+            self.coordinator_since = None;
+        }
     }
 }
 
-/// What the answer to a reading says about the power. A failure says nothing.
+/// Returns a stand-in for orders and records that concern a host, and no particular incarnation of it.
+fn placeholder_incarnation(host: HostId) -> Incarnation {
+    Incarnation::new(host, [0; 8])
+}
+
+fn is_placeholder(incarnation: Incarnation) -> bool {
+    incarnation == placeholder_incarnation(incarnation.host)
+}
+
+/// Extracts the reading from a device's answer. An error or any other answer counts as `Unknown`.
 pub(super) fn reading_from_answer(answer: &Result<DeviceResponse, DeviceError>) -> DeviceReading {
     match answer {
         Ok(DeviceResponse::Reading(reading)) => *reading,

@@ -1,250 +1,316 @@
-//! The results of fences, and their consequences.
+//! Acts on the outcomes that a running fence reports.
+//!
+//! The outcome that matters most is a *proof*: the fence devices were read back in the new state, so the
+//! victim is known to be off or isolated. A proof that the victim is off marks it as dead, which lets its
+//! workloads start elsewhere, and usually leads to powering the host on again. Other outcomes go to the
+//! journal or raise alarms.
+//!
+//! A host's devices are grouped into *levels*. If one level fails, the fence tries the next.
 
+use std::collections::BTreeSet;
+
+use palisade_config::PowerAfterFence;
 use palisade_ladder::{
-    DeviceError, DeviceReading, DeviceResponse, ExhaustionReason, FenceEffect, FenceOutcome, FenceProof,
+    AttemptFailure, DeviceError, DeviceId, DeviceReading, DeviceResponse, ExhaustionReason, FenceEffect,
+    FenceOutcome, FenceProof,
 };
-use palisade_proto::mutant::Mutant;
-use palisade_proto::{HostId, Incarnation, Time, mutant};
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{HostId, Incarnation, Time};
 
+use super::ALL_POWER_LEVELS;
 use super::power::stays_off_alarm_key;
 use crate::engine::Engine;
+use crate::engine::alarms::AlarmKey;
 use crate::record::{self, AlarmCode, FenceFailure, WithheldReason, WithheldStep};
-use palisade_config::PowerAfterFence;
 
 impl Engine {
     pub(super) fn apply_fence_outcome(
         &mut self,
-        who: Incarnation,
+        victim: Incarnation,
         effect: FenceEffect,
         outcome: FenceOutcome,
     ) {
-        let key = match effect {
-            FenceEffect::Power => (who.host, AlarmCode::FenceFailed),
-            FenceEffect::Storage | FenceEffect::Network => (who.host, AlarmCode::IsolationFailed),
-        };
-        let (name, now) = (self.host_name(who.host).to_owned(), self.now);
         match outcome {
-            FenceOutcome::Proven(proof) => {
-                self.alarms.clear(&mut self.actions, key);
-                if mutant::is_active(Mutant::ProofNamesTheLiving) {
-                    let now_there: Vec<Incarnation> = self.electorate.incarnations_of(who.host).collect();
-                    now_there.into_iter().for_each(|life| {
-                        self.mark_dead(palisade_ladder::FenceProof::from_gossip(life, who, false, now));
-                    });
-                }
-                if !proof.proves_death() {
-                    return self.apply_isolation_proof(proof);
-                }
-                self.apply_power_proof(proof);
-            }
+            FenceOutcome::Proven(proof) => self.apply_fence_proof(victim, effect, proof),
             FenceOutcome::AcknowledgedUnverified { device } => {
-                let what = format!("confirming that {name} is {}", proven_as(effect));
-                let why = format!(
-                    "{} accepted the command, but did not report the new state",
+                self.record_unverified_order(victim.host, effect, device);
+            }
+            FenceOutcome::WithheldByBudget { device, reading } => {
+                self.record_withheld_order(victim, effect, device, reading);
+            }
+            FenceOutcome::WrongIdentity { device, error } => {
+                let message = format!(
+                    "fence device {} is not used ({error}): correct its address or identity in the configuration",
                     self.device_name(device)
                 );
-                self.record_withheld_step(
-                    who.host,
-                    (what, WithheldStep::AcceptProof),
-                    (why, WithheldReason::NotConfirmed),
-                );
+                self.alarms.raise(&mut self.actions, (device, AlarmCode::DeviceIdentityMismatch), message);
             }
-            FenceOutcome::WithheldByBudget { device, reading: reads } => {
-                let what = match effect {
-                    FenceEffect::Power => format!("powering {name} off"),
-                    FenceEffect::Storage => format!("isolating {name} from its storage"),
-                    FenceEffect::Network => format!("isolating {name} from the network"),
-                };
-                let (why, reason) = match self.will_one_host_stay_on() {
-                    _ if self.fence_delay_end(who).is_some() => {
-                        ("the host may still return", WithheldReason::WithinFenceDelay)
-                    }
-                    true => ("the fence budget is spent", WithheldReason::BudgetSpent),
-                    false => (
-                        "a command to power this host off may still take effect",
-                        WithheldReason::OwnPowerOffPending,
-                    ),
-                };
-                let why = format!(
-                    "{why}, and the state that {} reports is {}",
-                    self.device_name(device),
-                    reading_in_words(reads)
-                );
-                self.record_withheld_step(who.host, (what, WithheldStep::PowerOff), (why, reason));
+            FenceOutcome::LevelFailed { level, failures } => {
+                self.handle_failed_fence_level(victim, effect, level, &failures);
             }
-            FenceOutcome::WrongIdentity { device, error: failure } => {
-                let what = format!(
-                    "fence device {} is not used ({failure}): correct its address or identity in the configuration",
+            FenceOutcome::Exhausted { reason, retry_at } => {
+                self.handle_exhausted_fence(victim, effect, reason, retry_at);
+            }
+            FenceOutcome::AccessRestored { .. } => {
+                let has_another_device_failed = self.alarms.is_active(stays_off_alarm_key(victim.host));
+                if !has_another_device_failed {
+                    self.note_powered_on(victim.host);
+                }
+            }
+            FenceOutcome::AccessNotRestored { device, failure } => {
+                let message = format!(
+                    "{} stays off, because {} could not power it on ({failure}): power it on by hand",
+                    self.host_name(victim.host),
                     self.device_name(device)
                 );
-                self.alarms.raise(&mut self.actions, (device, AlarmCode::DeviceIdentityMismatch), what);
-            }
-            FenceOutcome::LevelFailed { level, failures: setbacks } => {
-                let level = self.level_number(who.host, effect, level);
-                let what = format!(
-                    "confirming that {name} is {} with the fence devices of level {level}",
-                    proven_as(effect)
-                );
-                let told: Vec<String> = setbacks
-                    .iter()
-                    .map(|(device, setback)| match self.is_peer_firewall(*device) {
-                        true => {
-                            let lack =
-                                self.hosts_not_blocking(who).into_iter().map(|host| self.host_name(host));
-                            let lack = lack.collect::<Vec<_>>().join(", ");
-                            format!(
-                                "{}: {setback}; no confirmation from the firewalls of {lack}",
-                                self.device_name(*device)
-                            )
-                        }
-                        false => format!("{}: {setback}", self.device_name(*device)),
-                    })
-                    .collect();
-                let why = if told.is_empty() {
-                    "the host has no fence device of this level".to_owned()
-                } else {
-                    told.join("; ")
-                };
-                if let Some(running) = self.fences.running.get_mut(&who) {
-                    if effect == FenceEffect::Power {
-                        running.failed_power_level = running.failed_power_level.max(Some(level));
-                    }
-                    running.last_failures.clone_from(&why);
-                }
-                self.record_withheld_step(
-                    who.host,
-                    (what, WithheldStep::AcceptProof),
-                    (why, WithheldReason::NotConfirmed),
-                );
-            }
-            // Another member switches the power, and reports what becomes of that.
-            FenceOutcome::Exhausted { .. }
-                if effect == FenceEffect::Power
-                    && !self.cluster.can_reach_power_devices(self.me.host, who.host) =>
-            {
-                if let Some(running) = self.fences.running.get_mut(&who) {
-                    running.failed_power_level = Some(u8::MAX);
-                }
-            }
-            FenceOutcome::Exhausted { reason: why, retry_at } => {
-                let (why, code) = match why {
-                    ExhaustionReason::EveryLevelFailed => {
-                        ("no fence device confirmed that the host is fenced", FenceFailure::NotConfirmed)
-                    }
-                    ExhaustionReason::OrderDeadline => (
-                        "the fence took longer than `order_deadline` in [timing] allows",
-                        FenceFailure::TimedOut,
-                    ),
-                    ExhaustionReason::NothingToTry => ("no fence device can be used", FenceFailure::NoDevice),
-                };
-                let running = self.fences.running.get(&who);
-                let said = running.map(|running| running.last_failures.clone()).unwrap_or_default();
-                let why = if said.is_empty() { why.to_owned() } else { format!("{why}: {said}") };
-                let retry_in_ms = retry_at.map_or(0, |at| at.since(now).0);
-                let (victim, code) = (self.named_incarnation(who), Some(code));
-                self.record(record::FenceFailed {
-                    victim,
-                    reason: why.clone(),
-                    retry_in_ms,
-                    reason_code: code,
-                    device_answers: said,
-                });
-                if let Some(running) = self.fences.running.get_mut(&who)
-                    && effect == FenceEffect::Power
-                {
-                    running.failed_power_level = Some(u8::MAX);
-                }
-                // The fence devices were only asked, and the alarm about the fence budget says what helps. Or no workload waits for this fence.
-                if self.has_read_only_fence(who) || !self.electorate.is_living_voter(who) {
-                    return;
-                }
-                let remedy = self.not_proven_dead_hint(who);
-                let what = match effect {
-                    FenceEffect::Power => format!(
-                        "{name} cannot be fenced ({why}). Workloads that may still run on {name} do not start on other hosts. {remedy}"
-                    ),
-                    FenceEffect::Storage | FenceEffect::Network => {
-                        format!("{name} cannot be isolated ({why}). {remedy}")
-                    }
-                };
-                self.alarms.raise(&mut self.actions, key, what);
-            }
-            // Unless another device of this fence has failed.
-            FenceOutcome::AccessRestored { .. } if !self.alarms.is_active(stays_off_alarm_key(who.host)) => {
-                self.note_powered_on(who.host);
-            }
-            FenceOutcome::AccessRestored { .. } => {}
-            FenceOutcome::AccessNotRestored { device, failure: setback } => {
-                let what = format!(
-                    "{name} stays off, because {} could not power it on ({setback}): power it on by hand",
-                    self.device_name(device)
-                );
-                self.alarms.raise(&mut self.actions, stays_off_alarm_key(who.host), what);
-                // Tried again until it is back, or nobody wants it any more.
-                self.fences.power.schedule_power_on(who.host, now);
+                self.alarms.raise(&mut self.actions, stays_off_alarm_key(victim.host), message);
+                // The `power` module keeps retrying after this fence has ended.
+                self.fences.power.schedule_power_on(victim.host, self.now);
             }
         }
     }
 
-    /// Takes the proof that a host is off, and decides whether the host is powered on again.
+    fn apply_fence_proof(&mut self, victim: Incarnation, effect: FenceEffect, proof: FenceProof) {
+        self.alarms.clear(&mut self.actions, failure_alarm_key(victim.host, effect));
+        if mutant::is_active(Mutant::ProofNamesTheLiving) {
+            let incarnations: Vec<Incarnation> = self.electorate.incarnations_of(victim.host).collect();
+            for incarnation in incarnations {
+                self.mark_dead(FenceProof::from_gossip(incarnation, victim, false, self.now));
+            }
+        }
+        if proof.proves_death() {
+            self.apply_power_proof(proof);
+        } else {
+            self.apply_isolation_proof(proof);
+        }
+    }
+
+    /// Applies the proof that a host is off, and decides whether the host is powered on again.
     pub(in crate::engine) fn apply_power_proof(&mut self, proof: FenceProof) {
-        let who = proof.victim();
-        if self.electorate.is_living_voter(who) {
+        let victim = proof.victim();
+        let host = victim.host;
+        if self.electorate.is_living_voter(victim) {
             self.mark_dead(proof);
         } else {
             self.record(self.death_record(&proof));
         }
-        let settled_at =
-            self.fences.running.get(&who).map_or(self.now, |running| running.power_fence.settles_at());
-        self.note_off_proven(who.host, settled_at);
-        // Closed paths are opened before the host comes back. Otherwise, no other host could hear it.
-        self.end_isolation(who);
+        let settles_at =
+            self.fences.running.get(&victim).map_or(self.now, |fence| fence.power_fence.settles_at());
+        self.note_off_proven(host, settles_at);
+        // Any isolation has to be lifted before the host comes back, or no other host might hear it.
+        self.end_isolation(victim);
 
-        if self.is_kept_out_for_maintenance(who.host) {
-            self.withhold_power_on(
-                who.host,
-                "the host is in maintenance".to_owned(),
-                WithheldReason::Maintenance,
-            );
-        } else if self.is_quarantined(who.host) {
-            let why = "the host is quarantined, because it was fenced too often".to_owned();
-            self.withhold_power_on(who.host, why, WithheldReason::Quarantined);
+        if self.is_kept_out_for_maintenance(host) {
+            self.withhold_power_on(host, "the host is in maintenance", WithheldReason::Maintenance);
+        } else if self.is_quarantined(host) {
+            let explanation = "the host is quarantined, because it was fenced too often";
+            self.withhold_power_on(host, explanation, WithheldReason::Quarantined);
         } else if self.cluster.fencing.after_off == PowerAfterFence::On {
-            self.power_on_after_fence(who, settled_at);
+            self.power_on_after_fence(victim, settles_at);
         }
     }
 
-    fn power_on_after_fence(&mut self, who: Incarnation, settled_at: Time) {
-        if !self.may_have_powered_off(who) {
-            let name = self.host_name(who.host);
-            let alarm = format!(
+    /// `settles_at` is the time after which no unanswered order of the fence can take effect.
+    fn power_on_after_fence(&mut self, victim: Incarnation, settles_at: Time) {
+        let host = victim.host;
+        if !self.may_have_powered_off(victim) {
+            let name = self.host_name(host);
+            let message = format!(
                 "{name} stays off, because it was already off before the fence, and a technician may be working on it. To power it on, run `palisade unfence {name}`"
             );
-            let why = format!(
+            let explanation = format!(
                 "the host was already off before the fence, and a technician may be working on it; to power the host on, run `palisade unfence {name}`"
             );
-            self.alarms.raise(&mut self.actions, stays_off_alarm_key(who.host), alarm);
-            return self.withhold_power_on(who.host, why, WithheldReason::AlreadyOff);
+            self.alarms.raise(&mut self.actions, stays_off_alarm_key(host), message);
+            self.withhold_power_on(host, &explanation, WithheldReason::AlreadyOff);
+            return;
         }
-        self.fences.power.schedule_power_on(who.host, settled_at.max(self.now));
-        // Otherwise the debt is paid when the quorum is back and the repeated order has ended.
+
+        // The fence itself powers the host on if it can do so now. Otherwise the `power` module does it, once
+        // quorum is back and no repeated power-off order is pending.
+        self.fences.power.schedule_power_on(host, settles_at.max(self.now));
         if self.is_quorate(self.now)
-            && !self.has_repeated_power_off(who.host)
-            && let Some(running) = self.fences.running.get_mut(&who)
+            && !self.has_repeated_power_off(host)
+            && let Some(fence) = self.fences.running.get_mut(&victim)
         {
-            running.power_fence.begin_restore(self.now);
+            fence.power_fence.begin_restore(self.now);
         }
     }
 
-    /// How the configuration numbers the nth level of a chain.
-    fn level_number(&self, host: HostId, effect: FenceEffect, nth: usize) -> u8 {
-        let levels: std::collections::BTreeSet<u8> =
+    fn record_unverified_order(&mut self, host: HostId, effect: FenceEffect, device: DeviceId) {
+        let action = format!("confirming that {} is {}", self.host_name(host), describe_fenced_state(effect));
+        let explanation =
+            format!("{} accepted the command, but did not report the new state", self.device_name(device));
+        self.record_withheld_step(
+            host,
+            (action, WithheldStep::AcceptProof),
+            (explanation, WithheldReason::NotConfirmed),
+        );
+    }
+
+    /// Records why a fence that was only allowed to read `device` has not switched it off.
+    fn record_withheld_order(
+        &mut self,
+        victim: Incarnation,
+        effect: FenceEffect,
+        device: DeviceId,
+        reading: DeviceReading,
+    ) {
+        let name = self.host_name(victim.host);
+        let action = match effect {
+            FenceEffect::Power => format!("powering {name} off"),
+            FenceEffect::Storage => format!("isolating {name} from its storage"),
+            FenceEffect::Network => format!("isolating {name} from the network"),
+        };
+        let (cause, reason) = if self.fence_delay_end(victim).is_some() {
+            ("the host may still return", WithheldReason::WithinFenceDelay)
+        } else if self.will_one_host_stay_on() {
+            ("the fence budget is spent", WithheldReason::BudgetSpent)
+        } else {
+            ("a command to power this host off may still take effect", WithheldReason::OwnPowerOffPending)
+        };
+        let explanation = format!(
+            "{cause}, and the state that {} reports is {}",
+            self.device_name(device),
+            describe_reading(reading)
+        );
+        self.record_withheld_step(victim.host, (action, WithheldStep::PowerOff), (explanation, reason));
+    }
+
+    fn handle_failed_fence_level(
+        &mut self,
+        victim: Incarnation,
+        effect: FenceEffect,
+        level_index: usize,
+        failures: &[(DeviceId, AttemptFailure)],
+    ) {
+        let level = self.configured_fence_level(victim.host, effect, level_index);
+        let explanation = self.describe_level_failures(victim, failures);
+        if let Some(fence) = self.fences.running.get_mut(&victim) {
+            if effect == FenceEffect::Power {
+                fence.failed_power_level = fence.failed_power_level.max(Some(level));
+            }
+            fence.last_failures.clone_from(&explanation);
+        }
+
+        let action = format!(
+            "confirming that {} is {} with the fence devices of level {level}",
+            self.host_name(victim.host),
+            describe_fenced_state(effect)
+        );
+        self.record_withheld_step(
+            victim.host,
+            (action, WithheldStep::AcceptProof),
+            (explanation, WithheldReason::NotConfirmed),
+        );
+    }
+
+    /// Converts the index of a level in a fence's plan to the number that the level has in the configuration.
+    fn configured_fence_level(&self, host: HostId, effect: FenceEffect, level_index: usize) -> u8 {
+        let levels: BTreeSet<u8> =
             self.reachable_fence_devices(host, effect).map(|(_, device)| device.level).collect();
-        levels.into_iter().nth(nth).unwrap_or(0)
+        levels.into_iter().nth(level_index).unwrap_or(0)
+    }
+
+    fn describe_level_failures(
+        &self,
+        victim: Incarnation,
+        failures: &[(DeviceId, AttemptFailure)],
+    ) -> String {
+        if failures.is_empty() {
+            return "the host has no fence device of this level".to_owned();
+        }
+        let mut descriptions = Vec::new();
+        for (device, failure) in failures {
+            let device_name = self.device_name(*device);
+            if self.is_peer_firewall(*device) {
+                let missing_hosts: Vec<&str> =
+                    self.hosts_not_blocking(victim).into_iter().map(|host| self.host_name(host)).collect();
+                descriptions.push(format!(
+                    "{device_name}: {failure}; no confirmation from the firewalls of {}",
+                    missing_hosts.join(", ")
+                ));
+            } else {
+                descriptions.push(format!("{device_name}: {failure}"));
+            }
+        }
+        descriptions.join("; ")
+    }
+
+    /// Handles a fence that has run out of levels or of time. The fence starts over at `retry_at`.
+    fn handle_exhausted_fence(
+        &mut self,
+        victim: Incarnation,
+        effect: FenceEffect,
+        reason: ExhaustionReason,
+        retry_at: Option<Time>,
+    ) {
+        if effect == FenceEffect::Power {
+            if let Some(fence) = self.fences.running.get_mut(&victim) {
+                fence.failed_power_level = Some(ALL_POWER_LEVELS);
+            }
+            // If the power devices are at another site, a member there switches them and reports the result.
+            if !self.cluster.can_reach_power_devices(self.me.host, victim.host) {
+                return;
+            }
+        }
+
+        let (summary, reason_code) = describe_exhaustion(reason);
+        let device_answers =
+            self.fences.running.get(&victim).map(|fence| fence.last_failures.clone()).unwrap_or_default();
+        let explanation = if device_answers.is_empty() {
+            summary.to_owned()
+        } else {
+            format!("{summary}: {device_answers}")
+        };
+        self.record(record::FenceFailed {
+            victim: self.named_incarnation(victim),
+            reason: explanation.clone(),
+            retry_in_ms: retry_at.map_or(0, |retry_at| retry_at.since(self.now).0),
+            reason_code: Some(reason_code),
+            device_answers,
+        });
+
+        // A fence that was only allowed to read is covered by the alarm about the fence budget. The fence of
+        // a non-member needs no alarm, because no workload waits for it.
+        if self.has_read_only_fence(victim) || !self.electorate.is_living_voter(victim) {
+            return;
+        }
+        let name = self.host_name(victim.host);
+        let hint = self.not_proven_dead_hint(victim);
+        let message = match effect {
+            FenceEffect::Power => format!(
+                "{name} cannot be fenced ({explanation}). Workloads that may still run on {name} do not start on other hosts. {hint}"
+            ),
+            FenceEffect::Storage | FenceEffect::Network => {
+                format!("{name} cannot be isolated ({explanation}). {hint}")
+            }
+        };
+        self.alarms.raise(&mut self.actions, failure_alarm_key(victim.host, effect), message);
     }
 }
 
-fn proven_as(effect: FenceEffect) -> &'static str {
+fn failure_alarm_key(host: HostId, effect: FenceEffect) -> AlarmKey {
+    let code = match effect {
+        FenceEffect::Power => AlarmCode::FenceFailed,
+        FenceEffect::Storage | FenceEffect::Network => AlarmCode::IsolationFailed,
+    };
+    (host, code).into()
+}
+
+fn describe_exhaustion(reason: ExhaustionReason) -> (&'static str, FenceFailure) {
+    match reason {
+        ExhaustionReason::EveryLevelFailed => {
+            ("no fence device confirmed that the host is fenced", FenceFailure::NotConfirmed)
+        }
+        ExhaustionReason::OrderDeadline => {
+            ("the fence took longer than `order_deadline` in [timing] allows", FenceFailure::TimedOut)
+        }
+        ExhaustionReason::NothingToTry => ("no fence device can be used", FenceFailure::NoDevice),
+    }
+}
+
+fn describe_fenced_state(effect: FenceEffect) -> &'static str {
     match effect {
         FenceEffect::Power => "off",
         FenceEffect::Storage => "isolated from its storage",
@@ -256,13 +322,13 @@ pub(super) fn describe_answer(answer: &Result<DeviceResponse, DeviceError>) -> S
     match answer {
         Ok(DeviceResponse::Acknowledged) => "acknowledged".to_owned(),
         Ok(DeviceResponse::AlreadyInState) => "the host was already in the requested state".to_owned(),
-        Ok(DeviceResponse::Reading(reading)) => format!("reports {}", reading_in_words(*reading)),
-        Ok(DeviceResponse::PathVerified(proven)) => format!("works, identity {}", proven.identity),
-        Err(failure) => failure.to_string(),
+        Ok(DeviceResponse::Reading(reading)) => format!("reports {}", describe_reading(*reading)),
+        Ok(DeviceResponse::PathVerified(path)) => format!("works, identity {}", path.identity),
+        Err(error) => error.to_string(),
     }
 }
 
-fn reading_in_words(reading: DeviceReading) -> &'static str {
+fn describe_reading(reading: DeviceReading) -> &'static str {
     match reading {
         DeviceReading::On => "on",
         DeviceReading::Off => "off",

@@ -1,494 +1,622 @@
-//! Walls: a host is cut from the network of every other one, by the firewall of each. The coordinator orders it in its heartbeats,
-//! each host reads its own firewall back in its own, and only all of them together are a proof.
+//! Isolates a lost host by having every other host block it in its own firewall.
 //!
-//! A wall is against one life. Once up it stays until that life is dead, whatever becomes of the order: somebody may hold the proof
-//! by then (PROTOCOL, "Isolation": "It is never opened again for that incarnation").
+//! The *coordinator*, the host that runs fences, announces the block in its heartbeats. Each host installs
+//! the rules, reads them back, and reports the block as verified in its own heartbeats. The victim counts as
+//! isolated only when all hosts have done so. As with any fence device, `Off` means blocked and `On` means
+//! unblocked.
+//!
+//! A block is aimed at one *incarnation*, which is one membership of a host until it reboots or leaves. The
+//! block stays until that incarnation is dead, even if the fence is given up, because some host may already
+//! rely on the isolation. The full rules are in `witness/proto/PROTOCOL.md`, "Isolation".
 
 use std::collections::BTreeSet;
 
+use palisade_config::Device;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, LadderOrder};
 use palisade_proto::message::{IncarnationSet, MemberPresence};
-use palisade_proto::mutant::Mutant;
+use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::PEER_FIREWALL_VERSION;
-use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
+use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time};
+use serde::{Deserialize, Serialize};
 
-use super::outcomes::describe_answer;
-use super::{FIREWALL_RETRY_DELAY, OrderPurpose, PeerFirewall};
+use super::{NEVER_EXPIRES, OrderPurpose, is_placeholder, placeholder_incarnation};
 use crate::engine::Engine;
 use crate::engine::alarms::AlarmKey;
-use crate::record::{self, AlarmCode};
-use palisade_config::{Device, FencingMode};
+use crate::engine::workloads::echoes_seq;
+use crate::record::AlarmCode;
 
-/// Whoever flushes the rules of a host takes the wall down with them: so often a wall that stands is read again.
-const WATCH: Duration = Duration::secs(1);
+/// How often an installed block is read back. Another program may flush the firewall at any time.
+const RECHECK_INTERVAL: Duration = Duration::secs(1);
+/// A block counts as verified only for this long after it was last read back.
+const MAX_READING_AGE: Duration = Duration::secs(3);
+/// The delay after the first failed change. It doubles with each failure, up to [`MAX_RETRY_DELAY`].
+const INITIAL_RETRY_DELAY: Duration = Duration::secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::secs(60);
 
+/// The state of the local firewall's rules against one other host.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct PeerFirewall {
+    /// The incarnation that is or was blocked. A placeholder while a new agent checks for leftover rules.
+    incarnation: Incarnation,
+    /// If false, the rules are removed, and then this entry is too.
+    should_block: bool,
+    /// `None` if the firewall has not been read since the last change.
+    last_reading: Option<DeviceReading>,
+    /// When the firewall last read as it should.
+    read_at: Time,
+    /// When the next command is due.
+    due_at: Time,
+    retry_delay: Duration,
+    /// Whether a change has been sent since the firewall last read as it should.
+    has_switched: bool,
+    /// Set while a command is waiting for its answer.
+    answer_deadline: Option<Time>,
+}
+
+impl PeerFirewall {
+    fn blocking(target: Incarnation, now: Time) -> Self {
+        Self {
+            incarnation: target,
+            should_block: true,
+            last_reading: None,
+            read_at: now,
+            due_at: now,
+            retry_delay: INITIAL_RETRY_DELAY,
+            has_switched: false,
+            answer_deadline: None,
+        }
+    }
+
+    /// Creates an entry that removes any rules against `host` that an earlier agent process has left behind.
+    fn cleanup(host: HostId, now: Time) -> Self {
+        Self { should_block: false, ..Self::blocking(placeholder_incarnation(host), now) }
+    }
+
+    fn has_incarnation(&self) -> bool {
+        !is_placeholder(self.incarnation)
+    }
+
+    /// Whether the block is wanted, and has recently been read back from the firewall.
+    fn is_verified(&self, now: Time) -> bool {
+        self.should_block
+            && self.last_reading == Some(DeviceReading::Off)
+            && now < self.read_at.after(MAX_READING_AGE)
+    }
+
+    /// Returns the next command for the firewall, or `None` once unwanted rules are known to be gone.
+    fn next_command(&self) -> Option<DeviceCommand> {
+        match (self.should_block, self.last_reading) {
+            (false, Some(DeviceReading::On)) => None,
+            (_, None) | (true, Some(DeviceReading::Off)) => Some(DeviceCommand::Read),
+            (true, Some(DeviceReading::On | DeviceReading::Unknown)) => Some(DeviceCommand::Off),
+            (false, Some(DeviceReading::Off | DeviceReading::Unknown)) => Some(DeviceCommand::On),
+        }
+    }
+
+    /// Whether a command for `target` has been overtaken by a change of this entry.
+    fn is_outdated(&self, target: Incarnation, command: DeviceCommand) -> bool {
+        let opposite_command = if self.should_block { DeviceCommand::On } else { DeviceCommand::Off };
+        self.incarnation != target || command == opposite_command
+    }
+
+    fn apply_reading(&mut self, reading: DeviceReading, now: Time) {
+        let wanted_reading = if self.should_block { DeviceReading::Off } else { DeviceReading::On };
+        self.last_reading = Some(reading);
+        self.due_at = now;
+        if reading == wanted_reading {
+            self.read_at = now;
+            self.retry_delay = INITIAL_RETRY_DELAY;
+            self.has_switched = false;
+            if self.should_block {
+                self.due_at = now.after(RECHECK_INTERVAL);
+            }
+        } else if self.has_switched {
+            self.back_off(now);
+        }
+    }
+
+    /// Discards the last reading, and schedules a new one for `due_at`.
+    fn read_again_at(&mut self, due_at: Time) {
+        self.last_reading = None;
+        self.due_at = due_at;
+    }
+
+    /// Forgets all progress, and starts again with a reading.
+    fn restart(&mut self, now: Time) {
+        self.read_again_at(now);
+        self.retry_delay = INITIAL_RETRY_DELAY;
+        self.has_switched = false;
+    }
+
+    fn back_off(&mut self, now: Time) {
+        self.due_at = now.after(self.retry_delay);
+        self.retry_delay = Duration(self.retry_delay.0.saturating_mul(2)).min(MAX_RETRY_DELAY);
+    }
+}
+
+// Deciding which hosts the local firewall blocks.
 impl Engine {
-    /// The device by which every other host keeps this one out.
-    fn wall_device(&self, host: HostId) -> Option<(DeviceId, &Device)> {
-        (0u16..)
-            .map(DeviceId)
-            .zip(&self.cluster.devices)
+    /// Returns the configured device that stands for all other hosts' rules against `host`.
+    fn peer_firewall_device(&self, host: HostId) -> Option<(DeviceId, &Device)> {
+        self.fence_devices_with_ids()
             .find(|(_, device)| device.target_host == host && device.kind.is_peer_firewall())
     }
 
     pub(super) fn is_peer_firewall(&self, device: DeviceId) -> bool {
-        self.cluster.devices.get(usize::from(device.0)).is_some_and(|device| device.kind.is_peer_firewall())
+        self.fence_device_config(device).is_some_and(|config| config.kind.is_peer_firewall())
     }
 
-    /// Takes over the rules that an earlier process has left in the firewall, before anything else is known.
+    /// At startup, takes over the blocks that the previous agent process has `saved`. Any other rules that it
+    /// has left behind are removed.
     pub(in crate::engine) fn restore_firewall_blocks(&mut self, saved: &[Incarnation]) {
-        let now = self.now;
-        let hosts: Vec<HostId> = self
-            .cluster
-            .devices
-            .iter()
-            .filter(|device| device.kind.is_peer_firewall())
-            .map(|device| device.target_host)
-            .collect();
-        for host in hosts.into_iter().filter(|host| *host != self.me.host) {
-            self.fences.peer_firewalls.insert(host, PeerFirewall::unknown(host, now));
+        for device in &self.cluster.devices {
+            let host = device.target_host;
+            if device.kind.is_peer_firewall() && host != self.me.host {
+                self.fences.peer_firewalls.insert(host, PeerFirewall::cleanup(host, self.now));
+            }
         }
-        for who in saved {
-            self.fences.peer_firewalls.insert(who.host, PeerFirewall::restored(*who, now));
+        for target in saved {
+            self.fences.peer_firewalls.insert(target.host, PeerFirewall::blocking(*target, self.now));
         }
     }
 
-    /// The lives that this host's firewall is to keep out: for `/run`.
+    /// Returns the incarnations that the local firewall has to block.
     pub(in crate::engine) fn wanted_firewall_blocks(&self) -> impl Iterator<Item = Incarnation> {
-        self.fences.peer_firewalls.values().filter(|wall| wall.should_block).map(|wall| wall.incarnation)
+        let firewalls = self.fences.peer_firewalls.values();
+        firewalls.filter(|firewall| firewall.should_block).map(|firewall| firewall.incarnation)
     }
 
-    /// The walls for the heartbeat. Empty while a host is heard that could not read them.
+    /// Returns two lists for the heartbeat: all local blocks, and those that are verified. Both are empty
+    /// while we hear an older agent that could not parse them.
     pub(in crate::engine) fn advertised_firewall_blocks(&self) -> (IncarnationSet, IncarnationSet) {
-        let old =
-            self.heard_peers().any(|accepted| accepted.heartbeat.max_wire_version < PEER_FIREWALL_VERSION);
-        let walls = || self.fences.peer_firewalls.values().filter(|wall| !old && wall.has_incarnation());
-        let walled = walls().filter(|wall| wall.is_blocking(self.now)).map(|wall| wall.incarnation).collect();
-        (walls().map(|wall| wall.incarnation).collect(), walled)
+        if self.heard_peers().any(|peer| peer.heartbeat.max_wire_version < PEER_FIREWALL_VERSION) {
+            return Default::default();
+        }
+        let blocks = self.fences.peer_firewalls.values().filter(|firewall| firewall.has_incarnation());
+        let verified_blocks = blocks.clone().filter(|firewall| firewall.is_verified(self.now));
+        (
+            blocks.map(|firewall| firewall.incarnation).collect(),
+            verified_blocks.map(|firewall| firewall.incarnation).collect(),
+        )
     }
 
-    /// SAFE-2: an order counts if it is the coordinator's, of a view in which this host stands and with a quorum of its own. A host
-    /// that is not taken in yet has neither, and follows whoever coordinates.
+    /// Installs the blocks that `heartbeat` announces, if it comes from the coordinator.
+    ///
+    /// SAFE-2: a member obeys only the coordinator of its own view, and only while it has quorum itself. A
+    /// joining host has neither a view nor quorum, so it obeys any host that claims to be a coordinator.
     pub(in crate::engine) fn follow_firewall_orders(&mut self, heartbeat: &Heartbeat) {
         if heartbeat.firewall_blocks.is_empty()
             || heartbeat.config_digest != self.config_digest
             || heartbeat.presence != MemberPresence::Admitted
-            || self.shadows()
+            || self.is_fencing_in_shadow_mode()
             || self.exit_state.has_begun()
         {
             return;
         }
-        let joins = self.membership.presence() == MemberPresence::Joining;
-        let coordinates = match joins {
-            false => {
-                self.quorum.view().first() == Some(&heartbeat.from)
-                    && heartbeat.lineage == self.membership.cold_start_id()
-                    && self.is_quorate(self.now)
-            }
-            true => is_coordinators(heartbeat),
+        let is_joining = self.membership.presence() == MemberPresence::Joining;
+        let is_from_coordinator = if is_joining {
+            claims_to_be_coordinator(heartbeat)
+        } else {
+            self.quorum.view().first() == Some(&heartbeat.from)
+                && heartbeat.lineage == self.membership.cold_start_id()
+                && self.is_quorate(self.now)
         };
-        if !coordinates {
+        if !is_from_coordinator {
             return;
         }
-        for who in heartbeat.firewall_blocks.iter().filter(|who| who.host != self.me.host).collect::<Vec<_>>()
-        {
-            // A member fences nobody whom it would not fence itself: what is said may be a wall that only still stands.
-            let lost = match joins {
-                true => !heartbeat.view.contains(who) && !heartbeat.dead.contains(who),
-                false => self.needs_fencing(who),
+
+        for target in heartbeat.firewall_blocks.iter() {
+            // The list also contains old blocks that are still being removed, so check that the target is
+            // lost.
+            let is_lost = if is_joining {
+                !heartbeat.view.contains(target) && !heartbeat.dead.contains(target)
+            } else {
+                self.needs_fencing(target)
             };
-            if lost {
-                self.raise_wall(who);
+            if is_lost && target.host != self.me.host {
+                self.add_firewall_block(target);
             }
         }
     }
 
-    fn raise_wall(&mut self, who: Incarnation) {
-        let now = self.now;
-        let stands = self
-            .fences
-            .peer_firewalls
-            .get(&who.host)
-            .is_some_and(|wall| wall.should_block && wall.incarnation == who);
-        if stands || self.wall_device(who.host).is_none() {
+    fn add_firewall_block(&mut self, target: Incarnation) {
+        let existing = self.fences.peer_firewalls.get(&target.host);
+        let is_already_wanted =
+            existing.is_some_and(|firewall| firewall.should_block && firewall.incarnation == target);
+        if is_already_wanted || self.peer_firewall_device(target.host).is_none() {
             return;
         }
-        let asked = self.fences.peer_firewalls.get(&who.host).and_then(|wall| wall.answer_deadline);
-        // It is put up without a look first.
-        let wall = PeerFirewall {
+
+        let firewall = PeerFirewall {
+            // With `Unknown`, the rules are installed at once, without a reading first.
             last_reading: Some(DeviceReading::Unknown),
-            answer_deadline: asked,
-            ..PeerFirewall::restored(who, now)
+            answer_deadline: existing.and_then(|firewall| firewall.answer_deadline),
+            ..PeerFirewall::blocking(target, self.now)
         };
-        self.fences.peer_firewalls.insert(who.host, wall);
+        self.fences.peer_firewalls.insert(target.host, firewall);
         self.has_unsent_changes = true;
-        // A restart of the agent must know whom the rules are against.
+        // After a restart, the agent has to know which incarnation the rules are aimed at.
         self.save_state();
     }
 
-    /// Lives for which there is no reason any more.
-    fn lower_walls(&mut self) {
-        let wanted: Vec<Incarnation> = self.wanted_firewall_blocks().collect();
-        let over: Vec<Incarnation> = wanted.into_iter().filter(|who| self.is_wall_over(*who)).collect();
-        let now = self.now;
-        let walls = self.fences.peer_firewalls.values_mut();
-        for wall in walls.filter(|wall| wall.should_block && over.contains(&wall.incarnation)) {
-            wall.set_should_block(false, now);
+    /// Blocks every isolated member, including those whose isolation this host has only heard about.
+    fn block_isolated_members(&mut self) {
+        if self.membership.presence() == MemberPresence::Left || self.is_fencing_in_shadow_mode() {
+            return;
         }
-        if !over.is_empty() {
-            self.has_unsent_changes = true;
-            self.save_state();
+        let isolated: Vec<Incarnation> = self
+            .electorate
+            .isolated()
+            .filter(|member| member.host != self.me.host && self.electorate.is_living_voter(*member))
+            .collect();
+        for member in isolated {
+            self.add_firewall_block(member);
         }
     }
 
-    /// Whether the life that a wall is against is over.
-    fn is_wall_over(&self, who: Incarnation) -> bool {
-        let said = || {
-            self.heard_peers()
-                .map(|accepted| &*accepted.heartbeat)
-                .filter(|said| said.config_digest == self.config_digest)
-        };
-        let mut coordinators = said().filter(|said| is_coordinators(said));
+    fn lift_obsolete_firewall_blocks(&mut self) {
+        let obsolete: Vec<Incarnation> =
+            self.wanted_firewall_blocks().filter(|target| self.is_firewall_block_obsolete(*target)).collect();
+        if obsolete.is_empty() {
+            return;
+        }
+        for firewall in self.fences.peer_firewalls.values_mut() {
+            if firewall.should_block && obsolete.contains(&firewall.incarnation) {
+                firewall.should_block = false;
+                firewall.restart(self.now);
+            }
+        }
+        self.has_unsent_changes = true;
+        self.save_state();
+    }
+
+    /// Whether `target` is known to have ended, so that it no longer has to be blocked.
+    fn is_firewall_block_obsolete(&self, target: Incarnation) -> bool {
+        let is_living = self.electorate.is_living_voter(target);
         match self.membership.presence() {
-            // Nobody heard is no word that it is dead; and one that is counted by now is as good as a member.
+            // A joining host may not know the members yet, so it needs a coordinator to tell it.
             MemberPresence::Joining => {
-                let over = |said: &Heartbeat| {
-                    said.dead.contains(who)
-                        || !(said.firewall_blocks.contains(who) || said.electorate.contains(who))
+                let reports_end = |heartbeat: &Heartbeat| {
+                    let is_known =
+                        heartbeat.firewall_blocks.contains(target) || heartbeat.electorate.contains(target);
+                    heartbeat.dead.contains(target) || !is_known
                 };
-                !self.electorate.is_living_voter(who) && coordinators.any(over)
+                !is_living && self.heartbeats_of_coordinators().any(reports_end)
             }
             MemberPresence::Admitted | MemberPresence::AgentRestarting
                 if mutant::is_active(Mutant::WallFallsWithOrder) =>
             {
-                let ordered = coordinators.any(|said| said.firewall_blocks.contains(who))
-                    || self.fences.running.contains_key(&who)
-                    || self.electorate.is_isolated(who);
-                !self.electorate.is_living_voter(who) || !ordered
+                let is_still_ordered = self
+                    .heartbeats_of_coordinators()
+                    .any(|heartbeat| heartbeat.firewall_blocks.contains(target))
+                    || self.fences.running.contains_key(&target)
+                    || self.electorate.is_isolated(target);
+                !is_living || !is_still_ordered
             }
-            MemberPresence::Admitted | MemberPresence::AgentRestarting => {
-                !self.electorate.is_living_voter(who)
-            }
-            // The next life keeps it until it has heard.
+            MemberPresence::Admitted | MemberPresence::AgentRestarting => !is_living,
+            // This host's next incarnation inherits the block, and decides once it hears a coordinator.
             MemberPresence::Left => false,
         }
     }
 
-    /// Does what is due about each wall of this host.
+    /// Returns the recent heartbeats of peers that have our configuration and claim to be the coordinator.
+    fn heartbeats_of_coordinators(&self) -> impl Iterator<Item = &Heartbeat> {
+        self.heard_peers().map(|peer| &*peer.heartbeat).filter(|heartbeat| {
+            heartbeat.config_digest == self.config_digest && claims_to_be_coordinator(heartbeat)
+        })
+    }
+}
+
+// Keeping the local firewall in the wanted state.
+impl Engine {
     pub(super) fn run_peer_firewalls(&mut self) {
         if self.fences.peer_firewalls.is_empty() && self.electorate.isolated().next().is_none() {
             return;
         }
-        // Whoever is cut is kept out by everybody, also by those who learned it from others.
-        let cut = self
-            .electorate
-            .isolated()
-            .filter(|who| who.host != self.me.host && self.electorate.is_living_voter(*who));
-        let cut: Vec<Incarnation> =
-            cut.filter(|_| self.membership.presence() != MemberPresence::Left && !self.shadows()).collect();
-        cut.into_iter().for_each(|who| self.raise_wall(who));
-        self.lower_walls();
+        self.block_isolated_members();
+        self.lift_obsolete_firewall_blocks();
         let hosts: Vec<HostId> = self.fences.peer_firewalls.keys().copied().collect();
-        hosts.into_iter().for_each(|host| self.keep_wall(host));
+        for host in hosts {
+            self.drive_firewall_rules(host);
+        }
     }
 
-    fn keep_wall(&mut self, host: HostId) {
+    /// Sends the next command about the rules against `host`, if one is due.
+    fn drive_firewall_rules(&mut self, host: HostId) {
         let now = self.now;
-        let device = self.wall_device(host).map(|(id, device)| (id, device.answer_timeout));
-        let Some(wall) = self.fences.peer_firewalls.get_mut(&host) else { return };
-        let Some((device, deadline)) = device else {
-            let what = format!(
+        let device = self.peer_firewall_device(host).map(|(id, config)| (id, config.answer_timeout));
+        let Some(firewall) = self.fences.peer_firewalls.get_mut(&host) else { return };
+        let Some((device, answer_timeout)) = device else {
+            let message = format!(
                 "this host's firewall still blocks {}, whose `nft` device was removed from the configuration: run `nft delete table inet palisade`",
                 self.host_name(host)
             );
-            return self.alarms.raise(&mut self.actions, wall_alarm(host), what);
+            self.alarms.raise(&mut self.actions, firewall_alarm_key(host), message);
+            return;
         };
-        if let Some(until) = wall.answer_deadline.filter(|until| now < *until) {
-            return self.wake_at(until);
+
+        firewall.answer_deadline.take_if(|deadline| now >= *deadline);
+        let wait_until = firewall.answer_deadline.unwrap_or(firewall.due_at);
+        if now < wait_until {
+            self.wake_at(wait_until);
+            return;
         }
-        wall.answer_deadline = None;
-        if now < wall.due_at {
-            let due = wall.due_at;
-            return self.wake_at(due);
-        }
-        let (against, wanted) = (wall.incarnation, wall.should_block);
-        let command = match (wanted, wall.last_reading) {
-            (false, Some(DeviceReading::On)) => {
-                self.fences.peer_firewalls.remove(&host);
-                self.alarms.clear(&mut self.actions, wall_alarm(host));
-                self.has_unsent_changes = true;
-                return;
-            }
-            (_, None) | (true, Some(DeviceReading::Off)) => DeviceCommand::Read,
-            (true, Some(DeviceReading::On | DeviceReading::Unknown)) => DeviceCommand::Off,
-            (false, Some(DeviceReading::Off | DeviceReading::Unknown)) => DeviceCommand::On,
+
+        let target = firewall.incarnation;
+        let Some(command) = firewall.next_command() else {
+            self.fences.peer_firewalls.remove(&host);
+            self.alarms.clear(&mut self.actions, firewall_alarm_key(host));
+            self.has_unsent_changes = true;
+            return;
         };
-        let may = match command {
-            DeviceCommand::Off => self.may_wall(against),
-            // Of what an earlier life has left nobody here knows more than those who are members.
-            DeviceCommand::On => {
-                against.id.0 != [0; 8]
-                    || self.membership.presence() != MemberPresence::Joining
-                    || self.hears_coordinator()
-            }
+        let is_allowed = match command {
+            DeviceCommand::Off => self.may_install_firewall_block(target),
+            DeviceCommand::On => self.may_remove_firewall_block(target),
             DeviceCommand::Read | DeviceCommand::VerifyPath => true,
         };
-        if !may {
-            return self.wait_with_wall(host, self.timing().heartbeat_interval);
+        if !is_allowed {
+            self.postpone_firewall_order(host);
+            return;
         }
-        let deadline = now.after(deadline);
-        if let Some(wall) = self.fences.peer_firewalls.get_mut(&host) {
-            wall.answer_deadline = Some(deadline.after(FIREWALL_RETRY_DELAY));
-            wall.has_switched |= command != DeviceCommand::Read;
+
+        let deadline = now.after(answer_timeout);
+        let retry_at = deadline.after(INITIAL_RETRY_DELAY);
+        if let Some(firewall) = self.fences.peer_firewalls.get_mut(&host) {
+            firewall.answer_deadline = Some(retry_at);
+            firewall.has_switched |= command != DeviceCommand::Read;
         }
-        self.wake_at(deadline.after(FIREWALL_RETRY_DELAY));
-        self.record_order_intent(
-            OrderPurpose::PeerFirewall(against),
-            LadderOrder { device, command, deadline, attempt: 1 },
-        );
+        self.wake_at(retry_at);
+        let order = LadderOrder { device, command, deadline, attempt: 1 };
+        self.submit_device_order(OrderPurpose::PeerFirewall(target), order);
     }
 
-    fn wait_with_wall(&mut self, host: HostId, pause: Duration) {
-        let due = self.now.after(pause);
-        if let Some(wall) = self.fences.peer_firewalls.get_mut(&host) {
-            (wall.due_at, wall.answer_deadline) = (due, None);
+    /// Tries again after one heartbeat interval, because the order for `host` could not be sent.
+    pub(super) fn postpone_firewall_order(&mut self, host: HostId) {
+        let due_at = self.now.after(self.timing().heartbeat_interval);
+        if let Some(firewall) = self.fences.peer_firewalls.get_mut(&host) {
+            firewall.due_at = due_at;
+            firewall.answer_deadline = None;
         }
-        self.wake_at(due);
+        self.wake_at(due_at);
     }
 
-    fn shadows(&self) -> bool {
-        self.cluster.fencing.mode == FencingMode::Shadow
-    }
-
-    fn hears_coordinator(&self) -> bool {
-        let mut said = self.heard_peers().map(|accepted| &accepted.heartbeat);
-        said.any(|said| is_coordinators(said) && said.config_digest == self.config_digest)
-    }
-
-    /// SAFE-2: whether this host may put up the wall now: while it takes the life for lost and has a quorum, or once that life is cut
-    /// for good. Whoever is not a member yet follows the coordinator that it hears.
-    fn may_wall(&self, who: Incarnation) -> bool {
-        if self.membership.presence() == MemberPresence::Joining || self.shadows() {
-            return !self.shadows();
+    /// SAFE-2: a member may block `target` while it has quorum without it, or once `target` is isolated. A
+    /// joining host relies on the coordinator that ordered the block.
+    fn may_install_firewall_block(&self, target: Incarnation) -> bool {
+        if self.is_fencing_in_shadow_mode() {
+            return false;
         }
-        let quorate = self.is_quorate(self.now) || mutant::is_active(Mutant::WallUnasked);
-        let lost = quorate && !self.quorum.view().contains(&who);
-        self.electorate.is_living_voter(who) && (lost || self.electorate.is_isolated(who))
+        if self.membership.presence() == MemberPresence::Joining {
+            return true;
+        }
+        let is_quorate = self.is_quorate(self.now) || mutant::is_active(Mutant::WallUnasked);
+        let is_lost = is_quorate && !self.quorum.view().contains(&target);
+        self.electorate.is_living_voter(target) && (is_lost || self.electorate.is_isolated(target))
     }
 
-    pub(super) fn may_switch_firewall(&self, who: Incarnation, command: DeviceCommand) -> bool {
-        let wall = self.fences.peer_firewalls.get(&who.host).filter(|wall| wall.incarnation == who);
+    /// A joining host keeps leftover rules until it hears a coordinator, which would announce a block that is
+    /// still needed.
+    fn may_remove_firewall_block(&self, target: Incarnation) -> bool {
+        !is_placeholder(target)
+            || self.membership.presence() != MemberPresence::Joining
+            || self.heartbeats_of_coordinators().next().is_some()
+    }
+
+    /// Whether an order to change the local firewall is still wanted and authorized.
+    pub(super) fn may_switch_firewall(&self, target: Incarnation, command: DeviceCommand) -> bool {
+        let Some(firewall) = self.fences.peer_firewalls.get(&target.host) else { return false };
+        if firewall.incarnation != target {
+            return false;
+        }
         match command {
-            DeviceCommand::Off => wall.is_some_and(|wall| wall.should_block) && self.may_wall(who),
-            DeviceCommand::On => wall.is_some_and(|wall| !wall.should_block),
+            DeviceCommand::Off => firewall.should_block && self.may_install_firewall_block(target),
+            DeviceCommand::On => !firewall.should_block,
             DeviceCommand::Read | DeviceCommand::VerifyPath => false,
         }
     }
 
-    /// How far the right to switch it reaches: opening needs none, and neither does what is cut for good.
+    /// Returns when the authorization for an order to the local firewall expires. Quorum is needed only when
+    /// a member blocks a host that is not isolated yet.
     pub(super) fn firewall_order_valid_until(
         &self,
-        who: Incarnation,
+        target: Incarnation,
         command: DeviceCommand,
     ) -> Option<Time> {
-        match command {
-            DeviceCommand::Off
-                if self.membership.presence() != MemberPresence::Joining
-                    && !self.electorate.is_isolated(who) =>
-            {
-                self.quorum.held_until()
-            }
-            DeviceCommand::Off | DeviceCommand::On | DeviceCommand::Read | DeviceCommand::VerifyPath => {
-                Some(Time(u64::MAX))
-            }
-        }
+        let needs_quorum = command == DeviceCommand::Off
+            && self.membership.presence() != MemberPresence::Joining
+            && !self.electorate.is_isolated(target);
+        if needs_quorum { self.quorum.held_until() } else { Some(NEVER_EXPIRES) }
     }
 
-    /// It was not sent: the quorum was lost, or the journal was slow.
-    pub(super) fn withdraw_firewall_order(&mut self, who: Incarnation) {
-        self.wait_with_wall(who.host, self.timing().heartbeat_interval);
-    }
-
-    /// This host's own firewall has answered. False if nothing is new: that is not written down.
+    /// Applies an answer of the local firewall. Returns whether the answer is worth recording in the journal.
     pub(super) fn apply_firewall_answer(
         &mut self,
-        who: Incarnation,
+        target: Incarnation,
         command: DeviceCommand,
         answer: &Result<DeviceResponse, DeviceError>,
     ) -> bool {
-        let (now, heartbeat) = (self.now, self.timing().heartbeat_interval);
-        let name = self.host_name(who.host).to_owned();
-        let Some(wall) = self.fences.peer_firewalls.get_mut(&who.host) else { return false };
-        wall.answer_deadline = None;
-        let before = (wall.is_blocking(now), wall.last_reading);
-        // One that was raised or lowered meanwhile is looked at anew.
-        let current = wall.incarnation == who
-            && (command != DeviceCommand::Off || wall.should_block)
-            && (command != DeviceCommand::On || !wall.should_block);
-        let should = if wall.should_block { DeviceReading::Off } else { DeviceReading::On };
+        let now = self.now;
+        let heartbeat_interval = self.timing().heartbeat_interval;
+        let Some(firewall) = self.fences.peer_firewalls.get_mut(&target.host) else { return false };
+        let was_verified = firewall.is_verified(now);
+        let previous_reading = firewall.last_reading;
+
+        firewall.answer_deadline = None;
         match answer {
-            _ if !current => (wall.last_reading, wall.due_at) = (None, now),
-            Ok(DeviceResponse::Reading(reading)) if *reading == should => {
-                (wall.last_reading, wall.read_at, wall.retry_delay, wall.has_switched) =
-                    (Some(should), now, FIREWALL_RETRY_DELAY, false);
-                wall.due_at = if wall.should_block { now.after(WATCH) } else { now };
-            }
-            Ok(DeviceResponse::Reading(reading)) => {
-                (wall.last_reading, wall.due_at) = (Some(*reading), now);
-                if wall.has_switched {
-                    wall.back_off(now);
-                }
-            }
+            _ if firewall.is_outdated(target, command) => firewall.read_again_at(now),
+            Ok(DeviceResponse::Reading(reading)) => firewall.apply_reading(*reading, now),
             Ok(
                 DeviceResponse::Acknowledged
                 | DeviceResponse::AlreadyInState
                 | DeviceResponse::PathVerified(_),
-            ) => {
-                (wall.last_reading, wall.due_at) = (None, now);
-            }
-            Err(DeviceError::Cancelled) => (wall.last_reading, wall.due_at) = (None, now.after(heartbeat)),
+            ) => firewall.read_again_at(now),
+            Err(DeviceError::Cancelled) => firewall.read_again_at(now.after(heartbeat_interval)),
             Err(_) => {
-                (wall.last_reading, wall.has_switched) = (None, false);
-                wall.back_off(now);
+                firewall.last_reading = None;
+                firewall.has_switched = false;
+                firewall.back_off(now);
             }
         }
-        let news = before.1 != wall.last_reading
-            && (wall.has_incarnation() || wall.last_reading != Some(DeviceReading::On));
-        let (after, due) = (wall.is_blocking(now), wall.due_at);
-        self.has_unsent_changes |= before.0 != after;
-        self.wake_at(due);
-        let what = answer.as_ref().err().filter(|failure| **failure != DeviceError::Cancelled);
-        let what = what.map(|failure| {
-            format!("this host cannot change its firewall rules for {name}: {failure}. Check that nftables is installed")
-        });
-        self.alarms.set(&mut self.actions, wall_alarm(who.host), what);
-        command != DeviceCommand::Read || (answer.is_ok() && news)
+
+        let found_no_leftovers =
+            !firewall.has_incarnation() && firewall.last_reading == Some(DeviceReading::On);
+        let is_new_reading = firewall.last_reading != previous_reading && !found_no_leftovers;
+        self.has_unsent_changes |= firewall.is_verified(now) != was_verified;
+        let due_at = firewall.due_at;
+        self.wake_at(due_at);
+
+        match answer {
+            Ok(_) | Err(DeviceError::Cancelled) => {
+                self.alarms.clear(&mut self.actions, firewall_alarm_key(target.host));
+            }
+            Err(error) => {
+                let name = self.host_name(target.host);
+                let message = format!(
+                    "this host cannot change its firewall rules for {name}: {error}. Check that nftables is installed"
+                );
+                self.alarms.raise(&mut self.actions, firewall_alarm_key(target.host), message);
+            }
+        }
+        command != DeviceCommand::Read || (answer.is_ok() && is_new_reading)
     }
 
-    /// Carries out an order for the firewalls of all hosts. The coordinator's own firewall is one of them.
+    /// Reads all rules again after a reload of the configuration, which discards the orders in flight.
+    pub(super) fn recheck_firewalls(&mut self) {
+        self.fences.firewall_order_seqs.clear();
+        for firewall in self.fences.peer_firewalls.values_mut() {
+            firewall.restart(self.now);
+            firewall.answer_deadline = None;
+        }
+    }
+}
+
+// On the coordinator: presenting the firewalls of all hosts to a fence as a single device.
+impl Engine {
+    /// Executes an order of a fence or a restore, and answers it at once. A change is passed on in our
+    /// heartbeats, and a reading is derived from the heartbeats of the other hosts.
     pub(super) fn order_all_firewalls(&mut self, purpose: OrderPurpose, order: LadderOrder) {
         let host = purpose.host();
         let answer = match (purpose, order.command) {
             (OrderPurpose::Fence(victim), DeviceCommand::Off) => {
-                self.raise_wall(victim);
+                self.add_firewall_block(victim);
                 Ok(DeviceResponse::Acknowledged)
             }
+            // Each host lifts its block by itself when it learns that the incarnation is dead.
             (OrderPurpose::Restore(..), DeviceCommand::On) => Ok(DeviceResponse::Acknowledged),
             (OrderPurpose::Fence(victim), DeviceCommand::Read) => {
-                Ok(DeviceResponse::Reading(self.walls_read(victim)))
+                Ok(DeviceResponse::Reading(self.firewall_reading_for_fence(victim)))
             }
             (OrderPurpose::Restore(..), DeviceCommand::Read) => {
-                Ok(DeviceResponse::Reading(self.walls_open(host)))
+                Ok(DeviceResponse::Reading(self.firewall_reading_for_restore(host)))
             }
             (OrderPurpose::Fence(_), DeviceCommand::On | DeviceCommand::VerifyPath)
             | (OrderPurpose::Restore(..), DeviceCommand::Off | DeviceCommand::VerifyPath)
             | (OrderPurpose::ColdStart(_) | OrderPurpose::PeerFirewall(_), _) => Err(DeviceError::Cancelled),
         };
         if matches!(order.command, DeviceCommand::Off | DeviceCommand::On) {
-            // SAFE-4: only what a host says after it has heard of this order is a reading of it.
+            // SAFE-4: a proof needs a reading from after the order. So a peer's report counts only if the
+            // peer had received our next heartbeat when it sent the report.
             self.fences.firewall_order_seqs.insert(host, self.next_seq);
             self.has_unsent_changes = true;
         }
-        let wanted = match purpose {
-            OrderPurpose::Restore(..) => DeviceReading::On,
-            OrderPurpose::Fence(_) | OrderPurpose::ColdStart(_) | OrderPurpose::PeerFirewall(_) => {
-                DeviceReading::Off
-            }
-        };
-        let answers = !matches!(&answer, Ok(DeviceResponse::Reading(reading)) if *reading != wanted);
-        if answers {
-            let event = record::OrderAnswered {
-                victim: self.named_incarnation(self.order_subject(purpose)),
-                device: self.device_name(order.device),
-                command: order.command,
-                answer: describe_answer(&answer),
-                took_ms: 0,
-                answer_code: Some((&answer).into()),
-            };
-            self.record(event);
+
+        // The device is polled until it reaches the wanted state. The readings before that are not recorded.
+        let wanted_reading =
+            if matches!(purpose, OrderPurpose::Restore(..)) { DeviceReading::On } else { DeviceReading::Off };
+        let is_still_waiting =
+            matches!(&answer, Ok(DeviceResponse::Reading(reading)) if *reading != wanted_reading);
+        if !is_still_waiting {
+            let subject = self.order_subject(purpose);
+            self.record(self.answer_record(subject, order.device, order.command, &answer, Duration(0)));
         }
+
         let now = self.now;
-        if let Some(chain) = self.fence_mut(purpose, order.device) {
-            chain.handle_answer(order.device, order.command, order.attempt, answer, now);
+        if let Some(fence) = self.fence_mut(purpose, order.device) {
+            fence.handle_answer(order.device, order.command, order.attempt, answer, now);
         }
     }
 
-    /// SAFE-4: off is what this host and every other one that could serve the victim has read back, after the order.
-    fn walls_read(&self, victim: Incarnation) -> DeviceReading {
-        let mine = self.fences.peer_firewalls.get(&victim.host).filter(|wall| wall.incarnation == victim);
-        match mine {
+    /// SAFE-4: the result is `Off` only if this host and all others have read the block back after the order.
+    fn firewall_reading_for_fence(&self, victim: Incarnation) -> DeviceReading {
+        let local =
+            self.fences.peer_firewalls.get(&victim.host).filter(|firewall| firewall.incarnation == victim);
+        match local {
             None => DeviceReading::On,
-            Some(wall) if wall.is_blocking(self.now) && self.hosts_not_blocking(victim).is_empty() => {
+            Some(firewall)
+                if firewall.is_verified(self.now) && self.hosts_not_blocking(victim).is_empty() =>
+            {
                 DeviceReading::Off
             }
             Some(_) => DeviceReading::Unknown,
         }
     }
 
-    /// Who has not said since the order that it keeps this life out: members, and whoever else is heard.
+    /// Returns the hosts that still have to confirm that they block `victim`. All members have to, and so
+    /// does any other host that we hear, unless it has left.
     pub(super) fn hosts_not_blocking(&self, victim: Incarnation) -> Vec<HostId> {
         if mutant::is_active(Mutant::WallOfOneProves) {
             return Vec::new();
         }
-        let ordered = self.fences.firewall_order_seqs.get(&victim.host);
-        let says = |heartbeat: &Heartbeat| {
-            let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.sender == self.me);
-            let knows = echo.is_some_and(|echo| ordered.is_some_and(|ordered| echo.seq >= *ordered));
-            // A peer that reads another configuration keeps out other addresses.
-            let alike = heartbeat.config_digest == self.config_digest;
-            knows && alike && heartbeat.verified_firewall_blocks.contains(victim)
+        let confirms_block = |heartbeat: &Heartbeat| {
+            self.is_reply_to_firewall_order(heartbeat, victim.host)
+                && heartbeat.verified_firewall_blocks.contains(victim)
         };
-        let members =
-            self.electorate.living_voters().filter(|who| *who != self.me && who.host != victim.host);
-        let silent =
-            members.filter(|who| !self.recent_heartbeat_of(*who).is_some_and(says)).map(|who| who.host);
-        let others = self.heard_peers().map(|accepted| &accepted.heartbeat).filter(|other| {
-            other.presence != MemberPresence::Left && other.from.host != victim.host && !says(other)
-        });
-        let lack: BTreeSet<HostId> = silent.chain(others.map(|other| other.from.host)).collect();
-        lack.into_iter().collect()
+        let members = self
+            .electorate
+            .living_voters()
+            .filter(|member| {
+                *member != self.me && !self.recent_heartbeat_of(*member).is_some_and(confirms_block)
+            })
+            .map(|member| member.host);
+        let heard_hosts = self
+            .heard_peers()
+            .filter(|peer| {
+                peer.heartbeat.presence != MemberPresence::Left && !confirms_block(&peer.heartbeat)
+            })
+            .map(|peer| peer.heartbeat.from.host);
+        let missing: BTreeSet<HostId> =
+            members.chain(heard_hosts).filter(|host| *host != victim.host).collect();
+        missing.into_iter().collect()
     }
 
-    /// On is what nobody who is counted says anything against, this host included, and after the order.
-    fn walls_open(&self, host: HostId) -> DeviceReading {
-        let mine = self.fences.peer_firewalls.get(&host);
-        if mine.is_some_and(|wall| {
-            wall.has_incarnation() || wall.last_reading.is_some_and(|reads| reads != DeviceReading::On)
-        }) {
+    /// The result is `On` only if this host has no rules against `host`, and all other members have reported
+    /// the same after the order.
+    fn firewall_reading_for_restore(&self, host: HostId) -> DeviceReading {
+        let may_block_locally = self.fences.peer_firewalls.get(&host).is_some_and(|firewall| {
+            firewall.has_incarnation()
+                || firewall.last_reading.is_some_and(|reading| reading != DeviceReading::On)
+        });
+        if may_block_locally {
             return DeviceReading::Unknown;
         }
-        let ordered = self.fences.firewall_order_seqs.get(&host);
-        let open = |heartbeat: &Heartbeat| {
-            let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.sender == self.me);
-            echo.is_some_and(|echo| ordered.is_some_and(|ordered| echo.seq >= *ordered))
-                && heartbeat.config_digest == self.config_digest
-                && heartbeat.firewall_blocks.iter().all(|who| who.host != host)
+
+        let confirms_no_block = |heartbeat: &Heartbeat| {
+            self.is_reply_to_firewall_order(heartbeat, host)
+                && heartbeat.firewall_blocks.iter().all(|blocked| blocked.host != host)
         };
-        let mut members = self.electorate.living_voters().filter(|who| *who != self.me && who.host != host);
-        match members.all(|who| self.heartbeat_of(who).is_some_and(open)) {
-            true => DeviceReading::On,
-            false => DeviceReading::Unknown,
-        }
+        let have_all_confirmed = self
+            .electorate
+            .living_voters()
+            .filter(|member| *member != self.me && member.host != host)
+            .all(|member| self.heartbeat_of(member).is_some_and(confirms_no_block));
+        if have_all_confirmed { DeviceReading::On } else { DeviceReading::Unknown }
     }
 
-    /// The configuration changed: what was asked of the devices of before is not awaited.
-    pub(super) fn recheck_firewalls(&mut self) {
-        let now = self.now;
-        self.fences.firewall_order_seqs.clear();
-        for wall in self.fences.peer_firewalls.values_mut() {
-            wall.set_should_block(wall.should_block, now);
-            wall.answer_deadline = None;
-        }
+    /// Whether `heartbeat` was sent after its sender received our last order about `host`. A sender with
+    /// another configuration does not count, because it may block other addresses.
+    fn is_reply_to_firewall_order(&self, heartbeat: &Heartbeat, host: HostId) -> bool {
+        let Some(order_seq) = self.fences.firewall_order_seqs.get(&host) else { return false };
+        echoes_seq(heartbeat, self.me, *order_seq) && heartbeat.config_digest == self.config_digest
     }
 }
 
-/// Whether the host that sent it calls itself the coordinator of a quorate view.
-fn is_coordinators(heartbeat: &Heartbeat) -> bool {
+/// Whether the sender reports that it has quorum, and the lowest id in its view.
+fn claims_to_be_coordinator(heartbeat: &Heartbeat) -> bool {
     heartbeat.presence == MemberPresence::Admitted
         && heartbeat.quorate
         && heartbeat.view.iter().next() == Some(heartbeat.from)
 }
 
-fn wall_alarm(host: HostId) -> AlarmKey {
+fn firewall_alarm_key(host: HostId) -> AlarmKey {
     (host, AlarmCode::PeerFirewallFailed).into()
 }

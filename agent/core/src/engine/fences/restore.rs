@@ -1,92 +1,134 @@
-//! Switches a host's power or its paths back on, and repeats that until the devices read `on`.
+//! Undoes a fence: powers a host on again, or opens its *paths* to shared storage or the network.
 //!
-//! Paths have to be open before a host is admitted. When power is due is decided in `power`.
+//! A *restore* switches the host's devices on, and is retried with a growing delay until they read `on`. A
+//! device may still execute an order that it never answered, so a restore neither starts nor counts as
+//! finished until such orders have *settled*, which means that their time has run out.
+//!
+//! A host's paths have to be open before it is admitted to the cluster. The `power` module decides when a
+//! host is powered on. An *incarnation* is one membership of a host, until it reboots or leaves.
 
+use palisade_config::FencingMode;
 use palisade_ladder::attempt::SETTLE_DEADLINE_FACTOR;
 use palisade_ladder::{AbandonedFence, Fence, FenceEffect, FenceOutcome, FenceStartMode};
-use palisade_proto::mutant::Mutant;
-use palisade_proto::{Duration, HostId, Incarnation, Time, mutant};
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, HostId, Incarnation, Time};
+use serde::{Deserialize, Serialize};
 
 use super::power::stays_off_alarm_key;
-use super::{MAX_RESTORE_RETRY_DELAY, OrderPurpose, PendingRestore};
+use super::{OrderPurpose, placeholder_incarnation};
 use crate::engine::Engine;
 use crate::engine::alarms::AlarmKey;
 use crate::record::AlarmCode;
-use palisade_config::FencingMode;
+use crate::status::ManualFenceState;
+
+/// The delay after the first failed attempt. It doubles with each failure, up to [`MAX_RETRY_DELAY`].
+const INITIAL_RETRY_DELAY: Duration = Duration::secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::secs(60);
+
+/// A restore that has not succeeded yet.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PendingRestore {
+    /// The incarnation that the restore is for. A power-on has a placeholder, since it precedes the boot.
+    pub(super) incarnation: Incarnation,
+    /// `None` while the restore waits for its next attempt.
+    pub(super) running_attempt: Option<Fence>,
+    retry_at: Time,
+    retry_delay: Duration,
+    /// The last device error of the current or most recent attempt.
+    pub(super) last_error: Option<String>,
+}
+
+impl PendingRestore {
+    pub(super) fn new(incarnation: Incarnation, first_attempt_at: Time) -> Self {
+        Self {
+            incarnation,
+            running_attempt: None,
+            retry_at: first_attempt_at,
+            retry_delay: INITIAL_RETRY_DELAY,
+            last_error: None,
+        }
+    }
+
+    /// Ends the running attempt, and returns the time of the next one.
+    fn schedule_retry(&mut self, now: Time) -> Time {
+        self.running_attempt = None;
+        self.retry_at = now.after(self.retry_delay);
+        self.retry_delay = Duration(self.retry_delay.0.saturating_mul(2)).min(MAX_RETRY_DELAY);
+        self.retry_at
+    }
+}
 
 impl Engine {
-    pub(super) fn begin_restore(&mut self, host: HostId, effect: FenceEffect, whom: Incarnation) {
-        let key = (host, effect);
+    /// Schedules a restore of the devices of `host` that have the given `effect`.
+    pub(super) fn begin_restore(&mut self, host: HostId, effect: FenceEffect, incarnation: Incarnation) {
         if effect == FenceEffect::Power && !self.cluster.can_reach_power_devices(self.me.host, host) {
             return;
         }
         if effect != FenceEffect::Power && self.is_self_unfencing(host) {
-            // Its next life does, before it is taken in.
+            // The host opens its own paths when it rejoins.
             self.fences.hosts_with_closed_paths.remove(&host);
             return;
         }
-        // One that is under way began after every earlier life was dead: it serves this one as well.
-        if let Some(restore) = self.fences.restores.get_mut(&key) {
-            restore.incarnation = whom;
+        // A running restore began after all earlier incarnations had died, so it serves this one too.
+        if let Some(restore) = self.fences.restores.get_mut(&(host, effect)) {
+            restore.incarnation = incarnation;
             return;
         }
-        let again_at = match effect {
+
+        let first_attempt_at = match effect {
             FenceEffect::Power => self.now,
-            FenceEffect::Storage | FenceEffect::Network => self.settled_before_us(host, effect),
+            FenceEffect::Storage | FenceEffect::Network => self.previous_coordinator_settles_at(host, effect),
         };
-        self.fences.restores.insert(key, PendingRestore::new(whom, again_at));
+        self.fences.restores.insert((host, effect), PendingRestore::new(incarnation, first_attempt_at));
     }
 
-    /// Ends the restoration. The power stays owed to the host, and unanswered orders are awaited before anything relies on the result.
+    /// Cancels a restore. This does not cancel the obligation behind it, so the restore may be started again.
     pub(super) fn drop_restore(&mut self, host: HostId, effect: FenceEffect) {
-        let Some(PendingRestore { running_attempt: fence, incarnation: whom, .. }) =
-            self.fences.restores.remove(&(host, effect))
-        else {
-            return;
-        };
-        let mut settled_at = self.now;
-        if let Some(fence) = fence {
-            let AbandonedFence { in_flight, settles_at: at, .. } = fence.abandon(self.now);
-            settled_at = settled_at.max(at);
-            self.cancel_device_orders(
-                OrderPurpose::Restore(host, effect),
-                effect == FenceEffect::Power,
-                &in_flight,
-            );
+        let Some(restore) = self.fences.restores.remove(&(host, effect)) else { return };
+
+        let mut all_settled_at = self.now;
+        if let Some(attempt) = restore.running_attempt {
+            let AbandonedFence { in_flight, settles_at, .. } = attempt.abandon(self.now);
+            all_settled_at = all_settled_at.max(settles_at);
+            self.cancel_device_orders(OrderPurpose::Restore(host, effect), effect.into(), &in_flight);
         }
-        self.note_unanswered_order(host, effect, settled_at);
-        self.alarms.clear(&mut self.actions, restore_alarm(host, effect));
-        match effect {
-            FenceEffect::Power => {}
-            FenceEffect::Storage | FenceEffect::Network
-                if self.electorate.is_dead(whom) || self.heartbeat_of(whom).is_none() =>
-            {
-                self.fences.hosts_with_closed_paths.insert(host);
-            }
-            FenceEffect::Storage | FenceEffect::Network => {}
+        self.note_unanswered_order(host, effect, all_settled_at);
+        self.alarms.clear(&mut self.actions, restore_alarm_key(host, effect));
+
+        // An incarnation that is still joining triggers a new restore through `ensure_paths_open`. In any
+        // other case, we have to remember the closed paths.
+        let is_gone =
+            self.electorate.is_dead(restore.incarnation) || self.heartbeat_of(restore.incarnation).is_none();
+        if effect != FenceEffect::Power && is_gone {
+            self.fences.hosts_with_closed_paths.insert(host);
         }
     }
 
-    pub(super) fn note_unanswered_order(&mut self, host: HostId, effect: FenceEffect, settled_at: Time) {
-        let until = self.fences.unanswered_orders_until.entry((host, effect)).or_insert(settled_at);
-        *until = (*until).max(settled_at);
+    /// Notes that an order to these devices may still take effect until `settles_at`.
+    pub(super) fn note_unanswered_order(&mut self, host: HostId, effect: FenceEffect, settles_at: Time) {
+        let until = self.fences.unanswered_orders_until.entry((host, effect)).or_insert(settles_at);
+        *until = (*until).max(settles_at);
     }
 
-    /// Paths that this host closed are opened once their life is dead, also when this host could not at that time.
+    /// Returns the time at which our unanswered orders to these devices have settled.
+    pub(super) fn unanswered_orders_settle_at(&self, host: HostId, effect: FenceEffect) -> Time {
+        self.fences.unanswered_orders_until.get(&(host, effect)).copied().unwrap_or_default()
+    }
+
+    /// Opens the paths that this host has closed, as soon as that is allowed.
     pub(super) fn open_closed_paths(&mut self) {
-        let now = self.now;
-        self.fences.unanswered_orders_until.retain(|_, until| now < *until);
-        let closed: Vec<HostId> = self.fences.hosts_with_closed_paths.iter().copied().collect();
-        for host in closed {
+        self.fences.unanswered_orders_until.retain(|_, until| self.now < *until);
+        let hosts: Vec<HostId> = self.fences.hosts_with_closed_paths.iter().copied().collect();
+        for host in hosts {
             let Some(effect) = self.isolation_effect(host) else { continue };
             if self.may_restore(host, effect) && !self.fences.restores.contains_key(&(host, effect)) {
-                self.begin_restore(host, effect, Incarnation::new(host, [0; 8]));
+                self.begin_restore(host, effect, placeholder_incarnation(host));
             }
         }
     }
 
-    /// SAFE-2, and PROTOCOL "Isolation": "It is never opened again for that incarnation": not while a life of that host may be
-    /// counted as cut.
+    /// SAFE-2: whether this host may switch these devices on. Paths stay closed while the host has a living
+    /// incarnation, because other hosts may be relying on its isolation.
     pub(super) fn may_restore(&self, host: HostId, effect: FenceEffect) -> bool {
         match effect {
             FenceEffect::Power => self.may_power_on(host),
@@ -94,160 +136,176 @@ impl Engine {
                 host == self.me.host && self.may_unfence_self()
             }
             FenceEffect::Storage | FenceEffect::Network => {
+                let are_all_dead =
+                    self.electorate.incarnations_of(host).all(|member| self.electorate.is_dead(member));
                 self.is_coordinator(self.now)
                     && self.cluster.fencing.mode == FencingMode::Enforce
-                    && (self.electorate.incarnations_of(host).all(|who| self.electorate.is_dead(who))
-                        || mutant::is_active(Mutant::CutOpenedAgain))
+                    && (are_all_dead || mutant::is_active(Mutant::CutOpenedAgain))
             }
         }
     }
 
     pub(super) fn drive_restores(&mut self) {
-        let under_way: Vec<(HostId, FenceEffect)> = self.fences.restores.keys().copied().collect();
-        for (host, effect) in under_way {
+        let restores: Vec<(HostId, FenceEffect)> = self.fences.restores.keys().copied().collect();
+        for (host, effect) in restores {
             if !self.may_restore(host, effect) {
                 self.drop_restore(host, effect);
                 continue;
             }
-            self.begin_again(host, effect);
-            while self.drive_restore(host, effect) {}
-            self.end_restore(host, effect);
+            self.start_restore_attempt_if_due(host, effect);
+            while self.step_restore_attempt(host, effect) {}
+            self.finish_restore_attempt_if_done(host, effect);
         }
-        let opened: Vec<Incarnation> =
-            self.fences.unfenced_incarnations.iter().copied().filter(|who| *who != self.me).collect();
-        for who in opened.into_iter().filter(|who| self.heartbeat_of(*who).is_none()).collect::<Vec<_>>() {
-            self.fences.unfenced_incarnations.remove(&who);
-        }
+
+        // Forget the opened paths of incarnations that are gone.
+        let mut unfenced = std::mem::take(&mut self.fences.unfenced_incarnations);
+        unfenced.retain(|incarnation| *incarnation == self.me || self.heartbeat_of(*incarnation).is_some());
+        self.fences.unfenced_incarnations = unfenced;
     }
 
-    fn begin_again(&mut self, host: HostId, effect: FenceEffect) {
-        let (now, key) = (self.now, (host, effect));
-        let Some(restore) =
-            self.fences.restores.get(&key).filter(|restore| restore.running_attempt.is_none())
-        else {
+    fn start_restore_attempt_if_due(&mut self, host: HostId, effect: FenceEffect) {
+        let Some(restore) = self.fences.restores.get(&(host, effect)) else { return };
+        if restore.running_attempt.is_some() {
             return;
-        };
-        // An order to close a path or to switch off may still be on its way, so a reading now would be too early.
-        let settled_at = self.fences.unanswered_orders_until.get(&key).copied().unwrap_or(Time(0));
-        let (whom, again_at) = (restore.incarnation, restore.retry_at.max(settled_at));
-        if now < again_at {
-            return self.wake_at(again_at);
         }
-        let fence = Fence::for_restore(whom, self.fence_plan(host, effect, FenceStartMode::ReadFirst), now);
-        if let Some(restore) = self.fences.restores.get_mut(&key) {
-            (restore.running_attempt, restore.last_error) = (Some(fence), None);
+        // A reading of `on` would mean nothing while an earlier order can still switch the device off.
+        let due_at = restore.retry_at.max(self.unanswered_orders_settle_at(host, effect));
+        if self.now < due_at {
+            self.wake_at(due_at);
+            return;
+        }
+
+        let plan = self.fence_plan(host, effect, FenceStartMode::ReadFirst);
+        if let Some(restore) = self.fences.restores.get_mut(&(host, effect)) {
+            restore.running_attempt = Some(Fence::for_restore(restore.incarnation, plan, self.now));
+            restore.last_error = None;
         }
     }
 
-    fn drive_restore(&mut self, host: HostId, effect: FenceEffect) -> bool {
-        let (now, key) = (self.now, (host, effect));
-        let Some(fence) =
-            self.fences.restores.get_mut(&key).and_then(|restore| restore.running_attempt.as_mut())
-        else {
-            return false;
-        };
-        if let Some(order) = fence.poll_order(now) {
-            self.record_order_intent(OrderPurpose::Restore(host, effect), order);
+    /// Handles the next order or outcome of the running attempt. Returns whether there may be more to do.
+    fn step_restore_attempt(&mut self, host: HostId, effect: FenceEffect) -> bool {
+        let Some(restore) = self.fences.restores.get_mut(&(host, effect)) else { return false };
+        let Some(attempt) = &mut restore.running_attempt else { return false };
+        if let Some(order) = attempt.poll_order(self.now) {
+            self.submit_device_order(OrderPurpose::Restore(host, effect), order);
             return true;
         }
-        let Some(outcome) = fence.poll_outcome() else { return false };
-        if let FenceOutcome::AccessNotRestored { device, failure: setback } = outcome {
-            let failed = format!("{}: {setback}", self.device_name(device));
-            if let Some(restore) = self.fences.restores.get_mut(&key) {
-                restore.last_error = Some(failed);
+
+        let Some(outcome) = attempt.poll_outcome() else { return false };
+        if let FenceOutcome::AccessNotRestored { device, failure } = outcome {
+            let error = format!("{}: {failure}", self.device_name(device));
+            if let Some(restore) = self.fences.restores.get_mut(&(host, effect)) {
+                restore.last_error = Some(error);
             }
         }
         true
     }
 
-    fn end_restore(&mut self, host: HostId, effect: FenceEffect) {
-        let (now, key) = (self.now, (host, effect));
-        let alarm = restore_alarm(host, effect);
-        let Some(restore) = self.fences.restores.get_mut(&key) else { return };
-        let Some(fence) = &restore.running_attempt else { return };
-        if !fence.is_done() {
-            if let Some(at) = fence.next_wakeup() {
-                self.wake_at(at);
+    fn finish_restore_attempt_if_done(&mut self, host: HostId, effect: FenceEffect) {
+        let Some(restore) = self.fences.restores.get_mut(&(host, effect)) else { return };
+        let Some(attempt) = &restore.running_attempt else { return };
+        if !attempt.is_done() {
+            if let Some(wakeup) = attempt.next_wakeup() {
+                self.wake_at(wakeup);
             }
             return;
         }
-        let settled_at = fence.settles_at();
-        if let Some(failed) = restore.last_error.clone() {
-            restore.running_attempt = None;
-            restore.retry_at = now.after(restore.retry_delay);
-            restore.retry_delay =
-                Duration(restore.retry_delay.0.saturating_mul(2).min(MAX_RESTORE_RETRY_DELAY.0));
-            let again_at = restore.retry_at;
-            self.wake_at(again_at);
-            self.note_unanswered_order(host, effect, settled_at);
-            self.note_restore_end(host, effect, false);
-            if effect == FenceEffect::Power && self.is_owed_power_on_in_doubt(host) {
+
+        let attempt_settles_at = attempt.settles_at();
+        if let Some(error) = restore.last_error.clone() {
+            let retry_at = restore.schedule_retry(self.now);
+            self.wake_at(retry_at);
+            self.note_unanswered_order(host, effect, attempt_settles_at);
+            self.report_failed_restore(host, effect, &error);
+            return;
+        }
+
+        // Wait for all unanswered orders. A late `on` could otherwise undo the host's next fence.
+        let incarnation = restore.incarnation;
+        let settles_at = attempt_settles_at.max(self.unanswered_orders_settle_at(host, effect));
+        if self.now < settles_at {
+            self.wake_at(settles_at);
+            return;
+        }
+        self.complete_restore(host, effect, incarnation);
+    }
+
+    fn report_failed_restore(&mut self, host: HostId, effect: FenceEffect, error: &str) {
+        if effect == FenceEffect::Power {
+            self.note_unfence_result(host, ManualFenceState::PowerOnFailed);
+            // If our power-off order may never have arrived, an alarm is raised only when we give up.
+            if self.is_owed_power_on_in_doubt(host) {
                 return;
             }
-            let name = self.host_name(host);
-            let what = match effect {
-                FenceEffect::Power => {
-                    format!("{name} cannot be powered on again ({failed}): power it on by hand")
-                }
-                FenceEffect::Storage | FenceEffect::Network => {
-                    format!(
-                        "{name} cannot rejoin the cluster, because its isolation cannot be ended ({failed}): repair the fence device"
-                    )
-                }
-            };
-            return self.alarms.raise(&mut self.actions, alarm, what);
         }
-        // "no open of unknown outcome may be outstanding then"
-        let earlier = self.fences.unanswered_orders_until.get(&key).copied().unwrap_or(Time(0));
-        let settled_at = settled_at.max(earlier);
-        if now < settled_at {
-            return self.wake_at(settled_at);
-        }
-        if effect != FenceEffect::Power {
-            let whom = restore.incarnation;
-            self.fences.unfenced_incarnations.insert(whom);
-            self.has_unsent_changes |= whom == self.me;
-            self.fences.hosts_with_closed_paths.remove(&host);
-        }
-        self.fences.restores.remove(&key);
-        self.alarms.clear(&mut self.actions, alarm);
-        if effect == FenceEffect::Power {
-            self.note_powered_on(host);
-            self.alarms.clear(&mut self.actions, stays_off_alarm_key(host));
+        let name = self.host_name(host);
+        let message = match effect {
+            FenceEffect::Power => format!("{name} cannot be powered on again ({error}): power it on by hand"),
+            FenceEffect::Storage | FenceEffect::Network => format!(
+                "{name} cannot rejoin the cluster, because its isolation cannot be ended ({error}): repair the fence device"
+            ),
+        };
+        self.alarms.raise(&mut self.actions, restore_alarm_key(host, effect), message);
+    }
+
+    fn complete_restore(&mut self, host: HostId, effect: FenceEffect, incarnation: Incarnation) {
+        self.fences.restores.remove(&(host, effect));
+        self.alarms.clear(&mut self.actions, restore_alarm_key(host, effect));
+        match effect {
+            FenceEffect::Power => {
+                self.note_powered_on(host);
+                self.alarms.clear(&mut self.actions, stays_off_alarm_key(host));
+            }
+            FenceEffect::Storage | FenceEffect::Network => {
+                self.fences.unfenced_incarnations.insert(incarnation);
+                self.fences.hosts_with_closed_paths.remove(&host);
+                self.has_unsent_changes |= incarnation == self.me;
+            }
         }
     }
 
-    /// PROTOCOL, "Isolation": "x's path is opened (unfence) once [...] and has completed before x says admitted". Here by the
-    /// coordinator, before it takes x in, where the devices are not x's own (see [`Engine::unfence_self`]). What a coordinator
-    /// before it sent has settled by then.
-    pub(in crate::engine) fn ensure_paths_open(&mut self, x: Incarnation) -> bool {
-        let Some(effect) = self.isolation_effect(x.host) else { return true };
-        let shadow = self.cluster.fencing.mode == FencingMode::Shadow;
-        if shadow || self.is_self_unfencing(x.host) || self.fences.unfenced_incarnations.contains(&x) {
+    /// Returns whether the coordinator may admit `candidate` as far as its paths are concerned. If they may
+    /// still be closed, this starts opening them. A host that opens its own paths uses
+    /// [`Engine::unfence_self`] instead.
+    pub(in crate::engine) fn ensure_paths_open(&mut self, candidate: Incarnation) -> bool {
+        let Some(effect) = self.isolation_effect(candidate.host) else { return true };
+        if self.is_fencing_in_shadow_mode()
+            || self.is_self_unfencing(candidate.host)
+            || self.fences.unfenced_incarnations.contains(&candidate)
+        {
             return true;
         }
-        self.begin_restore(x.host, effect, x);
+        self.begin_restore(candidate.host, effect, candidate);
         self.drive_restores();
         false
     }
 
-    /// From when on nothing that a coordinator before this one sent to those devices can execute any more. What hosts do about their
-    /// own firewalls they say themselves, until it is done.
-    fn settled_before_us(&self, host: HostId, effect: FenceEffect) -> Time {
-        let began = self.lost_hosts.coordinator_since.max(self.quorum.held_since()).unwrap_or(self.now);
-        let sent =
-            self.reachable_fence_devices(host, effect).filter(|(_, device)| !device.kind.is_peer_firewall());
-        let Some(longest) = sent.map(|(_, device)| device.answer_timeout).max() else { return self.now };
-        let settles = longest.times(SETTLE_DEADLINE_FACTOR + 1);
-        began.after(self.timing().rejoin_hold.max(settles))
+    /// Returns the time after which no order of a previous coordinator to these devices can take effect. Peer
+    /// firewalls need no such wait, because each host reports its own rules until they are gone.
+    fn previous_coordinator_settles_at(&self, host: HostId, effect: FenceEffect) -> Time {
+        let longest_timeout = self
+            .reachable_fence_devices(host, effect)
+            .filter(|(_, device)| !device.kind.is_peer_firewall())
+            .map(|(_, device)| device.answer_timeout)
+            .max();
+        let Some(longest_timeout) = longest_timeout else { return self.now };
+        let in_charge_since =
+            self.lost_hosts.coordinator_since.max(self.quorum.held_since()).unwrap_or(self.now);
+        in_charge_since.after(self.timing().rejoin_hold.max(order_lifetime(longest_timeout)))
     }
 }
 
-fn restore_alarm(host: HostId, effect: FenceEffect) -> AlarmKey {
-    let what = match effect {
+/// Returns how long after it was sent an order may still take effect: the time for the answer, plus the time
+/// that an unanswered order needs to settle.
+pub(super) fn order_lifetime(answer_timeout: Duration) -> Duration {
+    answer_timeout.times(SETTLE_DEADLINE_FACTOR + 1)
+}
+
+fn restore_alarm_key(host: HostId, effect: FenceEffect) -> AlarmKey {
+    let code = match effect {
         FenceEffect::Power => AlarmCode::PowerNotRestored,
         FenceEffect::Storage => AlarmCode::StorageNotRestored,
         FenceEffect::Network => AlarmCode::NetworkNotRestored,
     };
-    (host, what).into()
+    (host, code).into()
 }

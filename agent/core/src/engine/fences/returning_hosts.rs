@@ -1,104 +1,118 @@
-//! Hosts that are expected to join the cluster again: after a fence, after a power failure, or because an operator lets them return.
+//! Watches the hosts that are expected to rejoin the cluster, and raises an alarm if a fenced one does not.
+//!
+//! A host is expected back after a fence that powers it on again, after a power failure, or when an operator
+//! runs `palisade unfence`. It then rejoins as a new *incarnation*, which is one membership of a host until
+//! it reboots or leaves.
 
+use palisade_config::PowerAfterFence;
 use palisade_ladder::{DeviceReading, FenceEffect};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Duration, HostId, Incarnation};
+use palisade_proto::{Duration, HostId};
 
+use super::placeholder_incarnation;
 use super::power::stays_off_alarm_key;
-use crate::admin::host_bit;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
-use palisade_config::PowerAfterFence;
 
-/// A host that was fenced should have booted by then. Servers with much memory need up to ten minutes.
+/// The time that a host gets to boot and rejoin. Servers with a lot of memory need up to ten minutes.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::secs(15 * 60);
 
 impl Engine {
-    /// An operator lets a host return: it gets its power and its paths back, and is admitted when it answers.
+    /// Carries out `palisade unfence`: lifts the quarantine of `host`, powers it on and ends its isolation.
     pub(in crate::engine) fn allow_return(&mut self, host: HostId) {
         self.lost_hosts.quarantined.remove(&host);
         self.power_on(host);
         if let Some(effect) = self.isolation_effect(host) {
-            self.begin_restore(host, effect, Incarnation::new(host, [0; 8]));
+            self.begin_restore(host, effect, placeholder_incarnation(host));
         }
     }
 
-    /// Powers a host on, whatever has switched it off and whatever `after_off` says.
+    /// Powers `host` on, regardless of why it is off and of the setting `after_off`.
     pub(super) fn power_on(&mut self, host: HostId) {
         self.lost_hosts.allowed_to_return.insert(host);
         self.lost_hosts.fences_counted_from.insert(host, self.now);
         self.fences.power.clear_confirmed_off(host);
         self.fences.power.schedule_power_on(host, self.now);
-        self.begin_restore(host, FenceEffect::Power, Incarnation::new(host, [0; 8]));
+        self.begin_restore(host, FenceEffect::Power, placeholder_incarnation(host));
     }
 
-    /// The regular test of a power device has read the power of its host.
+    /// Handles a reading from the periodic test of one of the power devices of `host`.
     pub(super) fn note_tested_power(&mut self, host: HostId, reading: DeviceReading) {
-        let let_return = self
-            .lost_hosts
-            .fences_counted_from
-            .get(&host)
-            .filter(|_| self.lost_hosts.allowed_to_return.contains(&host));
-        let may_still_boot = let_return.is_some_and(|since| self.now < since.after(RETURN_TIMEOUT));
         match reading {
-            // The host may have been shutting down when it was powered on.
-            DeviceReading::Off if may_still_boot && self.is_out_of_cluster(host) => {
-                self.fences.power.schedule_power_on(host, self.now)
+            // The power-on had no effect if the host was still shutting down at that time, so repeat it.
+            DeviceReading::Off
+                if self.was_recently_allowed_to_return(host) && self.is_out_of_cluster(host) =>
+            {
+                self.fences.power.schedule_power_on(host, self.now);
             }
             DeviceReading::On if !mutant::is_active(Mutant::StaysOffForEver) => {
-                self.alarms.clear(&mut self.actions, stays_off_alarm_key(host))
+                self.alarms.clear(&mut self.actions, stays_off_alarm_key(host));
             }
             DeviceReading::On | DeviceReading::Off | DeviceReading::Unknown => {}
         }
     }
 
-    /// An incarnation of this host has become a voter.
+    fn was_recently_allowed_to_return(&self, host: HostId) -> bool {
+        let allowed_at = self.lost_hosts.fences_counted_from.get(&host);
+        self.lost_hosts.allowed_to_return.contains(&host)
+            && allowed_at.is_some_and(|allowed_at| self.now < allowed_at.after(RETURN_TIMEOUT))
+    }
+
+    /// Stops waiting for `host`, which has become a voter again.
     pub(in crate::engine) fn note_host_up(&mut self, host: HostId) {
         self.lost_hosts.allowed_to_return.remove(&host);
         self.lost_hosts.quarantined.remove(&host);
         self.lost_hosts.expected_back_since.remove(&host);
-        self.note_host_counted(host);
+        self.update_power_state_on_join(host);
         self.alarms.clear(&mut self.actions, stays_off_alarm_key(host));
         self.alarms.clear(&mut self.actions, (host, AlarmCode::HostNotBack));
     }
 
-    /// The coordinator raises an alarm about a host that has its power back and does not return. Every host counts the time, so that the
-    /// next coordinator need not begin anew.
     pub(super) fn watch_returning_hosts(&mut self) {
-        // A host that has booted and leaves again is being shut down by a person.
-        let left_again: Vec<HostId> = self
+        // A host that has booted and leaves again is being shut down by a person, so it has to stay off.
+        let leaving_hosts: Vec<HostId> = self
             .lost_hosts
             .allowed_to_return
             .iter()
             .copied()
             .filter(|host| self.is_leaving_now(*host))
             .collect();
-        for host in left_again {
+        for host in leaving_hosts {
             self.lost_hosts.allowed_to_return.remove(&host);
         }
-        let members = self
-            .electorate
-            .living_voters()
-            .fold(host_bit(self.me.host), |hosts, who| hosts | host_bit(who.host));
-        let cluster = std::sync::Arc::clone(&self.cluster);
-        for host in cluster.hosts.iter().map(|host| host.id).filter(|host| members & host_bit(*host) == 0) {
-            let alarm = (host, AlarmCode::HostNotBack);
-            if !self.is_expected_back(host) {
-                self.lost_hosts.expected_back_since.remove(&host);
-                self.alarms.clear(&mut self.actions, alarm);
-                continue;
-            }
-            let due =
-                self.lost_hosts.expected_back_since.entry(host).or_insert(self.now).after(RETURN_TIMEOUT);
-            if self.now < due {
-                self.wake_at(due);
-            } else if self.is_coordinator(self.now) {
-                let message = self.describe_missing_host(host);
-                self.alarms.raise(&mut self.actions, alarm, message);
-            } else if self.defers_coordinator_alarms() {
-                self.alarms.clear(&mut self.actions, alarm);
-            }
+
+        let non_members: Vec<HostId> = self
+            .cluster
+            .hosts
+            .iter()
+            .map(|host| host.id)
+            .filter(|host| *host != self.me.host && self.is_out_of_cluster(*host))
+            .collect();
+        for host in non_members {
+            self.watch_returning_host(host);
+        }
+    }
+
+    /// Only the coordinator raises the alarm about an overdue host. Every host keeps track of the time, so
+    /// that a new coordinator does not have to start over.
+    fn watch_returning_host(&mut self, host: HostId) {
+        let alarm = (host, AlarmCode::HostNotBack);
+        if !self.is_expected_back(host) {
+            self.lost_hosts.expected_back_since.remove(&host);
+            self.alarms.clear(&mut self.actions, alarm);
+            return;
+        }
+
+        let expected_since = *self.lost_hosts.expected_back_since.entry(host).or_insert(self.now);
+        let deadline = expected_since.after(RETURN_TIMEOUT);
+        if self.now < deadline {
+            self.wake_at(deadline);
+        } else if self.is_coordinator(self.now) {
+            let message = self.describe_missing_host(host);
+            self.alarms.raise(&mut self.actions, alarm, message);
+        } else if self.defers_coordinator_alarms() {
+            self.alarms.clear(&mut self.actions, alarm);
         }
     }
 
@@ -116,7 +130,7 @@ impl Engine {
         }
     }
 
-    /// Whether a host was fenced so recently that it may still be booting.
+    /// Whether `host` was fenced so recently that it may still be booting.
     pub(super) fn may_still_be_booting(&self, host: HostId) -> bool {
         self.lost_hosts
             .expected_back_since
@@ -124,13 +138,11 @@ impl Engine {
             .is_some_and(|since| self.now < since.after(RETURN_TIMEOUT))
     }
 
-    /// Whether a fence has ended the host's last incarnation, and nothing that is known keeps the next one from beginning.
+    /// Whether the last incarnation of `host` was fenced, and we know of no reason why the host should not
+    /// boot.
     fn is_expected_back(&self, host: HostId) -> bool {
-        let last_death = self.electorate.deaths().iter().rfind(|death| death.incarnation.host == host);
-        let is_wanted = self.cluster.fencing.after_off == PowerAfterFence::On
-            || self.lost_hosts.allowed_to_return.contains(&host);
-        last_death.is_some_and(|death| death.was_fenced)
-            && is_wanted
+        self.was_last_incarnation_fenced(host)
+            && self.should_be_powered_on(host)
             && !self.has_left(host)
             && !self.is_kept_out_for_maintenance(host)
             && !self.is_quarantined(host)
@@ -139,15 +151,26 @@ impl Engine {
             && !self.alarms.is_active(stays_off_alarm_key(host))
     }
 
-    /// Whether the host has left by its own will, and not because of an order to power it off.
+    pub(super) fn was_last_incarnation_fenced(&self, host: HostId) -> bool {
+        let last_death = self.electorate.deaths().iter().rfind(|death| death.incarnation.host == host);
+        last_death.is_some_and(|death| death.was_fenced)
+    }
+
+    /// Whether the configuration or an operator wants `host` to be powered on after a fence.
+    pub(super) fn should_be_powered_on(&self, host: HostId) -> bool {
+        self.cluster.fencing.after_off == PowerAfterFence::On
+            || self.lost_hosts.allowed_to_return.contains(&host)
+    }
+
+    /// Whether `host` has left the cluster voluntarily, and not because it was about to be powered off.
     pub(in crate::engine) fn has_left(&self, host: HostId) -> bool {
-        let heartbeat = self.last_accepted(host).map(|last| &last.heartbeat);
-        heartbeat.is_some_and(|last| {
-            last.presence == MemberPresence::Left && !last.pending_power_offs.is_expected(host)
+        self.last_accepted(host).is_some_and(|last| {
+            last.heartbeat.presence == MemberPresence::Left
+                && !last.heartbeat.pending_power_offs.is_expected(host)
         })
     }
 
-    /// Whether the host has announced just now that it leaves.
+    /// Whether `host` has just announced that it is leaving.
     pub(in crate::engine) fn is_leaving_now(&self, host: HostId) -> bool {
         self.current_heartbeat(host).is_some_and(|heartbeat| heartbeat.presence == MemberPresence::Left)
     }

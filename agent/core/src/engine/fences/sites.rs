@@ -1,4 +1,16 @@
-//! Fences in a cluster with two sites (PROTOCOL, "Sites"): which host sends them, and when.
+//! Adapts fencing to a cluster whose hosts are spread over two sites.
+//!
+//! Normally the *coordinator*, the host with the lowest id in a connected group (*view*) that has quorum,
+//! does all fencing. Two sites change three things:
+//!
+//! - A host's power devices may be reachable only from its own site. A member there then becomes the host's
+//!   *power switcher*, while the coordinator remains responsible for isolating the host from storage or the
+//!   network.
+//! - When the link between the sites fails, the hosts on the losing side get time to leave before they are
+//!   fenced.
+//! - Losing a whole site counts as a single fence in the *fence budget*, the limit on automatic fences.
+//!
+//! The full rules are in `witness/proto/PROTOCOL.md`, "Sites".
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, Time};
@@ -7,102 +19,128 @@ use super::{FenceAuthority, RunningFence};
 use crate::engine::Engine;
 
 impl Engine {
-    /// Rule 12: the member that switches the power of a host. That is the coordinator, unless only the host's own site reaches its devices.
+    /// Returns the member of our view that switches the power of `host`. This is the coordinator, unless the
+    /// devices can be reached only from the host's own site.
     pub(in crate::engine) fn power_switcher_of(&self, host: HostId) -> Option<Incarnation> {
         self.power_switcher_among(self.quorum.view().iter().copied(), host)
     }
 
+    /// Returns the first member of `view` that can switch the power of `host`.
     pub(in crate::engine) fn power_switcher_among(
         &self,
         mut view: impl Iterator<Item = Incarnation>,
         host: HostId,
     ) -> Option<Incarnation> {
-        let is_victim = |who: &Incarnation| self.cluster.fencing.power_devices_site_local && who.host == host;
-        view.find(|who| self.cluster.can_reach_power_devices(who.host, host) && !is_victim(who))
+        view.find(|member| {
+            let would_switch_itself = self.cluster.fencing.power_devices_site_local && member.host == host;
+            self.cluster.can_reach_power_devices(member.host, host) && !would_switch_itself
+        })
     }
 
-    /// Whether this host is that member, and may act.
+    /// Whether this host is the power switcher of `host`, and has the quorum to act.
     pub(in crate::engine) fn is_power_switcher_of(&self, host: HostId) -> bool {
-        let is_any = mutant::is_active(Mutant::SiteEveryHostFences)
-            && self.cluster.can_reach_power_devices(self.me.host, host);
-        self.is_quorate(self.now)
-            && !self.is_about_to_leave()
-            && (self.power_switcher_of(host) == Some(self.me) || is_any)
-    }
-
-    /// SAFE-2: whether it is for this host to fence a lost one. The coordinator always isolates. Another host switches the power only if
-    /// the coordinator has lost the victim, too.
-    pub(super) fn is_responsible_for_fence(&self, who: Incarnation) -> bool {
-        if self.is_coordinator(self.now) {
-            return self.cluster.can_reach_power_devices(self.me.host, who.host)
-                || self.isolation_effect(who.host).is_some();
+        if !self.is_quorate(self.now) || self.is_about_to_leave() {
+            return false;
         }
-        let coordinator = self.quorum.view().first().and_then(|first| self.heartbeat_of(*first));
-        self.is_power_switcher_of(who.host) && coordinator.is_some_and(|said| !said.view.contains(who))
+        self.power_switcher_of(host) == Some(self.me)
+            || (mutant::is_active(Mutant::SiteEveryHostFences)
+                && self.cluster.can_reach_power_devices(self.me.host, host))
     }
 
-    /// SAFE-2: whether this fence is only about the power, and isolates nothing.
-    pub(super) fn is_power_only_fence(&self, running: &RunningFence) -> bool {
-        match running.authority {
+    /// SAFE-2: whether it is up to this host to fence `victim`. The coordinator does whatever it has the
+    /// devices for. Another power switcher acts only if the coordinator has lost the victim too.
+    pub(super) fn is_responsible_for_fence(&self, victim: Incarnation) -> bool {
+        if self.is_coordinator(self.now) {
+            return self.cluster.can_reach_power_devices(self.me.host, victim.host)
+                || self.isolation_effect(victim.host).is_some();
+        }
+        let coordinator_heartbeat =
+            self.quorum.view().first().and_then(|coordinator| self.heartbeat_of(*coordinator));
+        self.is_power_switcher_of(victim.host)
+            && coordinator_heartbeat.is_some_and(|heartbeat| !heartbeat.view.contains(victim))
+    }
+
+    /// SAFE-2: whether `fence` lacks the authority to isolate its victim, and may only use power devices.
+    pub(super) fn is_power_only_fence(&self, fence: &RunningFence) -> bool {
+        match fence.authority {
             FenceAuthority::Coordinator => !self.is_coordinator(self.now),
             FenceAuthority::Operator => !self.is_quorate(self.now),
             FenceAuthority::OperatorForNonMember => true,
         }
     }
 
-    /// A coordinator that gives way to another one goes on with the power, and leaves the isolation to that host.
+    /// Stops the isolations that this host may no longer carry out. A former coordinator can remain the power
+    /// switcher, but has to leave isolation to its successor.
     pub(super) fn give_up_isolations(&mut self) {
-        let is_left = |running: &RunningFence| {
-            running.isolation_fence.is_some()
-                && !running.power_fence.has_proven()
-                && self.is_power_only_fence(running)
-        };
-        let left = self.fences.running.iter().filter(|(_, running)| is_left(running));
-        for who in left.map(|(who, _)| *who).collect::<Vec<_>>() {
-            self.abandon_isolation(who);
+        let victims: Vec<Incarnation> = self
+            .fences
+            .running
+            .iter()
+            .filter(|(_, fence)| {
+                fence.isolation_fence.is_some()
+                    && !fence.power_fence.has_proven()
+                    && self.is_power_only_fence(fence)
+            })
+            .map(|(victim, _)| *victim)
+            .collect();
+        for victim in victims {
+            self.abandon_isolation(victim);
         }
     }
 
-    /// Rule 5: until when a host at the other site is left alone. If only the link is broken, it has killed its workloads and has left by
-    /// then. A member beside it that does not hear it either shows that the link is not the cause.
-    pub(super) fn other_site_spared_until(&self, who: Incarnation) -> Option<Time> {
-        let site = self.cluster.site_of(who.host).filter(|site| !site.contains(self.me.host))?;
-        let beside = self.quorum.view().iter().filter(|member| site.contains(member.host));
-        let mut said = beside.filter_map(|member| self.heartbeat_of(*member));
-        if said.any(|said| !said.in_silent_period && !said.recently_heard.contains(who))
-            || mutant::is_active(Mutant::SiteFencedAtOnce)
-        {
+    /// Returns the time until which a `victim` at the other site is not fenced. If only the link between the
+    /// sites is down, the victim will have killed its workloads and left the cluster by then.
+    pub(super) fn other_site_spared_until(&self, victim: Incarnation) -> Option<Time> {
+        let other_site = self.cluster.site_of(victim.host).filter(|site| !site.contains(self.me.host))?;
+
+        // The link is not the cause if a member at the victim's own site cannot hear it either. The report of
+        // a newly started agent (`in_silent_period`) does not count, because it may not have heard all hosts
+        // yet.
+        let is_lost_at_its_own_site = self
+            .quorum
+            .view()
+            .iter()
+            .filter(|member| other_site.contains(member.host))
+            .filter_map(|member| self.heartbeat_of(*member))
+            .any(|heartbeat| !heartbeat.in_silent_period && !heartbeat.recently_heard.contains(victim));
+        if is_lost_at_its_own_site || mutant::is_active(Mutant::SiteFencedAtOnce) {
             return None;
         }
-        let lost = self.quorum.outside_since(who).unwrap_or_else(|| self.counted_since(who));
-        // A lease is longer than a kill and the way through the broker usually take.
-        Some(lost.after(self.cluster.losing_site_grace()).after(self.timing().lease))
+
+        // One extra lease is usually enough for the victim to kill its workloads, and for its farewell to
+        // reach us through the witness's message broker.
+        let grace_end = self.member_lost_at(victim).after(self.cluster.losing_site_grace());
+        Some(grace_end.after(self.timing().lease))
     }
 
-    /// Rule 6: whether the fence of another host has already spent the one fence that the loss of their site costs.
-    pub(super) fn is_covered_by_site_fence(&self, who: Incarnation) -> bool {
-        let Some(lost) = self.quorum.outside_since(who).filter(|_| self.shares_budget_slot(who)) else {
+    /// Whether `victim` is at a lost site whose single slot in the budget is already taken by another host's
+    /// fence.
+    pub(super) fn is_covered_by_site_fence(&self, victim: Incarnation) -> bool {
+        if !self.shares_budget_slot(victim) {
             return false;
-        };
-        let is_beside = |other: Incarnation| other.host != who.host && self.shares_budget_slot(other);
-        self.lost_hosts.fence_times.iter().any(|(other, at)| is_beside(*other) && *at >= lost)
+        }
+        let Some(lost_at) = self.quorum.outside_since(victim) else { return false };
+        self.lost_hosts.fence_times.iter().any(|(other, fenced_at)| {
+            other.host != victim.host && self.shares_budget_slot(*other) && *fenced_at >= lost_at
+        })
     }
 
-    /// Whether this life is one of several that count as one in the budget.
-    pub(super) fn shares_budget_slot(&self, who: Incarnation) -> bool {
-        self.is_at_lost_site(who.host) && !mutant::is_active(Mutant::SiteSpendsAll)
+    /// Whether `victim` is at a lost site, whose fences together count as one.
+    pub(super) fn shares_budget_slot(&self, victim: Incarnation) -> bool {
+        self.is_at_lost_site(victim.host) && !mutant::is_active(Mutant::SiteSpendsAll)
     }
 
-    /// SAFE-8: the lost hosts whose power another member switches. They count as fences under way.
+    /// SAFE-8: returns the lost members that another power switcher is fencing. The budget counts them as
+    /// fences in progress.
     pub(super) fn victims_of_other_members(&self) -> impl Iterator<Item = Incarnation> {
-        let lost = self
-            .electorate
-            .living_voters()
-            .filter(|who| !self.cluster.can_reach_power_devices(self.me.host, who.host));
-        lost.filter(|who| self.needs_fencing(*who) && self.power_switcher_of(who.host).is_some())
+        self.electorate.living_voters().filter(|member| {
+            !self.cluster.can_reach_power_devices(self.me.host, member.host)
+                && self.needs_fencing(*member)
+                && self.power_switcher_of(member.host).is_some()
+        })
     }
 
-    /// A clause that says why this host cannot switch the power of another one.
+    /// Returns a clause that explains why this host cannot switch the power of `host`.
     pub(in crate::engine) fn describe_unreachable_devices(&self, host: HostId) -> String {
         let site = self.cluster.site_of(host).map_or("", |site| &site.name);
         format!("only a member at site {site} can switch the power of {}", self.host_name(host))

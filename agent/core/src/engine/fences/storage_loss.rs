@@ -1,10 +1,12 @@
-//! Fences a member whose guests hang on a storage that another host can read (PROTOCOL, "Lost storage").
+//! Fences a member whose guests hang because it has lost its storage, so that they can start on another host.
 //!
-//! The kernel of such a host keeps the last writes of its guests, and would send them when the storage returns. So the guests may start
-//! elsewhere only after a fence. The host *requests* that fence, and every other member *consents* if the cluster can afford it. The host
-//! then *withdraws*: it sends no more heartbeats, and the coordinator fences it like any other lost member.
+//! The kernel of such a host holds on to the last writes of its guests, and would send them when the storage
+//! returns. So the guests may start elsewhere only after a fence. The host *requests* that fence, and every
+//! other member *consents* if the cluster can afford to lose it. The host then *withdraws*: it stops sending
+//! heartbeats, and is fenced like any other lost member. If no device can power it off, it is told to reboot.
 //!
-//! Each member checks its own connection to the witness and its own count of the budget, so the consent of one host would not be enough.
+//! All members have to consent, because each has its own connection to the witness and its own count of
+//! recent fences. The full rules are in `witness/proto/PROTOCOL.md`, "Lost storage".
 
 use std::collections::BTreeSet;
 
@@ -14,29 +16,30 @@ use palisade_proto::wire::STORAGE_LOSS_VERSION;
 use palisade_proto::{Incarnation, Seq};
 use serde::{Deserialize, Serialize};
 
+use super::RunningFence;
 use crate::admin::host_bit;
 use crate::engine::Engine;
 use crate::engine::workloads::echoes_seq;
 use crate::record::{self, FenceReason};
-use palisade_config::FencingMode;
 
-/// This host's part in the protocol.
+/// This host's state in the protocol, both as a requester and as one of the other members.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct StorageFence {
     own: OwnRequest,
-    /// The member whose fence this host agrees to.
+    /// The member whose fence this host consents to.
     consent: Option<Incarnation>,
-    /// The members that have fallen silent during their request, and are not proven dead yet.
+    /// The members that have fallen silent after requesting their fence, and are not proven dead yet.
     withdrawn: BTreeSet<Incarnation>,
-    /// The hosts that this host tells to reboot.
+    /// The members that this host tells to reboot.
     reboot_orders: BTreeSet<Incarnation>,
 }
 
+/// The progress of this host's request to be fenced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum OwnRequest {
     #[default]
     None,
-    /// Every heartbeat from this one on has the request.
+    /// The request is in every heartbeat from this sequence number on.
     Since(Seq),
     Withdrawn,
     Rebooting,
@@ -51,20 +54,23 @@ impl Engine {
         StorageLossNotice {
             has_stranded_guests: self.has_stranded_guests(),
             requests_fence: matches!(state.own, OwnRequest::Since(_)),
-            consent_mask: state.consent.map_or(0, |who| host_bit(who.host)),
-            reboot_order_mask: state.reboot_orders.iter().fold(0, |mask, who| mask | host_bit(who.host)),
+            consent_mask: state.consent.map_or(0, |member| host_bit(member.host)),
+            reboot_order_mask: state
+                .reboot_orders
+                .iter()
+                .fold(0, |mask, member| mask | host_bit(member.host)),
         }
     }
 
-    /// Whether this incarnation requests its fence. For a lost host, its last heartbeat counts.
-    pub(in crate::engine) fn requests_storage_fence(&self, who: Incarnation) -> bool {
-        if who == self.me {
+    /// Whether `member` requests its own fence. For a lost member, its last heartbeat counts.
+    pub(in crate::engine) fn requests_storage_fence(&self, member: Incarnation) -> bool {
+        if member == self.me {
             return matches!(self.lost_hosts.storage_fence.own, OwnRequest::Since(_));
         }
-        self.heartbeat_of(who).is_some_and(|heartbeat| heartbeat.storage_loss.requests_fence)
+        self.heartbeat_of(member).is_some_and(|heartbeat| heartbeat.storage_loss.requests_fence)
     }
 
-    /// Begins, keeps up or drops the request for this host's own fence.
+    /// Makes or retracts the request for this host's own fence. After the withdrawal, this has no effect.
     pub(in crate::engine) fn set_storage_fence_request(&mut self, is_needed: bool) {
         let request = match (self.lost_hosts.storage_fence.own, is_needed) {
             (OwnRequest::None, true) => OwnRequest::Since(self.next_seq),
@@ -75,53 +81,60 @@ impl Engine {
         self.lost_hosts.storage_fence.own = request;
     }
 
-    /// Why this host may not withdraw yet. `None`: every other member has agreed to its present request.
+    /// Explains why this host may not withdraw yet. Returns `None` once every other member has consented.
     pub(in crate::engine) fn withdrawal_obstacle(&mut self) -> Option<String> {
         if self.knows_older_agent(STORAGE_LOSS_VERSION) {
             return Some("a host still runs an earlier release".to_owned());
         }
-        if let Some(first) = self.next_storage_victim().filter(|first| *first != self.me) {
+        if let Some(first) = self.next_storage_victim()
+            && first != self.me
+        {
             return Some(format!("{} has lost its storage too, and comes first", self.host_name(first.host)));
         }
         if let Some(obstacle) = self.membership_obstacle() {
             return Some(obstacle.to_owned());
         }
-        let mut others = self.quorum.view().iter().filter(|who| **who != self.me);
-        let missing = others.find(|who| !self.has_consent_of(**who))?.host;
+
+        let mut other_members = self.quorum.view().iter().filter(|member| **member != self.me);
+        let undecided_host = other_members.find(|member| !self.has_consent_of(**member))?.host;
         // This host applies the same rules as the others, so it can usually name their reason.
         Some(match self.storage_fence_obstacle(self.me) {
             Some(obstacle) => obstacle.to_owned(),
-            None => format!("{} has not agreed to the fence", self.host_name(missing)),
+            None => format!("{} has not agreed to the fence", self.host_name(undecided_host)),
         })
     }
 
+    /// Whether `member` consents to our current request, and not just to an earlier one.
     fn has_consent_of(&self, member: Incarnation) -> bool {
-        let OwnRequest::Since(seq) = self.lost_hosts.storage_fence.own else { return false };
+        let OwnRequest::Since(request_seq) = self.lost_hosts.storage_fence.own else { return false };
         if mutant::is_active(Mutant::StorageFenceUnagreed) {
             return true;
         }
         self.fresh_heartbeat_of(member).is_some_and(|heartbeat| {
             heartbeat.storage_loss.consent_mask & host_bit(self.me.host) != 0
-                && echoes_seq(heartbeat, self.me, seq)
+                && echoes_seq(heartbeat, self.me, request_seq)
         })
     }
 
-    /// Ends this incarnation. If its guests die after all, it says `left`, and no fence is needed.
-    pub(in crate::engine) fn withdraw_for_storage_fence(&mut self, why: &str) {
+    /// Ends this host's membership and kills its guests. If they do exit after all, the host announces that
+    /// it has left, and no fence is needed.
+    pub(in crate::engine) fn withdraw_for_storage_fence(&mut self, reason: &str) {
         self.lost_hosts.storage_fence.own = OwnRequest::Withdrawn;
-        self.end_incarnation(why);
+        self.end_incarnation(reason);
     }
 
-    /// Gives or takes back this host's consent and its orders to reboot, and obeys such an order.
+    /// Updates this host's consent and its reboot orders, and reboots this host if it is told to.
     pub(in crate::engine) fn run_storage_fences(&mut self) {
         self.track_withdrawn_hosts();
-        let victim = self.next_storage_victim().filter(|who| *who != self.me);
-        let consent = victim.filter(|who| self.storage_fence_obstacle(*who).is_none());
+
+        let consent = self
+            .next_storage_victim()
+            .filter(|victim| *victim != self.me && self.storage_fence_obstacle(*victim).is_none());
         self.has_unsent_changes |= consent != self.lost_hosts.storage_fence.consent;
         self.lost_hosts.storage_fence.consent = consent;
 
-        self.order_reboots();
-        if self.lost_hosts.storage_fence.own == OwnRequest::Withdrawn && self.is_told_to_reboot() {
+        self.update_reboot_orders();
+        if self.lost_hosts.storage_fence.own == OwnRequest::Withdrawn && self.has_received_reboot_order() {
             self.lost_hosts.storage_fence.own = OwnRequest::Rebooting;
             self.reboot_now(
                 "its storage hangs, and the coordinator has no fence device that can power it off".to_owned(),
@@ -129,18 +142,20 @@ impl Engine {
         }
     }
 
-    /// All members choose the same host, so two hosts never withdraw together.
+    /// Returns the requester with the lowest id. All members pick the same one, so two hosts never withdraw
+    /// together.
     fn next_storage_victim(&self) -> Option<Incarnation> {
-        self.quorum.view().iter().copied().find(|who| self.requests_storage_fence(*who))
+        self.quorum.view().iter().copied().find(|member| self.requests_storage_fence(*member))
     }
 
+    /// Explains why the cluster is not stable enough for any host to withdraw.
     fn membership_obstacle(&self) -> Option<&'static str> {
-        let is_present = |who: Incarnation| {
-            let is_admitted = who == self.me
+        let is_present = |member: Incarnation| {
+            let is_admitted = member == self.me
                 || self
-                    .recent_heartbeat_of(who)
+                    .recent_heartbeat_of(member)
                     .is_some_and(|heartbeat| heartbeat.presence == MemberPresence::Admitted);
-            is_admitted && self.quorum.view().contains(&who)
+            is_admitted && self.quorum.view().contains(&member)
         };
         if !self.is_quorate(self.now) {
             Some("this host has no quorum")
@@ -158,12 +173,13 @@ impl Engine {
         }
     }
 
-    /// SAFE-8: why the cluster cannot afford to fence this member now, as far as this host knows.
+    /// Explains why the cluster cannot afford to fence `victim` now, as far as this host knows. This includes
+    /// the limit on automatic fences (SAFE-8).
     fn storage_fence_obstacle(&mut self, victim: Incarnation) -> Option<&'static str> {
-        let next_coordinator = self.quorum.view().iter().copied().find(|who| *who != victim);
+        let next_coordinator = self.quorum.view().iter().copied().find(|member| *member != victim);
         if let Some(obstacle) = self.membership_obstacle() {
             Some(obstacle)
-        } else if self.cluster.fencing.mode == FencingMode::Shadow {
+        } else if self.is_fencing_in_shadow_mode() {
             Some("fencing is in shadow mode")
         } else if !self.quorum_survives_crash_of(victim.host) {
             Some("the other hosts would lose their quorum")
@@ -176,43 +192,50 @@ impl Engine {
         }
     }
 
-    /// SAFE-8: a withdrawal counts in the budget whether a device, a reboot or the watchdog ends it.
+    /// SAFE-8: a withdrawal counts as a fence, whether it ends by a fence device, a reboot or the watchdog.
+    /// Only a host that manages to leave cleanly is not counted.
     fn track_withdrawn_hosts(&mut self) {
-        let is_withdrawn = |who: &Incarnation| self.requests_storage_fence(*who) && self.needs_fencing(*who);
-        let withdrawn = self.electorate.living_voters().filter(is_withdrawn).collect();
-        for who in std::mem::replace(&mut self.lost_hosts.storage_fence.withdrawn, withdrawn) {
-            let has_left = self.heartbeat_of(who).is_some_and(|last| last.presence == MemberPresence::Left);
-            if self.electorate.is_dead(who) && !has_left {
-                self.spend_budget(who);
+        let withdrawn = self
+            .electorate
+            .living_voters()
+            .filter(|member| self.requests_storage_fence(*member) && self.needs_fencing(*member))
+            .collect();
+        let previously_withdrawn = std::mem::replace(&mut self.lost_hosts.storage_fence.withdrawn, withdrawn);
+        for member in previously_withdrawn {
+            let has_left =
+                self.heartbeat_of(member).is_some_and(|last| last.presence == MemberPresence::Left);
+            if self.electorate.is_dead(member) && !has_left {
+                self.spend_budget(member);
             }
         }
     }
 
-    fn order_reboots(&mut self) {
+    fn update_reboot_orders(&mut self) {
         let mut victims = self.lost_hosts.storage_fence.withdrawn.clone();
-        victims.retain(|who| self.lacks_power_fence(*who));
-        let before = std::mem::replace(&mut self.lost_hosts.storage_fence.reboot_orders, victims.clone());
-        self.has_unsent_changes |= before != victims;
-        for who in victims.difference(&before) {
+        victims.retain(|victim| self.needs_reboot_order(*victim));
+        let previous_victims =
+            std::mem::replace(&mut self.lost_hosts.storage_fence.reboot_orders, victims.clone());
+        self.has_unsent_changes |= previous_victims != victims;
+
+        for victim in victims.difference(&previous_victims) {
             self.record(record::FenceDecided {
-                victim: self.named_incarnation(*who),
+                victim: self.named_incarnation(*victim),
                 reason_text: "the host has lost its storage, and no fence device can power it off, so it is told to reboot itself".to_owned(),
                 reason: Some(FenceReason::LostStorageWithoutDevice),
             });
         }
     }
 
-    /// Whether it is up to this host to power a lost member off, and no fence device can do that.
-    fn lacks_power_fence(&mut self, who: Incarnation) -> bool {
-        if self.power_switcher_of(who.host).is_none() {
-            return self.is_coordinator(self.now) && !self.is_disarmed() && self.has_fence_budget(who);
+    /// Whether it is up to this host to power `victim` off, and no fence device can do that.
+    fn needs_reboot_order(&mut self, victim: Incarnation) -> bool {
+        if self.power_switcher_of(victim.host).is_none() {
+            return self.is_coordinator(self.now) && !self.is_disarmed() && self.has_fence_budget(victim);
         }
-        let has_failed =
-            self.fences.running.get(&who).is_some_and(|fence| fence.failed_power_level == Some(u8::MAX));
-        has_failed && self.is_power_switcher_of(who.host) && !self.has_read_only_fence(who)
+        let has_failed = self.fences.running.get(&victim).is_some_and(RunningFence::has_power_fence_failed);
+        has_failed && self.is_power_switcher_of(victim.host) && !self.has_read_only_fence(victim)
     }
 
-    fn is_told_to_reboot(&self) -> bool {
+    fn has_received_reboot_order(&self) -> bool {
         self.membership.presence() != MemberPresence::Left
             && self.heard_peers().any(|peer| {
                 peer.heartbeat.storage_loss.reboot_order_mask & host_bit(self.me.host) != 0

@@ -1,21 +1,23 @@
-//! Powers the hosts on that a power failure has taken.
+//! Powers hosts on again after a mains failure.
 //!
-//! A host that goes while the UPS runs on battery was shut down for that reason, or has lost its power. A host that goes at any other time
-//! was switched off by a person, and stays off. A cluster that starts while some of its hosts are off starts after a power failure.
+//! A host that goes down while the UPS is on battery was shut down for that reason, or has lost its power. It
+//! is powered on once the mains are back. The same applies to a host that is off when the cluster starts. A
+//! host that goes down at any other time was switched off by a person, and stays off.
 
+use palisade_config::Probe;
 use palisade_ladder::ProofKind;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, HostId, Incarnation};
 
 use crate::engine::Engine;
-use palisade_config::Probe;
 
 impl Engine {
-    /// An incarnation has been proven dead. Its host waits for the mains if a power failure was the cause.
-    pub(in crate::engine) fn note_power_failure(&mut self, who: Incarnation, proof: ProofKind) {
-        let went_off = match proof {
+    /// Checks whether a mains failure explains the death of `member`. If so, its host is powered on when the
+    /// mains return.
+    pub(in crate::engine) fn note_power_failure(&mut self, member: Incarnation, proof_kind: ProofKind) {
+        let went_off = match proof_kind {
             ProofKind::Left | ProofKind::PowerOff => true,
-            ProofKind::Gossiped => self.has_left(who.host),
+            ProofKind::Gossiped => self.has_left(member.host),
             ProofKind::NewIncarnation
             | ProofKind::WatchdogExpired
             | ProofKind::Operator
@@ -24,14 +26,14 @@ impl Engine {
         };
         let is_on_battery =
             self.unhealthy_probes().any(|(probe, unhealthy)| probe.is_mains_failure(&unhealthy.reason))
-                || self.heartbeat_of(who).is_some_and(|last| self.reports_failed_ups(last));
+                || self.heartbeat_of(member).is_some_and(|last| self.reports_failed_ups(last));
         if went_off && (is_on_battery || mutant::is_active(Mutant::ShutDownPoweredOn)) {
-            self.note_without_power(who.host);
+            self.power_on_when_mains_return(member.host);
         }
     }
 
-    /// This host is off when the cluster starts, or a power failure has taken it.
-    pub(in crate::engine) fn note_without_power(&mut self, host: HostId) {
+    /// Marks `host` to be powered on when the mains are back, if the configuration asks for that.
+    pub(in crate::engine) fn power_on_when_mains_return(&mut self, host: HostId) {
         if self.cluster.fencing.powers_on_after_outage && !self.is_kept_out_for_maintenance(host) {
             self.fences.power.host_mut(host).await_mains();
         }
@@ -48,14 +50,15 @@ impl Engine {
         }
     }
 
-    /// Whether every UPS has mains and a charged battery, according to this host and to all that it hears.
+    /// Whether every UPS has mains power and a charged battery, according to this host and all peers that it
+    /// hears.
     fn has_mains(&self) -> bool {
         let is_in_doubt = |probe: &Probe| {
             self.unhealthy_probes().any(|(unhealthy, _)| unhealthy.id == probe.id)
                 || (probe.runs_on(self.me.host) && !self.health.has_probe_results())
         };
         !self.ups_probes().any(is_in_doubt)
-            && !self.heard_peers().any(|last| self.reports_failed_ups(&last.heartbeat))
+            && !self.heard_peers().any(|peer| self.reports_failed_ups(&peer.heartbeat))
     }
 
     fn reports_failed_ups(&self, heartbeat: &Heartbeat) -> bool {

@@ -1,7 +1,13 @@
-//! What this host knows about the power of every host (PROTOCOL, "Power").
+//! Tracks the power of every host, so that the cluster powers on what it has switched off, and nothing else.
 //!
-//! `state` is the state machine of one host. `inputs` feeds it with orders, readings and heartbeats, `power_on` gives the power back, and
-//! `quorum_gap` decides whether another host may have ordered this one off. Nothing here proves that a host is dead.
+//! - `state` is the state machine for one host.
+//! - `inputs` feeds it with power-off orders, device readings and heartbeats.
+//! - `power_on` pays *power debts*, which are the obligations to power a host on again after a power-off
+//!   order.
+//! - `mains` powers hosts on after a mains failure.
+//! - `quorum_gap` decides whether other hosts may have sent an order to power this one off.
+//!
+//! Nothing here proves that a host is dead. The full rules are in `witness/proto/PROTOCOL.md`, "Power".
 
 mod inputs;
 mod mains;
@@ -20,19 +26,23 @@ pub(super) use power_on::stays_off_alarm_key;
 use quorum_gap::QuorumGap;
 use state::{HostPower, HostPowerState};
 
-/// The state file stores [`HostPowerState::AwaitsMains`] as a debt with this time.
+/// The state file stores [`HostPowerState::AwaitsMains`] as a debt that is due at this time.
 const STORED_AWAITS_MAINS: Time = Time(u64::MAX);
+/// The stored due time of a debt whose power-off order is still pending. The order is saved too, and delays
+/// the power-on.
+const STORED_DUE_AFTER_ORDER: Time = Time(0);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(in crate::engine) struct PowerStates {
     hosts: BTreeMap<HostId, HostPower>,
-    /// The orders and debts that other hosts have last reported. They outlast their sender.
+    /// The orders and debts that each peer has last reported. A report is kept after its sender has died.
     peer_reports: Vec<PeerPowerOffs>,
-    /// The time in which other hosts may have ordered this one off, until that is ruled out.
+    /// Set while other hosts may have sent an order to power this one off.
     quorum_gap: Option<QuorumGap>,
-    /// While this host has no quorum: when it lost it, and the voters then. A voter may leave before the loss is long enough for a gap.
+    /// When this host lost quorum, and the voters at that time. The voters can change before the loss counts
+    /// as a gap.
     voters_at_quorum_loss: Option<(Time, BTreeSet<Incarnation>)>,
-    /// The members that the previous agent process had lost, and that no other host can have ordered off.
+    /// The members that the previous agent process had lost, and that no other host can have powered off.
     lost_before_restart: BTreeSet<Incarnation>,
 }
 
@@ -44,13 +54,13 @@ impl PowerStates {
         if !mutant::is_active(Mutant::OffUnwritten) {
             power.restore_orders(&saved.power_offs);
         }
-        for (host, from) in &saved.owed_power_ons {
+        for (host, due_at) in &saved.owed_power_ons {
             if mutant::is_active(Mutant::OwedUnwritten) {
                 power.host_mut(*host).cancel_owed_power_on();
-            } else if *from == STORED_AWAITS_MAINS {
+            } else if *due_at == STORED_AWAITS_MAINS {
                 power.host_mut(*host).await_mains();
             } else {
-                power.host_mut(*host).schedule_power_on(*from);
+                power.host_mut(*host).schedule_power_on(*due_at);
             }
         }
         power
@@ -62,41 +72,41 @@ impl PowerStates {
         for order in &saved.local_orders {
             self.host_mut(order.victim.host).pending_power_offs.push(*order);
         }
-        for (host, late) in &saved.late_orders {
+        for (host, late_order) in &saved.late_orders {
             let power = self.host_mut(*host);
-            power.late_power_off_until = Some(late.may_act_until);
-            power.state = late.powered_on_at.map_or(HostPowerState::Untouched, HostPowerState::PoweredOn);
+            power.late_power_off_until = Some(late_order.may_act_until);
+            power.state =
+                late_order.powered_on_at.map_or(HostPowerState::Untouched, HostPowerState::PoweredOn);
         }
         for host in &saved.confirmed_off {
             self.host_mut(*host).state = HostPowerState::ConfirmedOff;
         }
     }
 
-    /// Returns the values of `offs` and `power_owed` in the state file, whose form every release reads.
+    /// Returns the power-off orders and the debts in the format of the state file, which other releases also
+    /// read.
     pub(in crate::engine) fn to_saved(&self) -> (SavedPowerOffs, Vec<(HostId, Time)>) {
-        let mut offs = self.quorum_gap.as_ref().map(QuorumGap::to_saved).unwrap_or_default();
-        offs.peer_reports.clone_from(&self.peer_reports);
-        let mut owed = Vec::new();
+        let mut saved = self.quorum_gap.as_ref().map(QuorumGap::to_saved).unwrap_or_default();
+        saved.peer_reports.clone_from(&self.peer_reports);
+        let mut debts = Vec::new();
         for (host, power) in &self.hosts {
-            offs.local_orders.extend(&power.pending_power_offs);
-            let mut powered_on = None;
+            saved.local_orders.extend(&power.pending_power_offs);
+            let mut powered_on_at = None;
             match power.state {
-                HostPowerState::PowerOnDue(from) => owed.push((*host, from)),
-                // The order under way delays the power-on.
-                _ if power.is_power_on_owed() => owed.push((*host, Time(0))),
-                HostPowerState::AwaitsMains => owed.push((*host, STORED_AWAITS_MAINS)),
-                HostPowerState::PoweredOn(since) => powered_on = Some(since),
+                HostPowerState::PowerOnDue(due_at) => debts.push((*host, due_at)),
+                _ if power.is_power_on_owed() => debts.push((*host, STORED_DUE_AFTER_ORDER)),
+                HostPowerState::AwaitsMains => debts.push((*host, STORED_AWAITS_MAINS)),
+                HostPowerState::PoweredOn(since) => powered_on_at = Some(since),
                 HostPowerState::ConfirmedOff => {
-                    offs.confirmed_off.insert(*host);
+                    saved.confirmed_off.insert(*host);
                 }
                 HostPowerState::Untouched => {}
             }
-            if let Some(until) = power.late_power_off_until {
-                offs.late_orders
-                    .insert(*host, LatePowerOff { may_act_until: until, powered_on_at: powered_on });
+            if let Some(may_act_until) = power.late_power_off_until {
+                saved.late_orders.insert(*host, LatePowerOff { may_act_until, powered_on_at });
             }
         }
-        (offs, owed)
+        (saved, debts)
     }
 
     fn state(&self, host: HostId) -> HostPowerState {
@@ -111,9 +121,9 @@ impl PowerStates {
         self.hosts.get(&host).is_some_and(HostPower::is_power_on_owed)
     }
 
-    /// The host is to be powered on, but not before `from`.
-    pub(super) fn schedule_power_on(&mut self, host: HostId, from: Time) {
-        self.host_mut(host).schedule_power_on(from);
+    /// Schedules `host` to be powered on at `due_at` or later.
+    pub(super) fn schedule_power_on(&mut self, host: HostId, due_at: Time) {
+        self.host_mut(host).schedule_power_on(due_at);
     }
 
     pub(super) fn clear_confirmed_off(&mut self, host: HostId) {

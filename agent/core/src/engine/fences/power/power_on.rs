@@ -1,11 +1,19 @@
-//! Powers a host on again after an order has switched it off, even if the fence that sent the order never finishes.
+//! Powers a fenced host on again, even if the fence that switched it off never finishes.
 //!
-//! This obligation is a *power debt*. Debts are saved across restarts and advertised in heartbeats, so that other members can take them
-//! over. A host that was off before any order, or that an operator has confirmed off, is owed nothing, because a technician may be working
-//! on it.
+//! With `after_off = "on"`, a fence powers its victim off and back on. It can be interrupted in between, for
+//! example because the fencing host loses quorum or crashes. So a power-off order creates a *power debt*: the
+//! obligation to power the victim on again. Debts are saved across restarts and advertised in heartbeats, so
+//! that other members can take them over.
+//!
+//! A host that was off before any order, or that an operator has confirmed off, is owed nothing, because a
+//! technician may be working on it. The full rules are in `witness/proto/PROTOCOL.md`, "Power".
+//!
+//! An *incarnation* is one membership of a host, which lasts until it reboots or leaves. A host is in a
+//! *quorum gap* once it has lacked quorum for so long that other hosts may have had one without it.
 
 use std::collections::BTreeSet;
 
+use palisade_config::FencingMode;
 use palisade_ladder::{DeviceReading, FenceEffect};
 use palisade_proto::message::MemberPresence;
 use palisade_proto::wire::POWER_DEBT_VERSION;
@@ -16,18 +24,21 @@ use crate::admin::host_bit;
 use crate::engine::Engine;
 use crate::engine::alarms::AlarmKey;
 use crate::engine::cold_start::CONFIRMING_READINGS;
-use crate::engine::fences::FenceAuthority;
 use crate::engine::fences::returning_hosts::RETURN_TIMEOUT;
+use crate::engine::fences::{FenceAuthority, placeholder_incarnation};
 use crate::record::{AlarmCode, WithheldReason, WithheldStep};
-use palisade_config::{FencingMode, PowerAfterFence};
+use crate::status::ManualFenceState;
 
-/// A debt younger than this is safe to keep even if another member may have paid it: no server is powered on, boots and is switched off
-/// by a person in so short a time.
+/// A debt younger than this is safe to keep even if another member may have paid it: the host cannot have
+/// been powered on, booted and been switched off by a person in so short a time.
 const RECENT_DEBT_MAX_AGE: Duration = Duration::secs(60);
-/// The transit time that is assumed for a heartbeat with an old echo.
+
+/// The transit time assumed for a heartbeat that shows signs of having been delayed.
 const STALE_HEARTBEAT_MAX_DELAY: Duration = Duration::secs(60);
 
+// Paying debts.
 impl Engine {
+    /// Takes the next step for each host that has to be powered on, or has just been.
     pub(super) fn run_power_on(&mut self) {
         self.inherit_power_debts();
         let states: Vec<(HostId, HostPowerState)> = self
@@ -42,10 +53,10 @@ impl Engine {
             .collect();
         for (host, state) in states {
             match state {
-                HostPowerState::PowerOnDue(from) => self.pay_power_debt(host, from),
-                HostPowerState::PoweredOn(since) => self.watch_powered_host(host, since),
+                HostPowerState::PowerOnDue(due_at) => self.process_power_debt(host, due_at),
+                HostPowerState::PoweredOn(powered_on_at) => self.watch_powered_host(host, powered_on_at),
                 HostPowerState::AwaitsMains => self.power_on_if_mains_returned(host),
-                // The host has returned by itself, and the order that found it off may still strike.
+                // The host has come back without our help, but our last order may still take effect late.
                 HostPowerState::Untouched if self.is_heard_alive(host) => {
                     self.fences.power.host_mut(host).state = HostPowerState::PoweredOn(self.now);
                 }
@@ -62,134 +73,187 @@ impl Engine {
         })
     }
 
-    fn pay_power_debt(&mut self, host: HostId, from: Time) {
+    /// Starts the power-on if the debt to `host` is due, or drops the debt if it no longer applies.
+    fn process_power_debt(&mut self, host: HostId, due_at: Time) {
         if self.pending_power_offs().is_possible(host) {
-            return self.fences.power.schedule_power_on(host, self.now);
-        }
-        let is_wanted = self.lost_hosts.allowed_to_return.contains(&host)
-            || self.cluster.fencing.after_off == PowerAfterFence::On;
-        let can_switch =
-            self.cluster.host(host).is_some() && self.cluster.can_reach_power_devices(self.me.host, host);
-        let has_failed =
-            self.fences.restores.get(&(host, FenceEffect::Power)).is_some_and(|it| it.last_error.is_some());
-        if self.is_kept_out_for_maintenance(host) {
-            self.leave_unpaid(host, "the host is in maintenance", WithheldReason::Maintenance);
-        } else if has_failed && self.is_owed_power_on_in_doubt(host) && self.now >= from.after(RETURN_TIMEOUT)
-        {
-            self.leave_unpaid(host, "its fence device has failed for too long", WithheldReason::NotConfirmed);
-            let message = format!(
-                "{0} stays off, because its fence device could not power it on: once the device works, run `palisade unfence {0}`",
-                self.host_name(host)
-            );
-            self.alarms.raise(&mut self.actions, stays_off_alarm_key(host), message);
-        } else if !is_wanted || !can_switch {
-            self.drop_restore(host, FenceEffect::Power);
-            self.fences.power.host_mut(host).cancel_owed_power_on();
-        } else if self.has_shown_power(host, from) {
+            // A power-off order can still take effect, so postpone the debt.
+            self.fences.power.schedule_power_on(host, self.now);
+        } else if self.is_kept_out_for_maintenance(host) {
+            self.cancel_power_debt(host, "the host is in maintenance", WithheldReason::Maintenance);
+        } else if self.should_give_up_power_on(host, due_at) {
+            self.give_up_power_on(host);
+        } else if !self.is_responsible_for_power_on(host) {
+            self.clear_power_debt(host);
+        } else if self.has_shown_power_since(host, due_at) {
             self.note_powered_on(host);
-        } else if self.now < from {
-            // An order that was never answered may lie in the device's queue.
-            self.wake_at(from);
+        } else if self.now < due_at {
+            // An unanswered power-off order may still be queued in the device.
+            self.wake_at(due_at);
         } else if self.current_heartbeat(host).is_none()
             && !self.is_quarantined(host)
             && self.may_power_on(host)
         {
-            self.begin_restore(host, FenceEffect::Power, Incarnation::new(host, [0; 8]));
+            self.begin_restore(host, FenceEffect::Power, placeholder_incarnation(host));
         }
     }
 
-    /// Whether the host has sent a heartbeat after `from`. A heartbeat of a fenced incarnation has only been delayed.
-    fn has_shown_power(&self, host: HostId, from: Time) -> bool {
-        let (Some(last), Some(heartbeat)) = (self.last_accepted(host), self.current_heartbeat(host)) else {
-            return false;
-        };
+    fn is_responsible_for_power_on(&self, host: HostId) -> bool {
+        self.should_be_powered_on(host)
+            && self.cluster.host(host).is_some()
+            && self.cluster.can_reach_power_devices(self.me.host, host)
+    }
+
+    /// Whether `host` is sending heartbeats, and the latest one must have been sent after `since`.
+    fn has_shown_power_since(&self, host: HostId, since: Time) -> bool {
+        let Some(last) = self.last_accepted(host) else { return false };
+        let Some(heartbeat) = self.current_heartbeat(host) else { return false };
+        // A heartbeat from an incarnation that is known to be fenced can only be a delayed one.
         let was_fenced = self
             .electorate
             .deaths()
             .iter()
             .any(|death| death.incarnation == heartbeat.from && death.was_fenced);
-        let echo = heartbeat.echo_of(self.me.host).filter(|echo| echo.sender == self.me);
-        let is_stale =
-            self.is_admitted() && echo.is_some_and(|echo| !self.view_support.is_recent(echo.seq, self.now));
-        let longest_delay = if is_stale { STALE_HEARTBEAT_MAX_DELAY } else { self.timing().suspect_after };
-        !was_fenced && last.received_at >= from.after(longest_delay)
+        !was_fenced && last.received_at >= since.after(self.max_transit_time(heartbeat))
     }
 
-    /// SAFE-2: whether this host may send the order to power another one on.
+    /// Returns how long `heartbeat` may have been in transit. Each heartbeat echoes the last one that its
+    /// sender received from us, so an old echo suggests a delay.
+    fn max_transit_time(&self, heartbeat: &Heartbeat) -> Duration {
+        if let Some(echo) = heartbeat.echo_of(self.me.host)
+            && echo.sender == self.me
+            && self.is_admitted()
+            && !self.view_support.is_recent(echo.seq, self.now)
+        {
+            return STALE_HEARTBEAT_MAX_DELAY;
+        }
+        self.timing().suspect_after
+    }
+
+    /// SAFE-2: whether this host may send the order to power `host` on. This normally needs quorum, and has
+    /// to wait while the host is still a member, because it may yet have to be fenced.
     pub(in crate::engine::fences) fn may_power_on(&self, host: HostId) -> bool {
-        let is_lost_member = self.electorate.living_voters().any(|who| who.host == host);
+        let is_member = self.electorate.living_voters().any(|member| member.host == host);
         let has_authority =
-            (self.is_quorate(self.now) && !is_lost_member) || self.may_power_on_without_quorum(host);
+            (self.is_quorate(self.now) && !is_member) || self.may_power_on_without_quorum(host);
         has_authority
             && self.fences.power.is_power_on_owed(host)
             && self.cluster.fencing.mode == FencingMode::Enforce
             && !self.has_running_fence(host)
             && !self.is_kept_out_for_maintenance(host)
-            && !self.quorum.view().iter().any(|who| who.host == host)
+            && !self.quorum.view().iter().any(|member| member.host == host)
     }
 
-    /// SAFE-2: whether this host gives power back without a quorum, because only the return of that host can bring a quorum back.
+    /// SAFE-2: whether this host may pay its debt to `host` during a quorum gap. This is allowed because
+    /// quorum may be impossible until `host` is back.
     pub(in crate::engine::fences) fn may_power_on_without_quorum(&self, host: HostId) -> bool {
-        // SAFE-4: other hosts may be fencing a member, and do not read one feed again while they switch the next one.
-        let mut levels = BTreeSet::new();
-        let has_one_feed = self
-            .reachable_fence_devices(host, FenceEffect::Power)
-            .all(|(_, device)| levels.insert(device.level));
-        let absent = self.electorate.living_voters().filter(|who| !self.quorum.view().contains(who));
-        let may_be_running = absent.filter(|who| !self.fences.power.is_power_on_owed(who.host)).count();
-        let others_may_have_quorum =
-            may_be_running >= self.quorum_threshold().min_votes(self.cluster.witness.is_some());
+        // SAFE-4: another partition may be fencing the host. It does not check one power feed again while it
+        // switches off the next, so it would not notice that we had switched the first one back on.
+        let may_spoil_another_fence = self.has_redundant_power_feeds(host) && !self.is_out_of_cluster(host);
         self.is_in_quorum_gap()
-            && !others_may_have_quorum
+            && !self.could_absent_members_have_quorum()
             && !self.exit_state.has_begun()
             && self.fences.power.is_power_on_owed(host)
-            && (has_one_feed || self.is_out_of_cluster(host))
+            && !may_spoil_another_fence
     }
 
-    /// Whether the order may never have arrived, because the host fell silent together with its device, as when its cord is pulled.
+    /// Power devices on the same fencing level are switched together, one for each power supply.
+    fn has_redundant_power_feeds(&self, host: HostId) -> bool {
+        let mut seen_levels = BTreeSet::new();
+        for (_, device) in self.reachable_fence_devices(host, FenceEffect::Power) {
+            if !seen_levels.insert(device.level) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Counts the members that we are not connected with, except those that we have powered off. If they
+    /// could have quorum, the decision is theirs.
+    fn could_absent_members_have_quorum(&self) -> bool {
+        let possibly_running = self.electorate.living_voters().filter(|member| {
+            !self.quorum.view().contains(member) && !self.fences.power.is_power_on_owed(member.host)
+        });
+        let has_witness = self.cluster.witness.is_some();
+        possibly_running.count() >= self.quorum_threshold().min_votes(has_witness)
+    }
+
+    /// Whether `host` has a debt from an order that may never have arrived. This happens when a host and its
+    /// BMC go silent together, for example because the power cord was pulled.
     pub(in crate::engine::fences) fn is_owed_power_on_in_doubt(&self, host: HostId) -> bool {
-        let last_death = self.electorate.deaths().iter().rfind(|death| death.incarnation.host == host);
         let has_left =
             self.last_accepted(host).is_some_and(|last| last.heartbeat.presence == MemberPresence::Left);
-        let was_fenced =
-            self.is_out_of_cluster(host) && (has_left || last_death.is_some_and(|death| death.was_fenced));
+        let is_known_down =
+            self.is_out_of_cluster(host) && (has_left || self.was_last_incarnation_fenced(host));
         self.fences.power.is_power_on_owed(host)
             && !self.lost_hosts.allowed_to_return.contains(&host)
-            && !was_fenced
+            && !is_known_down
     }
 
-    /// Ends a debt without paying it. The record also ends the debt for the next boot.
-    fn leave_unpaid(&mut self, host: HostId, why: &str, reason: WithheldReason) {
+    /// A failed power-on is retried indefinitely, unless the debt is in doubt.
+    fn should_give_up_power_on(&self, host: HostId, due_at: Time) -> bool {
+        let restore = self.fences.restores.get(&(host, FenceEffect::Power));
+        let has_failed = restore.is_some_and(|restore| restore.last_error.is_some());
+        has_failed && self.is_owed_power_on_in_doubt(host) && self.now >= due_at.after(RETURN_TIMEOUT)
+    }
+
+    fn give_up_power_on(&mut self, host: HostId) {
+        self.cancel_power_debt(
+            host,
+            "its fence device has failed for too long",
+            WithheldReason::NotConfirmed,
+        );
+        let message = format!(
+            "{0} stays off, because its fence device could not power it on: once the device works, run `palisade unfence {0}`",
+            self.host_name(host)
+        );
+        self.alarms.raise(&mut self.actions, stays_off_alarm_key(host), message);
+    }
+
+    /// Ends the debt to `host`, if there is one, without paying it.
+    fn cancel_power_debt(&mut self, host: HostId, explanation: &str, reason: WithheldReason) {
         if self.fences.power.is_power_on_owed(host) {
-            self.withhold_power_on(host, why.to_owned(), reason);
+            self.withhold_power_on(host, explanation, reason);
         }
     }
 
+    /// Leaves `host` off, and records why. The journal record keeps the debt from coming back after a reboot.
     pub(in crate::engine::fences) fn withhold_power_on(
         &mut self,
         host: HostId,
-        why: String,
+        explanation: &str,
         reason: WithheldReason,
     ) {
-        let what = format!("powering {} on again", self.host_name(host));
-        self.record_withheld_step(host, (what, WithheldStep::RestorePower), (why, reason));
+        let action = format!("powering {} on again", self.host_name(host));
+        self.record_withheld_step(
+            host,
+            (action, WithheldStep::RestorePower),
+            (explanation.to_owned(), reason),
+        );
+        self.clear_power_debt(host);
+    }
+
+    fn clear_power_debt(&mut self, host: HostId) {
         self.drop_restore(host, FenceEffect::Power);
         self.fences.power.host_mut(host).cancel_owed_power_on();
     }
+}
 
-    /// The host has its power again: its devices read `on` after the order to power on, or it has sent a heartbeat.
+// After the power-on.
+impl Engine {
+    /// Notes that `host` has power again, as shown by its devices or by a heartbeat.
     pub(in crate::engine::fences) fn note_powered_on(&mut self, host: HostId) {
         self.drop_restore(host, FenceEffect::Power);
-        self.note_restore_end(host, FenceEffect::Power, true);
+        self.note_unfence_result(host, ManualFenceState::On);
         self.fences.power.host_mut(host).state = HostPowerState::PoweredOn(self.now);
         self.cold_start.forget_readings(host);
     }
 
-    /// An incarnation of this host has become a voter, so the host has power, unless an order can still take it.
-    pub(in crate::engine::fences) fn note_host_counted(&mut self, host: HostId) {
+    /// A host that becomes a voter evidently has power. Its debt stays only if a power-off order can still
+    /// take effect.
+    pub(in crate::engine::fences) fn update_power_state_on_join(&mut self, host: HostId) {
         match self.fences.power.state(host) {
-            HostPowerState::PowerOnDue(from)
-                if self.now < from || self.pending_power_offs().is_possible(host) =>
+            HostPowerState::PowerOnDue(due_at)
+                if self.now < due_at || self.pending_power_offs().is_possible(host) =>
             {
                 self.drop_restore(host, FenceEffect::Power);
             }
@@ -201,29 +265,34 @@ impl Engine {
         }
     }
 
-    /// Reads a host that was powered on once more when the last order can no longer strike, and owes the power anew if the host is off.
-    fn watch_powered_host(&mut self, host: HostId, powered_on: Time) {
-        let Some(until) = self.fences.power.host_mut(host).late_power_off_until else {
+    /// A BMC can execute a power-off order late or twice, and so switch off a host that we have just powered
+    /// on. Once that can no longer happen, this reads a silent host again, and renews the debt if the host is
+    /// off.
+    fn watch_powered_host(&mut self, host: HostId, powered_on_at: Time) {
+        let Some(risk_ends_at) = self.fences.power.host_mut(host).late_power_off_until else {
             if !self.is_out_of_cluster(host) {
                 self.fences.power.host_mut(host).state = HostPowerState::Untouched;
             }
             return;
         };
-        if self.now < until {
-            return self.wake_at(until);
+        if self.now < risk_ends_at {
+            self.wake_at(risk_ends_at);
+            return;
         }
-        let has_spoken_since = |time| self.last_accepted(host).is_some_and(|last| last.received_at >= time);
-        let was_shut_down = self.has_left(host) && has_spoken_since(powered_on);
-        let has_power = has_spoken_since(until.after(self.timing().suspect_after));
-        // A fence reads the power by itself. Without one, a host that is found off this late was switched off by a person.
+
+        let was_heard_since = |time| self.last_accepted(host).is_some_and(|last| last.received_at >= time);
+        let was_shut_down = self.has_left(host) && was_heard_since(powered_on_at);
+        let has_kept_power = was_heard_since(risk_ends_at.after(self.timing().suspect_after));
+        // A running fence reads the power itself. Without one, we stop checking after a while, because a host
+        // that is found off that late has probably been switched off by a person.
         let is_being_fenced = self.has_running_fence(host);
-        let is_too_late = !is_being_fenced && self.now >= until.after(self.power_timeout(host));
-        if was_shut_down || has_power || is_too_late {
+        let is_too_late = !is_being_fenced && self.now >= risk_ends_at.after(self.power_timeout(host));
+        if was_shut_down || has_kept_power || is_too_late {
             self.fences.power.host_mut(host).late_power_off_until = None;
             self.has_unsent_changes = true;
         } else if !is_being_fenced
             && self.current_heartbeat(host).is_none()
-            && self.poll_power_off(host, until, CONFIRMING_READINGS)
+            && self.poll_power_off(host, risk_ends_at, CONFIRMING_READINGS)
         {
             self.fences.power.host_mut(host).late_power_off_until = None;
             self.fences.power.schedule_power_on(host, self.now);
@@ -231,15 +300,16 @@ impl Engine {
         }
     }
 
-    /// Whether a host that is not a member has power, by a reading here or because another member has completed its fence.
+    /// Whether `host`, which is not a member, is probably booting. Either we have seen it get power, or
+    /// another member has fenced it recently and nothing suggests that it is still off.
     pub(in crate::engine) fn is_rebooting(&self, host: HostId) -> bool {
         let Some(power) = self.fences.power.hosts.get(&host) else { return self.may_still_be_booting(host) };
         match power.state {
             HostPowerState::PoweredOn(_) => power.last_reading != Some(DeviceReading::Off),
             HostPowerState::Untouched => {
-                let is_contradicted =
+                let may_be_off =
                     matches!(power.last_reading, Some(DeviceReading::Off | DeviceReading::Unknown));
-                self.may_still_be_booting(host) && !is_contradicted && !self.is_power_on_owed_by_any(host)
+                self.may_still_be_booting(host) && !may_be_off && !self.is_power_on_owed_by_any(host)
             }
             HostPowerState::PowerOnDue(_) | HostPowerState::AwaitsMains | HostPowerState::ConfirmedOff => {
                 false
@@ -247,7 +317,8 @@ impl Engine {
         }
     }
 
-    /// Whether the cluster leaves this host off, at least for now.
+    /// Whether `host` cannot be expected to boot yet, because it is waiting for a power-on or is confirmed
+    /// off.
     pub(in crate::engine::fences) fn is_kept_off(&self, host: HostId) -> bool {
         match self.fences.power.state(host) {
             HostPowerState::PowerOnDue(_) | HostPowerState::AwaitsMains | HostPowerState::ConfirmedOff => {
@@ -260,42 +331,51 @@ impl Engine {
     }
 }
 
-// Debts of other hosts, and operators' confirmations.
+// Passing debts on.
 impl Engine {
-    /// Takes over the debts of dead members. Without a quorum this host cannot fence a member, so the member's silence is enough.
+    /// Takes over the debts that members advertised before they disappeared.
     fn inherit_power_debts(&mut self) {
         if !self.is_admitted() {
             return;
         }
-        let mut inherited = 0;
+        let mut inherited_mask = 0;
         let mut reports = std::mem::take(&mut self.fences.power.peer_reports);
-        for report in reports.iter_mut().filter(|report| report.pending_power_offs.power_on_owed_mask != 0) {
-            if !self.electorate.is_living_voter(report.sender)
-                || (self.is_in_quorum_gap() && self.recent_heartbeat_of(report.sender).is_none())
-            {
-                inherited |= std::mem::take(&mut report.pending_power_offs.power_on_owed_mask);
+        for report in &mut reports {
+            let debts_mask = &mut report.pending_power_offs.power_on_owed_mask;
+            if *debts_mask != 0 && self.is_debtor_gone(report.sender) {
+                inherited_mask |= std::mem::take(debts_mask);
             }
         }
         self.fences.power.peer_reports = reports;
-        inherited &= !host_bit(self.me.host);
-        for host in self.cluster.hosts.iter().filter(|host| inherited & host_bit(host.id) != 0) {
-            self.fences.power.schedule_power_on(host.id, self.now);
+
+        for host in &self.cluster.hosts {
+            if inherited_mask & host_bit(host.id) != 0 && host.id != self.me.host {
+                self.fences.power.schedule_power_on(host.id, self.now);
+            }
         }
     }
 
-    /// This incarnation is admitted. A cluster that has kept running has taken over the debts of earlier incarnations, except for recent
-    /// ones, of which it may never have heard.
+    fn is_debtor_gone(&self, debtor: Incarnation) -> bool {
+        // Without quorum we cannot prove that a member is dead, so its silence has to be enough.
+        !self.electorate.is_living_voter(debtor)
+            || (self.is_in_quorum_gap() && self.recent_heartbeat_of(debtor).is_none())
+    }
+
+    /// Decides which debts this host keeps when it is admitted. A cluster that kept running has taken over
+    /// the debts of our earlier incarnations, so we keep only those that it may not have heard of. A newly
+    /// formed cluster has heard of none.
     pub(in crate::engine) fn drop_inherited_power_ons(&mut self) {
         let took_part_in_cold_start = self.cold_start.lock() == self.membership.cold_start_id();
         if took_part_in_cold_start {
             return;
         }
         for power in self.fences.power.hosts.values_mut() {
-            let HostPowerState::PowerOnDue(from) = power.state else { continue };
-            // The first incarnation after a boot reads debts from the journal, which does not give their age.
+            let HostPowerState::PowerOnDue(due_at) = power.state else { continue };
+            // The first incarnation after a boot reads its debts from the journal, and does not know their
+            // age.
             let is_age_known = self.incarnation_number > 0 || power.late_power_off_until.is_some();
-            let is_recent = is_age_known && self.now < from.after(RECENT_DEBT_MAX_AGE);
-            if !is_recent && power.orders_under_way(self.now).next().is_none() {
+            let is_recent = is_age_known && self.now < due_at.after(RECENT_DEBT_MAX_AGE);
+            if !is_recent && power.unexpired_orders(self.now).next().is_none() {
                 power.cancel_owed_power_on();
             }
         }
@@ -304,40 +384,42 @@ impl Engine {
         }
     }
 
-    /// Whether this host or another member is going to power a host on.
+    /// Whether this host or another member may still power `host` on.
     pub(in crate::engine) fn is_power_on_owed_by_any(&self, host: HostId) -> bool {
+        let mut peer_reports = self.fences.power.peer_reports.iter();
         self.is_powering_on(host)
             || self.fences.power.state(host) == HostPowerState::AwaitsMains
-            || self
-                .fences
-                .power
-                .peer_reports
-                .iter()
-                .any(|report| report.pending_power_offs.power_on_owed_mask & host_bit(host) != 0)
+            || peer_reports.any(|report| report.pending_power_offs.power_on_owed_mask & host_bit(host) != 0)
     }
+}
 
-    /// An operator may be at the open machine, so no earlier order powers this host on.
+// Hosts that an operator has confirmed off with `palisade confirm`.
+impl Engine {
+    /// Makes sure that no earlier power-off order leads to a power-on, because the operator may be working on
+    /// the host.
     pub(in crate::engine) fn cancel_power_on(&mut self, host: HostId) {
         let victims: Vec<Incarnation> =
-            self.fences.running.keys().copied().filter(|who| who.host == host).collect();
+            self.fences.running.keys().copied().filter(|victim| victim.host == host).collect();
         for victim in victims {
             self.abandon_fence(victim);
         }
-        self.leave_unpaid(host, "an operator may be working on the host", WithheldReason::AlreadyDead);
+        self.cancel_power_debt(host, "an operator may be working on the host", WithheldReason::AlreadyDead);
         self.fences.power.host_mut(host).prevent_power_on();
         for report in &mut self.fences.power.peer_reports {
             report.pending_power_offs.power_on_owed_mask &= !host_bit(host);
         }
     }
 
-    /// An operator's confirmation counts. Heartbeats pass it on to the other members.
+    /// Keeps `host` off, and advertises the confirmation so that the other members drop their debts too.
     pub(in crate::engine) fn note_confirmed_off(&mut self, host: HostId) {
         self.cancel_power_on(host);
         self.fences.power.host_mut(host).state = HostPowerState::ConfirmedOff;
         self.has_unsent_changes = true;
     }
 
-    /// Beside an older agent, heartbeats carry no confirmations, so any unexplained death that a member reports may rest on one.
+    /// Whether a death reported in `heartbeat` has to be treated as an operator's confirmation. While the
+    /// cluster has an agent older than [`POWER_DEBT_VERSION`], no host advertises confirmations, so any death
+    /// with no other explanation may be one.
     pub(in crate::engine) fn may_be_operator_confirmed(
         &self,
         heartbeat: &Heartbeat,
@@ -349,51 +431,69 @@ impl Engine {
             && !has_left
             && !self.hears_other_incarnation(dead)
     }
+}
 
-    /// Whether an order of this cluster, and not a person, may have switched this incarnation off.
-    pub(in crate::engine::fences) fn may_have_powered_off(&self, who: Incarnation) -> bool {
-        let fence = self.fences.running.get(&who);
-        if self.is_powering_on(who.host) || fence.is_some_and(|fence| fence.power_fence.may_have_cut()) {
+// Finding out who switched a host off.
+impl Engine {
+    /// Whether `victim`, which has just been found off, may be off because of an order from this cluster. If
+    /// not, a person switched it off, and it must stay off.
+    pub(in crate::engine::fences) fn may_have_powered_off(&self, victim: Incarnation) -> bool {
+        let fence = self.fences.running.get(&victim);
+        if self.is_powering_on(victim.host) || fence.is_some_and(|fence| fence.power_fence.may_have_cut()) {
             return true;
         }
-        let was_member = fence.is_none_or(|fence| fence.authority != FenceAuthority::OperatorForNonMember);
-        was_member
-            && (self.has_spent_budget(who)
-                || self.is_exempt_from_budget(who)
-                || self.may_be_fenced_by_another(who))
-    }
 
-    /// The lost members that no other host can have ordered off.
-    pub(in crate::engine) fn lost_without_foreign_order(&self) -> BTreeSet<Incarnation> {
-        let lost = self
-            .electorate
-            .living_voters()
-            .filter(|who| *who != self.me && self.recent_heartbeat_of(*who).is_none());
-        lost.filter(|who| !self.quorum.view().contains(who) && !self.may_be_fenced_by_another(*who)).collect()
-    }
-
-    /// A coordinator can fail between an order and the heartbeat that reports it. Its successor then knows only that the coordinator had
-    /// enough hosts for a quorum without the victim. A restarted agent that has not heard the victim relies on what its predecessor has saved.
-    fn may_be_fenced_by_another(&self, who: Incarnation) -> bool {
-        let lost = self.quorum.outside_since(who);
-        if lost.is_none() && self.peers.counted_since(who).is_none() {
-            return !self.fences.power.lost_before_restart.contains(&who);
+        // The remaining evidence applies only to members.
+        if fence.is_some_and(|fence| fence.authority == FenceAuthority::OperatorForNonMember) {
+            return false;
         }
-        let suspect = self.timing().suspect_after;
-        let peers = self.peers.all().filter_map(|peer| peer.last_accepted.as_ref());
-        peers.filter(|last| lost.is_none_or(|lost| last.received_at.after(suspect) >= lost)).any(|last| {
-            let peer = &last.heartbeat;
-            let needed = self.cluster.votes_needed(peer.electorate.iter().map(|voter| voter.host));
-            peer.from != who
-                && self.power_switcher_among(peer.view.iter(), who.host) == Some(peer.from)
-                && peer.electorate.contains(who)
-                && !peer.view.contains(who)
-                && peer.view.len() >= needed.min_votes(true)
+        let was_fenced_recently = self.has_spent_budget(victim);
+        // The fence of a failover drill does not show up in the fence budget.
+        let is_drill_target = self.is_exempt_from_budget(victim);
+        was_fenced_recently || is_drill_target || self.may_be_fenced_by_another(victim)
+    }
+
+    /// Returns the silent members that no other host can have powered off. This is saved for the next agent
+    /// process.
+    pub(in crate::engine) fn lost_without_foreign_order(&self) -> BTreeSet<Incarnation> {
+        self.electorate
+            .living_voters()
+            .filter(|member| *member != self.me && self.recent_heartbeat_of(*member).is_none())
+            .filter(|member| !self.quorum.view().contains(member) && !self.may_be_fenced_by_another(*member))
+            .collect()
+    }
+
+    /// A coordinator can fail after it sends a power-off order and before it advertises it. We cannot know
+    /// whether that happened, so this checks whether any host was in a position to send one.
+    fn may_be_fenced_by_another(&self, victim: Incarnation) -> bool {
+        let left_view_at = self.quorum.outside_since(victim);
+        // This process saw the victim neither join nor drop out, so it relies on what the previous process
+        // saved.
+        if left_view_at.is_none() && self.peers.counted_since(victim).is_none() {
+            return !self.fences.power.lost_before_restart.contains(&victim);
+        }
+
+        let suspect_after = self.timing().suspect_after;
+        self.peers.all().filter_map(|peer| peer.last_accepted.as_ref()).any(|last| {
+            let went_silent_before_victim =
+                left_view_at.is_some_and(|left_view_at| last.received_at.after(suspect_after) < left_view_at);
+            !went_silent_before_victim && self.sender_could_fence(&last.heartbeat, victim)
         })
+    }
+
+    /// Whether `heartbeat` shows that its sender had lost `victim`, was the host in charge of powering it
+    /// off, and had enough hosts for a quorum, assuming that it got the witness's vote.
+    fn sender_could_fence(&self, heartbeat: &Heartbeat, victim: Incarnation) -> bool {
+        let view = &heartbeat.view;
+        let had_lost_victim = heartbeat.electorate.contains(victim) && !view.contains(victim);
+        let was_in_charge = self.power_switcher_among(view.iter(), victim.host) == Some(heartbeat.from);
+        let threshold = self.cluster.votes_needed(heartbeat.electorate.iter().map(|voter| voter.host));
+        let had_enough_hosts = view.len() >= threshold.min_votes(true);
+        heartbeat.from != victim && had_lost_victim && was_in_charge && had_enough_hosts
     }
 }
 
-/// The key of the alarm about a host that stays off.
+/// Returns the key of the alarm that says that `host` is not powered on again.
 pub(in crate::engine::fences) fn stays_off_alarm_key(host: HostId) -> AlarmKey {
     (host, AlarmCode::HostStaysOff).into()
 }

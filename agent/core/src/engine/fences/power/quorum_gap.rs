@@ -1,8 +1,19 @@
-//! Decides whether another host may have ordered this one off.
+//! Keeps two groups of hosts from powering each other off.
 //!
-//! A host that has lacked a quorum for a while, or whose agent has restarted, has a *gap*: other hosts may have had a quorum without it,
-//! and their order may still be under way. If it powered them off now, all hosts could end up off (I5). So it only reads their devices
-//! until such an order is ruled out.
+//! A host that has lacked quorum for a while, or whose agent has restarted, has been through a *quorum gap*:
+//! other hosts may have had quorum without it, and may have sent an order to power it off that has not taken
+//! effect yet. If this host now fenced them, the whole cluster could end up without power. So an automatic
+//! fence powers a host off only while some member of our *view*, the set of fully connected members, is sure
+//! to stay on.
+//!
+//! The doubt after a gap ends when one of these things happens:
+//!
+//! - Every other member has been heard after the gap, so we know all of their orders.
+//! - Enough voters report that they have not voted for any view without this host, so no other quorum has
+//!   existed.
+//! - `power_timeout` has passed, so any order would have taken effect.
+//!
+//! The full rules are in `witness/proto/PROTOCOL.md`, "Power".
 
 use std::collections::BTreeSet;
 
@@ -15,6 +26,7 @@ use crate::engine::Engine;
 use crate::engine::workloads::echoes_seq;
 use crate::persisted::SavedPowerOffs;
 
+/// A quorum gap that is still going on, or whose power-off orders have not been ruled out yet.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct QuorumGap {
     /// The earliest time at which another host may have sent an order.
@@ -23,7 +35,7 @@ pub(super) struct QuorumGap {
     voters: BTreeSet<Incarnation>,
     /// The members that may have sent an order, and have not been heard since the gap ended. Never empty.
     unheard: BTreeSet<Incarnation>,
-    /// When the quorum returned, and the number of this host's next message at that time.
+    /// When quorum returned, and the sequence number of this host's first message after that.
     end: Option<(Time, Seq)>,
 }
 
@@ -32,7 +44,7 @@ impl QuorumGap {
         if saved.unheard_since_gap.is_empty() {
             return None;
         }
-        let (start, voters) = saved.gap_start.clone().unwrap_or((Time(0), BTreeSet::new()));
+        let (start, voters) = saved.gap_start.clone().unwrap_or_default();
         Some(Self { start, voters, unheard: saved.unheard_since_gap.clone(), end: saved.gap_end })
     }
 
@@ -47,75 +59,88 @@ impl QuorumGap {
 }
 
 impl Engine {
-    /// Whether this host has been without a quorum for so long that other hosts may have had one.
+    /// Whether this host has been without quorum for so long that other hosts may have had one.
     pub(in crate::engine) fn is_in_quorum_gap(&self) -> bool {
-        // A majority waits for a lease when it drops a host that is still heard. No order for all of its hosts fits into that time.
-        let view = self.quorum.view().len();
-        let voters = self.electorate.voters().len();
-        let is_partial_majority = view < voters && view * 2 > voters;
-        let tolerated = self.timing().suspect_after.times(if is_partial_majority { 2 } else { 1 });
-        self.is_admitted() && self.quorum.lost_since().is_some_and(|since| self.now >= since.after(tolerated))
+        // When a majority drops a host that is still voting, it briefly has no quorum until the old votes
+        // have expired. That time is too short for other hosts to order the whole majority off, so it is
+        // tolerated.
+        let view_size = self.quorum.view().len();
+        let voter_count = self.electorate.voters().len();
+        let is_partial_majority = view_size < voter_count && view_size * 2 > voter_count;
+        let tolerance = self.timing().suspect_after.times(if is_partial_majority { 2 } else { 1 });
+        self.is_admitted()
+            && self.quorum.lost_since().is_some_and(|lost_at| self.now >= lost_at.after(tolerance))
     }
 
-    /// Call this before a member leaves the electorate, because it may have sent an order before it died.
+    /// Begins a gap if quorum has been missing for long enough. Also call this before a member is removed
+    /// from the voters, because it may have sent an order before it died.
     pub(in crate::engine) fn note_quorum_gap(&mut self) {
-        let noted = &mut self.fences.power.voters_at_quorum_loss;
-        let Some(lost) = self.quorum.lost_since() else {
-            *noted = None;
+        let snapshot = &mut self.fences.power.voters_at_quorum_loss;
+        let Some(lost_at) = self.quorum.lost_since() else {
+            *snapshot = None;
             return;
         };
-        if noted.as_ref().is_none_or(|(at, _)| *at != lost) {
-            *noted = Some((lost, self.electorate.voters().clone()));
+        if snapshot.as_ref().is_none_or(|(snapshot_time, _)| *snapshot_time != lost_at) {
+            *snapshot = Some((lost_at, self.electorate.voters().clone()));
         }
         if self.is_in_quorum_gap() {
-            self.begin_quorum_gap(lost);
+            self.begin_quorum_gap(lost_at);
         }
     }
 
-    /// From `start` on, other hosts may have had a quorum without this one.
+    /// Notes that other hosts may have had quorum without this one since `start`. An unresolved earlier gap
+    /// is extended.
     pub(in crate::engine) fn begin_quorum_gap(&mut self, start: Time) {
-        let voters = self.electorate.voters();
-        let has_left = |who: Incarnation| {
-            self.heartbeat_of(who).is_some_and(|last| last.presence == MemberPresence::Left)
+        let current_voters = self.electorate.voters();
+        let has_left = |member: Incarnation| {
+            self.heartbeat_of(member).is_some_and(|last| last.presence == MemberPresence::Left)
         };
-        let unheard: BTreeSet<Incarnation> =
-            voters.iter().copied().filter(|who| *who != self.me && !has_left(*who)).collect();
+        let unheard: BTreeSet<Incarnation> = current_voters
+            .iter()
+            .copied()
+            .filter(|member| *member != self.me && !has_left(*member))
+            .collect();
+
         if let Some(gap) = &mut self.fences.power.quorum_gap {
             gap.unheard.extend(unheard);
             gap.end = None;
         } else if !unheard.is_empty() {
             let voters = match &self.fences.power.voters_at_quorum_loss {
-                Some((lost, earlier)) if *lost == start => earlier.clone(),
-                Some(_) | None => voters.clone(),
+                Some((lost_at, voters_at_loss)) if *lost_at == start => voters_at_loss.clone(),
+                Some(_) | None => current_voters.clone(),
             };
             self.fences.power.quorum_gap = Some(QuorumGap { start, voters, unheard, end: None });
         }
     }
 
-    /// Whether every member stands in this host's view and has it in its own, and no order for this host can be under way.
+    /// Whether this host has quorum, cannot be about to lose power, and is in the view of every member and
+    /// vice versa.
     pub(in crate::engine) fn is_view_undisputed(&self) -> bool {
-        let is_linked = |who: Incarnation| {
-            self.quorum.view().contains(&who)
-                && self.heartbeat_of(who).is_some_and(|peer| peer.view.contains(self.me))
+        let is_mutually_connected = |member: Incarnation| {
+            self.quorum.view().contains(&member)
+                && self.heartbeat_of(member).is_some_and(|heartbeat| heartbeat.view.contains(self.me))
         };
         self.is_quorate(self.now)
             && !self.may_lose_power(self.me)
-            && self.electorate.living_voters().filter(|who| *who != self.me).all(is_linked)
+            && self.electorate.living_voters().filter(|member| *member != self.me).all(is_mutually_connected)
     }
 
-    /// Every member has received the restart that this host has `announced`, and sends no order for `restart_hold`.
-    pub(in crate::engine) fn start_gap_after_restart_hold(&mut self, announced: Time) {
+    /// Postpones the start of the gap after a restart of this agent that every member has acknowledged. The
+    /// members do not fence this host for `restart_hold` after `announced_at`, as measured by their own
+    /// clocks.
+    pub(in crate::engine) fn start_gap_after_restart_hold(&mut self, announced_at: Time) {
         let hold = self.timing().restart_hold;
-        let drift = self.timing().clock_drift.add_margin(hold).0 - hold.0;
+        let max_drift_ms = self.timing().clock_drift.add_margin(hold).0 - hold.0;
         if let Some(gap) = &mut self.fences.power.quorum_gap {
-            gap.start = announced.after(Duration(hold.0.saturating_sub(drift)));
+            gap.start = announced_at.after(Duration(hold.0.saturating_sub(max_drift_ms)));
         }
     }
 
-    /// A heartbeat that names another host can bring this host back into that host's view, which ends the hold there. An order then
-    /// needs new votes, so only the votes from before this moment are known to be harmless.
+    /// Stops relying on `restart_hold`, because this host is about to report that it hears another one. That
+    /// can put us back into the other host's view, which ends its hold. A fence would then need new votes, so
+    /// the votes that were given before this moment remain harmless.
     pub(in crate::engine) fn end_restart_hold(&mut self) {
-        // The voters' reports must reach back a lease before the start of the gap.
+        // The voters' reports have to reach back to one lease before the start of the gap, which is then now.
         let latest_start = self.now.after(self.timing().voter_lease());
         if let Some(gap) = &mut self.fences.power.quorum_gap
             && !mutant::is_active(Mutant::RestartHoldOutlastsReturn)
@@ -124,17 +149,18 @@ impl Engine {
         }
     }
 
-    /// Whether the voters outside this host's view were enough for a quorum when the gap began.
+    /// Whether the voters outside our view are enough for a quorum, or were when the gap began.
     pub(in crate::engine) fn others_may_have_had_quorum(&self) -> bool {
         let Some(gap) = &self.fences.power.quorum_gap else { return false };
         let could_have_quorum = |voters: &BTreeSet<Incarnation>| {
-            let needed = self.cluster.votes_needed(voters.iter().map(|who| who.host));
-            voters.difference(self.quorum.view()).count() >= needed.min_votes(self.cluster.witness.is_some())
+            let threshold = self.cluster.votes_needed(voters.iter().map(|voter| voter.host));
+            voters.difference(self.quorum.view()).count()
+                >= threshold.min_votes(self.cluster.witness.is_some())
         };
         could_have_quorum(&gap.voters) || could_have_quorum(self.electorate.voters())
     }
 
-    /// The quorum is back.
+    /// Notes that this host has regained quorum.
     pub(in crate::engine) fn note_quorum_gap_end(&mut self) {
         self.note_quorum_gap();
         if let Some(gap) = &mut self.fences.power.quorum_gap
@@ -145,10 +171,11 @@ impl Engine {
         }
     }
 
-    /// A member that has left, or has heard this host after the gap, has reported all of its orders.
+    /// A member that has left, or that has heard us after the gap, has reported all of its orders in
+    /// `heartbeat`.
     pub(super) fn note_heartbeat_in_gap(&mut self, heartbeat: &Heartbeat) {
         let Some(gap) = &mut self.fences.power.quorum_gap else { return };
-        let is_after_gap = gap.end.is_some_and(|(_, seq)| echoes_seq(heartbeat, self.me, seq));
+        let is_after_gap = gap.end.is_some_and(|(_, first_seq)| echoes_seq(heartbeat, self.me, first_seq));
         if is_after_gap || heartbeat.presence == MemberPresence::Left {
             gap.unheard.remove(&heartbeat.from);
         }
@@ -160,103 +187,110 @@ impl Engine {
 
     pub(super) fn run_quorum_gap(&mut self) {
         self.note_quorum_gap();
-        let Some(end) = self.gap_expires_at() else { return };
-        if self.now >= end || self.voters_rule_out_an_order() {
+        let Some(expires_at) = self.gap_expires_at() else { return };
+        if self.now >= expires_at || self.voters_rule_out_an_order() {
             self.fences.power.quorum_gap = None;
             self.has_unsent_changes = true;
         }
     }
 
-    /// When an order from the last gap would have taken effect. `None` until the quorum is back.
+    /// Returns the time by which an order from the last gap would have taken effect, or `None` until quorum
+    /// is back.
     pub(in crate::engine::fences) fn gap_expires_at(&self) -> Option<Time> {
-        let (ended, _) = self.fences.power.quorum_gap.as_ref()?.end?;
-        Some(ended.after(self.power_timeout(self.me.host)))
+        let (ended_at, _) = self.fences.power.quorum_gap.as_ref()?.end?;
+        Some(ended_at.after(self.power_timeout(self.me.host)))
     }
 
-    /// Whether an order to power this member off may be under way.
-    pub(super) fn may_lose_power(&self, who: Incarnation) -> bool {
-        let doubts_itself = if who == self.me {
+    /// Whether an order to power `member` off is pending, or cannot be ruled out after a gap of that member.
+    pub(super) fn may_lose_power(&self, member: Incarnation) -> bool {
+        let has_unresolved_gap = if member == self.me {
             self.fences.power.quorum_gap.is_some() && !mutant::is_active(Mutant::OffAfterGap)
         } else {
-            self.heartbeat_of(who).is_some_and(|heartbeat| heartbeat.pending_power_offs.is_possible(who.host))
+            self.heartbeat_of(member)
+                .is_some_and(|heartbeat| heartbeat.pending_power_offs.is_possible(member.host))
         };
-        doubts_itself || self.pending_power_offs().is_possible(who.host)
+        has_unresolved_gap || self.pending_power_offs().is_possible(member.host)
     }
 
-    /// I5: whether a host of the view is sure to keep its power, so that this host may power another one off.
+    /// Whether some member of the view is sure to keep its power, so that this host may power another one
+    /// off.
     pub(in crate::engine) fn will_one_host_stay_on(&self) -> bool {
-        self.quorum.view().iter().any(|who| !self.may_lose_power(*who))
+        self.quorum.view().iter().any(|member| !self.may_lose_power(*member))
     }
 
-    /// Whether the voters report that no other hosts have had a quorum for as long as an order of theirs could be under way.
+    /// Whether the voters rule out another quorum for the part of the gap whose orders could still be
+    /// pending.
     fn voters_rule_out_an_order(&self) -> bool {
         let Some(gap) = &self.fences.power.quorum_gap else { return false };
-        let Some((_, first_seq_after)) = gap.end else { return false };
-        // A device may take `power_timeout` to answer, and as long to act.
-        let oldest_order = self.power_timeout(self.me.host).times(2);
-        let length = |heard: Time| heard.since(gap.start).min(oldest_order);
-        self.voters_rule_out_other_quorum(&gap.voters, first_seq_after, length)
+        let Some((_, first_seq_after_gap)) = gap.end else { return false };
+        // A device may take `power_timeout` to answer, and as long again to act.
+        let max_order_age = self.power_timeout(self.me.host).times(2);
+        let required_history = |received_at: Time| received_at.since(gap.start).min(max_order_age);
+        self.voters_rule_out_other_quorum(&gap.voters, first_seq_after_gap, required_history)
     }
 
-    /// Whether enough voters for a quorum report that none of their votes has left this host out. Any other quorum needs one of them.
+    /// Whether a quorum of voters reports that all of their recent votes included this host. Any other quorum
+    /// would have needed a vote from one of them.
     ///
-    /// Each report must answer the message `first_seq` or a later one, and reach back by `length` from the time at which it was heard.
-    /// `voters` is the electorate at the beginning of that time.
+    /// A report counts only if it answers our message `first_seq` or a later one. `required_history` is given
+    /// the time at which a report was received, and returns how far back from then the report has to reach.
+    /// `voters` are the voters at the beginning of that period.
     pub(in crate::engine) fn voters_rule_out_other_quorum(
         &self,
         voters: &BTreeSet<Incarnation>,
         first_seq: Seq,
-        length: impl Fn(Time) -> Duration,
+        required_history: impl Fn(Time) -> Duration,
     ) -> bool {
-        // Two quorums share a voter only if they are counted in the same way.
-        let is_counted_alike =
+        // Two quorums are sure to share a voter only if the voters and their sites have not changed in
+        // between.
+        let is_electorate_unchanged =
             voters == self.electorate.voters() && self.quorum.site_change().former_site_layouts().is_empty();
-        if (!is_counted_alike && !mutant::is_active(Mutant::VotersOfAnotherElectorate))
+        if (!is_electorate_unchanged && !mutant::is_active(Mutant::VotersOfAnotherElectorate))
             || mutant::is_active(Mutant::VotersUnasked)
         {
             return false;
         }
+
+        // A vote stays valid for one lease, so a report also has to cover the lease before the period.
         let timing = self.timing();
-        // A vote from before that time counts for a lease.
-        let reaches_back = |heard: Time, voted: Duration| {
-            voted
-                > timing
-                    .clock_drift
-                    .add_margin(Duration(length(heard).0.saturating_add(timing.voter_lease().0)))
+        let reaches_far_enough = |received_at: Time, reported_history: Duration| {
+            let required = Duration(required_history(received_at).0.saturating_add(timing.voter_lease().0));
+            reported_history > timing.clock_drift.add_margin(required)
                 || mutant::is_active(Mutant::VotesUndated)
         };
-        let peers = self.heard_peers().filter(|last| {
-            let peer = &last.heartbeat;
-            self.electorate.is_living_voter(peer.from)
-                && peer.view.contains(self.me)
-                && echoes_seq(peer, self.me, first_seq)
-                && reaches_back(
-                    last.received_at,
-                    Duration(peer.pending_power_offs.no_exclusion_for_ms.into()),
-                )
+        let reporting_peers = self.heard_peers().filter(|last| {
+            let heartbeat = &last.heartbeat;
+            let reported_history = Duration(heartbeat.pending_power_offs.no_exclusion_for_ms.into());
+            self.electorate.is_living_voter(heartbeat.from)
+                && heartbeat.view.contains(self.me)
+                && echoes_seq(heartbeat, self.me, first_seq)
+                && reaches_far_enough(last.received_at, reported_history)
         });
-        let has_witness = self
-            .fences
-            .witness_vote_report
-            .is_some_and(|(ask, heard, voted)| ask >= first_seq && reaches_back(heard, voted));
-        // This host itself votes only for views that contain it.
-        peers.count() + 1 >= self.quorum_threshold().min_votes(has_witness)
+        let has_witness_report =
+            self.fences.witness_vote_report.is_some_and(|(request_seq, received_at, reported_history)| {
+                request_seq >= first_seq && reaches_far_enough(received_at, reported_history)
+            });
+
+        // This host counts too, because it votes only for views that contain it.
+        reporting_peers.count() + 1 >= self.quorum_threshold().min_votes(has_witness_report)
     }
 
-    /// Whether to ask the witness for its earlier votes, because only they can end the wait before a fence or a takeover.
+    /// Whether to ask the witness about its past votes, because its report could let a fence or a takeover
+    /// proceed.
     pub(in crate::engine) fn wants_witness_votes(&self) -> bool {
-        let delays_fence = self.gap_expires_at().is_some()
+        let is_fence_held_back = self.gap_expires_at().is_some()
             && self.quorum.has_witness_vote()
             && !self.will_one_host_stay_on();
-        delays_fence || self.has_expired_standby()
+        is_fence_held_back || self.has_expired_standby()
     }
 
-    /// For how long none of this host's votes has left out a host of its view. Zero while no host needs to know.
+    /// Returns for how long all of this host's votes have included every other member of its view. The result
+    /// is zero while no host needs this report.
     pub(super) fn advertised_vote_history_ms(&self) -> u32 {
-        let peers = self.quorum.view().iter().filter(|who| **who != self.me);
-        match peers.map(|who| self.fences.vote_history.last_excluded_at(who.host)).max() {
-            Some(left_out) if !self.will_one_host_stay_on() => {
-                u32::try_from(self.now.since(left_out).0).unwrap_or(u32::MAX)
+        let peers = self.quorum.view().iter().filter(|member| **member != self.me);
+        match peers.map(|peer| self.fences.vote_history.last_excluded_at(peer.host)).max() {
+            Some(last_excluded_at) if !self.will_one_host_stay_on() => {
+                u32::try_from(self.now.since(last_excluded_at).0).unwrap_or(u32::MAX)
             }
             Some(_) | None => 0,
         }
