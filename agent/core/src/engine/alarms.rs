@@ -1,4 +1,10 @@
-//! Alarms are for people. Each is recorded once when it begins, and once when it ends.
+//! The set of active alarms, which tell operators about problems that need their attention.
+//!
+//! An alarm is identified by its code and its scope, such as a host or a workload. The engine may raise or clear the same alarm in every
+//! turn. Only the changes are written to the journal: one record when the alarm begins, and one when it ends.
+//!
+//! When a whole site is lost, each of its hosts and fence devices would cause alarms of its own. These alarms are *covered* by the alarm
+//! about the site: they stay active, but are neither recorded nor shown until the site is back.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,12 +19,16 @@ use crate::record::{self, AlarmCode, AlarmSubject, Event};
 use crate::status::AlarmStatus;
 use palisade_config::{Cluster, ProbeId};
 
-/// The most alarms at once: two of each kind for each host. Further ones are dropped; those that stand say enough. SAFE-1: the
-/// alarms by which the engine decides are never dropped. There are at most two of them for each workload, and one for each host.
+/// The maximum number of active alarms. Further alarms are dropped, unless they are in [`NEVER_DROPPED`].
 const MAX_ALARMS: usize = 256;
 
-/// The alarms about a host, or about its fence devices, that the loss of its site causes.
-const FOLLOW_A_LOST_SITE: [AlarmCode; 7] = [
+/// The alarms on which decisions of the engine depend, so that dropping one could let a workload run twice (SAFE-1). Their number is
+/// bounded by the number of workloads and hosts.
+const NEVER_DROPPED: [AlarmCode; 3] =
+    [AlarmCode::WorkloadStateUnknown, AlarmCode::HostStaysOff, AlarmCode::HostNotArmed];
+
+/// The alarms about a host or its fence devices that are expected when its site is lost.
+const CAUSED_BY_SITE_LOSS: [AlarmCode; 7] = [
     AlarmCode::ColdStartWaits,
     AlarmCode::FenceFailed,
     AlarmCode::FencePathFailed,
@@ -36,9 +46,9 @@ pub(crate) enum AlarmScope {
     Workload(WorkloadId),
     Probe(ProbeId),
     Device(DeviceId),
-    /// By its place in the configuration.
+    /// The index of a storage in the configuration.
     Storage(usize),
-    /// By its place in the configuration.
+    /// The index of a site in the configuration.
     Site(usize),
 }
 
@@ -66,98 +76,141 @@ impl From<DeviceId> for AlarmScope {
     }
 }
 
-/// Which alarm, and about what.
+/// The identity of an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct AlarmKey(
-    AlarmScope,
+pub(crate) struct AlarmKey {
+    scope: AlarmScope,
     #[serde(serialize_with = "AlarmCode::to_snapshot", deserialize_with = "AlarmCode::of_snapshot")]
-    AlarmCode,
-);
+    code: AlarmCode,
+}
 
 impl From<AlarmCode> for AlarmKey {
     fn from(code: AlarmCode) -> Self {
-        Self(AlarmScope::Cluster, code)
+        Self { scope: AlarmScope::Cluster, code }
     }
 }
 
-impl<A: Into<AlarmScope>> From<(A, AlarmCode)> for AlarmKey {
-    fn from((about, code): (A, AlarmCode)) -> Self {
-        Self(about.into(), code)
+impl<S: Into<AlarmScope>> From<(S, AlarmCode)> for AlarmKey {
+    fn from((scope, code): (S, AlarmCode)) -> Self {
+        Self { scope: scope.into(), code }
     }
 }
 
-/// The alarms that stand.
+/// The active alarms of this host.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct AlarmSet {
+    /// The message of each active alarm.
     raised: BTreeMap<AlarmKey, String>,
-    /// Those of them that are neither recorded nor shown, because the alarm about their site says enough.
+    /// The active alarms that are hidden by the alarm about a lost site.
     #[serde(default)]
     covered: BTreeSet<AlarmKey>,
-    /// The names of what they are about.
+    /// The configuration, which provides the names of the alarms' subjects.
     #[serde(skip, default = "Cluster::none")]
     cluster: Arc<Cluster>,
+    /// The host that raises the alarms. `None` after deserialization, until [`Self::with_cluster`] is called.
     #[serde(skip)]
-    me: Option<HostId>,
+    local_host: Option<HostId>,
 }
 
 impl AlarmSet {
-    /// None yet. `me` is the host that raises them.
-    pub(crate) fn new(cluster: Arc<Cluster>, me: HostId) -> Self {
-        Self { raised: BTreeMap::new(), covered: BTreeSet::new(), cluster, me: Some(me) }
+    pub(crate) fn new(cluster: Arc<Cluster>, local_host: HostId) -> Self {
+        Self { raised: BTreeMap::new(), covered: BTreeSet::new(), cluster, local_host: Some(local_host) }
     }
 
-    /// Those of a snapshot, which has no names.
-    pub(crate) fn with_cluster(self, cluster: Arc<Cluster>, me: HostId) -> Self {
-        Self { cluster, me: Some(me), ..self }
+    /// Restores the fields that a snapshot leaves out.
+    pub(crate) fn with_cluster(self, cluster: Arc<Cluster>, local_host: HostId) -> Self {
+        Self { cluster, local_host: Some(local_host), ..self }
     }
 
-    /// Raises an alarm; other words under the same key replace the old ones without another record.
+    /// Raises an alarm. If the alarm is already active, its message is replaced and nothing is recorded.
     pub(crate) fn raise(
         &mut self,
         actions: &mut VecDeque<EngineAction>,
         key: impl Into<AlarmKey>,
-        what: String,
+        message: String,
     ) {
         let key = key.into();
-        let full = self.raised.len() >= MAX_ALARMS
-            && !matches!(
-                key.1,
-                AlarmCode::WorkloadStateUnknown | AlarmCode::HostStaysOff | AlarmCode::HostNotArmed
-            );
-        match self.raised.get_mut(&key) {
-            Some(raised) => *raised = what,
-            None if full => {}
-            None => {
-                self.raised.insert(key, what.clone());
-                if self.is_covered(key) {
-                    self.covered.insert(key);
-                    return;
-                }
-                let (code, about) = (Some(key.1), self.subject(key));
-                let event = Box::new(Event::Alarm(record::Alarm { message: what, code, subject: about }));
-                actions.push_back(EngineAction::Record { ticket: None, event });
-                if key.1 == AlarmCode::SiteLost {
-                    self.cover_earlier(actions);
-                }
+        if let Some(current_message) = self.raised.get_mut(&key) {
+            *current_message = message;
+            return;
+        }
+        if self.raised.len() >= MAX_ALARMS && !NEVER_DROPPED.contains(&key.code) {
+            return;
+        }
+
+        self.raised.insert(key, message.clone());
+        if self.should_cover(key) {
+            self.covered.insert(key);
+            return;
+        }
+
+        let alarm = record::Alarm { message, code: Some(key.code), subject: self.subject(key) };
+        actions.push_back(EngineAction::Record { ticket: None, event: Box::new(Event::Alarm(alarm)) });
+        if key.code == AlarmCode::SiteLost {
+            self.cover_earlier_alarms(actions);
+        }
+    }
+
+    /// Ends an alarm if it is active.
+    pub(crate) fn clear(&mut self, actions: &mut VecDeque<EngineAction>, key: impl Into<AlarmKey>) {
+        let key = key.into();
+        let Some(message) = self.raised.remove(&key) else { return };
+        let was_covered = self.covered.remove(&key);
+        if was_covered {
+            return;
+        }
+
+        let cleared = record::AlarmCleared { message, code: Some(key.code), subject: self.subject(key) };
+        actions
+            .push_back(EngineAction::Record { ticket: None, event: Box::new(Event::AlarmCleared(cleared)) });
+        if key.code == AlarmCode::SiteLost {
+            self.uncover_alarms(actions);
+        }
+    }
+
+    /// Raises the alarm if there is a message, and clears it otherwise.
+    pub(crate) fn set(
+        &mut self,
+        actions: &mut VecDeque<EngineAction>,
+        key: impl Into<AlarmKey>,
+        message: Option<String>,
+    ) {
+        match message {
+            Some(message) => self.raise(actions, key, message),
+            None => self.clear(actions, key),
+        }
+    }
+
+    /// Covers the alarms that were raised before the loss of their site was noticed. The journal shows them as ended.
+    fn cover_earlier_alarms(&mut self, actions: &mut VecDeque<EngineAction>) {
+        let earlier_alarms: Vec<(AlarmKey, String)> = self
+            .visible()
+            .filter(|(key, _)| self.should_cover(**key))
+            .map(|(key, message)| (*key, message.clone()))
+            .collect();
+        for (key, message) in earlier_alarms {
+            self.clear(actions, key);
+            self.raise(actions, key, message);
+        }
+    }
+
+    /// Records and shows the covered alarms after their site has returned.
+    fn uncover_alarms(&mut self, actions: &mut VecDeque<EngineAction>) {
+        for key in std::mem::take(&mut self.covered) {
+            let Some(message) = self.raised.remove(&key) else { continue };
+            // The test of a fence device was bound to fail while the site was lost, so only a new failure counts.
+            if key.code != AlarmCode::FencePathFailed {
+                self.raise(actions, key, message);
             }
         }
     }
 
-    /// Alarms about the hosts of a site may be earlier than the one about the site. For the journal, they end.
-    fn cover_earlier(&mut self, actions: &mut VecDeque<EngineAction>) {
-        let earlier = self.shown().filter(|(key, _)| self.is_covered(**key));
-        for (key, what) in earlier.map(|(key, what)| (*key, what.clone())).collect::<Vec<_>>() {
-            self.clear(actions, key);
-            self.raise(actions, key, what);
-        }
-    }
-
-    /// PROTOCOL, "Sites", rule 8: whether this alarm only repeats that a site is lost.
-    fn is_covered(&self, AlarmKey(about, code): AlarmKey) -> bool {
-        let host = match about {
+    /// Whether the alarm only repeats that a site is lost (PROTOCOL, "Sites", rule 8).
+    fn should_cover(&self, key: AlarmKey) -> bool {
+        let host = match key.scope {
             AlarmScope::Host(host) => Some(host),
-            AlarmScope::Device(DeviceId(at)) => {
-                self.cluster.devices.get(usize::from(at)).map(|device| device.target_host)
+            AlarmScope::Device(DeviceId(index)) => {
+                self.cluster.devices.get(usize::from(index)).map(|device| device.target_host)
             }
             AlarmScope::Cluster
             | AlarmScope::Workload(_)
@@ -165,46 +218,26 @@ impl AlarmSet {
             | AlarmScope::Storage(_)
             | AlarmScope::Site(_) => None,
         };
-        FOLLOW_A_LOST_SITE.contains(&code)
+        CAUSED_BY_SITE_LOSS.contains(&key.code)
             && host.is_some_and(|host| self.is_site_lost(host))
             && !mutant::is_active(Mutant::SiteAlarmsEach)
     }
 
-    /// Whether the alarm about the site of this host stands.
+    /// Whether an alarm reports the site of `host` as lost.
     pub(crate) fn is_site_lost(&self, host: HostId) -> bool {
-        let at = self.cluster.sites.iter().position(|site| site.contains(host));
-        at.is_some_and(|at| self.is_active((AlarmScope::Site(at), AlarmCode::SiteLost)))
+        let site_index = self.cluster.sites.iter().position(|site| site.contains(host));
+        site_index.is_some_and(|index| self.is_active((AlarmScope::Site(index), AlarmCode::SiteLost)))
     }
 
-    /// A site is back. A fence path that failed meanwhile counts only if it fails again.
-    fn uncover(&mut self, actions: &mut VecDeque<EngineAction>) {
-        for key in std::mem::take(&mut self.covered) {
-            if let Some(what) = self.raised.remove(&key).filter(|_| key.1 != AlarmCode::FencePathFailed) {
-                self.raise(actions, key, what);
-            }
-        }
-    }
+    /// Returns the configured names of the things that an alarm is about. A problem that exists only on this host also names this host.
+    fn subject(&self, AlarmKey { scope, code }: AlarmKey) -> AlarmSubject {
+        let host_name = |id: HostId| self.cluster.host(id).map(|host| host.name.clone());
+        let local_host_name = || self.local_host.and_then(host_name);
 
-    pub(crate) fn clear(&mut self, actions: &mut VecDeque<EngineAction>, key: impl Into<AlarmKey>) {
-        let key = key.into();
-        if let Some(what) = self.raised.remove(&key).filter(|_| !self.covered.remove(&key)) {
-            let (code, about) = (Some(key.1), self.subject(key));
-            let event =
-                Box::new(Event::AlarmCleared(record::AlarmCleared { message: what, code, subject: about }));
-            actions.push_back(EngineAction::Record { ticket: None, event });
-            if key.1 == AlarmCode::SiteLost {
-                self.uncover(actions);
-            }
-        }
-    }
-
-    fn subject(&self, AlarmKey(about, code): AlarmKey) -> AlarmSubject {
-        let name = |id: HostId| self.cluster.host(id).map(|host| host.name.clone());
-        let here = || self.me.and_then(name);
-        let nothing = AlarmSubject::default();
-        match about {
+        let mut subject = AlarmSubject::default();
+        match scope {
             AlarmScope::Cluster => {
-                let own = matches!(
+                let is_about_local_host = matches!(
                     code,
                     AlarmCode::NotAdmitted
                         | AlarmCode::SelfFenceWithheld
@@ -214,74 +247,52 @@ impl AlarmSet {
                         | AlarmCode::GuestStorageLost
                         | AlarmCode::WatchdogFailed
                 );
-                AlarmSubject { host: here().filter(|_| own), ..nothing }
-            }
-            AlarmScope::Host(host) => AlarmSubject { host: name(host), ..nothing },
-            AlarmScope::Workload(id) => {
-                let workload = self.cluster.workload(id).map(|workload| workload.name.clone());
-                AlarmSubject { host: here().filter(|_| code != AlarmCode::RunsNowhere), workload, ..nothing }
-            }
-            AlarmScope::Probe(id) => {
-                let probe = self.cluster.probe(id).map(|probe| probe.name.clone());
-                AlarmSubject {
-                    host: here().filter(|_| code != AlarmCode::CommonCauseFailure),
-                    probe,
-                    ..nothing
+                if is_about_local_host {
+                    subject.host = local_host_name();
                 }
             }
-            AlarmScope::Device(DeviceId(at)) => {
-                let device = self.cluster.devices.get(usize::from(at));
-                let host = device.and_then(|device| name(device.target_host));
-                AlarmSubject { host, device: device.map(|device| device.name.clone()), ..nothing }
+            AlarmScope::Host(host) => subject.host = host_name(host),
+            AlarmScope::Workload(id) => {
+                subject.workload = self.cluster.workload(id).map(|workload| workload.name.clone());
+                if code != AlarmCode::RunsNowhere {
+                    subject.host = local_host_name();
+                }
             }
-            AlarmScope::Storage(at) => {
-                let storage = self.cluster.storages.get(at).map(|storage| storage.name.clone());
-                AlarmSubject { host: here(), storage, ..nothing }
+            AlarmScope::Probe(id) => {
+                subject.probe = self.cluster.probe(id).map(|probe| probe.name.clone());
+                if code != AlarmCode::CommonCauseFailure {
+                    subject.host = local_host_name();
+                }
             }
-            AlarmScope::Site(at) => {
-                AlarmSubject { site: self.cluster.sites.get(at).map(|site| site.name.clone()), ..nothing }
+            AlarmScope::Device(DeviceId(index)) => {
+                if let Some(device) = self.cluster.devices.get(usize::from(index)) {
+                    subject.device = Some(device.name.clone());
+                    subject.host = host_name(device.target_host);
+                }
+            }
+            AlarmScope::Storage(index) => {
+                subject.storage = self.cluster.storages.get(index).map(|storage| storage.name.clone());
+                subject.host = local_host_name();
+            }
+            AlarmScope::Site(index) => {
+                subject.site = self.cluster.sites.get(index).map(|site| site.name.clone());
             }
         }
+        subject
     }
 
-    /// Raises or clears.
-    pub(crate) fn set(
-        &mut self,
-        actions: &mut VecDeque<EngineAction>,
-        key: impl Into<AlarmKey>,
-        what: Option<String>,
-    ) {
-        match what {
-            Some(what) => self.raise(actions, key, what),
-            None => self.clear(actions, key),
-        }
-    }
-
-    /// Takes another configuration: clears those about what the old one had and `new` has not.
+    /// Switches to a new configuration, and clears the alarms whose subjects it has removed or replaced.
     pub(crate) fn reconfigure(&mut self, actions: &mut VecDeque<EngineAction>, new: &Arc<Cluster>) {
-        let old = Arc::clone(&self.cluster);
-        let gone = |about: AlarmScope| match about {
-            AlarmScope::Cluster => false,
-            AlarmScope::Site(at) => {
-                let name = |cluster: &Cluster| cluster.sites.get(at).map(|site| site.name.clone());
-                name(&old) != name(new)
-            }
-            AlarmScope::Host(host) => old.host(host).is_some() && new.host(host).is_none(),
-            // One that was missing from the configuration, and is back in it, is guarded again.
-            AlarmScope::Workload(id) => old.workload(id).is_some() != new.workload(id).is_some(),
-            AlarmScope::Probe(id) => old.probe(id).is_some() && new.probe(id).is_none(),
-            // Places shift when one is removed: what is wrong with one that moved is found again by its next look.
-            AlarmScope::Device(DeviceId(at)) => {
-                let name = |cluster: &Cluster| {
-                    cluster.devices.get(usize::from(at)).map(|device| device.name.clone())
-                };
-                name(&old) != name(new)
-            }
-            AlarmScope::Storage(at) => old.storages.get(at) != new.storages.get(at),
-        };
-        let keys: Vec<AlarmKey> =
-            self.raised.keys().filter(|AlarmKey(about, _)| gone(*about)).copied().collect();
-        keys.into_iter().for_each(|key| self.clear(actions, key));
+        let obsolete_keys: Vec<AlarmKey> = self
+            .raised
+            .keys()
+            .copied()
+            .filter(|key| is_scope_obsolete(key.scope, &self.cluster, new))
+            .collect();
+        // The records of these alarms need the names from the old configuration.
+        for key in obsolete_keys {
+            self.clear(actions, key);
+        }
         self.cluster = Arc::clone(new);
     }
 
@@ -289,7 +300,7 @@ impl AlarmSet {
         self.raised.contains_key(&key.into())
     }
 
-    /// The sentence of an alarm that stands.
+    /// Returns the message of the alarm if it is active.
     pub(crate) fn message_of(&self, key: impl Into<AlarmKey>) -> Option<&String> {
         self.raised.get(&key.into())
     }
@@ -298,22 +309,25 @@ impl AlarmSet {
         !self.raised.is_empty()
     }
 
-    /// All that stand, in words and for programs.
+    /// Returns the messages of the visible alarms, and their machine-readable forms in the same order.
     pub(crate) fn messages_and_statuses(&self) -> (Vec<String>, Vec<AlarmStatus>) {
-        let told = |(key, what): (&AlarmKey, &String)| {
-            // Since when it has stood is not the engine's to say: an agent that starts again raises it anew.
-            (what.clone(), AlarmStatus { code: key.1, subject: self.subject(*key), active_for_ms: None })
-        };
-        self.shown().map(told).unzip()
+        self.visible()
+            .map(|(key, message)| {
+                // The engine cannot know the age of an alarm, because it raises all alarms anew after a restart of the agent.
+                let status = AlarmStatus { code: key.code, subject: self.subject(*key), active_for_ms: None };
+                (message.clone(), status)
+            })
+            .unzip()
     }
 
-    fn shown(&self) -> impl Iterator<Item = (&AlarmKey, &String)> {
+    /// Returns the active alarms that are not covered.
+    fn visible(&self) -> impl Iterator<Item = (&AlarmKey, &String)> {
         self.raised.iter().filter(|(key, _)| !self.covered.contains(key))
     }
 
-    /// Whether one stands that the other hosts do not have as well.
+    /// Whether there is a visible alarm other than those that all hosts raise alike.
     pub(crate) fn has_host_specific_alarm(&self) -> bool {
-        let shared = [
+        let cluster_wide_codes = [
             AlarmCode::FencingDisarmed,
             AlarmCode::FencingShadowed,
             AlarmCode::HostDrained,
@@ -322,6 +336,30 @@ impl AlarmSet {
             AlarmCode::UnmanagedOverdue,
             AlarmCode::WorkloadUnmanaged,
         ];
-        self.shown().any(|(AlarmKey(_, code), _)| !shared.contains(code))
+        self.visible().any(|(key, _)| !cluster_wide_codes.contains(&key.code))
+    }
+}
+
+/// Whether the alarms with this scope no longer apply after the configuration has changed from `old` to `new`.
+///
+/// Sites, devices and storages are identified by their indices, which shift when an entry is removed. The alarms about a shifted entry
+/// are cleared too. If the problem persists, the next check raises them again under the new index.
+fn is_scope_obsolete(scope: AlarmScope, old: &Cluster, new: &Cluster) -> bool {
+    match scope {
+        AlarmScope::Cluster => false,
+        AlarmScope::Host(host) => old.host(host).is_some() && new.host(host).is_none(),
+        // An alarm may report that a workload is missing from the configuration. That alarm ends when the workload is added again.
+        AlarmScope::Workload(id) => old.workload(id).is_some() != new.workload(id).is_some(),
+        AlarmScope::Probe(id) => old.probe(id).is_some() && new.probe(id).is_none(),
+        AlarmScope::Device(DeviceId(index)) => {
+            let name_in =
+                |cluster: &Cluster| cluster.devices.get(usize::from(index)).map(|device| device.name.clone());
+            name_in(old) != name_in(new)
+        }
+        AlarmScope::Storage(index) => old.storages.get(index) != new.storages.get(index),
+        AlarmScope::Site(index) => {
+            let name_in = |cluster: &Cluster| cluster.sites.get(index).map(|site| site.name.clone());
+            name_in(old) != name_in(new)
+        }
     }
 }

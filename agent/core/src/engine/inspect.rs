@@ -1,4 +1,6 @@
 //! Read-only access to the state of the engine, for the daemon, the simulation and tests.
+//!
+//! The documentation of the parent module defines the terms *incarnation*, *electorate*, *view* and *coordinator*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,19 +13,19 @@ use super::Engine;
 use crate::admin::AdminState;
 
 impl Engine {
-    /// This life.
+    /// Returns the current incarnation of this host.
     #[must_use]
     pub fn me(&self) -> Incarnation {
         self.me
     }
 
-    /// The time of the last input, at which the waiting actions were decided.
+    /// Returns the time of the last input.
     #[must_use]
     pub fn now(&self) -> Time {
         self.now
     }
 
-    /// Whether a quorum is held at `now`.
+    /// Whether this host has a quorum at `now`.
     #[must_use]
     pub fn is_quorate(&self, now: Time) -> bool {
         self.is_admitted()
@@ -31,47 +33,47 @@ impl Engine {
             && self.quorum.held_until().is_some_and(|until| now < until)
     }
 
-    /// Until when the quorum lasts that was held at the last input, if there was one: it holds before this instant.
+    /// Returns the time at which the quorum expires unless it is renewed, or `None` if this host had no quorum at the last input.
     #[must_use]
     pub fn quorum_until(&self) -> Option<Time> {
-        self.quorum.held_until().filter(|_| self.is_admitted())
+        if self.is_admitted() { self.quorum.held_until() } else { None }
     }
 
-    /// Whether this life is admitted.
+    /// Whether this host is a full member of the cluster.
     #[must_use]
     pub fn admitted(&self) -> bool {
         self.is_admitted()
     }
 
-    /// V.
+    /// Returns the view: the voters that are connected with this host and with each other, including this host.
     #[must_use]
     pub fn view(&self) -> &BTreeSet<Incarnation> {
         self.quorum.view()
     }
 
-    /// E.
+    /// Returns the electorate: the incarnations whose votes this host counts.
     #[must_use]
     pub fn voters(&self) -> &BTreeSet<Incarnation> {
         self.electorate.voters()
     }
 
-    /// C.
+    /// Returns the incarnations that are proven to be cut off from shared data.
     pub fn isolated_incarnations(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.electorate.isolated()
     }
 
-    /// D, in the order learned.
+    /// Returns the incarnations that are proven dead, in the order in which this host learned of their deaths.
     pub fn dead_incarnations(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.electorate.deaths().iter().map(|death| death.incarnation)
     }
 
-    /// Which cold start the electorate stems from.
+    /// Returns the id of the cold start in which the hosts formed the current cluster.
     #[must_use]
     pub fn cold_start_id(&self) -> Option<ColdStartId> {
         self.membership.cold_start_id()
     }
 
-    /// The cold-start lock.
+    /// Returns the cold start that this host has promised to follow, if any.
     #[must_use]
     pub fn cold_start_lock(&self) -> Option<ColdStartId> {
         self.cold_start.lock()
@@ -83,55 +85,57 @@ impl Engine {
         self.is_quorate(now) && self.quorum.view().first() == Some(&self.me) && !self.is_about_to_leave()
     }
 
-    /// Whether this host should hold its sessions to the fence devices open: the coordinator and its deputy, or the first two hosts of
-    /// each site that switches its own power.
+    /// Whether this host should keep its sessions with the fence devices open, so that it can fence without delay.
+    ///
+    /// This applies to the coordinator and to the host that would succeed it. If each site can reach only its own power devices, it
+    /// applies to the first two hosts of each site.
     #[must_use]
     pub fn should_keep_device_sessions(&self) -> bool {
-        let near = self
-            .quorum
+        self.quorum
             .view()
             .iter()
-            .filter(|who| self.cluster.can_reach_power_devices(self.me.host, who.host));
-        near.take(2).any(|who| *who == self.me)
+            .filter(|member| self.cluster.can_reach_power_devices(self.me.host, member.host))
+            .take(2)
+            .any(|member| *member == self.me)
     }
 
-    /// The configuration in force.
+    /// Returns the configuration that is in use.
     #[must_use]
     pub fn cluster(&self) -> &Arc<Cluster> {
         &self.cluster
     }
 
-    /// The votes held for the present view, for the checks of the simulation: whose (`None`: the witness's), and the instant
-    /// before which each counts.
+    /// Returns the votes that this host has received for its current view, each as its voter and its expiry time. The voter `None` is the
+    /// witness.
     pub fn votes(&self) -> impl Iterator<Item = (Option<Incarnation>, Time)> {
         self.view_support.held_grants()
     }
 
-    /// Whether this process grants nothing yet at `now`.
+    /// Whether this host still refuses to vote at `now`, because votes that it gave before a restart or a suspension may not have expired.
     #[must_use]
     pub fn is_in_silent_period(&self, now: Time) -> bool {
         self.voter.is_silent(now)
     }
 
-    /// Whether this life or this process is on its way out, or has left.
+    /// Whether this host is leaving the cluster, has left it, or is restarting its agent.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.exit_state.has_begun() || self.membership.presence() == MemberPresence::Left
     }
 
-    /// Whether this process was told to restart, and waits for its disk before it says `AgentRestarting`.
+    /// Whether the agent was asked to restart, and is waiting for the journal before it announces the restart.
     #[must_use]
     pub fn is_restart_pending(&self) -> bool {
         self.exit_state.is_restart_pending()
     }
 
-    /// The lasting orders of operators for hosts, as this host knows them.
+    /// Returns the lasting orders of operators, such as drains and maintenance, as this host knows them.
     #[must_use]
     pub fn admin_state(&self) -> &AdminState {
         self.operator_state.admin_state()
     }
 
-    /// The leases owed, for the checks of the simulation.
+    /// Returns the unexpired votes that this host has given, each as its holder, the view that it supports, and its expiry time.
     pub fn granted_leases(&self) -> impl Iterator<Item = (Incarnation, &[Incarnation], Time)> {
         self.voter.leases(self.now).map(|lease| (lease.holder, lease.view.as_slice(), lease.expires))
     }

@@ -1,8 +1,14 @@
-//! A new configuration, taken while this life goes on.
+//! Switches the running engine to a new configuration.
+//!
+//! A configuration that is valid by itself can still be unsafe to switch to. For example, if it removes a workload that is running, the
+//! agent would lose track of that workload. So a reload first checks the changes against the current state of the cluster, and either
+//! applies all of them or none.
+//!
+//! A workload consists of *parts*, such as a systemd unit, an IP address or a virtual machine (a *guest*).
 
 use std::sync::Arc;
 
-use palisade_proto::{Incarnation, Time, WorkloadId};
+use palisade_proto::{HostId, Time, WorkloadId};
 
 use crate::engine::Engine;
 use crate::engine::workloads::{WorkloadPhase, has_workload_changed};
@@ -11,28 +17,28 @@ use crate::record;
 use palisade_config::{Cluster, Workload};
 
 impl Engine {
-    /// A new configuration was read and checked.
+    /// Switches to a configuration that has already been parsed and validated, and records the outcome in the journal.
     ///
     /// # Errors
-    /// Why it cannot be taken while this life runs; the old one stays.
+    /// Returns the reason if the change is unsafe in the current state of the cluster. The previous configuration then stays in use.
     pub fn handle_reload(&mut self, cluster: Arc<Cluster>, now: Time) -> Result<(), String> {
         self.begin_input(now);
-        let taken = self.take_cluster(cluster.with_parts_at_site_of(self.me.host));
-        let outcome = match &taken {
+        let result = self.switch_configuration(cluster.with_parts_at_site_of(self.me.host));
+        let outcome = match &result {
             Ok(()) => "the new configuration file is now in use".to_owned(),
-            Err(why) => {
-                format!(
-                    "the new configuration file was rejected, and the previous configuration is still in use: {why}"
-                )
-            }
+            Err(reason) => format!(
+                "the new configuration file was rejected, and the previous configuration is still in use: {reason}"
+            ),
         };
         self.record(record::Configuration { outcome });
         self.run_state_machines();
-        taken
+        result
     }
 
-    /// Whether a host was started with a file that differs from the configuration in use only in `[watchdog]`. An operator who changes that
-    /// table on all hosts, and then restarts one after the other, would otherwise lose one member with each restart.
+    /// Whether `file` differs from the configuration in use only in `[watchdog]`, and a peer already runs with it.
+    ///
+    /// This happens when an operator changes that table on all hosts, and then restarts them one by one. The remaining hosts should then
+    /// reload the file, because a restarted host cannot rejoin members that have a different configuration.
     #[must_use]
     pub fn is_watchdog_change_under_way(&self, file: &Cluster) -> bool {
         let digest = file.digest();
@@ -41,79 +47,26 @@ impl Engine {
             && self.heard_peers().any(|accepted| accepted.heartbeat.config_digest == digest)
     }
 
-    fn take_cluster(&mut self, new: Arc<Cluster>) -> Result<(), String> {
+    fn switch_configuration(&mut self, new: Arc<Cluster>) -> Result<(), String> {
         let old = Arc::clone(&self.cluster);
         new.check_reload_from(&old)?;
-        match new.host(self.me.host) {
-            Some(me) if me.machine_id.bytes() == self.machine_id => {}
-            Some(_) | None => {
-                return Err(
-                    "the new configuration does not contain this host, or gives it another `machine`: correct cluster.toml"
-                        .to_owned(),
-                );
-            }
-        }
-        for gone in old.hosts.iter().filter(|host| new.host(host.id).is_none()) {
-            if self.electorate.incarnations_of(gone.id).any(|who| self.electorate.is_living_voter(who)) {
-                return Err(format!(
-                    "host {} was removed from the configuration while it is a cluster member: first stop its agent, or fence it",
-                    gone.name
-                ));
-            }
-        }
-        for changed in old
-            .hosts
-            .iter()
-            .filter(|host| new.host(host.id).is_some_and(|other| other.machine_id != host.machine_id))
-        {
-            if self.electorate.incarnations_of(changed.id).any(|who| self.electorate.is_living_voter(who)) {
-                return Err(format!(
-                    "the `machine` of host {} was changed while it is a cluster member: first stop its agent, or fence it",
-                    changed.name
-                ));
-            }
-        }
-        self.keeps_links(&new)?;
-        let runs = |id: &&WorkloadId| {
-            self.workloads.local_phases().get(*id).is_some_and(|here| *here != WorkloadPhase::NotCheckedYet)
-        };
-        let is_abandoned =
-            |id: &&WorkloadId| new.workload(**id).is_none() && !self.may_hand_back_to_libvirt(**id);
-        if let Some(id) = self.workloads.local_phases().keys().filter(runs).find(is_abandoned) {
-            return Err(format!(
-                "workload {} was removed from the configuration while it runs on this host: first run `palisade workload stop`",
-                self.named_workload(*id)
-            ));
-        }
-        for id in self
-            .workloads
-            .local_phases()
-            .keys()
-            .filter(runs)
-            .filter(|id| has_workload_changed(**id, &old, &new))
-        {
-            if let Some((old, new)) = old.workload(*id).zip(new.workload(*id)) {
-                self.may_change(old, new)?;
-            }
-        }
-        if let Some((id, on)) = self.changes_hands(&old, &new) {
-            return Err(format!(
-                "a part of workload {} belongs to another workload in the new configuration, but {on} runs the old workload: first run `palisade workload stop`",
-                self.named_workload(id)
-            ));
-        }
+        self.check_host_changes(&old, &new)?;
+        self.check_members_keep_a_link(&new)?;
+        self.check_workload_changes(&old, &new)?;
+        // This check comes last, because it also changes the engine if it succeeds.
         self.apply_site_change(&new)?;
+
         self.reconfigure_workloads(&old, &new);
         self.forget_devices();
         self.peers.reconfigure(&new, self.me.host, self.next_seq);
         self.health.reconfigure(&old, &new);
         self.forget_removed_probes(&new);
         self.alarms.reconfigure(&mut self.actions, &new);
-        // Another configuration may give names to others.
         self.operator_state.reset_alarmed_hosts();
         if new.watchdog != old.watchdog {
             self.watchdog.mark_settings_outdated();
         }
+
         self.config_digest = new.digest();
         self.cluster = new;
         self.report_unsafe_settings();
@@ -121,51 +74,44 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether this host can give other parts to a workload with which it is busy.
-    fn may_change(&self, old: &Workload, new: &Workload) -> Result<(), String> {
-        let name = &old.name;
-        match new.can_replace_running(old) {
-            true if self.workloads_running_locally().contains(old.id) => Ok(()),
-            true => Err(format!(
-                "parts of workload {name} were added or removed while it starts or stops on this host: run the command again afterwards"
-            )),
-            // The old one would run on unseen beside the new (SAFE-1).
-            false if new.parts.len() == old.parts.len() => Err(describe_change_while_running(name)),
-            false => Err(format!(
-                "{}. Without a stop, parts can be added or removed only after the first part, the replicated data and the guest",
-                describe_change_while_running(name)
-            )),
+    /// Rejects a configuration that removes this host or another member, or assigns it to a different machine.
+    fn check_host_changes(&self, old: &Cluster, new: &Cluster) -> Result<(), String> {
+        if new.host(self.me.host).is_none_or(|host| host.machine_id.bytes() != self.machine_id) {
+            return Err(
+                "the new configuration does not contain this host, or gives it another `machine`: correct cluster.toml"
+                    .to_owned(),
+            );
         }
+
+        let members = || old.hosts.iter().filter(|host| self.is_host_living_voter(host.id));
+        for member in members() {
+            if new.host(member.id).is_none() {
+                return Err(format!(
+                    "host {} was removed from the configuration while it is a cluster member: first stop its agent, or fence it",
+                    member.name
+                ));
+            }
+        }
+        for member in members() {
+            if new.host(member.id).is_some_and(|new_host| new_host.machine_id != member.machine_id) {
+                return Err(format!(
+                    "the `machine` of host {} was changed while it is a cluster member: first stop its agent, or fence it",
+                    member.name
+                ));
+            }
+        }
+        Ok(())
     }
 
-    /// SAFE-1: a workload that runs on a host, which has refused to change it or has yet to stop the removed part. What it is made of would
-    /// start as another workload beside itself.
-    fn changes_hands(&self, old: &Cluster, new: &Cluster) -> Option<(WorkloadId, &str)> {
-        let is_taken = |workload: &&Workload| {
-            let others = new.workloads.iter().filter(|other| other.id != workload.id);
-            let mut parts = others.flat_map(|workload| &workload.parts);
-            has_workload_changed(workload.id, old, new)
-                && parts
-                    .any(|part| workload.parts.iter().any(|was| was.kind.starts_same_resource(&part.kind)))
-        };
-        old.workloads.iter().filter(is_taken).find_map(|workload| {
-            let mut others = self.electorate.living_voters().filter(|who| *who != self.me);
-            let runs =
-                |who: &Incarnation| self.heartbeat_of(*who).is_some_and(|said| said.is_running(workload.id));
-            let here = self.workloads_running_locally().contains(workload.id).then_some(self.me);
-            Some((workload.id, self.host_name(here.or_else(|| others.find(runs))?.host)))
-        })
-    }
-
-    /// A counted host keeps at least one of its links: it is heard there until its peers have read the new file as well. Without one it
-    /// falls silent, and is fenced.
-    fn keeps_links(&self, new: &Cluster) -> Result<(), String> {
+    /// Rejects a configuration that changes all link addresses of a member at once.
+    ///
+    /// The hosts reload one after the other. Without an address that both configurations share, they would lose contact in between,
+    /// and the member would be fenced.
+    fn check_members_keep_a_link(&self, new: &Cluster) -> Result<(), String> {
         for host in &self.cluster.hosts {
-            let Some(changed) = new.host(host.id) else { continue };
-            let kept = host.link_addresses.iter().any(|link| changed.link_addresses.contains(link));
-            if !kept
-                && self.electorate.incarnations_of(host.id).any(|who| self.electorate.is_living_voter(who))
-            {
+            let Some(new_host) = new.host(host.id) else { continue };
+            let keeps_a_link = host.link_addresses.iter().any(|link| new_host.link_addresses.contains(link));
+            if !keeps_a_link && self.is_host_living_voter(host.id) {
                 let name = &host.name;
                 return Err(format!(
                     "all `links` of {name} were changed at once, so the other hosts could no longer reach it. Add the new address, reload all hosts, then remove the old address. Or put {name} into maintenance first"
@@ -174,4 +120,95 @@ impl Engine {
         }
         Ok(())
     }
+
+    /// Rejects a configuration under which the agents would lose track of something that is running.
+    fn check_workload_changes(&self, old: &Cluster, new: &Cluster) -> Result<(), String> {
+        let active_workloads: Vec<WorkloadId> = self
+            .workloads
+            .local_phases()
+            .iter()
+            .filter(|(_, phase)| **phase != WorkloadPhase::NotCheckedYet)
+            .map(|(id, _)| *id)
+            .collect();
+
+        for &id in &active_workloads {
+            if new.workload(id).is_none() && !self.may_hand_back_to_libvirt(id) {
+                return Err(format!(
+                    "workload {} was removed from the configuration while it runs on this host: first run `palisade workload stop`",
+                    self.named_workload(id)
+                ));
+            }
+        }
+        for &id in &active_workloads {
+            if has_workload_changed(id, old, new)
+                && let (Some(old_workload), Some(new_workload)) = (old.workload(id), new.workload(id))
+            {
+                self.check_active_workload_change(old_workload, new_workload)?;
+            }
+        }
+        self.check_no_running_part_is_reassigned(old, new)
+    }
+
+    /// Checks a change to the parts of a workload that is starting, running or stopping on this host.
+    fn check_active_workload_change(&self, old: &Workload, new: &Workload) -> Result<(), String> {
+        let name = &old.name;
+        if !new.can_replace_running(old) {
+            // SAFE-1: the old parts would keep running unnoticed, while the new ones could start elsewhere.
+            if new.parts.len() == old.parts.len() {
+                return Err(describe_change_while_running(name));
+            }
+            return Err(format!(
+                "{}. Without a stop, parts can be added or removed only after the first part, the replicated data and the guest",
+                describe_change_while_running(name)
+            ));
+        }
+        if !self.workloads_running_locally().contains(old.id) {
+            return Err(format!(
+                "parts of workload {name} were added or removed while it starts or stops on this host: run the command again afterwards"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Rejects a configuration that moves a part from a running workload to another workload.
+    ///
+    /// SAFE-1: the host that runs the old workload may have rejected the change, or may not have stopped the part yet. The other
+    /// workload would then start a second instance of that part.
+    fn check_no_running_part_is_reassigned(&self, old: &Cluster, new: &Cluster) -> Result<(), String> {
+        for workload in &old.workloads {
+            if has_workload_changed(workload.id, old, new)
+                && shares_part_with_other_workload(workload, new)
+                && let Some(host) = self.last_known_host_of(workload.id)
+            {
+                return Err(format!(
+                    "a part of workload {} belongs to another workload in the new configuration, but {host_name} runs the old workload: first run `palisade workload stop`",
+                    self.named_workload(workload.id),
+                    host_name = self.host_name(host)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns this host if it runs the workload, or else a living member that ran it at its last heartbeat.
+    fn last_known_host_of(&self, id: WorkloadId) -> Option<HostId> {
+        if self.workloads_running_locally().contains(id) {
+            return Some(self.me.host);
+        }
+        self.electorate
+            .living_voters()
+            .filter(|voter| *voter != self.me)
+            .find(|voter| self.heartbeat_of(*voter).is_some_and(|heartbeat| heartbeat.is_running(id)))
+            .map(|voter| voter.host)
+    }
+}
+
+/// Whether another workload in `cluster` starts one of the resources that `workload` starts.
+fn shares_part_with_other_workload(workload: &Workload, cluster: &Cluster) -> bool {
+    cluster
+        .workloads
+        .iter()
+        .filter(|other| other.id != workload.id)
+        .flat_map(|other| &other.parts)
+        .any(|other_part| workload.parts.iter().any(|part| part.kind.starts_same_resource(&other_part.kind)))
 }

@@ -1,269 +1,66 @@
-//! The reports of the engine: status, alarms about peers, evidence in words.
+//! Builds the status report that `palisade status` and the local API show: the state of the cluster, its hosts and its workloads, as this
+//! host sees it.
+//!
+//! The report is derived from the engine's own state and from the last heartbeat of each peer. Some fields need facts that the engine
+//! does not have, such as how long a host has been in its state. The engine leaves these fields empty for the daemon to fill in.
+//!
+//! An *incarnation* is one membership of a host, which ends when the host reboots or leaves. A host is *busy* with a workload from the
+//! moment it claims the workload (announces that it will start it) until the workload has stopped.
 
-use palisade_ladder::{FenceProof, ProofEvidence};
+use std::collections::BTreeMap;
+
+use palisade_config::{Host, Workload};
+use palisade_ladder::DeviceId;
 use palisade_proto::message::{HealthClass, MemberPresence};
-use palisade_proto::{Duration, HostId, Incarnation, Time};
+use palisade_proto::{Heartbeat, HostId, Incarnation, Time, WorkloadId};
 
 use crate::action::ServiceHealth;
 use crate::engine::Engine;
-use crate::engine::quorum::MAX_WITNESS_SILENCE;
 use crate::engine::workloads::WorkloadPhase;
-use crate::record::AlarmCode;
 use crate::status::{
-    AddressStatus, CheckState, CheckStatus, DesiredState, FencePathStatus, HostHealth, HostState, HostStatus,
-    JournalStatus, LocalWorkloadState, OutageTolerance, PinnedTo, Status, UnhealthyProbeStatus,
-    WitnessStatus, WorkloadStatus,
+    AddressStatus, CheckState, CheckStatus, DesiredState, FencePathStatus, HostHealth, HostPartsStatus,
+    HostState, HostStatus, JournalStatus, LocalWorkloadState, OutageTolerance, PinnedTo, Status,
+    UnhealthyProbeStatus, WitnessStatus, WorkloadStatus,
 };
-
-/// A host that is no member after so long deserves a look.
-const ADMISSION_EXPECTED: Duration = Duration::secs(60);
-
-/// `palisade push` reloads one host after the other. Until all have the new configuration, a difference is not worth an alarm.
-const PUSH_TAKES: Duration = Duration::secs(10);
 
 /// The reason why a host is busy with a workload.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Busy {
-    Runs,
-    /// It has claimed it, or starts it.
-    Starts,
-    /// It stops it, or does not know yet whether it runs.
-    Otherwise,
+enum BusyReason {
+    Running,
+    /// The host has claimed the workload, or is starting it.
+    Starting,
+    /// The host is stopping the workload, or has not checked yet whether the workload is running.
+    StoppingOrUnchecked,
 }
 
+// The cluster as a whole.
 impl Engine {
-    /// Raises the alarms about the peers.
-    pub(super) fn update_peer_alarms(&mut self) {
-        self.forget_duplicate_hosts();
-        let waits = !self.is_admitted()
-            && !self.is_out_for_maintenance()
-            && self.now >= self.started_at.after(ADMISSION_EXPECTED);
-        let what = waits.then(|| self.why_not_admitted());
-        self.alarms.set(&mut self.actions, AlarmCode::NotAdmitted, what);
-        let cluster = std::sync::Arc::clone(&self.cluster);
-        let me = self.me.host;
-        for host in cluster.hosts.iter().filter(|host| host.id != me) {
-            let (id, name) = (host.id, &host.name);
-            let what = match self
-                .last_accepted(id)
-                .and_then(|last| self.recent_heartbeat_of(last.heartbeat.from))
-            {
-                Some(said)
-                    if said.lease != self.timing().lease || said.drift != self.timing().clock_drift =>
-                {
-                    Some(format!(
-                        "{name} does not use the same `lease` or `drift` as this host, so they do not vote for each other. Write the same values into [timing] on both hosts"
-                    ))
-                }
-                Some(said) => {
-                    let since = self.peers.track_config_mismatch(
-                        id,
-                        said.config_digest != self.config_digest,
-                        self.now,
-                    );
-                    let until = since.map(|since| since.after(PUSH_TAKES));
-                    if let Some(until) = until.filter(|until| self.now < *until) {
-                        self.wake_at(until);
-                        continue;
-                    }
-                    until.map(|_| {
-                        format!(
-                            "{name} and this host have different configurations: run `palisade push` on the host that has the right cluster.toml"
-                        )
-                    })
-                }
-                // A member that is silent for a moment has the configuration that it had.
-                None if self
-                    .electorate
-                    .incarnations_of(id)
-                    .any(|who| self.electorate.is_living_voter(who)) =>
-                {
-                    continue;
-                }
-                None => None,
-            };
-            self.alarms.set(&mut self.actions, (id, AlarmCode::ConfigurationMismatch), what);
-        }
-        let asked = self.witness.unanswered_since().filter(|_| self.cluster.witness.is_some());
-        let silent = asked.is_some_and(|since| self.now >= since.after(MAX_WITNESS_SILENCE));
-        let what = (silent && self.is_quorate(self.now))
-            .then(|| format!("the witness has not answered for more than {MAX_WITNESS_SILENCE}: check the witness, its broker and the network"));
-        self.alarms.set(&mut self.actions, AlarmCode::WitnessSilent, what);
-    }
-
-    fn why_not_admitted(&self) -> String {
-        let name = self.host_name(self.me.host);
-        if !self.health.must_not_arm_reasons().is_empty() {
-            return format!(
-                "{name} has not joined the cluster, because a workload may start there without the agent: {}",
-                self.health.must_not_arm_reasons().join("; ")
-            );
-        }
-        if self.must_unfence_self() {
-            return format!(
-                "{name} has not joined the cluster, because it has no access to its shared storage yet: check the storage"
-            );
-        }
-        if !self.workloads.not_checked_yet().is_empty() || !self.is_host_idle() {
-            return format!(
-                "{name} has not joined the cluster, because a workload may still run on it: see `palisade workload list`"
-            );
-        }
-        if self.is_single_host_with_witness() {
-            return format!(
-                "{name} has not joined the cluster, because it is the only host and the witness does not answer: repair the witness, or remove \
-                 [witness] from the configuration"
-            );
-        }
-        // A cluster that runs waits only for the hosts of its view.
-        let member = self
-            .heard_peers()
-            .map(|accepted| &accepted.heartbeat)
-            .find(|said| said.presence == MemberPresence::Admitted);
-        let missing: Vec<&str> = self
-            .cluster
-            .hosts
-            .iter()
-            .filter(|host| {
-                host.id != self.me.host
-                    && member.is_none_or(|said| said.view.iter().any(|who| who.host == host.id))
-            })
-            .filter(|host| self.heard_peers().all(|last| last.heartbeat.from.host != host.id))
-            .map(|host| host.name.as_str())
-            .collect();
-        if missing.is_empty() {
-            return self.why_heard_hosts_do_not_admit();
-        }
-        format!(
-            "{name} has not joined the cluster yet. It waits for {}: start these hosts, or repair the network to them",
-            missing.join(", ")
-        )
-    }
-
-    /// Why this host is still not a member although it hears every other host.
-    fn why_heard_hosts_do_not_admit(&self) -> String {
-        let name = self.host_name(self.me.host);
-        let names = |is_so: &dyn Fn(&palisade_proto::Heartbeat) -> bool| -> String {
-            let said = self.heard_peers().map(|accepted| &accepted.heartbeat).filter(|said| is_so(said));
-            said.map(|said| self.host_name(said.from.host)).collect::<Vec<_>>().join(", ")
-        };
-        let (others, deaf) = (
-            names(&|said| said.config_digest != self.config_digest),
-            names(&|said| !said.recently_heard.contains(self.me)),
-        );
-        if !others.is_empty() {
-            return format!(
-                "{name} has not joined the cluster, because its configuration differs from that of {others}: run `palisade push` on the host that has the right cluster.toml"
-            );
-        }
-        if !deaf.is_empty() {
-            return format!(
-                "{name} has not joined the cluster, because its heartbeats do not reach {deaf}: check the firewalls and the network between them"
-            );
-        }
-        format!(
-            "{name} has not joined the cluster, because the other hosts have not admitted it: run `palisade status` on them to see why"
-        )
-    }
-
-    pub(super) fn describe_evidence(&self, proof: &FenceProof) -> String {
-        match proof.evidence() {
-            ProofEvidence::PowerOff { readings, has_cut_power: cut }
-            | ProofEvidence::Isolated { readings, has_cut_path: cut } => {
-                let state = if proof.proves_death() { "off" } else { "isolated" };
-                let read: Vec<String> = readings
-                    .iter()
-                    .map(|reading| {
-                        let device = self.device_name(reading.device);
-                        if reading.already_off {
-                            format!(
-                                "{device} reported that the host was already {state} and then reported `off`"
-                            )
-                        } else {
-                            format!("{device} accepted the command and then reported `off`")
-                        }
-                    })
-                    .collect();
-                let cut = if *cut {
-                    String::new()
-                } else {
-                    format!(" (the host was already {state} before the fence)")
-                };
-                format!("{}{cut}", read.join(", "))
-            }
-            ProofEvidence::FoundOff { devices } => {
-                let names: Vec<String> = devices.iter().map(|device| self.device_name(*device)).collect();
-                format!(
-                    "{} kept reporting `off` (the host was already off before the fence)",
-                    names.join(" and ")
-                )
-            }
-            ProofEvidence::Left => match self.failing_probes_of(proof.victim()).as_slice() {
-                [] => "the host itself reported that it left the cluster".to_owned(),
-                failed_probes => format!(
-                    "the host itself reported that it left the cluster, with unhealthy probes: {}",
-                    failed_probes.join(", ")
-                ),
-            },
-            ProofEvidence::NewIncarnation { new_incarnation: by } => format!(
-                "the agent of the same machine has started again with a new identity (`life` {})",
-                by.id
-            ),
-            ProofEvidence::WatchdogExpired { silent_for: silent, bound } => {
-                format!("the host was unreachable for {silent}, and its watchdog resets it within {bound}")
-            }
-            ProofEvidence::Operator { stated_by: by, statement } => {
-                format!("operator {by} states: {statement}")
-            }
-            ProofEvidence::Gossiped { from, .. } => format!("{} has the proof", self.host_name(from.host)),
-        }
-    }
-
-    /// The data for `palisade status`, as far as the engine has them.
+    /// Returns the status of the cluster as this host sees it at `now`.
     #[must_use]
     pub fn status(&self, now: Time) -> Status {
-        let names = |who: &mut dyn Iterator<Item = Incarnation>| {
-            who.map(|who| self.host_name(who.host).to_owned()).collect()
-        };
-        let quorate = self.is_quorate(now);
-        let (dead, former_lives) = self.dead_and_former();
+        let is_quorate = self.is_quorate(now);
+        let coordinator = if is_quorate { self.quorum.view().first() } else { None };
+        let quorum_lost_since = if is_quorate { None } else { self.quorum.lost_since() };
+        let (dead, former_incarnations) = self.dead_and_former_incarnations();
         let (alarms, alarm_codes) = self.alarms.messages_and_statuses();
-        let bears = self.cluster.outage_tolerance();
-        let devices = (0u16..).zip(&self.cluster.devices);
-        let unreached = devices
-            .filter(|(_, device)| self.cluster.can_reach_device(self.me.host, device))
-            .map(|(id, device)| {
-                let path = self.fences.path_test(palisade_ladder::DeviceId(id));
-                FencePathStatus {
-                    device: device.name.clone(),
-                    fenced_host: self.host_name(device.target_host).to_owned(),
-                    verified_ago_ms: path.and_then(|path| path.last_success_at).map(|at| now.since(at).0),
-                    tested_ago_ms: path.and_then(|path| path.tested_at).map(|at| now.since(at).0),
-                    error: path.and_then(|path| path.error.clone()),
-                }
-            });
         let memory_left = self.guest_memory_left();
+
         Status {
             cluster: self.cluster.name.clone(),
             host: self.host_name(self.me.host).to_owned(),
             incarnation: self.me.id.to_string(),
             admitted: self.is_admitted(),
-            quorate,
-            no_quorum_for_ms: self.quorum.lost_since().filter(|_| !quorate).map(|since| now.since(since).0),
+            quorate: is_quorate,
+            no_quorum_for_ms: quorum_lost_since.map(|since| now.since(since).0),
             cold_start_id: self
                 .membership
                 .cold_start_id()
-                .map(|found| format!("{} at {}", self.host_name(found.decider.host), found.epoch)),
-            coordinator: self
-                .quorum
-                .view()
-                .first()
-                .filter(|_| quorate)
-                .map(|who| self.host_name(who.host).to_owned()),
-            view: names(&mut self.quorum.view().iter().copied()),
-            electorate: names(&mut self.electorate.voters().iter().copied()),
-            dead: names(&mut dead.into_iter()),
-            former_incarnations: names(&mut former_lives.into_iter()),
+                .map(|id| format!("{} at {}", self.host_name(id.decider.host), id.epoch)),
+            coordinator: coordinator.map(|coordinator| self.host_name(coordinator.host).to_owned()),
+            view: self.host_names_of_incarnations(self.quorum.view().iter().copied()),
+            electorate: self.host_names_of_incarnations(self.electorate.voters().iter().copied()),
+            dead: self.host_names_of_incarnations(dead),
+            former_incarnations: self.host_names_of_incarnations(former_incarnations),
             hosts: self.cluster.hosts.iter().map(|host| self.host_status(host, now)).collect(),
             sites: self.cluster.sites.iter().map(|site| self.site_status(site)).collect(),
             workloads: self
@@ -279,19 +76,15 @@ impl Engine {
                 .into_iter()
                 .filter_map(|id| Some(self.cluster.workload(id)?.name.clone()))
                 .collect(),
-            fence_paths: unreached.collect(),
+            fence_paths: self.fence_path_statuses(now),
             not_armed_reasons: self.autostart_reasons(),
             journal: JournalStatus {
                 is_writable: self.health.journal_error().is_none(),
                 error: self.health.journal_error().cloned(),
             },
-            disarmed_remaining_ms: self.disarm_time_left(now).map(|left| left.0),
-            disarm_unacknowledged_by: names(&mut self.members_unaware_of_disarm()),
-            outage_tolerance: (self.cluster.hosts.len() > 1).then(|| OutageTolerance {
-                one_host_cut_off_ms: bears.one_host_cut_off.0,
-                all_hosts_cut_off_ms: bears.all_hosts_cut_off.map(|time| time.0),
-                description: bears.to_string(),
-            }),
+            disarmed_remaining_ms: self.disarm_time_left(now).map(|remaining| remaining.0),
+            disarm_unacknowledged_by: self.host_names_of_incarnations(self.members_unaware_of_disarm()),
+            outage_tolerance: self.outage_tolerance_status(),
             unhealthy_probes: self
                 .unhealthy_probes()
                 .map(|(probe, unhealthy)| UnhealthyProbeStatus {
@@ -305,98 +98,140 @@ impl Engine {
                 .collect(),
             alarms,
             alarm_codes,
+            budget_exemption: self.budget_exemption_status(now),
+            power_down: self.power_down_status(now),
+            // The engine does not have the facts for the remaining fields.
             version: None,
             jobs: Vec::new(),
             notes: Vec::new(),
-            budget_exemption: self.budget_exemption_status(now),
-            power_down: self.power_down_status(now),
             coverage: None,
-            host_parts: crate::status::HostPartsStatus::default(),
+            host_parts: HostPartsStatus::default(),
         }
+    }
+
+    /// Returns the result of the last connection test for each fence device that this host is configured to reach.
+    fn fence_path_statuses(&self, now: Time) -> Vec<FencePathStatus> {
+        let age_ms = |time: Time| now.since(time).0;
+        (0u16..)
+            .zip(&self.cluster.devices)
+            .filter(|(_, device)| self.cluster.can_reach_device(self.me.host, device))
+            .map(|(index, device)| {
+                let test = self.fences.path_test(DeviceId(index));
+                FencePathStatus {
+                    device: device.name.clone(),
+                    fenced_host: self.host_name(device.target_host).to_owned(),
+                    verified_ago_ms: test.and_then(|test| test.last_success_at).map(age_ms),
+                    tested_ago_ms: test.and_then(|test| test.tested_at).map(age_ms),
+                    error: test.and_then(|test| test.error.clone()),
+                }
+            })
+            .collect()
+    }
+
+    /// Returns how long a network outage may last without harm, or `None` for a cluster of a single host.
+    fn outage_tolerance_status(&self) -> Option<OutageTolerance> {
+        if self.cluster.hosts.len() <= 1 {
+            return None;
+        }
+        let tolerance = self.cluster.outage_tolerance();
+        Some(OutageTolerance {
+            one_host_cut_off_ms: tolerance.one_host_cut_off.0,
+            all_hosts_cut_off_ms: tolerance.all_hosts_cut_off.map(|time| time.0),
+            description: tolerance.to_string(),
+        })
     }
 
     pub(super) fn witness_status(&self, now: Time) -> WitnessStatus {
         WitnessStatus {
             configured: self.cluster.witness.is_some(),
-            answered_ago_ms: self.witness.last_answer_at().map(|at| now.since(at).0),
-            // The only voter holds the vote without needing it.
+            answered_ago_ms: self.witness.last_answer_at().map(|time| now.since(time).0),
+            // A host that is the only voter also holds the witness's vote, but does not depend on it.
             granting: self.quorum.has_witness_vote() && self.electorate.voters().len() > 1,
             unanswered_for_ms: self.witness.unanswered_since().map(|since| now.since(since).0),
             rejects_cluster: self.witness.is_rejecting(),
         }
     }
 
-    /// The last life of each host of which none is left, and all others that are known to be over.
-    fn dead_and_former(&self) -> (Vec<Incarnation>, Vec<Incarnation>) {
-        // A host that was removed from the configuration has no name any more.
-        let lives = self.electorate.deaths().iter().map(|death| death.incarnation);
-        let lives: Vec<Incarnation> = lives.filter(|who| self.cluster.host(who.host).is_some()).collect();
-        let is_last = |at: usize, who: &Incarnation| {
-            let newer = lives.iter().skip(at + 1).any(|other| other.host == who.host);
-            !newer && self.is_known_dead(who.host)
-        };
-        let (dead, former): (Vec<_>, Vec<_>) =
-            lives.iter().enumerate().partition(|(at, who)| is_last(*at, who));
-        let names = |lives: Vec<(usize, &Incarnation)>| lives.into_iter().map(|(_, who)| *who).collect();
-        (names(dead), names(former))
+    /// Splits the dead incarnations into two lists. The first has the last incarnation of each host that is still dead, and the second
+    /// has the incarnations that a newer one has replaced.
+    fn dead_and_former_incarnations(&self) -> (Vec<Incarnation>, Vec<Incarnation>) {
+        // A host that was removed from the configuration is left out, because its name is no longer known.
+        let all_dead: Vec<Incarnation> = self
+            .dead_incarnations()
+            .filter(|incarnation| self.cluster.host(incarnation.host).is_some())
+            .collect();
+
+        let mut still_dead = Vec::new();
+        let mut former = Vec::new();
+        for (index, incarnation) in all_dead.iter().enumerate() {
+            let has_died_again = all_dead.iter().skip(index + 1).any(|later| later.host == incarnation.host);
+            if !has_died_again && self.is_known_dead(incarnation.host) {
+                still_dead.push(*incarnation);
+            } else {
+                former.push(*incarnation);
+            }
+        }
+        (still_dead, former)
     }
 
-    /// Whether a life of that host is proven dead, and none is known that could live.
+    /// Whether an incarnation of `host` is proven dead, and no other incarnation is known that could be alive.
     fn is_known_dead(&self, host: HostId) -> bool {
-        let speaks =
+        let last_sender_may_be_alive =
             self.last_accepted(host).is_some_and(|last| !self.electorate.is_dead(last.heartbeat.from));
         host != self.me.host
-            && !speaks
-            && !self.electorate.incarnations_of(host).any(|who| self.electorate.is_living_voter(who))
+            && !last_sender_may_be_alive
+            && !self.is_host_living_voter(host)
             && self.electorate.deaths().iter().any(|death| death.incarnation.host == host)
     }
 
-    pub(super) fn host_status(&self, host: &palisade_config::Host, now: Time) -> HostStatus {
+    fn host_names_of_incarnations(&self, incarnations: impl IntoIterator<Item = Incarnation>) -> Vec<String> {
+        incarnations.into_iter().map(|incarnation| self.host_name(incarnation.host).to_owned()).collect()
+    }
+}
+
+// Hosts.
+impl Engine {
+    pub(super) fn host_status(&self, host: &Host, now: Time) -> HostStatus {
         let id = host.id;
-        let accepted = self.last_accepted(id);
-        let counted = self.electorate.incarnations_of(id).next();
-        let living = self.electorate.incarnations_of(id).find(|who| self.electorate.is_living_voter(*who));
-        let mine = id == self.me.host;
-        let life = if mine {
+        let is_local = id == self.me.host;
+        let last_accepted = self.last_accepted(id);
+        let living_voter = self.living_incarnation_of_host(id);
+        let incarnation = if is_local {
             Some(self.me)
         } else {
-            accepted.map(|accepted| accepted.heartbeat.from).or(living).or(counted)
+            let last_sender = last_accepted.map(|last| last.heartbeat.from);
+            last_sender.or(living_voter).or_else(|| self.electorate.incarnations_of(id).next())
         };
-        let heard = life.and_then(|who| self.recent_heartbeat_of(who));
-        let presence =
-            if mine { Some(self.membership.presence()) } else { heard.map(|heartbeat| heartbeat.presence) };
-        let state = match (presence, living) {
-            _ if self.is_in_maintenance(id) && self.is_out_of_cluster(id) => HostState::Maintenance,
-            _ if self.expects_power_off(id) && heard.is_some()
-                || mine && self.exit_state.is_for_power_off() =>
-            {
-                HostState::Fencing
-            }
-            (_, Some(who)) if heard.is_some() && self.has_manual_fence_sent_order(who) => HostState::Fencing,
-            (Some(MemberPresence::Left), _) => HostState::Left,
-            (Some(MemberPresence::AgentRestarting), _) => HostState::Away,
-            (Some(MemberPresence::Joining), _) => HostState::Joining,
-            (Some(MemberPresence::Admitted), _)
-                if mine
-                    || !self.is_admitted()
-                    || life.is_some_and(|who| self.quorum.view().contains(&who)) =>
-            {
-                HostState::Member
-            }
-            (_, Some(who)) if self.electorate.is_isolated(who) => HostState::Isolated,
-            (_, Some(who)) if self.is_fencing(who) => HostState::Fencing,
-            (_, Some(_)) => HostState::Suspect,
-            (Some(MemberPresence::Admitted), None) => HostState::Suspect,
-            (None, None) if counted.is_some() || self.is_known_dead(id) => HostState::Dead,
-            (None, None) => HostState::Unheard,
-        };
+        let last_heartbeat = incarnation.and_then(|incarnation| self.heartbeat_of(incarnation));
+        let recent_heartbeat = incarnation.and_then(|incarnation| self.recent_heartbeat_of(incarnation));
+
+        let state = self.host_state(id, recent_heartbeat);
         let is_rebooting = state == HostState::Dead && self.is_rebooting(id);
-        let health = if mine { Some(self.own_health()) } else { heard.map(|heartbeat| heartbeat.health) };
-        let said = life.and_then(|who| self.heartbeat_of(who));
-        let bound =
-            if mine { Some(self.advertised_watchdog_bound()) } else { said.map(|said| said.watchdog_bound) };
-        let lost = living.filter(|who| self.needs_fencing(*who) && self.is_quorate(now));
-        let in_ms = |at: Time| if now < at { at.since(now).0 } else { 0 };
+        let health = if is_local {
+            Some(self.own_health())
+        } else {
+            recent_heartbeat.map(|heartbeat| heartbeat.health)
+        };
+        let watchdog_bound = if is_local {
+            Some(self.advertised_watchdog_bound())
+        } else {
+            last_heartbeat.map(|heartbeat| heartbeat.watchdog_bound)
+        };
+        let is_busy_with = |workload: &Workload| {
+            if is_local {
+                self.workloads.local_phases().contains_key(&workload.id)
+            } else {
+                self.was_last_reported_busy(id, workload.id)
+            }
+        };
+
+        let lost_member = living_voter.filter(|voter| self.needs_fencing(*voter) && self.is_quorate(now));
+        let unconfirmed_reason = match lost_member {
+            Some(member) if self.is_coordinator(now) => self.not_proven_dead_reason(member),
+            Some(_) | None => None,
+        };
+        let ms_until = |time: Time| time.since(now).0;
+
         HostStatus {
             name: host.name.clone(),
             id: id.number(),
@@ -405,33 +240,24 @@ impl Engine {
             has_left: self.has_left(id),
             is_rebooting,
             drained: self.is_drained(id),
-            maintenance_remaining_ms: self.maintenance_time_left(id, now).map(|left| left.0),
-            // Since when is not the engine's to say.
-            state_for_ms: None,
-            drained_for_ms: None,
-            maintenance_for_ms: None,
-            unprotected_guests: None,
-            unconfirmed_reason: lost
-                .filter(|_| self.is_coordinator(now))
-                .and_then(|who| self.not_proven_dead_reason(who)),
-            next_fence_in_ms: lost.and_then(|who| self.next_fence_at(who)).map(in_ms),
+            maintenance_remaining_ms: self.maintenance_time_left(id, now).map(|remaining| remaining.0),
+            unconfirmed_reason,
+            next_fence_in_ms: lost_member.and_then(|member| self.next_fence_at(member)).map(ms_until),
             manual_fence: self.manual_fence_status(id, now),
-            fence_delay_remaining_ms: lost.and_then(|who| self.return_awaited_until(who)).map(in_ms),
-            watchdog_proof_in_ms: lost
-                .and_then(|who| self.watchdog_countdown_of(who))
-                .map(|(from, bound)| in_ms(from.after(bound))),
-            watchdog_bound_ms: bound.map(|bound| bound.0).filter(|ms| *ms > 0),
-            incarnation: life.map(|who| who.id.to_string()),
-            heard_ago_ms: accepted.map(|accepted| now.since(accepted.received_at).0),
+            fence_delay_remaining_ms: lost_member
+                .and_then(|member| self.return_awaited_until(member))
+                .map(ms_until),
+            watchdog_proof_in_ms: lost_member
+                .and_then(|member| self.watchdog_countdown_of(member))
+                .map(|(start, bound)| ms_until(start.after(bound))),
+            watchdog_bound_ms: watchdog_bound.map(|bound| bound.0).filter(|ms| *ms > 0),
+            incarnation: incarnation.map(|incarnation| incarnation.id.to_string()),
+            heard_ago_ms: last_accepted.map(|last| now.since(last.received_at).0),
             last_workloads: self
                 .cluster
                 .workloads
                 .iter()
-                .filter(|workload| {
-                    let said =
-                        accepted.is_some_and(|last| last.heartbeat.busy_workloads.contains(workload.id));
-                    if mine { self.workloads.local_phases().contains_key(&workload.id) } else { said }
-                })
+                .filter(|workload| is_busy_with(workload))
                 .map(|workload| workload.name.clone())
                 .collect(),
             health: health.map(|class| match class {
@@ -439,76 +265,130 @@ impl Engine {
                 HealthClass::Degraded => HostHealth::Degraded,
                 HealthClass::Failed => HostHealth::Failed,
             }),
-            same_configuration: if mine {
+            same_configuration: if is_local {
                 Some(true)
             } else {
-                heard.map(|said| said.config_digest == self.config_digest)
+                recent_heartbeat.map(|heartbeat| heartbeat.config_digest == self.config_digest)
             },
-            needs_attention: if mine {
+            needs_attention: if is_local {
                 self.needs_attention()
             } else {
-                heard.is_some_and(|said| !said.failed_probes.is_empty())
+                recent_heartbeat.is_some_and(|heartbeat| !heartbeat.failed_probes.is_empty())
             },
+            // The engine does not have the facts for the remaining fields.
+            state_for_ms: None,
+            drained_for_ms: None,
+            maintenance_for_ms: None,
+            unprotected_guests: None,
         }
     }
 
-    fn workload_status(
-        &self,
-        workload: &palisade_config::Workload,
-        memory_left: Option<u64>,
-        now: Time,
-    ) -> WorkloadStatus {
-        let id = workload.id;
-        let is_stopped = self.workloads.desired_state().stopped.contains(id);
-        let said = self.cluster.hosts.iter().filter_map(|host| self.last_accepted(host.id));
-        let peers = said.map(|accepted| &accepted.heartbeat).filter(|said| {
-            let is_there =
-                self.recent_heartbeat_of(said.from).is_some() || self.is_agent_restarting(said.from.host);
-            is_there && said.busy_workloads.contains(id)
-        });
-        let peers = peers.map(|said| match said.is_running(id) {
-            true => (said.from, Busy::Runs),
-            // A host refuses the workloads that it gives away.
-            false if is_stopped || said.refused_workloads.contains(id) => (said.from, Busy::Otherwise),
-            false => (said.from, Busy::Starts),
-        });
-        let guest = self.guest_status(workload);
-        let (migrates, is_paused) = guest
-            .as_ref()
-            .map_or((false, false), |guest| (guest.migration.is_some(), guest.pause_reason.is_some()));
-        let mine = self.workloads.local_phases().get(&id).map(|here| match here {
-            _ if migrates => (self.me, Busy::Runs),
-            WorkloadPhase::Running => (self.me, Busy::Runs),
-            WorkloadPhase::Claimed(_)
-            | WorkloadPhase::AwaitingJournal(..)
-            | WorkloadPhase::Starting
-            | WorkloadPhase::PartRestartPending(_) => (self.me, Busy::Starts),
-            WorkloadPhase::NotCheckedYet | WorkloadPhase::Stopping { .. } => (self.me, Busy::Otherwise),
-        });
-        let busy: Vec<(Incarnation, Busy)> = mine.into_iter().chain(peers).collect();
-        let those = |which: &dyn Fn(Busy) -> bool| -> Vec<String> {
-            let those = busy.iter().filter(|(_, busy)| which(*busy));
-            those.map(|(who, _)| self.host_name(who.host).to_owned()).collect()
+    /// Sums up the state of `host`. `recent_heartbeat` is `None` for a silent peer, and for this host itself.
+    fn host_state(&self, host: HostId, recent_heartbeat: Option<&Heartbeat>) -> HostState {
+        let is_local = host == self.me.host;
+        let is_heard = recent_heartbeat.is_some();
+        let living_voter = self.living_incarnation_of_host(host);
+        if self.is_in_maintenance(host) && self.is_out_of_cluster(host) {
+            return HostState::Maintenance;
+        }
+
+        // A host keeps sending heartbeats until the order to power it off takes effect.
+        let is_being_powered_off = (is_heard && self.expects_power_off(host))
+            || (is_local && self.exit_state.is_for_power_off())
+            || (is_heard && living_voter.is_some_and(|voter| self.has_manual_fence_sent_order(voter)));
+        if is_being_powered_off {
+            return HostState::Fencing;
+        }
+
+        let presence = if is_local {
+            Some(self.membership.presence())
+        } else {
+            recent_heartbeat.map(|heartbeat| heartbeat.presence)
         };
-        let mut waits_for = Vec::new();
-        let mut may_run_on = Vec::new();
-        if busy.iter().all(|(_, busy)| *busy != Busy::Runs) {
-            if self.is_quorate(now) {
-                waits_for = self.hosts_awaiting_proof(id);
-            } else {
-                may_run_on = self.silent_hosts_of(workload, now);
+        let is_in_view =
+            recent_heartbeat.is_some_and(|heartbeat| self.quorum.view().contains(&heartbeat.from));
+        match (presence, living_voter) {
+            (Some(MemberPresence::Left), _) => HostState::Left,
+            (Some(MemberPresence::AgentRestarting), _) => HostState::Away,
+            (Some(MemberPresence::Joining), _) => HostState::Joining,
+            // Until this host is admitted, it has no view, and relies on what each peer says about itself.
+            (Some(MemberPresence::Admitted), _) if is_local || is_in_view || !self.is_admitted() => {
+                HostState::Member
+            }
+            (_, Some(voter)) if self.electorate.is_isolated(voter) => HostState::Isolated,
+            (_, Some(voter)) if self.is_fencing(voter) => HostState::Fencing,
+            (_, Some(_)) | (Some(MemberPresence::Admitted), None) => HostState::Suspect,
+            (None, None) => {
+                let is_dead_voter = self.electorate.incarnations_of(host).next().is_some();
+                if is_dead_voter || self.is_known_dead(host) { HostState::Dead } else { HostState::Unheard }
             }
         }
-        // A lost host has not heard that the workload is to stop.
-        let may_have_it = |host: &HostId| {
-            !is_stopped
-                || self.last_accepted(*host).is_some_and(|last| last.heartbeat.busy_workloads.contains(id))
+    }
+
+    /// Whether the last heartbeat of `host`, however old, lists the workload as busy.
+    fn was_last_reported_busy(&self, host: HostId, workload: WorkloadId) -> bool {
+        self.last_accepted(host).is_some_and(|last| last.heartbeat.busy_workloads.contains(workload))
+    }
+}
+
+// Workloads.
+impl Engine {
+    /// `memory_left` is the memory that this host has left for further virtual machines (guests), if that is known.
+    fn workload_status(&self, workload: &Workload, memory_left: Option<u64>, now: Time) -> WorkloadStatus {
+        let id = workload.id;
+        let is_quorate = self.is_quorate(now);
+        let is_stopped = self.workloads.desired_state().stopped.contains(id);
+        let guest = self.guest_status(workload);
+        let is_migrating = guest.as_ref().is_some_and(|guest| guest.migration.is_some());
+        let is_paused = guest.as_ref().is_some_and(|guest| guest.pause_reason.is_some());
+        let host_names = |hosts: Vec<HostId>| -> Vec<String> {
+            hosts.into_iter().map(|host| self.host_name(host).to_owned()).collect()
         };
-        waits_for.retain(may_have_it);
-        may_run_on.retain(may_have_it);
-        let names =
-            |hosts: Vec<HostId>| hosts.into_iter().map(|host| self.host_name(host).to_owned()).collect();
+
+        let mut busy_hosts = Vec::new();
+        if let Some(phase) = self.workloads.local_phases().get(&id) {
+            let reason = if is_migrating { BusyReason::Running } else { busy_reason_in(*phase) };
+            busy_hosts.push((self.me.host, reason));
+        }
+        busy_hosts.extend(self.busy_peers_with_reasons(id));
+        let busy_host_names = |is_wanted: fn(BusyReason) -> bool| {
+            host_names(
+                busy_hosts.iter().filter(|(_, reason)| is_wanted(*reason)).map(|(host, _)| *host).collect(),
+            )
+        };
+
+        let mut awaits_fencing_of = Vec::new();
+        let mut possibly_running_on = Vec::new();
+        if busy_hosts.iter().all(|(_, reason)| *reason != BusyReason::Running) {
+            if is_quorate {
+                awaits_fencing_of = self.hosts_awaiting_proof(id);
+            } else {
+                possibly_running_on = self.silent_hosts_of(workload, now);
+            }
+        }
+        if is_stopped {
+            // No host starts a stopped workload, but a lost host that was running it may have missed the order to stop.
+            awaits_fencing_of.retain(|host| self.was_last_reported_busy(*host, id));
+            possibly_running_on.retain(|host| self.was_last_reported_busy(*host, id));
+        }
+
         let refusals: Vec<_> = self.start_refusals_with_memory(workload, memory_left).collect();
+        let is_refused_here = !refusals.is_empty();
+        let takeover_candidates =
+            if is_quorate { Some(host_names(self.move_candidates(workload, is_refused_here))) } else { None };
+
+        let local_state = if self.is_local_workload_state_unknown(id) {
+            LocalWorkloadState::Unknown
+        } else if is_migrating {
+            LocalWorkloadState::Running
+        } else if is_paused {
+            LocalWorkloadState::Paused
+        } else {
+            self.local_state_from_phase(id)
+        };
+        let check =
+            if is_paused || self.is_unmanaged(id) { None } else { self.service_check_status(workload) };
+
         WorkloadStatus {
             name: workload.name.clone(),
             id: id.0,
@@ -518,55 +398,24 @@ impl Engine {
                 .operator_state
                 .admin_state()
                 .unmanaged_time_left(id, now)
-                .map(|left| left.0),
-            busy_hosts: those(&|_| true),
-            transitioning_hosts: those(&|busy| busy != Busy::Runs),
-            claimed_on: those(&|busy| busy == Busy::Starts),
-            awaits_fencing_of: names(waits_for),
-            possibly_running_on: names(may_run_on),
-            takeover_candidates: self
-                .is_quorate(now)
-                .then(|| names(self.move_candidates(workload, !refusals.is_empty()))),
+                .map(|remaining| remaining.0),
+            busy_hosts: busy_host_names(|_| true),
+            transitioning_hosts: busy_host_names(|reason| reason != BusyReason::Running),
+            claimed_on: busy_host_names(|reason| reason == BusyReason::Starting),
+            awaits_fencing_of: host_names(awaits_fencing_of),
+            possibly_running_on: host_names(possibly_running_on),
+            takeover_candidates,
             missing_prerequisite: self.describe_missing_requirement(workload, memory_left),
-            // Only the agent's readings have these two.
-            start_warning: None,
-            warning_before_start: None,
             pinned_to: match self.cluster.home_site(workload) {
                 _ if workload.hosts.len() == 1 => Some(PinnedTo::Host),
                 Some(home) if workload.hosts.iter().all(|host| home.contains(*host)) => Some(PinnedTo::Site),
                 Some(_) | None => None,
             },
             refusals: Some(refusals),
-            // Since when is not the engine's to say.
-            down_for_ms: None,
-            running_for_ms: None,
-            local_state: match self.workloads.local_phases().get(&id) {
-                // The start has failed, and the agent cannot end what it left.
-                Some(WorkloadPhase::NotCheckedYet | WorkloadPhase::Running | WorkloadPhase::Starting)
-                | None
-                    if self.is_run_state_unknown(id) =>
-                {
-                    LocalWorkloadState::Unknown
-                }
-                _ if migrates => LocalWorkloadState::Running,
-                _ if is_paused => LocalWorkloadState::Paused,
-                Some(WorkloadPhase::NotCheckedYet) => LocalWorkloadState::Unread,
-                Some(WorkloadPhase::Claimed(_)) => LocalWorkloadState::Claimed,
-                Some(
-                    WorkloadPhase::AwaitingJournal(..)
-                    | WorkloadPhase::Starting
-                    | WorkloadPhase::PartRestartPending(_),
-                ) => LocalWorkloadState::Starting,
-                Some(WorkloadPhase::Running) => LocalWorkloadState::Running,
-                Some(WorkloadPhase::Stopping { .. }) => LocalWorkloadState::Stopping,
-                None if self.has_failed_too_often(id) => LocalWorkloadState::Failed,
-                None => LocalWorkloadState::Stopped,
-            },
+            local_state,
             starting_part: self.workloads.starting_part(id).cloned(),
             last_failure: self.workloads.last_failure(id).cloned(),
-            killed_ago_ms: None,
-            retry_in_ms: self.next_try_in(id, now).map(|left| left.0),
-            // Whether this host has it is not the engine's to say.
+            retry_in_ms: self.next_try_in(id, now).map(|remaining| remaining.0),
             addresses: workload
                 .addresses_at_all_sites()
                 .map(|(ip, site)| AddressStatus {
@@ -577,16 +426,73 @@ impl Engine {
                 })
                 .collect(),
             peer_check: self.peer_check_status(workload),
-            last_runs: std::collections::BTreeMap::new(),
-            check: self.check_status(workload).filter(|_| !is_paused && !self.is_unmanaged(id)),
+            check,
             guest,
             replication: self.replication_status(workload),
+            // The engine does not have the facts for the remaining fields.
+            start_warning: None,
+            warning_before_start: None,
+            down_for_ms: None,
+            running_for_ms: None,
+            killed_ago_ms: None,
+            last_runs: BTreeMap::new(),
         }
     }
 
-    /// The hosts of a workload that are neither heard nor known to be off. They may have a quorum of their own, so any of them may have
-    /// started the workload since its last heartbeat.
-    fn silent_hosts_of(&self, workload: &palisade_config::Workload, now: Time) -> Vec<HostId> {
+    /// Returns the peers that report being busy with the workload. A silent peer is included only while its agent is restarting.
+    fn busy_peers_with_reasons(&self, id: WorkloadId) -> Vec<(HostId, BusyReason)> {
+        let is_stopped = self.workloads.desired_state().stopped.contains(id);
+        let mut busy_peers = Vec::new();
+        for host in &self.cluster.hosts {
+            let Some(last) = self.last_accepted(host.id) else { continue };
+            let heartbeat = &last.heartbeat;
+            let is_current =
+                self.recent_heartbeat_of(heartbeat.from).is_some() || self.is_agent_restarting(host.id);
+            if !is_current || !heartbeat.busy_workloads.contains(id) {
+                continue;
+            }
+
+            // Heartbeats do not distinguish a start from a stop, but a host that hands a workload over also refuses to run it.
+            let reason = if heartbeat.is_running(id) {
+                BusyReason::Running
+            } else if is_stopped || heartbeat.refused_workloads.contains(id) {
+                BusyReason::StoppingOrUnchecked
+            } else {
+                BusyReason::Starting
+            };
+            busy_peers.push((host.id, reason));
+        }
+        busy_peers
+    }
+
+    /// Whether the agent cannot tell if the workload runs on this host, for example because it cannot clean up after a failed start.
+    fn is_local_workload_state_unknown(&self, id: WorkloadId) -> bool {
+        let phase = self.workloads.local_phases().get(&id);
+        matches!(
+            phase,
+            None | Some(WorkloadPhase::NotCheckedYet | WorkloadPhase::Running | WorkloadPhase::Starting)
+        ) && self.is_run_state_unknown(id)
+    }
+
+    fn local_state_from_phase(&self, id: WorkloadId) -> LocalWorkloadState {
+        match self.workloads.local_phases().get(&id) {
+            Some(WorkloadPhase::NotCheckedYet) => LocalWorkloadState::Unread,
+            Some(WorkloadPhase::Claimed(_)) => LocalWorkloadState::Claimed,
+            Some(
+                WorkloadPhase::AwaitingJournal(..)
+                | WorkloadPhase::Starting
+                | WorkloadPhase::PartRestartPending(_),
+            ) => LocalWorkloadState::Starting,
+            Some(WorkloadPhase::Running) => LocalWorkloadState::Running,
+            Some(WorkloadPhase::Stopping { .. }) => LocalWorkloadState::Stopping,
+            None if self.has_failed_too_often(id) => LocalWorkloadState::Failed,
+            None => LocalWorkloadState::Stopped,
+        }
+    }
+
+    /// Returns the hosts of a workload that are neither heard nor known to be off. These hosts may have a quorum of their own, so any of
+    /// them may have started the workload since its last heartbeat.
+    fn silent_hosts_of(&self, workload: &Workload, now: Time) -> Vec<HostId> {
         let mut silent = Vec::new();
         for host in workload.hosts.iter().filter_map(|host| self.cluster.host(*host)) {
             if host.id == self.me.host || self.heard_peers().any(|last| last.heartbeat.from.host == host.id) {
@@ -599,16 +505,31 @@ impl Engine {
         silent
     }
 
-    fn check_status(&self, workload: &palisade_config::Workload) -> Option<CheckStatus> {
-        let runs = self.workloads.local_phases().get(&workload.id) == Some(&WorkloadPhase::Running);
-        workload.checks().next().filter(|_| runs)?;
-        let (state, why) = match self.service_health(workload.id) {
+    /// Returns the result of the workload's service checks, or `None` if it has no checks or does not run on this host.
+    fn service_check_status(&self, workload: &Workload) -> Option<CheckStatus> {
+        let is_running = self.workloads.local_phases().get(&workload.id) == Some(&WorkloadPhase::Running);
+        if !is_running || workload.checks().next().is_none() {
+            return None;
+        }
+
+        let (state, last_failure) = match self.service_health(workload.id) {
             None | Some(ServiceHealth::AwaitingFirstAnswer) => (CheckState::Waiting, None),
             Some(ServiceHealth::Healthy) => (CheckState::Answers, None),
-            Some(ServiceHealth::LastCheckFailed(why)) => (CheckState::Failing, Some(why)),
-            Some(ServiceHealth::Unresponsive { reason: why, .. }) => (CheckState::Hangs, Some(why)),
-            Some(ServiceHealth::Unknown(why)) => (CheckState::Unknown, Some(why)),
+            Some(ServiceHealth::LastCheckFailed(reason)) => (CheckState::Failing, Some(reason)),
+            Some(ServiceHealth::Unresponsive { reason, .. }) => (CheckState::Hangs, Some(reason)),
+            Some(ServiceHealth::Unknown(reason)) => (CheckState::Unknown, Some(reason)),
         };
-        Some(CheckStatus { state, last_failure: why.cloned() })
+        Some(CheckStatus { state, last_failure: last_failure.cloned() })
+    }
+}
+
+fn busy_reason_in(phase: WorkloadPhase) -> BusyReason {
+    match phase {
+        WorkloadPhase::Running => BusyReason::Running,
+        WorkloadPhase::Claimed(_)
+        | WorkloadPhase::AwaitingJournal(..)
+        | WorkloadPhase::Starting
+        | WorkloadPhase::PartRestartPending(_) => BusyReason::Starting,
+        WorkloadPhase::NotCheckedYet | WorkloadPhase::Stopping { .. } => BusyReason::StoppingOrUnchecked,
     }
 }

@@ -1,6 +1,10 @@
-//! Two sites (PROTOCOL, "Sites"): whether the other site is lost, the one alarm about that, and which site a workload belongs to.
+//! Answers questions about clusters whose hosts stand at two sites, and raises the alarm about a lost site (PROTOCOL, "Sites").
 //!
-//! Never: a proof. That a whole site is silent changes only when a host is fenced, and what people are told.
+//! A workload can have a *home site*, at which it normally runs. A site is *away* while an operator has drained all of its hosts, as
+//! `palisade site away` does. Its workloads then belong at the other site.
+//!
+//! A silent site is never taken as proof that its hosts are dead, because only the link between the sites may have failed. The silence
+//! affects only the timing of fences, and what operators are told.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, Time};
@@ -18,40 +22,51 @@ impl Engine {
         self.would_site_be_away(site, &[])
     }
 
-    /// Whether all hosts of a site would be drained after these hosts are drained too.
+    /// Whether all hosts of a site would be drained if `hosts` were drained too.
     pub(super) fn would_site_be_away(&self, site: &Site, hosts: &[HostId]) -> bool {
-        hosts.iter().fold(self.operator_state.admin_state().drained_host_mask, |drained, host| {
-            drained | host_bit(*host)
-        }) & site.host_mask
-            == site.host_mask
+        let mut drained_mask = self.operator_state.admin_state().drained_host_mask;
+        for host in hosts {
+            drained_mask |= host_bit(*host);
+        }
+        drained_mask & site.host_mask == site.host_mask
     }
 
-    /// Whether a host is at the site at which the workload should run: at its home, unless that site is away.
+    /// Whether `host` is at the site at which the workload should run: its home site, or the other site while the home site is away.
     pub(super) fn is_at_preferred_site(&self, workload: &Workload, host: HostId) -> bool {
-        self.cluster.home_site(workload).is_none_or(|home| home.contains(host) != self.is_site_away(home))
+        match self.cluster.home_site(workload) {
+            None => true,
+            Some(home) if self.is_site_away(home) => !home.contains(host),
+            Some(home) => home.contains(host),
+        }
     }
 
-    /// PROTOCOL, "Sites", rule 13: the home of a workload that may not start on this host without an operator's order.
+    /// Returns the home site of the workload if the workload is pinned to it, and therefore may not start on `host`.
+    ///
+    /// A pinned workload starts at the other site only while its home site is away (PROTOCOL, "Sites", rule 13).
     pub(super) fn pinned_home_site(&self, workload: &Workload, host: HostId) -> Option<&Site> {
-        let stays = workload.stays_at_home_site && !mutant::is_active(Mutant::SiteLeftUnordered);
-        self.cluster
-            .home_site(workload)
-            .filter(|home| stays && !home.contains(host) && !self.is_site_away(home))
+        let is_pinned = workload.stays_at_home_site && !mutant::is_active(Mutant::SiteLeftUnordered);
+        let home = self.cluster.home_site(workload)?;
+        if is_pinned && !home.contains(host) && !self.is_site_away(home) { Some(home) } else { None }
     }
 
-    /// Why such a workload does not start at the other site, and the way out.
+    /// Tells the operator how to let a pinned workload start on `host`. Returns `None` if no pinning prevents that.
     pub(super) fn describe_site_pinning(&self, workload: &Workload, host: HostId) -> Option<String> {
-        let (home, name) = (&self.pinned_home_site(workload, host)?.name, self.host_name(host));
+        let home = &self.pinned_home_site(workload, host)?.name;
+        let name = self.host_name(host);
         Some(format!("{name} takes it only after `palisade site away {home}`, because of `other_site`"))
     }
 
-    /// Whether a host stands at the other site, of which no host is in the view.
+    /// Whether `host` is at the other site, and this host is connected with no member there.
     pub(super) fn is_at_lost_site(&self, host: HostId) -> bool {
-        let site = self.cluster.other_site(self.me.host).filter(|site| site.contains(host));
-        site.is_some_and(|site| !self.quorum.view().iter().any(|who| site.contains(who.host)))
+        let other_site = self.cluster.other_site(self.me.host);
+        other_site.is_some_and(|site| site.contains(host) && !self.has_site_member_in_view(site))
     }
 
-    /// Whether no host of a site is heard, although one should be.
+    fn has_site_member_in_view(&self, site: &Site) -> bool {
+        self.quorum.view().iter().any(|member| site.contains(member.host))
+    }
+
+    /// Whether no host of a remote site is heard, and no announced restart, maintenance or leave explains that.
     fn is_silent_site(&self, site: &Site) -> bool {
         let hosts = || self.cluster.hosts_at(site).map(|host| host.id);
         !site.contains(self.me.host)
@@ -60,88 +75,105 @@ impl Engine {
             && !hosts().all(|host| self.is_in_maintenance(host) || self.has_left(host))
     }
 
-    /// PROTOCOL, "Sites", rule 8: one alarm for a site.
+    /// Raises or clears the alarm about the other site, which replaces the alarms about its hosts (PROTOCOL, "Sites", rule 8).
     pub(super) fn update_site_lost_alarm(&mut self) {
         let mut sites = self.cluster.sites.iter().enumerate();
-        let Some((at, site)) = sites.find(|(_, site)| !site.contains(self.me.host)) else { return };
-        let key = (AlarmScope::Site(at), AlarmCode::SiteLost);
-        // Right after the loss, this host does not know yet whether it keeps its quorum.
-        let undecided = self.is_admitted()
+        let Some((index, site)) = sites.find(|(_, site)| !site.contains(self.me.host)) else { return };
+        let key = (AlarmScope::Site(index), AlarmCode::SiteLost);
+
+        let timing = self.timing();
+        let has_listened_long_enough =
+            self.now >= self.started_at.after(timing.boot_wait.max(timing.suspect_after));
+        if !self.is_silent_site(site) || !has_listened_long_enough {
+            self.alarms.clear(&mut self.actions, key);
+            return;
+        }
+
+        // The message depends on whether this host keeps its quorum, which it does not know right after the loss of the site.
+        let may_regain_quorum = self.is_admitted()
             && self
                 .quorum
                 .lost_since()
-                .is_some_and(|since| self.now < since.after(self.timing().grace_after_last_feed()));
-        let has_listened =
-            self.now >= self.started_at.after(self.timing().boot_wait.max(self.timing().suspect_after));
-        let stands = self.is_silent_site(site) && has_listened;
-        if !(stands && undecided) {
-            let what = stands.then(|| self.site_in_words(site));
-            self.alarms.set(&mut self.actions, key, what);
+                .is_some_and(|since| self.now < since.after(timing.grace_after_last_feed()));
+        if !may_regain_quorum {
+            let message = self.describe_lost_site(site);
+            self.alarms.raise(&mut self.actions, key, message);
         }
     }
 
-    fn site_in_words(&self, site: &Site) -> String {
+    fn describe_lost_site(&self, site: &Site) -> String {
         let name = &site.name;
-        let key = if self.cluster.operators.is_empty() { "" } else { " --key FILE" };
-        let confirm = || {
-            format!(
-                "Once you are sure that site {name} has no power, run `palisade confirm --site {name} --checked TEXT{key}`"
-            )
-        };
+        let key_option = if self.cluster.operators.is_empty() { "" } else { " --key FILE" };
+        let confirm_hint = format!(
+            "Once you are sure that site {name} has no power, run `palisade confirm --site {name} --checked TEXT{key_option}`"
+        );
         if !self.is_quorate(self.now) {
             return format!(
-                "site {name} is unreachable, and this host has no quorum. If site {name} is running, repair the link to it. {}",
-                confirm()
+                "site {name} is unreachable, and this host has no quorum. If site {name} is running, repair the link to it. {confirm_hint}"
             );
         }
-        let unproven: Vec<Incarnation> =
-            self.electorate.living_voters().filter(|who| site.contains(who.host)).collect();
-        if unproven.is_empty() {
-            let stays_off =
-                |host: &&palisade_config::Host| self.alarms.is_active((host.id, AlarmCode::HostStaysOff));
-            let power = self
+
+        let possibly_alive: Vec<Incarnation> =
+            self.electorate.living_voters().filter(|voter| site.contains(voter.host)).collect();
+        if possibly_alive.is_empty() {
+            let has_host_that_stays_off = self
                 .cluster
                 .hosts_at(site)
-                .find(stays_off)
-                .map_or("", |_| " To power a host on, run `palisade unfence HOST`.");
+                .any(|host| self.alarms.is_active((host.id, AlarmCode::HostStaysOff)));
+            let power_hint = if has_host_that_stays_off {
+                " To power a host on, run `palisade unfence HOST`."
+            } else {
+                ""
+            };
             return format!(
-                "site {name} is unreachable, and runs no workloads. Repair its power, or the link to it.{power} When it is back, run `palisade site back {name}`"
+                "site {name} is unreachable, and runs no workloads. Repair its power, or the link to it.{power_hint} When it is back, run `palisade site back {name}`"
             );
         }
-        let ends = unproven
-            .iter()
-            .map(|who| self.watchdog_countdown_of(*who).map(|(from, bound)| from.after(bound)));
-        let way_out = match ends.collect::<Option<Vec<Time>>>().and_then(|ends| ends.into_iter().max()) {
-            _ if unproven.iter().all(|who| self.awaits_power_off(who.host)) => {
-                "Wait: they are being powered off".to_owned()
-            }
-            Some(end) => format!(
+
+        let hint = if possibly_alive.iter().all(|voter| self.awaits_power_off(voter.host)) {
+            "Wait: they are being powered off".to_owned()
+        } else if let Some(reset_at) = self.last_watchdog_reset_at(&possibly_alive) {
+            format!(
                 "Wait: in {} s at the latest, their hardware watchdogs have reset them",
-                end.since(self.now).0.div_ceil(1000)
-            ),
-            None => confirm(),
+                reset_at.since(self.now).0.div_ceil(1000)
+            )
+        } else {
+            confirm_hint
         };
         format!(
-            "site {name} is unreachable. Its workloads start here when its hosts have left the cluster or are confirmed off. {way_out}"
+            "site {name} is unreachable. Its workloads start here when its hosts have left the cluster or are confirmed off. {hint}"
         )
     }
 
-    pub(super) fn site_status(&self, site: &Site) -> SiteStatus {
-        let has_member = self.quorum.view().iter().any(|who| site.contains(who.host));
-        let state = match () {
-            () if self.is_silent_site(site) => SiteState::Unreachable,
-            () if !has_member => SiteState::NoMembers,
-            () if self.is_site_away(site) => SiteState::Drained,
-            () => SiteState::Up,
-        };
-        let (there, others): (Vec<_>, Vec<_>) =
-            self.quorum.view().iter().partition(|who| site.contains(who.host));
-        let goes_on = (has_member && !others.is_empty()).then(|| self.ranks_above(&there, &others));
-        SiteStatus {
-            name: site.name.clone(),
-            preferred: site.is_preferred,
-            survives_partition: goes_on,
-            state,
+    /// Returns the time by which the watchdogs of all `voters` have reset them, or `None` if that is not certain for one of them.
+    fn last_watchdog_reset_at(&self, voters: &[Incarnation]) -> Option<Time> {
+        let mut latest = None;
+        for voter in voters {
+            let (start, bound) = self.watchdog_countdown_of(*voter)?;
+            latest = latest.max(Some(start.after(bound)));
         }
+        latest
+    }
+
+    pub(super) fn site_status(&self, site: &Site) -> SiteStatus {
+        let state = if self.is_silent_site(site) {
+            SiteState::Unreachable
+        } else if !self.has_site_member_in_view(site) {
+            SiteState::NoMembers
+        } else if self.is_site_away(site) {
+            SiteState::Drained
+        } else {
+            SiteState::Up
+        };
+
+        let (site_members, other_members): (Vec<_>, Vec<_>) =
+            self.quorum.view().iter().partition(|member| site.contains(member.host));
+        let survives_partition = if site_members.is_empty() || other_members.is_empty() {
+            None
+        } else {
+            Some(self.ranks_above(&site_members, &other_members))
+        };
+
+        SiteStatus { name: site.name.clone(), preferred: site.is_preferred, survives_partition, state }
     }
 }
