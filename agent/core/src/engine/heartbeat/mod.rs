@@ -1,4 +1,8 @@
-//! The heartbeats of this host, and the state that it saves before it sends them.
+//! Sends this host's heartbeats, and saves the state that they announce.
+//!
+//! A heartbeat is the periodic message in which a host tells all peers its state, requests their votes, and gives its own. Peers rely on
+//! what it says, so the host first saves whatever it must not forget in a restart of its agent. This module holds the state of the sender,
+//! and `sending` holds its logic.
 
 mod sending;
 
@@ -7,31 +11,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::persisted::PersistedState;
 
-/// A changed heartbeat goes at once, but not more often than this.
+/// The minimum time between two heartbeats, which limits the rate at which changes are sent ahead of the regular interval.
 pub(crate) const MIN_HEARTBEAT_INTERVAL: Duration = Duration::ms(10);
 
-/// One heartbeat in so many tells what need not be told at once: when hosts were fenced, and the sender's MAC addresses.
+/// Fields that are not urgent are sent only once in this many sequence numbers: the ages of past fences, and the sender's MAC addresses.
 pub(crate) const OCCASIONAL_FIELDS_PERIOD: Seq = 8;
 
-/// When this host spoke and speaks next, and what it has saved.
+/// The schedule of this host's heartbeats, and a copy of the state that it has last saved.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HeartbeatSender {
     saved_state: PersistedState,
     last_sent_at: Option<Time>,
     next_send_at: Time,
-    /// Whether it speaks right after the lowest host of its view; not in recordings of the first release, which did not.
+    /// Whether heartbeats are sent right after those of the connected member with the lowest id. This is false only when a recording of
+    /// a release without that feature is replayed.
     #[serde(default)]
     aligns_with_lowest_host: bool,
 }
 
 impl HeartbeatSender {
-    pub(crate) fn new(saved: PersistedState, first_send: Time) -> Self {
-        Self {
-            saved_state: saved,
-            last_sent_at: None,
-            next_send_at: first_send,
-            aligns_with_lowest_host: true,
-        }
+    pub(crate) fn new(saved_state: PersistedState, first_send_at: Time) -> Self {
+        Self { saved_state, last_sent_at: None, next_send_at: first_send_at, aligns_with_lowest_host: true }
     }
 
     pub(crate) fn saved_state(&self) -> &PersistedState {

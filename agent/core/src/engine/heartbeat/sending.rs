@@ -1,4 +1,10 @@
-//! The heartbeat of this host: what it says, and when. What a restart must not forget is saved before it is said.
+//! Decides when this host sends a heartbeat, builds the heartbeat, and saves the state that it announces.
+//!
+//! A heartbeat is sent once per interval, and earlier if something has changed. To reduce wake-ups, all members send theirs right after
+//! the *leader*, the host with the lowest id in their *view* (the group of members that all hear each other).
+//!
+//! Peers act on what a heartbeat promises, so a restarted agent must still know these promises. The action that saves the state is
+//! therefore always queued before the action that sends the heartbeat.
 
 use std::sync::Arc;
 
@@ -13,12 +19,14 @@ use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::persisted::PersistedState;
 
-/// Of its interval, so much later a heartbeat goes out that follows nobody's.
-const BEHIND: u64 = 16;
+/// A host other than the leader extends its heartbeat interval by the interval divided by this number, so
+/// that the leader's heartbeat normally arrives first.
+const FOLLOWER_DELAY_DIVISOR: u64 = 16;
 
 impl Engine {
     pub(in crate::engine) fn send_heartbeat_if_due(&mut self) {
-        // SAFE-9: nothing is said before every workload was looked at and what ran is dead.
+        // SAFE-9: the heartbeat of a joining host tells the peers that no workload runs on it. So the host stays silent until it has
+        // checked all workloads, and has killed those that were running.
         if self.membership.presence() == MemberPresence::Joining
             && self.may_have_stray_workloads()
             && !self.is_exiting_process()
@@ -28,100 +36,97 @@ impl Engine {
         if self.is_incarnation_ending() {
             return;
         }
-        let urgent = self
-            .heartbeat_sender
-            .last_sent_at
-            .filter(|_| self.has_unsent_changes)
-            .map(|last| last.after(MIN_HEARTBEAT_INTERVAL));
-        let due = urgent.map_or(self.heartbeat_sender.next_send_at, |urgent| {
-            urgent.min(self.heartbeat_sender.next_send_at)
-        });
-        if self.now < due {
-            return self.wake_at(due);
+
+        let mut due_at = self.heartbeat_sender.next_send_at;
+        if self.has_unsent_changes
+            && let Some(last_sent_at) = self.heartbeat_sender.last_sent_at
+        {
+            due_at = due_at.min(last_sent_at.after(MIN_HEARTBEAT_INTERVAL));
         }
+        if self.now < due_at {
+            self.wake_at(due_at);
+            return;
+        }
+
         self.send_heartbeat();
-        // This host's own vote is renewed by its own heartbeat.
+        // Sending has renewed this host's vote for itself, which may extend the quorum.
         self.refresh_quorum();
-        let next = if self.has_unsent_changes {
+        let next_due_at = if self.has_unsent_changes {
             self.now.after(MIN_HEARTBEAT_INTERVAL)
         } else {
             self.heartbeat_sender.next_send_at
         };
-        self.wake_at(next);
+        self.wake_at(next_due_at);
     }
 
-    /// Sends one heartbeat, whatever the time.
+    /// Saves the state and sends a heartbeat now, whether one is due or not.
     pub(in crate::engine) fn send_heartbeat(&mut self) {
         if !self.is_announcing_exit() && self.heard_peers().next().is_some() {
             self.end_restart_hold();
         }
         self.save_state();
+
         let seq = self.allocate_seq();
         if self.is_admitted() {
             self.view_support.note_request_sent(seq, self.now);
+            // A member's heartbeat requests a vote from every voter, including the member itself.
             let view: Vec<_> = self.quorum.view().iter().copied().collect();
-            // "(A host also asks itself.)"
             if self.quorum.view().contains(&self.me) && self.voter.grant(self.me, &view, self.now).is_ok() {
                 self.view_support.note_grant(self.me, seq, self.now);
             }
         }
-        let mut heartbeat = self.heartbeat(seq);
-        let has_more_news = self.add_replica_notices(&mut heartbeat);
-        let heartbeat = Arc::new(heartbeat);
+
+        let mut heartbeat = self.build_heartbeat(seq);
+        let has_unsent_notices = self.add_replica_notices(&mut heartbeat);
         self.health.note_advertised(heartbeat.health);
-        self.actions.push_back(EngineAction::SendHeartbeat(heartbeat));
+        self.actions.push_back(EngineAction::SendHeartbeat(Arc::new(heartbeat)));
+
         self.heartbeat_sender.last_sent_at = Some(self.now);
-        let every = self.timing().heartbeat_interval;
-        let leads = self.quorum.view().first().is_none_or(|first| first.host == self.me.host);
-        let behind =
-            if leads || !self.heartbeat_sender.aligns_with_lowest_host { 0 } else { every.0 / BEHIND };
-        self.heartbeat_sender.next_send_at = self.now.after(Duration(every.0 + behind));
-        self.has_unsent_changes = has_more_news;
+        self.heartbeat_sender.next_send_at = self.now.after(self.own_heartbeat_interval());
+        self.has_unsent_changes = has_unsent_notices;
     }
 
-    /// Speaks right after the lowest host of the view. The packets of all hosts then come together, and an agent is woken by one burst of them
-    /// instead of by each: most of what it costs is to be woken.
-    pub(in crate::engine) fn align_heartbeat(&mut self, heard: &Heartbeat) {
-        let leads = self.quorum.view().first() == Some(&heard.from) && heard.from.host < self.me.host;
-        let half = Duration(self.timing().heartbeat_interval.0 / 2);
+    fn own_heartbeat_interval(&self) -> Duration {
+        let interval = self.timing().heartbeat_interval;
+        let is_follower = self.quorum.view().first().is_some_and(|leader| leader.host != self.me.host);
+        if is_follower && self.heartbeat_sender.aligns_with_lowest_host {
+            Duration(interval.0 + interval.0 / FOLLOWER_DELAY_DIVISOR)
+        } else {
+            interval
+        }
+    }
+
+    /// Makes the next heartbeat due at once if `received` comes from the leader, unless this host has sent one in the last half interval.
+    ///
+    /// The heartbeats of all hosts then arrive in one burst, which wakes each agent only once. Wake-ups account for most of an agent's CPU
+    /// time.
+    pub(in crate::engine) fn align_heartbeat(&mut self, received: &Heartbeat) {
+        let is_from_leader =
+            self.quorum.view().first() == Some(&received.from) && received.from.host < self.me.host;
+        let half_interval = Duration(self.timing().heartbeat_interval.0 / 2);
         if self.heartbeat_sender.aligns_with_lowest_host
-            && leads
-            && self.heartbeat_sender.last_sent_at.is_some_and(|last| self.now >= last.after(half))
+            && is_from_leader
+            && self
+                .heartbeat_sender
+                .last_sent_at
+                .is_some_and(|sent_at| self.now >= sent_at.after(half_interval))
         {
             self.heartbeat_sender.next_send_at = self.now;
         }
     }
 
+    /// Returns the sequence number for a new message.
     pub(in crate::engine) fn allocate_seq(&mut self) -> Seq {
         let seq = self.next_seq;
         self.next_seq = self.next_seq.saturating_add(1);
         seq
     }
 
-    /// Without its notices about copies.
-    fn heartbeat(&self, seq: Seq) -> Heartbeat {
-        let counted = self.electorate.voters();
-        let deaths = self.electorate.deaths();
-        let in_e = deaths.iter().filter(|death| counted.contains(&death.incarnation));
-        let past = deaths.iter().rev().filter(|death| !counted.contains(&death.incarnation));
-        let dead: IncarnationSet = in_e.chain(past).map(|death| death.incarnation).collect();
-        // SAFE-8: what a newcomer is to count; older fences are in nobody's budget any more.
-        let fenced: IncarnationSet = deaths
-            .iter()
-            .filter(|death| {
-                death.was_fenced
-                    && !mutant::is_active(Mutant::FencesUntold)
-                    && self.has_spent_budget(death.incarnation)
-            })
-            .filter(|death| dead.contains(death.incarnation))
-            .map(|death| death.incarnation)
-            .collect();
-        let (walls, walled) = self.advertised_firewall_blocks();
-        let speaks_as_voter = self.is_admitted() || mutant::is_active(Mutant::UnadmittedVote);
-        let grants = self.peers.all().filter_map(|peer| {
-            let (grant, seen) = (peer.last_grant?, peer.last_received_echo?);
-            (seen.sender == grant.grantee).then_some(VoteGrant { grantee: grant.grantee, seq: grant.seq })
-        });
+    /// Builds a heartbeat, except for the notices about replicas, which `add_replica_notices` adds.
+    fn build_heartbeat(&self, seq: Seq) -> Heartbeat {
+        let dead = self.advertised_deaths();
+        let fenced = self.advertised_fence_victims(&dead);
+        let (firewall_blocks, verified_firewall_blocks) = self.advertised_firewall_blocks();
         Heartbeat {
             from: self.me,
             seq,
@@ -134,37 +139,26 @@ impl Engine {
             config_digest: self.config_digest,
             lease: self.timing().lease,
             drift: self.timing().clock_drift,
-            electorate: counted.iter().copied().collect(),
+            electorate: self.electorate.voters().iter().copied().collect(),
             dead,
             fenced_secs_ago: self.advertised_fence_ages(seq, &fenced),
             fenced,
-            // Whoever reads another configuration, or one that has changed since, would take it for a cut from something else.
+            // The receivers interpret an isolation by the current configuration, so isolations under an earlier one are left out.
             isolated: self
                 .electorate
                 .isolated()
-                .filter(|who| self.electorate.is_isolated_under(*who, self.config_digest))
+                .filter(|isolated| self.electorate.is_isolated_under(*isolated, self.config_digest))
                 .collect(),
-            firewall_blocks: walls,
-            verified_firewall_blocks: walled,
+            firewall_blocks,
+            verified_firewall_blocks,
             view: self.quorum.view().iter().copied().collect(),
-            // Whoever is about to restart hears nobody any more: an un-admitted host has no other word for it. And whoever said
-            // that it restarts is not heard before it speaks again: else it is back in a view by what was said of its last
-            // process, and out of it, its hold over, at the next word (I4; a quorum is lost by it, too).
-            recently_heard: self
-                .heard_peers()
-                .filter(|accepted| {
-                    !self.is_announcing_exit()
-                        && accepted.heartbeat.presence != MemberPresence::AgentRestarting
-                })
-                .map(|accepted| accepted.heartbeat.from)
-                .filter(|who| !self.excludes_unannounced_isolation(*who))
-                .collect(),
+            recently_heard: self.advertised_heard_peers(),
             echoes: self.peers.all().filter_map(|peer| peer.last_received_echo).collect(),
-            grants: grants.filter(|_| speaks_as_voter).collect(),
+            grants: self.advertised_votes().collect(),
             cold_start_lock: self.cold_start.lock(),
             busy_workloads: self.busy_workloads(),
             refused_workloads: self.refused_workloads(),
-            known_workloads: self.told_known(),
+            known_workloads: self.advertised_known_workloads(),
             awaited_claim_echoes: self.members_awaited_for_claims().into_iter().collect(),
             placements: self.advertised_placements(),
             desired_workloads: *self.workloads.desired_state(),
@@ -181,19 +175,75 @@ impl Engine {
         }
     }
 
-    /// Nothing while all read the same configuration, or somebody is heard who could not read it.
-    fn told_known(&self) -> WorkloadSet {
-        let differs =
+    /// Returns the dead incarnations. In case not all of them fit, those that are still voters come first, followed by the most recent.
+    fn advertised_deaths(&self) -> IncarnationSet {
+        let voters = self.electorate.voters();
+        let dead = || self.electorate.deaths().iter().map(|death| death.incarnation);
+        let dead_voters = dead().filter(|incarnation| voters.contains(incarnation));
+        let former_voters = dead().rev().filter(|incarnation| !voters.contains(incarnation));
+        dead_voters.chain(former_voters).collect()
+    }
+
+    /// Returns those of `dead` that were fenced recently enough to count towards the limit on fences. SAFE-8: every host enforces that
+    /// limit, so a host that joins must learn of these fences.
+    fn advertised_fence_victims(&self, dead: &IncarnationSet) -> IncarnationSet {
+        if mutant::is_active(Mutant::FencesUntold) {
+            return IncarnationSet::new();
+        }
+        self.electorate
+            .deaths()
+            .iter()
+            .filter(|death| death.was_fenced)
+            .map(|death| death.incarnation)
+            .filter(|victim| self.has_spent_budget(*victim) && dead.contains(*victim))
+            .collect()
+    }
+
+    /// Returns the peers that this host reports as heard, from which the receivers compute their views.
+    fn advertised_heard_peers(&self) -> IncarnationSet {
+        // A joining host cannot send `AgentRestarting`, so the empty set is its only way to announce a restart.
+        if self.is_announcing_exit() {
+            return IncarnationSet::new();
+        }
+        // A restarting peer is left out until its new process is heard. Otherwise this report could bring it back into a view too early,
+        // which would end its protection from fencing.
+        self.heard_peers()
+            .filter(|accepted| accepted.heartbeat.presence != MemberPresence::AgentRestarting)
+            .map(|accepted| accepted.heartbeat.from)
+            .filter(|peer| !self.excludes_unannounced_isolation(*peer))
+            .collect()
+    }
+
+    /// Returns the last vote that this host has given to each peer, if it was given to the incarnation that the heartbeat echoes.
+    fn advertised_votes(&self) -> impl Iterator<Item = VoteGrant> {
+        let may_vote = self.is_admitted() || mutant::is_active(Mutant::UnadmittedVote);
+        self.peers.all().filter_map(move |peer| {
+            let grant = peer.last_grant?;
+            let echo = peer.last_received_echo?;
+            if may_vote && echo.sender == grant.grantee { Some(grant) } else { None }
+        })
+    }
+
+    /// Returns the configured workloads if a peer has a different configuration, and therefore cannot know which workloads this host
+    /// reports on. The set stays empty while a peer is too old to read it.
+    fn advertised_known_workloads(&self) -> WorkloadSet {
+        let has_differing_peer =
             self.heard_peers().any(|accepted| accepted.heartbeat.config_digest != self.config_digest);
-        if !differs || self.hears_older_agent(KNOWN_WORKLOADS_VERSION) {
+        if !has_differing_peer || self.hears_older_agent(KNOWN_WORKLOADS_VERSION) {
             return WorkloadSet::EMPTY;
         }
         self.cluster.workloads.iter().map(|workload| workload.id).collect()
     }
 
-    /// Written before the heartbeat that says it: a restart must never forget what peers were told.
+    /// Saves the state that must survive a restart of the agent, if it has changed.
     pub(in crate::engine) fn save_state(&mut self) {
-        let (offs, power_owed) = self.fences.power().to_saved();
+        let (power_offs, owed_power_ons) = self.fences.power().to_saved();
+        let claims = if mutant::is_active(Mutant::ClaimsUnwritten) {
+            Vec::new()
+        } else {
+            self.workloads.local_phases().keys().copied().collect()
+        };
+
         let saved = PersistedState {
             incarnation_number: self.incarnation_number,
             has_left: self.membership.presence() == MemberPresence::Left
@@ -211,18 +261,12 @@ impl Engine {
             quarantined: self.lost_hosts.quarantined().iter().copied().collect(),
             firewall_blocks: self.wanted_firewall_blocks().collect(),
             cold_start_lock: self.cold_start.lock(),
-            claims: self
-                .workloads
-                .local_phases()
-                .keys()
-                .copied()
-                .filter(|_| !mutant::is_active(Mutant::ClaimsUnwritten))
-                .collect(),
+            claims,
             unconfirmed_starts: self
                 .workloads
                 .local_phases()
                 .iter()
-                .filter(|(_, here)| **here != WorkloadPhase::Running)
+                .filter(|(_, phase)| **phase != WorkloadPhase::Running)
                 .map(|(id, _)| *id)
                 .collect(),
             desired_version: self.workloads.desired_state().version,
@@ -239,12 +283,12 @@ impl Engine {
             power_down: self.operator_state.power_down(),
             sites: Some(self.cluster.site_layout()),
             former_sites: self.quorum.site_change().former_site_layouts().to_vec(),
-            power_offs: offs,
+            power_offs,
             outside_control: self.workloads.outside_control(),
             disputed_workloads: self.workloads.disputed_workloads.iter().collect(),
             feeds_until: self.watchdog.feeds_until(),
             watchdog_paused: self.watchdog.is_paused() && !mutant::is_active(Mutant::PauseUnwritten),
-            owed_power_ons: power_owed,
+            owed_power_ons,
             watchdog_bounds: self.peers.watchdog_bounds().collect(),
             fences_before_boot: self.lost_hosts.fences_before_boot(),
             watchdog_outdated: self.watchdog.has_outdated_settings(),

@@ -1,126 +1,151 @@
-//! How the electorate grows: one new incarnation at a time, admitted only once everybody counts it.
+//! Admits a new incarnation (a host that has booted, or returns after a leave) to a running cluster.
+//!
+//! Two quorums are sure to overlap only if every host counts every voter. So a newcomer may vote only after all members have added it to
+//! their *electorate*, the set of incarnations whose votes they count. This takes three steps (PROTOCOL, "Growing"):
+//!
+//! 1. The *coordinator*, the lowest host of the group that has the quorum, adds the newcomer to its electorate. The other members copy
+//!    that from its heartbeats.
+//! 2. The newcomer copies the electorate from a member that counts it.
+//! 3. The newcomer is admitted once every other voter has reported that it counts the newcomer.
+//!
+//! A cluster is identified by its *lineage*: the id of the cold start in which it was formed. During a cold start, a host holds a *lock*,
+//! which is its promise to follow only the host that leads that cold start (the *decider*).
 
 use palisade_proto::message::{HealthClass, MAX_INCARNATIONS, MemberPresence};
 use palisade_proto::mutant::Mutant;
-use palisade_proto::{Heartbeat, Incarnation, mutant};
+use palisade_proto::{Heartbeat, Incarnation, Time, mutant};
 
 use crate::engine::Engine;
 use crate::record;
 
-/// E may not outgrow what a heartbeat can name, dead members included.
-const MAX_COUNTED: usize = MAX_INCARNATIONS * 3 / 4;
+/// The maximum size of the electorate, including dead voters. It stays well below the number of incarnations that a heartbeat can list.
+const MAX_VOTERS: usize = MAX_INCARNATIONS * 3 / 4;
 
 impl Engine {
-    /// Growing 1 and 3, and the time limit of 3.
+    /// Runs step 1 on a member, and step 3 on a newcomer.
     pub(in crate::engine) fn run_admission(&mut self) {
-        let (now, join_timeout) = (self.now, self.timing().join_timeout);
-        let electorate = &self.electorate;
-        self.peers.joining_since.retain(|who, _| electorate.is_voter(*who));
-        if mutant::is_active(Mutant::AdmissionTakenBack) && self.is_admitted() {
-            let late = self.peers.joining_since.iter().filter(|(_, since)| now >= since.after(join_timeout));
-            let late: Vec<_> =
-                late.map(|(who, _)| *who).filter(|who| !self.quorum.view().contains(who)).collect();
-            late.into_iter().for_each(|who| self.electorate.remove_voter(who));
+        self.peers.joining_since.retain(|voter, _| self.electorate.is_voter(*voter));
+        if !self.is_admitted() {
+            if !self.exit_state.has_begun() && self.is_ready_for_admission() {
+                self.admit();
+            }
+            return;
         }
-        if self.is_admitted() {
-            self.take_in();
-            let ends: Vec<_> = self
-                .peers
-                .joining_since
-                .values()
-                .map(|since| since.after(join_timeout))
-                .filter(|end| now < *end)
-                .collect();
-            ends.into_iter().for_each(|end| self.wake_at(end));
-        } else if self.exit_state.pending_exit.is_none() {
-            self.become_admitted();
+
+        if mutant::is_active(Mutant::AdmissionTakenBack) {
+            for (voter, deadline) in self.join_deadlines() {
+                if self.now >= deadline && !self.quorum.view().contains(&voter) {
+                    self.electorate.remove_voter(voter);
+                }
+            }
+        }
+        self.add_next_newcomer();
+        for (_, deadline) in self.join_deadlines() {
+            self.wake_at(deadline);
         }
     }
 
-    /// "1. The coordinator of a quorate view with V == E adds x to its E, when no incarnation of that host is in E, and x is
-    /// un-admitted, heard steadily for `rejoin_hold` and linked with every member."
-    fn take_in(&mut self) {
-        let all =
+    /// Returns the time by which each new voter must have been admitted. A voter that misses its deadline is fenced.
+    fn join_deadlines(&self) -> Vec<(Incarnation, Time)> {
+        let join_timeout = self.timing().join_timeout;
+        self.peers.joining_since.iter().map(|(voter, since)| (*voter, since.after(join_timeout))).collect()
+    }
+
+    /// Step 1: adds one newcomer to the electorate. The newcomer must have been heard without interruption for `rejoin_hold`.
+    fn add_next_newcomer(&mut self) {
+        if !self.may_grow_electorate() {
+            return;
+        }
+
+        let rejoin_hold = self.timing().rejoin_hold;
+        let newcomers: Vec<(Incarnation, Time)> = self
+            .heard_peers()
+            .filter(|accepted| self.is_eligible_newcomer(&accepted.heartbeat))
+            .map(|accepted| (accepted.heartbeat.from, accepted.steady_since.after(rejoin_hold)))
+            .collect();
+        for (_, ready_at) in &newcomers {
+            self.wake_at(*ready_at);
+        }
+        if self.electorate.voters().len() >= MAX_VOTERS {
+            return;
+        }
+
+        // An isolated host first needs its access to storage and network back. While that is pending, the next newcomer gets its turn.
+        for (newcomer, ready_at) in newcomers {
+            if self.now >= ready_at && self.ensure_paths_open(newcomer) {
+                self.add_voters(vec![newcomer]);
+                return;
+            }
+        }
+    }
+
+    /// Whether this host is the coordinator, and is connected with all voters.
+    fn may_grow_electorate(&self) -> bool {
+        let reaches_all_voters =
             self.quorum.view() == self.electorate.voters() || mutant::is_active(Mutant::TakenInWithoutAll);
-        if !self.is_coordinator(self.now) || !all || self.exit_state.pending_exit.is_some() {
-            return;
+        if !self.is_coordinator(self.now) || !reaches_all_voters || self.exit_state.has_begun() {
+            return false;
         }
-        // PROTOCOL, "Sites", rule 3: each member must count the new host at the same site.
-        let agrees = |who: &Incarnation| {
-            self.heartbeat_of(*who).is_none_or(|said| said.config_digest == self.config_digest)
+
+        // The size of a quorum depends on the voters' sites, so all members must agree on the newcomer's (PROTOCOL, "Sites", rule 3).
+        let has_same_config = |member: &Incarnation| {
+            self.heartbeat_of(*member).is_none_or(|heartbeat| heartbeat.config_digest == self.config_digest)
         };
-        let differ = !self.cluster.sites.is_empty() && !self.quorum.view().iter().all(agrees);
-        if differ || !self.quorum.site_change().former_site_layouts().is_empty() {
-            return;
-        }
-        let hold = self.timing().rejoin_hold;
-        let mut ready_ones = Vec::new();
-        let mut waits = Vec::new();
-        for accepted in self.heard_peers() {
-            let x = &accepted.heartbeat;
-            // Locked on another's cold start it may not join this one; its decider, once it hears us, gives that up.
-            let bound = x.cold_start_lock.is_some_and(|lock| {
-                lock.decider != x.from && self.recent_heartbeat_of(lock.decider).is_some()
-            });
-            let fit = x.presence == MemberPresence::Joining
-                && !bound
-                && x.config_digest == self.config_digest
-                && x.lease == self.timing().lease
-                && x.drift == self.timing().clock_drift
-                && x.health != HealthClass::Failed
-                && self.electorate.incarnations_of(x.from.host).next().is_none()
-                && !self.electorate.is_dead(x.from)
-                && !self.is_quarantined(x.from.host)
-                && !self.is_in_maintenance(x.from.host)
-                && (!self.expects_power_off(x.from.host) || mutant::is_active(Mutant::OffAdmitted))
-                && self.is_linked_with_all(x);
-            if !fit {
-                continue;
-            }
-            let ready = accepted.steady_since.after(hold);
-            if self.now >= ready {
-                ready_ones.push(x.from);
-            } else {
-                waits.push(ready);
-            }
-        }
-        waits.into_iter().for_each(|at| self.wake_at(at));
-        if self.electorate.voters().len() >= MAX_COUNTED {
-            return;
-        }
-        // One whose paths cannot be opened keeps nobody else out.
-        let open = ready_ones.into_iter().find(|x| self.ensure_paths_open(*x));
-        if let Some(x) = open {
-            self.add_voters(vec![x]);
-        }
+        let all_agree_on_sites =
+            self.cluster.sites.is_empty() || self.quorum.view().iter().all(has_same_config);
+        all_agree_on_sites && self.quorum.site_change().former_site_layouts().is_empty()
     }
 
-    fn is_linked_with_all(&self, x: &Heartbeat) -> bool {
+    fn is_eligible_newcomer(&self, heartbeat: &Heartbeat) -> bool {
+        let newcomer = heartbeat.from;
+        // A host that follows another decider cannot join yet. That decider abandons its cold start when it hears this cluster.
+        let follows_other_decider = heartbeat
+            .cold_start_lock
+            .is_some_and(|lock| lock.decider != newcomer && self.recent_heartbeat_of(lock.decider).is_some());
+
+        heartbeat.presence == MemberPresence::Joining
+            && !follows_other_decider
+            && heartbeat.config_digest == self.config_digest
+            && heartbeat.lease == self.timing().lease
+            && heartbeat.drift == self.timing().clock_drift
+            && heartbeat.health != HealthClass::Failed
+            && self.electorate.incarnations_of(newcomer.host).next().is_none()
+            && !self.electorate.is_dead(newcomer)
+            && !self.is_quarantined(newcomer.host)
+            && !self.is_in_maintenance(newcomer.host)
+            && (!self.expects_power_off(newcomer.host) || mutant::is_active(Mutant::OffAdmitted))
+            && self.is_linked_with_all_members(heartbeat)
+    }
+
+    /// Whether the sender of the heartbeat and each connected member hear each other.
+    fn is_linked_with_all_members(&self, heartbeat: &Heartbeat) -> bool {
+        let newcomer = heartbeat.from;
         self.quorum.view().iter().all(|member| {
-            let hears = if *member == self.me {
-                self.recent_heartbeat_of(x.from).is_some()
+            let member_hears_newcomer = if *member == self.me {
+                self.recent_heartbeat_of(newcomer).is_some()
             } else {
-                self.heartbeat_of(*member).is_some_and(|heartbeat| heartbeat.recently_heard.contains(x.from))
+                self.heartbeat_of(*member).is_some_and(|last| last.recently_heard.contains(newcomer))
             };
-            hears && x.recently_heard.contains(*member)
+            member_hears_newcomer && heartbeat.recently_heard.contains(*member)
         })
     }
 
-    /// "2. x (un-admitted), on a heartbeat from an admitted p with x in E(p): if found differs, found(x) = found(p), E(x) = {}.
-    /// Then D(x) |= D(p), E(x) |= E(p), without those whose death x learned a voter's lease ago."
+    /// Step 2: copies the voters and the deaths from the heartbeat of a member that already counts this host.
     pub(super) fn learn_electorate(&mut self, heartbeat: &Heartbeat) {
         if !matches!(heartbeat.presence, MemberPresence::Admitted | MemberPresence::AgentRestarting) {
             return;
         }
         self.cold_start.check_decider_death(&heartbeat.dead);
         if heartbeat.dead.contains(self.me) {
-            let why = format!(
+            let reason = format!(
                 "{} has recorded this host as off, so this host must join the cluster again",
                 self.host_name(heartbeat.from.host)
             );
-            return self.end_incarnation(&why);
+            self.end_incarnation(&reason);
+            return;
         }
-        if self.exit_state.pending_exit.is_some()
+
+        if self.exit_state.has_begun()
             || heartbeat.config_digest != self.config_digest
             || self.must_not_be_armed()
         {
@@ -129,104 +154,122 @@ impl Engine {
         if !heartbeat.electorate.contains(self.me) || heartbeat.lineage.is_none() {
             return;
         }
-        if self.membership.cold_start_id != heartbeat.lineage && !self.may_follow_elsewhere(heartbeat) {
+        let is_other_lineage = self.membership.cold_start_id != heartbeat.lineage;
+        if is_other_lineage && !self.may_switch_lineage(heartbeat) {
             return;
         }
-        // "3. While locked on (d, epoch), h joins [...] no found other than (d, epoch). A self-locked host may join anything; it
-        // drops its lock first."
+        // A host that has promised to follow another decider may join only that decider's cluster. A decider drops its own lock here.
         if !self.cold_start.may_join(self.me, heartbeat.lineage) {
             return;
         }
-        let before = (self.electorate.voters().len(), self.electorate.deaths().len());
-        if self.membership.cold_start_id != heartbeat.lineage {
+
+        let sizes_before = (self.electorate.voters().len(), self.electorate.deaths().len());
+        if is_other_lineage {
             self.membership.cold_start_id = heartbeat.lineage;
             self.membership.cold_start_seq = self.next_seq;
             self.electorate.clear_counted();
             self.has_unsent_changes = true;
         }
+        self.copy_deaths_from(heartbeat);
+        self.copy_voters_from(heartbeat);
+        self.learn_isolations(heartbeat);
+        let sizes_after = (self.electorate.voters().len(), self.electorate.deaths().len());
+        self.has_unsent_changes |= sizes_after != sizes_before;
+    }
+
+    fn copy_deaths_from(&mut self, heartbeat: &Heartbeat) {
         for dead in heartbeat.dead.iter() {
-            let fenced = heartbeat.fenced.contains(dead);
-            if fenced {
-                self.learn_fence(dead, heartbeat, !self.electorate.is_dead(dead));
+            let was_fenced = heartbeat.fenced.contains(dead);
+            if was_fenced {
+                let is_new = !self.electorate.is_dead(dead);
+                self.learn_fence(dead, heartbeat, is_new);
             }
-            self.electorate.learn_death(dead, fenced, heartbeat.from, self.now);
+            self.electorate.learn_death(dead, was_fenced, heartbeat.from, self.now);
         }
-        // Another member may still count a vote that one of the dead cast just before its death (S2, counterexample 26).
-        let (voter_lease, now) = (self.timing().voter_lease(), self.now);
-        let may_count = |who: &Incarnation| self.electorate.may_vote_still_count(*who, voter_lease, now);
-        let new: Vec<Incarnation> = heartbeat.electorate.iter().filter(may_count).collect();
-        for who in new {
-            if self.electorate.add_voter(who) {
-                if self.electorate.is_living_voter(who) {
-                    self.note_host_up(who.host);
+    }
+
+    /// Copies the sender's voters. This includes those that have died within the last lease, because another member may still count a
+    /// vote that they gave just before their death (PROTOCOL, "Quorum", S2).
+    fn copy_voters_from(&mut self, heartbeat: &Heartbeat) {
+        let voter_lease = self.timing().voter_lease();
+        let voters: Vec<Incarnation> = heartbeat
+            .electorate
+            .iter()
+            .filter(|voter| self.electorate.may_vote_still_count(*voter, voter_lease, self.now))
+            .collect();
+        for voter in voters {
+            if self.electorate.add_voter(voter) {
+                if self.electorate.is_living_voter(voter) {
+                    self.note_host_up(voter.host);
                 }
-                if let Some(peer) = self.peers.by_host.get_mut(&who.host) {
+                if let Some(peer) = self.peers.by_host.get_mut(&voter.host) {
                     peer.min_fresh_seq = self.next_seq;
                 }
             }
         }
-        self.learn_isolations(heartbeat);
-        self.has_unsent_changes |= before != (self.electorate.voters().len(), self.electorate.deaths().len());
     }
 
-    /// A lineage that this life has begun to join may have gone on with it: "a grant from x is itself the evidence", and so is
-    /// what x says of its E. It turns to another only on the word of a host that lives: one that has heard it since. A delayed
-    /// word of a dead lineage cannot have (I0). PROTOCOL, "Growing" 2, lacks this condition; the trace that needs it is told at
-    /// the test `a_counted_newcomer_turns_to_another_lineage_only_on_a_fresh_word`.
-    fn may_follow_elsewhere(&self, heartbeat: &Heartbeat) -> bool {
-        let echo = heartbeat.echo_of(self.me.host);
-        let answers = echo.is_some_and(|echo| {
-            echo.sender == self.me && echo.seq >= self.membership.cold_start_seq && echo.seq < self.next_seq
-        });
-        self.membership.cold_start_id.is_none() || answers
+    /// Whether this host may stop joining its current cluster, and join the sender's instead.
+    ///
+    /// The current cluster may already count this host, and the heartbeat may be a delayed one from a cluster that no longer exists. So
+    /// the heartbeat must echo a message that this host has sent since it chose its current cluster.
+    fn may_switch_lineage(&self, heartbeat: &Heartbeat) -> bool {
+        let sent_since_choice = self.membership.cold_start_seq..self.next_seq;
+        let is_fresh = heartbeat
+            .echo_of(self.me.host)
+            .is_some_and(|echo| echo.sender == self.me && sent_since_choice.contains(&echo.seq));
+        self.membership.cold_start_id.is_none() || is_fresh
     }
 
-    /// "3. x is admitted when **every** other member of E(x), with equal found, has said x in its E, and one of them is
-    /// admitted."
-    fn become_admitted(&mut self) {
-        let Some(found) = self.membership.cold_start_id else { return };
-        // Cold start 3: while locked on another's cold start, a delayed packet of a dead lineage admits nobody.
-        let locked_elsewhere =
-            self.cold_start.lock().is_some_and(|lock| lock.decider != self.me && lock != found);
-        if locked_elsewhere && !mutant::is_active(Mutant::LockedJoinsAnyone) {
-            return;
+    /// Step 3: whether this host runs no workloads, all other voters count it, and at least one of them is admitted.
+    fn is_ready_for_admission(&self) -> bool {
+        let Some(lineage) = self.membership.cold_start_id else { return false };
+        // While this host follows another decider, heartbeats from any other cluster may be delayed ones, and must not admit it.
+        let follows_other_cold_start =
+            self.cold_start.lock().is_some_and(|lock| lock.decider != self.me && lock != lineage);
+        if follows_other_cold_start && !mutant::is_active(Mutant::LockedJoinsAnyone) {
+            return false;
         }
         if !self.electorate.is_living_voter(self.me)
             || !self.workloads.not_checked_yet().is_empty()
             || self.must_not_be_armed()
             || !self.is_host_idle()
         {
-            return;
+            return false;
         }
-        let mut one_admitted = false;
-        let mut missing = 0;
-        for member in self.electorate.voters().iter().filter(|who| **who != self.me) {
-            let said = self.heartbeat_of(*member).is_some_and(|heartbeat| {
-                let says = heartbeat.lineage == Some(found) && heartbeat.electorate.contains(self.me);
-                one_admitted |= says && heartbeat.presence == MemberPresence::Admitted;
-                says
-            });
-            missing += usize::from(!said);
+
+        let mut is_confirmed_by_member = false;
+        let mut missing_confirmations = 0;
+        for voter in self.electorate.voters().iter().filter(|voter| **voter != self.me) {
+            match self.heartbeat_of(*voter) {
+                Some(heartbeat)
+                    if heartbeat.lineage == Some(lineage) && heartbeat.electorate.contains(self.me) =>
+                {
+                    is_confirmed_by_member |= heartbeat.presence == MemberPresence::Admitted;
+                }
+                Some(_) | None => missing_confirmations += 1,
+            }
         }
-        let most = mutant::is_active(Mutant::AdmittedByMost) && missing * 2 < self.electorate.voters().len();
-        if one_admitted && (missing == 0 || most) {
-            self.admit();
-        }
+        let has_enough_confirmations = missing_confirmations == 0
+            || (mutant::is_active(Mutant::AdmittedByMost)
+                && missing_confirmations * 2 < self.electorate.voters().len());
+        is_confirmed_by_member && has_enough_confirmations
     }
 
-    /// This life is counted by everybody it counts: from here on it may ask, grant and run.
+    /// Makes this host a full member, which may request votes, give votes and run workloads.
     pub(in crate::engine) fn admit(&mut self) {
         self.membership.presence = MemberPresence::Admitted;
         self.membership.cold_start_seq = self.next_seq;
         self.drop_inherited_power_ons();
         self.note_local_hosts_off();
         self.cold_start.clear();
-        // Each member has its join_timeout from here: when this process began says nothing about it.
-        let now = self.now;
-        self.peers.joining_since = self.electorate.voters().iter().map(|who| (*who, now)).collect();
+
+        // This host does not know when the other voters began to join, so each gets a full `join_timeout` from now on.
+        self.peers.joining_since = self.electorate.voters().iter().map(|voter| (*voter, self.now)).collect();
         self.quorum.begin_grace(self.now);
         self.has_unsent_changes = true;
         self.arm_watchdog();
+
         let electorate = self.named_incarnations(self.electorate.voters());
         self.record(record::Admitted { electorate });
         self.refresh_view();

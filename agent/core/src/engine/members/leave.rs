@@ -1,208 +1,225 @@
-//! The end of a life, and the planned restart of an agent.
+//! Takes this host out of the cluster, or restarts its agent, in such a way that the peers need not fence it.
+//!
+//! An *incarnation* is one membership of a host. There are three kinds of exit (PROTOCOL, "Leaving and restarting"):
+//!
+//! | kind | workloads | announcement | afterwards |
+//! |---|---|---|---|
+//! | `LeftCluster` | are stopped | `Left` | the host stays out of the cluster |
+//! | `NewIncarnation` | are killed, or have already ended | `Left` | the host joins again as a new incarnation |
+//! | `AgentRestart` | keep running | `AgentRestarting` | a new process continues the same incarnation |
+//!
+//! The peers take `Left` as proof that nothing runs on this host, and start its workloads elsewhere. So a host announces `Left` only after
+//! all its workloads have ended, and after it has saved that this incarnation is over.
 
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, Time, WorkloadId, mutant};
 
 use super::PendingExit;
-use super::yielding::LEFT_RELAY_SCHEDULE;
 use crate::action::{EngineAction, ExitKind, JournalTicket};
 use crate::engine::Engine;
 use crate::engine::workloads::echoes_seq;
 use crate::record::{self, WorkloadChangeReason};
 
-/// `left` is said "at once and a few times more": so often, so far apart.
-const LEFT_WORDS: (u8, Duration) = (4, Duration::ms(60));
-/// `AgentRestarting` is said "one to three times", close together: the restart should be short.
-const AWAY_WORDS: (u8, Duration) = (3, Duration::ms(20));
+/// How often an exit is announced, and at what interval. The repetitions make up for lost packets.
+struct AnnouncementSchedule {
+    count: u8,
+    interval: Duration,
+}
 
-/// How long a restart waits for the disk. A full one never answers; one that hangs for longer ends in a fence all the same.
-const DISK_WAIT: Duration = Duration::secs(10);
+const LEFT_ANNOUNCEMENTS: AnnouncementSchedule =
+    AnnouncementSchedule { count: 4, interval: Duration::ms(60) };
+/// The schedule for a `Left` that can reach the members only through the witness's MQTT broker. It lasts long enough for TCP to
+/// retransmit lost segments.
+const RELAYED_LEFT_ANNOUNCEMENTS: AnnouncementSchedule =
+    AnnouncementSchedule { count: 12, interval: Duration::ms(250) };
+/// The schedule for a restart is short, so that the agent is back soon.
+const RESTART_ANNOUNCEMENTS: AnnouncementSchedule =
+    AnnouncementSchedule { count: 3, interval: Duration::ms(20) };
 
+/// How long a restart waits for its journal record to reach the disk. The wait is limited because a full disk never confirms the record.
+const RESTART_JOURNAL_TIMEOUT: Duration = Duration::secs(10);
+
+// Beginning an exit.
 impl Engine {
-    /// PROTOCOL, "Leaving and restarting": stops the workloads, says `left`, and ends this life.
-    pub fn handle_leave(&mut self, why: &str, now: Time) {
+    /// Stops the workloads, leaves the cluster, and ends the process.
+    pub fn handle_leave(&mut self, reason: &str, now: Time) {
         self.begin_input(now);
-        match &mut self.exit_state.pending_exit {
-            Some(leaving) if self.exit_state.is_for_power_off => {
-                (leaving.kind, leaving.process_keeps_running) = (ExitKind::LeftCluster, false)
+        if let Some(exit) = &mut self.exit_state.pending_exit {
+            exit.process_keeps_running = false;
+            if self.exit_state.is_for_power_off {
+                exit.kind = ExitKind::LeftCluster;
             }
-            Some(leaving) => leaving.process_keeps_running = false,
-            None => self.begin_to_leave(why, false),
+        } else {
+            self.begin_leave(PendingExit::new(ExitKind::LeftCluster, reason, self.now));
         }
         self.run_state_machines();
     }
 
-    fn begin_to_leave(&mut self, why: &str, stays: bool) {
-        let (how, next) = (ExitKind::LeftCluster, self.now);
-        self.exit_state.pending_exit = Some(PendingExit {
-            kind: how,
-            reason: why.to_owned(),
-            announcements_sent: 0,
-            next_announcement_at: next,
-            process_keeps_running: stays,
-        });
-        self.record(record::Left { reason: why.to_owned() });
+    /// Leaves the cluster, but keeps the process running, so that it notices the end of the maintenance.
+    pub(in crate::engine) fn leave_for_maintenance(&mut self) {
+        if !self.exit_state.has_begun() {
+            let reason = "an operator has put this host into maintenance";
+            let exit = PendingExit::new(ExitKind::LeftCluster, reason, self.now);
+            self.begin_leave(PendingExit { process_keeps_running: true, ..exit });
+        }
+    }
+
+    fn begin_leave(&mut self, exit: PendingExit) {
+        self.record(record::Left { reason: exit.reason.clone() });
+        self.exit_state.pending_exit = Some(exit);
         if mutant::is_active(Mutant::LeftLifeGrants) {
             self.voter.clear();
         }
     }
 
-    /// "Leave (shutdown, `systemctl stop`, maintenance) [...]: says `left` at once and a few times more (in maintenance: on every
-    /// heartbeat)."
-    pub(in crate::engine) fn leave_for_maintenance(&mut self) {
-        if self.exit_state.pending_exit.is_none() {
-            self.begin_to_leave("an operator has put this host into maintenance", true);
+    /// Ends an incarnation that runs no workloads, so that the host can join again as a new one.
+    pub(in crate::engine) fn leave_and_rejoin(&mut self, reason: &str) {
+        self.exit_state.pending_exit = Some(PendingExit::new(ExitKind::NewIncarnation, reason, self.now));
+        self.record(record::Left { reason: reason.to_owned() });
+    }
+
+    /// Kills all workloads and ends this incarnation, for example because the peers consider it dead or have cut it off from its storage.
+    pub(in crate::engine) fn end_incarnation(&mut self, reason: &str) {
+        if self.is_incarnation_ending() || self.membership.presence == MemberPresence::Left {
+            return;
         }
+        self.exit_state.pending_exit = Some(PendingExit::new(ExitKind::NewIncarnation, reason, self.now));
+        self.kill_all_workloads();
+        self.record(record::SelfFenced { reason: reason.to_owned() });
     }
 
-    /// Ends a life that runs nothing. The next one joins the cluster.
-    pub(in crate::engine) fn leave_and_rejoin(&mut self, why: &str) {
-        let (how, next) = (ExitKind::NewIncarnation, self.now);
-        self.exit_state.pending_exit = Some(PendingExit {
-            kind: how,
-            reason: why.to_owned(),
-            announcements_sent: 0,
-            next_announcement_at: next,
-            process_keeps_running: false,
-        });
-        self.record(record::Left { reason: why.to_owned() });
-    }
-
-    /// PROTOCOL, "Power": ends this life, and keeps the next one from beginning while the order can take effect.
+    /// Ends this incarnation because another host has sent an order to power this host off. The process keeps running while the order
+    /// can still take effect, so that no new incarnation joins only to lose its power (PROTOCOL, "Power").
     pub(in crate::engine) fn leave_for_power_off(&mut self) {
         if self.exit_state.has_begun() {
             return;
         }
         self.end_incarnation("another host has ordered this host off, and the command cannot be recalled");
         self.exit_state.is_for_power_off = true;
-        self.exit_state.pending_exit.iter_mut().for_each(|leaving| leaving.process_keeps_running = true);
+        if let Some(exit) = &mut self.exit_state.pending_exit {
+            exit.process_keeps_running = true;
+        }
     }
 
-    /// It leaves, and its process does not wait for what it does not know.
-    pub(in crate::engine) fn is_exiting_process(&self) -> bool {
-        self.exit_state.pending_exit.as_ref().is_some_and(|leaving| !leaving.process_keeps_running)
-    }
-
-    /// This life has left for maintenance, and its process goes on.
-    pub(in crate::engine) fn is_out_for_maintenance(&self) -> bool {
-        self.membership.presence == MemberPresence::Left
-            && self.exit_state.pending_exit.as_ref().is_some_and(|leaving| leaving.process_keeps_running)
-    }
-
-    /// "Restart (upgrade [...]): x voids its grants and unanswered asks, says `AgentRestarting` one to three times with V empty, sends and
-    /// grants nothing more, and exits without stopping its watchdog; its workloads run on."
+    /// Ends the process for a restart of the agent, for example in an upgrade. The workloads and the watchdog keep running.
     ///
-    /// It begins once the disk has taken the record of it: a process that waits for its disk cannot end, and whoever said `AgentRestarting` and
-    /// is not back in time is fenced. Whoever is not admitted yet says no `AgentRestarting`, and goes before its peers count it.
+    /// The peers fence a host that does not return in time after it has announced a restart, and a process cannot exit while it is
+    /// blocked on the disk. So a member announces the restart only after the journal has written its record. A joining host does not
+    /// wait, so that it is gone before the peers begin to count it as a voter.
     pub fn handle_restart(&mut self, now: Time) {
         self.begin_input(now);
-        if let Some(leaving) = &mut self.exit_state.pending_exit {
-            // For maintenance: its next life leaves by itself.
-            leaving.process_keeps_running = false;
+        if let Some(exit) = &mut self.exit_state.pending_exit {
+            // If the host is in maintenance, the next process finds that in the saved state, and leaves again.
+            exit.process_keeps_running = false;
         } else if self.exit_state.pending_restart.is_none() {
             let ticket = self.record_intent(record::Away {});
-            let wait = if self.is_admitted() { DISK_WAIT } else { Duration::ms(0) };
-            self.exit_state.pending_restart = Some((ticket, self.now.after(wait)));
+            let timeout = if self.is_admitted() { RESTART_JOURNAL_TIMEOUT } else { Duration::ms(0) };
+            self.exit_state.pending_restart = Some((ticket, self.now.after(timeout)));
         }
         self.run_state_machines();
     }
 
     pub(in crate::engine) fn on_agent_restart_durable(&mut self, ticket: JournalTicket) {
-        if let Some((waited_for, until)) = &mut self.exit_state.pending_restart
-            && *waited_for == ticket
+        if let Some((awaited_ticket, restart_at)) = &mut self.exit_state.pending_restart
+            && *awaited_ticket == ticket
         {
-            *until = self.now;
+            *restart_at = self.now;
         }
     }
 
+    /// Begins a requested restart once the wait for the journal is over.
     pub(in crate::engine) fn run_agent_restart(&mut self) {
-        let Some((_, until)) = self.exit_state.pending_restart else { return };
-        if self.now < until {
-            return self.wake_at(until);
-        }
-        self.exit_state.pending_restart = None;
-        if self.exit_state.pending_exit.is_none() {
-            let (how, why, next) = (ExitKind::AgentRestart, "restart".to_owned(), self.now);
-            self.exit_state.pending_exit = Some(PendingExit {
-                kind: how,
-                reason: why,
-                announcements_sent: 0,
-                next_announcement_at: next,
-                process_keeps_running: false,
-            });
-            if !mutant::is_active(Mutant::AwayKeepsGrants) {
-                self.view_support.void_all();
-            }
-            if self.is_admitted() {
-                if self.is_view_undisputed() && !mutant::is_active(Mutant::RestartAlwaysDoubts) {
-                    self.exit_state.awaited_echo = Some((self.now, self.next_seq));
-                }
-                self.begin_quorum_gap(self.quorum.lost_since().unwrap_or(self.now));
-                self.save_state();
-                self.membership.presence = MemberPresence::AgentRestarting;
-                self.quorum.leave_view();
-            }
-        }
-    }
-
-    /// Nothing is said any more but parting words.
-    pub(in crate::engine) fn is_announcing_exit(&self) -> bool {
-        self.exit_state.pending_exit.as_ref().is_some_and(|leaving| {
-            leaving.kind == ExitKind::AgentRestart || self.membership.presence == MemberPresence::Left
-        })
-    }
-
-    /// Nothing of its own holds this life back any more: its last word follows in this very turn, and nobody would read what an
-    /// order of now came to.
-    pub(in crate::engine) fn is_about_to_leave(&self) -> bool {
-        self.exit_state.pending_exit.as_ref().is_some_and(|leaving| {
-            leaving.kind == ExitKind::LeftCluster && self.workloads.local_phases().is_empty()
-        })
-    }
-
-    /// This life is over, and what it ran is being killed: it acts and votes no more.
-    pub(in crate::engine) fn is_incarnation_ending(&self) -> bool {
-        self.exit_state.pending_exit.as_ref().is_some_and(|leaving| leaving.kind == ExitKind::NewIncarnation)
-    }
-
-    /// This life is dead in the eyes of its peers, or cut off from its storage: nothing of it may go on.
-    pub(in crate::engine) fn end_incarnation(&mut self, why: &str) {
-        if self.is_incarnation_ending() || self.membership.presence == MemberPresence::Left {
+        let Some((_, restart_at)) = self.exit_state.pending_restart else { return };
+        if self.now < restart_at {
+            self.wake_at(restart_at);
             return;
         }
-        let (how, next) = (ExitKind::NewIncarnation, self.now);
-        self.exit_state.pending_exit = Some(PendingExit {
-            kind: how,
-            reason: why.to_owned(),
-            announcements_sent: 0,
-            next_announcement_at: next,
-            process_keeps_running: false,
-        });
-        self.kill_all_workloads();
-        self.record(record::SelfFenced { reason: why.to_owned() });
+        self.exit_state.pending_restart = None;
+        if self.exit_state.has_begun() {
+            return;
+        }
+
+        self.exit_state.pending_exit = Some(PendingExit::new(ExitKind::AgentRestart, "restart", self.now));
+        // The peers withdraw their votes for this host when they hear of the restart, so it must stop counting them first.
+        if !mutant::is_active(Mutant::AwayKeepsGrants) {
+            self.view_support.void_all();
+        }
+        if self.is_admitted() {
+            if self.is_view_undisputed() && !mutant::is_active(Mutant::RestartAlwaysDoubts) {
+                self.exit_state.awaited_echo = Some((self.now, self.next_seq));
+            }
+            self.begin_quorum_gap(self.quorum.lost_since().unwrap_or(self.now));
+            self.save_state();
+            self.membership.presence = MemberPresence::AgentRestarting;
+            self.quorum.leave_view();
+        }
+    }
+}
+
+// The state of an exit.
+impl Engine {
+    /// Whether an exit has begun that ends the process as soon as it has been announced.
+    pub(in crate::engine) fn is_exiting_process(&self) -> bool {
+        self.exit_state.pending_exit.as_ref().is_some_and(|exit| !exit.process_keeps_running)
     }
 
+    /// Whether this host has left while its process keeps running, as it does during maintenance.
+    pub(in crate::engine) fn is_out_for_maintenance(&self) -> bool {
+        self.membership.presence == MemberPresence::Left
+            && self.exit_state.pending_exit.as_ref().is_some_and(|exit| exit.process_keeps_running)
+    }
+
+    /// Whether the only heartbeats that this process will still send are the announcements of its exit.
+    pub(in crate::engine) fn is_announcing_exit(&self) -> bool {
+        self.exit_state.pending_exit.as_ref().is_some_and(|exit| {
+            exit.kind == ExitKind::AgentRestart || self.membership.presence == MemberPresence::Left
+        })
+    }
+
+    /// Whether this host is leaving and has no workloads left to stop. It must then begin no fence, because it would not see the result.
+    pub(in crate::engine) fn is_about_to_leave(&self) -> bool {
+        self.exit_state.pending_exit.as_ref().is_some_and(|exit| {
+            exit.kind == ExitKind::LeftCluster && self.workloads.local_phases().is_empty()
+        })
+    }
+
+    /// Whether this incarnation is about to be replaced by a new one. Such an incarnation no longer acts or votes.
+    pub(in crate::engine) fn is_incarnation_ending(&self) -> bool {
+        self.exit_state.pending_exit.as_ref().is_some_and(|exit| exit.kind == ExitKind::NewIncarnation)
+    }
+}
+
+// Carrying out an exit.
+impl Engine {
+    /// Advances a pending exit: stops the workloads, gives up the membership, announces the exit, and ends the process.
     pub(in crate::engine) fn run_leave(&mut self) {
-        let Some(leaving) = self.exit_state.pending_exit.clone() else { return };
-        if leaving.process_keeps_running && self.membership.presence == MemberPresence::Joining {
-            // It stays for long enough to look at its workloads and to listen.
-            if !self.workloads.not_checked_yet().is_empty() {
+        let Some(PendingExit { kind, process_keeps_running, .. }) = self.exit_state.pending_exit else {
+            return;
+        };
+        let is_joining = self.membership.presence == MemberPresence::Joining;
+        let has_unchecked_workloads = !self.workloads.not_checked_yet().is_empty();
+        if process_keeps_running && is_joining {
+            // This process is in no hurry, so it completes its start first: it checks its workloads, and listens to its peers.
+            if has_unchecked_workloads {
                 return;
             }
             if self.now < self.heartbeat_sender.next_send_at() {
-                return self.wake_at(self.heartbeat_sender.next_send_at());
+                self.wake_at(self.heartbeat_sender.next_send_at());
+                return;
             }
         }
-        // SAFE-9: a life that has not looked at its workloads, or never spoke, ends without a word: `left` would vouch for what
-        // it does not know.
-        let unheard = !self.workloads.not_checked_yet().is_empty()
-            || (self.heartbeat_sender.last_sent_at().is_none()
-                && self.membership.presence == MemberPresence::Joining
-                && !leaving.process_keeps_running);
-        if leaving.kind != ExitKind::AgentRestart && self.membership.presence != MemberPresence::Left {
-            let running: Vec<WorkloadId> = self.workloads.local_phases().keys().copied().collect();
-            running.into_iter().for_each(|id| self.evacuate_workload(id, WorkloadChangeReason::HostLeaves));
+
+        // SAFE-9: a host that has not checked its workloads cannot assure the peers that none is running, so it exits silently. A host
+        // that no peer has heard of has nothing to announce either.
+        let is_unknown_to_peers = is_joining && self.heartbeat_sender.last_sent_at().is_none();
+        let exits_silently = has_unchecked_workloads || (is_unknown_to_peers && !process_keeps_running);
+
+        if kind != ExitKind::AgentRestart && self.membership.presence != MemberPresence::Left {
+            let local_workloads: Vec<WorkloadId> = self.workloads.local_phases().keys().copied().collect();
+            for id in local_workloads {
+                self.evacuate_workload(id, WorkloadChangeReason::HostLeaves);
+            }
             if self.must_wait_for_arriving_guests()
                 || self.awaits_migrated_guest()
                 || !self.workloads.local_phases().is_empty()
@@ -210,74 +227,114 @@ impl Engine {
                 return;
             }
             self.stop_outside_workloads();
-            // "... drops claims, grants and lock, writes `left`, stops its watchdog, then says `left`". That life never again
-            // asks, grants, claims, locks or runs.
-            self.membership.presence = MemberPresence::Left;
-            self.view_support.void_all();
-            self.voter.clear();
-            self.peers.by_host.values_mut().for_each(|peer| peer.last_grant = None);
-            self.cold_start.clear();
-            self.quorum.leave_view();
-            self.workloads.forget_placements();
-            self.save_state();
-            // Whatever was last heard of it: a device whose feed has failed runs all the same.
-            if self.cluster.watchdog.is_some() || self.watchdog.is_armed() {
-                self.disarm_watchdog();
-            }
+            self.give_up_membership();
         }
-        let kept_out = self.is_in_maintenance(self.me.host)
+
+        let must_stay_out = self.is_in_maintenance(self.me.host)
             || (self.exit_state.is_for_power_off && self.expects_power_off(self.me.host));
-        let (words, gap) = match leaving.kind {
-            ExitKind::AgentRestart => AWAY_WORDS,
-            ExitKind::NewIncarnation if self.is_only_heard_via_broker() => LEFT_RELAY_SCHEDULE,
-            ExitKind::LeftCluster | ExitKind::NewIncarnation => LEFT_WORDS,
-        };
-        while let Some(leaving) = self.exit_state.pending_exit.as_mut() {
-            if leaving.announcements_sent >= words || unheard {
-                if leaving.process_keeps_running && kept_out {
-                    return self.say_that_it_is_out();
-                }
-                // Maintenance is over: the next life is to come back.
-                let how = if leaving.process_keeps_running { ExitKind::NewIncarnation } else { leaving.kind };
-                if self.awaits_echo_of_restart() {
-                    return;
-                }
-                // Also what nothing was said after: the next process must not take up a maintenance that is over.
-                self.save_state();
-                self.has_exited = true;
-                self.actions.push_back(EngineAction::Exit(how));
+        if !exits_silently {
+            let schedule = self.announcement_schedule(kind);
+            let is_finished = self.send_due_announcements(&schedule);
+            if !is_finished {
                 return;
             }
-            if self.now < leaving.next_announcement_at {
-                let next = leaving.next_announcement_at;
-                return self.wake_at(next);
+        }
+        self.finish_exit(must_stay_out);
+    }
+
+    /// Drops all votes and promises of this incarnation, which never again votes or runs a workload.
+    fn give_up_membership(&mut self) {
+        self.membership.presence = MemberPresence::Left;
+        self.view_support.void_all();
+        self.voter.clear();
+        for peer in self.peers.by_host.values_mut() {
+            peer.last_grant = None;
+        }
+        self.cold_start.clear();
+        self.quorum.leave_view();
+        self.workloads.forget_placements();
+        self.save_state();
+
+        // A watchdog that has reported an error counts as not armed, but may still be running.
+        if self.cluster.watchdog.is_some() || self.watchdog.is_armed() {
+            self.disarm_watchdog();
+        }
+    }
+
+    fn announcement_schedule(&self, kind: ExitKind) -> AnnouncementSchedule {
+        match kind {
+            ExitKind::AgentRestart => RESTART_ANNOUNCEMENTS,
+            ExitKind::NewIncarnation if self.is_only_heard_via_broker() => RELAYED_LEFT_ANNOUNCEMENTS,
+            ExitKind::LeftCluster | ExitKind::NewIncarnation => LEFT_ANNOUNCEMENTS,
+        }
+    }
+
+    /// Sends the announcements that are due, and returns whether all announcements have now been sent.
+    fn send_due_announcements(&mut self, schedule: &AnnouncementSchedule) -> bool {
+        while let Some(exit) = &mut self.exit_state.pending_exit {
+            if exit.announcements_sent >= schedule.count {
+                return true;
             }
-            leaving.announcements_sent += 1;
-            leaving.next_announcement_at = self.now.after(gap);
+            let due_at = exit.next_announcement_at;
+            if self.now < due_at {
+                self.wake_at(due_at);
+                return false;
+            }
+
+            exit.announcements_sent += 1;
+            exit.next_announcement_at = self.now.after(schedule.interval);
             self.send_heartbeat();
             if self.membership.presence == MemberPresence::Left {
                 self.relay_left();
             }
         }
+        false
     }
 
-    /// Waits up to one heartbeat interval for every member to echo the restart. That spares the next process the wait before a fence.
+    /// Ends the process, unless it is meant to keep running for as long as the host `must_stay_out` of the cluster.
+    fn finish_exit(&mut self, must_stay_out: bool) {
+        let Some(PendingExit { kind, process_keeps_running, .. }) = self.exit_state.pending_exit else {
+            return;
+        };
+        if process_keeps_running && must_stay_out {
+            self.repeat_left_announcement();
+            return;
+        }
+        if self.awaits_echo_of_restart() {
+            return;
+        }
+
+        // A process that has kept running has waited for the host to be allowed back, so the host now rejoins.
+        let kind = if process_keeps_running { ExitKind::NewIncarnation } else { kind };
+        // The state may have changed since the last heartbeat. For example, the next process must not resume a finished maintenance.
+        self.save_state();
+        self.has_exited = true;
+        self.actions.push_back(EngineAction::Exit(kind));
+    }
+
+    /// Whether the process should keep waiting for all members to acknowledge (echo) the announcement of its restart.
+    ///
+    /// A member that has heard the announcement does not fence this host during `restart_hold`. If all have heard it, the next process
+    /// knows that no power-off order for this host is under way, and can fence other hosts without delay. The wait lasts for at most one
+    /// heartbeat interval.
     fn awaits_echo_of_restart(&mut self) -> bool {
-        let Some((announced, seq)) = self.exit_state.awaited_echo else { return false };
+        let Some((announced_at, seq)) = self.exit_state.awaited_echo else { return false };
         let has_echoed =
-            |who| self.heartbeat_of(who).is_some_and(|heartbeat| echoes_seq(heartbeat, self.me, seq));
-        if self.electorate.living_voters().filter(|who| *who != self.me).all(has_echoed)
+            |voter| self.heartbeat_of(voter).is_some_and(|heartbeat| echoes_seq(heartbeat, self.me, seq));
+        if self.electorate.living_voters().filter(|voter| *voter != self.me).all(has_echoed)
             || mutant::is_active(Mutant::RestartUnheardHolds)
         {
-            self.start_gap_after_restart_hold(announced);
+            self.start_gap_after_restart_hold(announced_at);
             return false;
         }
-        let end = announced.after(self.timing().heartbeat_interval);
-        self.wake_at(end);
-        self.now < end
+
+        let deadline = announced_at.after(self.timing().heartbeat_interval);
+        self.wake_at(deadline);
+        self.now < deadline
     }
 
-    fn say_that_it_is_out(&mut self) {
+    /// Keeps announcing `Left` at the normal heartbeat interval.
+    fn repeat_left_announcement(&mut self) {
         if self.now >= self.heartbeat_sender.next_send_at() {
             self.send_heartbeat();
         }

@@ -1,4 +1,18 @@
-//! The other hosts and this life among them: what each said last, whether this life is a member, and how it leaves.
+//! Cluster membership: what this host knows about its peers, and how it joins and leaves the cluster.
+//!
+//! Members are not hosts but *incarnations*. A host begins a new incarnation when it reboots, or when it returns after leaving. So a proof
+//! that an incarnation is dead stays true forever, even if its host comes back. The *electorate* is the set of incarnations that vote.
+//!
+//! Every message has a sequence number (*seq*), and each heartbeat *echoes* the last seq that its sender has received from each peer. A
+//! heartbeat that echoes a recent seq of this host cannot be a delayed or replayed one.
+//!
+//! This module holds the state, and its submodules hold the rules:
+//!
+//! - `packets` decides which heartbeats are accepted, and applies them. `last_heartbeats` looks them up afterwards.
+//! - `admission` adds new incarnations to the electorate.
+//! - `leave` ends an incarnation, or restarts the agent.
+//! - `yielding` makes the losing site leave after two sites have lost their link.
+//! - `rivals` resolves a split brain.
 
 mod admission;
 mod last_heartbeats;
@@ -19,86 +33,86 @@ use serde::{Deserialize, Serialize};
 use crate::action::{ExitKind, JournalTicket};
 use palisade_config::Cluster;
 
-/// The knowledge of this host about another one.
+/// What this host knows about another host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Peer {
-    /// The last packet received, accepted or not: goes back as the echo.
+    /// The sender and seq of the last heartbeat received, whether it was accepted or not. This host echoes them in its own heartbeats.
     pub(crate) last_received_echo: Option<HeartbeatEcho>,
-    /// The last packet accepted.
     pub(crate) last_accepted: Option<AcceptedHeartbeat>,
-    /// An incarnation not known must echo at least this seq of ours.
+    /// The lowest seq of this host that an unknown incarnation of the peer must echo to be accepted.
     min_fresh_seq: Seq,
-    /// When this incarnation first said `AgentRestarting`; cleared once it is reachable again.
+    /// When the peer announced a restart of its agent. The time is cleared once the peer is connected again.
     pub(crate) away_since: Option<Time>,
-    /// Since when this incarnation has said that it is admitted and that its watchdog is armed.
+    /// Since when the peer has reported that it is admitted and that its watchdog is armed.
     pub(crate) armed_since: Option<Time>,
-    /// The last ask of its that was granted.
+    /// The last vote that this host has given to the peer.
     pub(crate) last_grant: Option<VoteGrant>,
-    /// Since when it has had another configuration than this host.
+    /// Since when the peer's configuration has differed from that of this host.
     #[serde(default)]
     differs_since: Option<Time>,
-    /// When a packet, accepted or not, has last said that its agent reads only an older version, and which.
+    /// The arrival time and the highest supported wire version of the peer's last heartbeat, if that version is older than ours.
     #[serde(default)]
     older_version_seen: Option<(Time, u8)>,
-    /// The life of it that was reported as a member of another cluster.
+    /// The incarnation of the peer for which a split brain has already been reported.
     #[serde(default)]
     rival_incarnation: Option<Incarnation>,
-    /// The limit of its watchdog that this host may rely on, with the life that has announced it.
+    /// The time within which the peer's watchdog resets it after a loss of quorum, with the incarnation that has announced this time.
     #[serde(default)]
     pub(crate) watchdog_bound: Option<(Incarnation, Duration)>,
 }
 
-/// The last packet accepted from a host.
+/// The last heartbeat that this host has accepted from a peer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct AcceptedHeartbeat {
     pub(crate) heartbeat: Arc<Heartbeat>,
     pub(crate) received_at: Time,
-    /// Since when this incarnation has been heard without a gap.
+    /// Since when the sender has been heard without interruption.
     pub(crate) steady_since: Time,
 }
 
-/// Whether this life is a member, and of which electorate.
+/// Whether this host is a member, and of which cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Membership {
     presence: MemberPresence,
+    /// The cold start in which the cluster was formed. Two hosts belong to the same cluster only if they agree on this id.
     cold_start_id: Option<ColdStartId>,
-    /// A heartbeat that echoes at least this seq was built after `lineage` became what it is, and after this life was admitted, if it is.
+    /// The first seq that this host sent after it last adopted a `cold_start_id` or was admitted. A heartbeat that echoes this seq or a
+    /// later one was built after that event.
     cold_start_seq: Seq,
 }
 
 impl Membership {
-    pub(crate) fn new(presence: MemberPresence, found: Option<ColdStartId>, first_seq: Seq) -> Self {
-        Self { presence, cold_start_id: found, cold_start_seq: first_seq }
+    pub(crate) fn new(presence: MemberPresence, cold_start_id: Option<ColdStartId>, first_seq: Seq) -> Self {
+        Self { presence, cold_start_id, cold_start_seq: first_seq }
     }
 
     pub(crate) fn presence(&self) -> MemberPresence {
         self.presence
     }
 
-    /// Which cold start the electorate stems from.
     pub(crate) fn cold_start_id(&self) -> Option<ColdStartId> {
         self.cold_start_id
     }
 
-    /// This life has founded an electorate.
-    pub(crate) fn note_founded(&mut self, founding: ColdStartId) {
-        self.cold_start_id = Some(founding);
+    /// Notes that this host has formed a new cluster in the given cold start.
+    pub(crate) fn note_founded(&mut self, cold_start_id: ColdStartId) {
+        self.cold_start_id = Some(cold_start_id);
     }
 }
 
-/// The other hosts.
+/// What this host knows about all other configured hosts.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Peers {
-    /// Incarnations that joined E un-admitted, and since when they have been in it.
+    /// When the `join_timeout` of each voter began: when it was added to the electorate, or when this host was admitted.
     joining_since: BTreeMap<Incarnation, Time>,
     by_host: BTreeMap<HostId, Peer>,
 }
 
 impl Peers {
-    /// All but `me`. They must echo at least `min_fresh_seq`.
-    pub(crate) fn new(cluster: &Cluster, me: HostId, fresh_from: Seq) -> Self {
+    /// Creates an entry for each configured host except `me`. The first heartbeat of a peer must echo at least `min_fresh_seq`.
+    pub(crate) fn new(cluster: &Cluster, me: HostId, min_fresh_seq: Seq) -> Self {
         let mut peers = Self { joining_since: BTreeMap::new(), by_host: BTreeMap::new() };
-        peers.reconfigure(cluster, me, fresh_from);
+        peers.reconfigure(cluster, me, min_fresh_seq);
         peers
     }
 
@@ -110,74 +124,92 @@ impl Peers {
         self.by_host.values()
     }
 
+    /// Returns the watchdog bounds of the peers whose watchdogs are known to be armed.
     pub(crate) fn watchdog_bounds(&self) -> impl Iterator<Item = (Incarnation, Duration)> {
-        self.all().filter_map(|peer| peer.watchdog_bound.filter(|_| peer.armed_since.is_some()))
+        self.all().filter(|peer| peer.armed_since.is_some()).filter_map(|peer| peer.watchdog_bound)
     }
 
-    /// Takes the limits that the previous process had heard. They count from `now`.
+    /// Restores the watchdog bounds that the previous process has saved. The wait for each bound starts again at `now`.
     pub(crate) fn restore_watchdog_bounds(&mut self, bounds: &[(Incarnation, Duration)], now: Time) {
-        for (who, bound) in bounds.iter().filter(|_| !mutant::is_active(Mutant::WatchdogBoundUnwritten)) {
-            if let Some(peer) = self.by_host.get_mut(&who.host) {
-                (peer.watchdog_bound, peer.armed_since) = (Some((*who, *bound)), Some(now));
+        if mutant::is_active(Mutant::WatchdogBoundUnwritten) {
+            return;
+        }
+        for &(incarnation, bound) in bounds {
+            if let Some(peer) = self.by_host.get_mut(&incarnation.host) {
+                peer.watchdog_bound = Some((incarnation, bound));
+                peer.armed_since = Some(now);
             }
         }
     }
 
-    /// Since when this process has counted a member that joined.
-    pub(crate) fn counted_since(&self, who: Incarnation) -> Option<Time> {
-        self.joining_since.get(&who).copied()
+    /// Returns since when this process has counted `voter`, or `None` if the voter was restored from the state of an earlier process.
+    pub(crate) fn counted_since(&self, voter: Incarnation) -> Option<Time> {
+        self.joining_since.get(&voter).copied()
     }
 
-    /// "The coordinator does not fence x until restart_hold [...] or until x is back in V": then the hold is over.
+    /// Ends the protection from fencing that `host` has gained by announcing a restart of its agent.
     pub(crate) fn end_restart_hold(&mut self, host: HostId) {
         if let Some(peer) = self.by_host.get_mut(&host) {
             peer.away_since = None;
         }
     }
 
-    /// Since when a host has had another configuration. `now` counts if it was the same until now.
+    /// Notes whether the configuration of `host` differs from that of this host, and returns since when it has differed.
     pub(crate) fn track_config_mismatch(&mut self, host: HostId, differs: bool, now: Time) -> Option<Time> {
         let peer = self.by_host.get_mut(&host)?;
-        peer.differs_since = differs.then(|| peer.differs_since.unwrap_or(now));
+        peer.differs_since = if differs { peer.differs_since.or(Some(now)) } else { None };
         peer.differs_since
     }
 
-    /// Takes the hosts of another configuration.
-    pub(crate) fn reconfigure(&mut self, new: &Cluster, me: HostId, fresh_from: Seq) {
+    /// Adds and removes entries to match the hosts of a new configuration.
+    pub(crate) fn reconfigure(&mut self, new: &Cluster, me: HostId, min_fresh_seq: Seq) {
         for host in new.hosts.iter().map(|host| host.id).filter(|host| *host != me) {
-            self.by_host.entry(host).or_insert_with(|| Peer { min_fresh_seq: fresh_from, ..Peer::default() });
+            self.by_host.entry(host).or_insert_with(|| Peer { min_fresh_seq, ..Peer::default() });
         }
         self.by_host.retain(|host, _| new.host(*host).is_some());
     }
 }
 
-/// When another machine last spoke under a host's name.
+/// The hosts whose identity another machine is using, such as a clone, with the time of that machine's last heartbeat.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DuplicateHosts {
     last_heard: BTreeMap<HostId, Time>,
 }
 
-/// A life or a process on its way out.
+/// A leave of this host or a restart of its agent that is in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PendingExit {
     kind: ExitKind,
     reason: String,
+    /// The number of heartbeats that have announced the exit so far.
     announcements_sent: u8,
     next_announcement_at: Time,
-    /// For maintenance: the process stays, and says `left` for as long as that lasts.
+    /// Whether the process stays and keeps announcing `Left` for as long as the host must not rejoin, for example during maintenance.
     process_keeps_running: bool,
 }
 
-/// How this life or this process ends.
+impl PendingExit {
+    fn new(kind: ExitKind, reason: &str, now: Time) -> Self {
+        Self {
+            kind,
+            reason: reason.to_owned(),
+            announcements_sent: 0,
+            next_announcement_at: now,
+            process_keeps_running: false,
+        }
+    }
+}
+
+/// The progress of a leave or of a restart of the agent.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ExitState {
     pending_exit: Option<PendingExit>,
-    /// A restart that waits for its record to be durable, or for this time.
+    /// The journal record that a requested restart is waiting for, and the time at which the restart begins at the latest.
     pending_restart: Option<(JournalTicket, Time)>,
-    /// It leaves because another host has ordered it off.
+    /// Whether this host is leaving because another host has sent an order to power it off.
     #[serde(default)]
     is_for_power_off: bool,
-    /// When a restart was announced, and the number of its first heartbeat, while this process waits for the members to echo that.
+    /// The time and the seq of the first announcement of a restart, if the process waits for all members to echo that announcement.
     #[serde(default)]
     awaited_echo: Option<(Time, Seq)>,
 }

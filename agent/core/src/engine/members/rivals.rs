@@ -1,6 +1,11 @@
-//! Two clusters that hear each other (PROTOCOL, "Split brain"). Only a device or a person outside the assumptions can cause that.
+//! Detects and resolves a split brain: two separate clusters of the same hosts that come to hear each other.
 //!
-//! Decides: which of the two ends. Never: which of them has the right data.
+//! The protocol rules this out, but a fence device that wrongly reports a host as off, or an operator who wrongly confirms that, can
+//! still cause it. Both sides then apply the same ranking, and the hosts of the losing side kill their workloads and join the other side
+//! (PROTOCOL, "Split brain").
+//!
+//! The ranking does not decide which side has the right data. The losing side marks its replicas as *disputed*, so that they are not
+//! overwritten before an operator has chosen. A cluster's *lineage* is the id of the cold start in which it was formed.
 
 use std::cmp::Reverse;
 
@@ -12,89 +17,117 @@ use palisade_proto::wire::{POWER_DEBT_VERSION, POWER_OFFS_VERSION};
 use crate::engine::Engine;
 use crate::engine::workloads::echoes_seq;
 
+/// The side of a split brain that must kill its workloads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LosingSide {
+    Local,
+    Remote,
+}
+
 impl Engine {
-    /// Looks at an accepted heartbeat, before anything follows from it.
-    pub(super) fn check_for_rival_cluster(&mut self, said: &Heartbeat) {
-        // By the echo, both hosts have been members at the same time.
-        let are_members = self.is_admitted()
-            && said.presence == MemberPresence::Admitted
-            && echoes_seq(said, self.me, self.membership.cold_start_seq);
-        let is_of_our_founding = said.lineage == self.membership.cold_start_id;
-        let counts_us =
-            is_of_our_founding && said.electorate.contains(self.me) && !said.dead.contains(self.me);
-        if !are_members || counts_us || self.is_incarnation_ending() || mutant::is_active(Mutant::RivalsGoOn)
+    /// Checks whether an accepted heartbeat reveals a split brain. Call this before the sender's lists of voters and deaths are merged.
+    pub(super) fn check_for_rival_cluster(&mut self, heartbeat: &Heartbeat) {
+        // The echo shows that the heartbeat was sent after this host's admission, so both hosts have been members at the same time.
+        let are_both_members = self.is_admitted()
+            && heartbeat.presence == MemberPresence::Admitted
+            && echoes_seq(heartbeat, self.me, self.membership.cold_start_seq);
+        let has_same_lineage = heartbeat.lineage == self.membership.cold_start_id;
+        let sender_counts_this_host =
+            has_same_lineage && heartbeat.electorate.contains(self.me) && !heartbeat.dead.contains(self.me);
+        if !are_both_members
+            || sender_counts_this_host
+            || self.is_incarnation_ending()
+            || mutant::is_active(Mutant::RivalsGoOn)
         {
             return;
         }
-        if is_of_our_founding && self.electorate.is_living_voter(said.from) {
-            return self.end_as_declared_dead(said);
+        if has_same_lineage && self.electorate.is_living_voter(heartbeat.from) {
+            self.end_as_declared_dead(heartbeat);
+            return;
         }
-        let Some(gives_way) = self.gives_way_to(said) else { return };
-        let (here, there) =
-            (self.host_name(self.me.host).to_owned(), self.host_name(said.from.host).to_owned());
-        let ends = if gives_way { &here } else { &there };
-        let reported = self
-            .peers
-            .by_host
-            .get_mut(&said.from.host)
-            .and_then(|peer| peer.rival_incarnation.replace(said.from));
-        if reported != Some(said.from) && !self.report_double_runs_with(said, ends) {
-            let what = format!(
-                "{here} and {there} were members of two separate clusters. {ends} kills its workloads and joins the other one"
-            );
-            self.report_split_brain(None, &what);
+
+        let Some(losing_side) = self.losing_side_against(heartbeat) else { return };
+        let local_name = self.host_name(self.me.host).to_owned();
+        let rival_name = self.host_name(heartbeat.from.host).to_owned();
+        let loser_name = match losing_side {
+            LosingSide::Local => &local_name,
+            LosingSide::Remote => &rival_name,
+        };
+
+        let peer = self.peers.by_host.get_mut(&heartbeat.from.host);
+        let last_reported_rival = peer.and_then(|peer| peer.rival_incarnation.replace(heartbeat.from));
+        if last_reported_rival != Some(heartbeat.from) {
+            let has_reported_double_run = self.report_double_runs_with(heartbeat, loser_name);
+            if !has_reported_double_run {
+                let message = format!(
+                    "{local_name} and {rival_name} were members of two separate clusters. {loser_name} kills its workloads and joins the other one"
+                );
+                self.report_split_brain(None, &message);
+            }
         }
-        if gives_way {
-            self.mark_replicas_disputed(said, true);
+
+        if losing_side == LosingSide::Local {
+            self.mark_replicas_disputed(heartbeat, true);
             self.end_incarnation(&format!(
-                "{there} is a member of another cluster, which this host must join"
+                "{rival_name} is a member of another cluster, which this host must join"
             ));
         }
     }
 
-    /// A member counts this host as dead. The sender may not have started its workloads yet, or may have heard this host only long after that.
-    pub(super) fn end_as_declared_dead(&mut self, said: &Heartbeat) {
+    /// Kills the workloads and rejoins the cluster, because the member that has sent `heartbeat` considers this host dead.
+    pub(super) fn end_as_declared_dead(&mut self, heartbeat: &Heartbeat) {
         if self.is_incarnation_ending() {
             return;
         }
-        let (here, there) =
-            (self.host_name(self.me.host).to_owned(), self.host_name(said.from.host).to_owned());
+        let local_name = self.host_name(self.me.host).to_owned();
+        let sender_name = self.host_name(heartbeat.from.host).to_owned();
+
+        // A workload may have run twice even if the heartbeat does not show it, because it shows only what the sender runs right now.
         let had_workloads = !self.workloads.local_phases().is_empty() || self.quorum.has_killed_writers();
-        if !self.report_double_runs_with(said, &here)
-            && had_workloads
-            && !mutant::is_active(Mutant::DeadRunsUntold)
-        {
+        let has_reported_double_run = self.report_double_runs_with(heartbeat, &local_name);
+        if !has_reported_double_run && had_workloads && !mutant::is_active(Mutant::DeadRunsUntold) {
             let names: Vec<String> =
                 self.workloads.local_phases().keys().map(|id| self.named_workload(*id).name).collect();
-            let which = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
-            let what = format!(
-                "{there} has counted {here} as off while {here} still ran workloads{which}, so they may have run twice. {here} kills them. Check their data"
+            let name_list = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
+            let message = format!(
+                "{sender_name} has counted {local_name} as off while {local_name} still ran workloads{name_list}, so they may have run twice. {local_name} kills them. Check their data"
             );
-            self.report_split_brain(None, &what);
+            self.report_split_brain(None, &message);
         }
-        self.mark_replicas_disputed(said, false);
+
+        self.mark_replicas_disputed(heartbeat, false);
         self.end_incarnation(&format!(
-            "{there} has recorded this host as off, so this host must join the cluster again"
+            "{sender_name} has recorded this host as off, so this host must join the cluster again"
         ));
     }
 
-    /// `None`: this host has lost its quorum only just now, as in each change of its view.
-    fn gives_way_to(&self, said: &Heartbeat) -> Option<bool> {
-        // An older agent does not know these rules, or the one about the quorum.
-        let asks_quorum =
-            said.max_wire_version >= POWER_DEBT_VERSION && !mutant::is_active(Mutant::RivalWithoutQuorumWins);
-        match (self.is_quorate(self.now), said.quorate) {
-            _ if said.max_wire_version < POWER_OFFS_VERSION => Some(true),
-            (true, false) if asks_quorum => Some(false),
-            (false, true) if asks_quorum => self.is_in_quorum_gap().then_some(true),
-            _ => Some(!self.outranks(said)),
+    /// Decides which side loses, or returns `None` if it is too early to tell. A side with a quorum beats a side without one.
+    fn losing_side_against(&self, rival: &Heartbeat) -> Option<LosingSide> {
+        // Such an old agent does not detect a split brain, so it would never give way.
+        if rival.max_wire_version < POWER_OFFS_VERSION {
+            return Some(LosingSide::Local);
         }
+
+        // Both sides must apply the same rules, and the rule about the quorum is newer than the others.
+        let rival_compares_quorums = rival.max_wire_version >= POWER_DEBT_VERSION
+            && !mutant::is_active(Mutant::RivalWithoutQuorumWins);
+        let is_quorate = self.is_quorate(self.now);
+        if rival_compares_quorums && is_quorate && !rival.quorate {
+            return Some(LosingSide::Remote);
+        }
+        if rival_compares_quorums && !is_quorate && rival.quorate {
+            // A host loses its quorum for a moment whenever a peer drops out, so only a longer gap counts.
+            return if self.is_in_quorum_gap() { Some(LosingSide::Local) } else { None };
+        }
+
+        Some(if self.outranks_rival(rival) { LosingSide::Remote } else { LosingSide::Local })
     }
 
-    /// The larger view goes on, then the lower founding, then the view with the lowest host.
-    fn outranks(&self, said: &Heartbeat) -> bool {
+    /// Whether this side has more connected hosts. Ties go to the lower lineage, and then to the side with the lowest host id.
+    fn outranks_rival(&self, rival: &Heartbeat) -> bool {
         let view = self.quorum.view();
-        let ours = (Reverse(view.len()), self.membership.cold_start_id, view.first().copied());
-        ours < (Reverse(said.view.len()), said.lineage, said.view.iter().next())
+        let local_rank = (Reverse(view.len()), self.membership.cold_start_id, view.first().copied());
+        let rival_rank = (Reverse(rival.view.len()), rival.lineage, rival.view.iter().next());
+        local_rank < rival_rank
     }
 }

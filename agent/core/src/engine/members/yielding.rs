@@ -1,77 +1,98 @@
-//! The hosts that have lost a split between two sites leave the cluster, and say so through the witness's broker (PROTOCOL, "Sites", rule 11).
+//! Lets the workloads fail over when the link between two sites breaks (PROTOCOL, "Sites", rule 11).
 //!
-//! Never: a conclusion from silence (SAFE-11). The word of a life is a proof about this life alone.
+//! The witness, a tie-breaker at a third location, gives the quorum to one site. That site needs proof that the hosts of the other site
+//! have stopped their workloads, but may be unable to reach their fence devices. So the losing hosts *yield*: they kill their workloads,
+//! leave the cluster, and announce that through the witness's MQTT broker, which both sites can still reach.
+//!
+//! An announcement proves only that the *incarnation* (the single membership of a host) that sent it has ended. The absence of messages
+//! on the broker proves nothing (SAFE-11).
 
 use palisade_ladder::FenceProof;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Duration, Incarnation, Time, WitnessVerdict};
+use palisade_proto::{Incarnation, Time, WitnessVerdict};
 
 use crate::action::EngineAction;
 use crate::engine::Engine;
 
-/// A host that no member hears says `left` so often, so far apart: long enough for TCP to repeat what the internet has lost.
-pub(super) const LEFT_RELAY_SCHEDULE: (u8, Duration) = (12, Duration::ms(250));
-/// A witness that can be reached has answered the losing site within so many times `suspect`.
-const ASKED_WITHIN: u64 = 2;
+/// A reachable witness answers a host within this multiple of `suspect_after` after the host has lost its quorum.
+const WITNESS_ANSWER_TIME_FACTOR: u64 = 2;
 
 impl Engine {
-    /// An authentic word through the witness's broker: this life has left. It need not be fresh, because a life that has left never returns.
-    pub fn handle_relayed_left(&mut self, who: Incarnation, now: Time) {
+    /// Handles an authentic message from the broker that `sender` has left the cluster.
+    ///
+    /// A delayed or replayed message does no harm, because an incarnation that has left never returns.
+    pub fn handle_relayed_left(&mut self, sender: Incarnation, now: Time) {
         self.begin_input(now);
-        if !self.has_exited && self.is_admitted() && who.host != self.me.host {
+        if !self.has_exited && self.is_admitted() && sender.host != self.me.host {
             if mutant::is_active(Mutant::SiteLeftByHost) {
-                self.mark_host_dead(who.host);
+                self.mark_host_dead(sender.host);
             }
-            self.mark_dead(FenceProof::from_leave(who, self.now));
+            self.mark_dead(FenceProof::from_leave(sender, self.now));
         }
         self.run_state_machines();
     }
 
-    /// Ends this life once its workloads are killed for lack of a quorum, if the witness votes for other hosts. Without that answer no other
-    /// host may go on, and this life may still get its quorum back.
+    /// Leaves the cluster if this host has no quorum, and the witness votes for other hosts.
+    ///
+    /// Without that answer from the witness, the other site may have no quorum either. This host then stays, because it may still regain
+    /// its own.
     pub(in crate::engine) fn yield_to_other_site(&mut self) {
         if self.cluster.sites.is_empty() || !self.is_admitted() || self.exit_state.has_begun() {
             return;
         }
-        let is_recent =
-            self.witness.last_answer_at().is_some_and(|at| self.now < at.after(self.timing().lease));
-        if !is_recent || self.witness.verdict() != Some(WitnessVerdict::ConflictingView) {
+        let has_recent_answer =
+            self.witness.last_answer_at().is_some_and(|time| self.now < time.after(self.timing().lease));
+        if !has_recent_answer || self.witness.verdict() != Some(WitnessVerdict::ConflictingView) {
             return;
         }
         if mutant::is_active(Mutant::SiteLeftWhileRunning) {
             self.relay_left();
         }
-        let why = "this host has no quorum, and the witness votes for other hosts";
+
+        let reason = "this host has no quorum, and the witness votes for other hosts";
         if self.quorum.has_killed_workloads() && self.busy_workloads().is_empty() {
-            self.leave_and_rejoin(why);
-        } else if let Some(end) = self.yields_at() {
-            if self.now < end {
-                return self.wake_at(end);
+            self.leave_and_rejoin(reason);
+        } else if let Some(deadline) = self.yield_deadline() {
+            if self.now < deadline {
+                self.wake_at(deadline);
+            } else {
+                self.end_incarnation(reason);
             }
-            self.end_incarnation(why);
         }
     }
 
-    /// With `fence_delay`, this host has as long to return as the other site waits for it.
-    fn yields_at(&self) -> Option<Time> {
+    /// Returns the time at which this host kills its workloads in order to yield, or `None` if there is no such deadline.
+    ///
+    /// With `fence_delay`, the other site waits for a while in case the link recovers. This host keeps its workloads for as long.
+    fn yield_deadline(&self) -> Option<Time> {
         let timing = self.timing();
-        let lost = self.quorum.lost_since().filter(|_| timing.fence_delay.0 > 0 && !self.is_disarmed())?;
-        let refused = self.witness.refused_since().filter(|refused| *refused >= lost)?;
-        let follows_gap = refused >= lost.after(timing.suspect_after.times(ASKED_WITHIN));
-        Some(match () {
-            () if mutant::is_active(Mutant::SiteYieldsAtOnce) => refused,
-            () if follows_gap => refused.after(timing.fence_delay_after_outage()),
-            () => refused.after(timing.fence_delay),
-        })
+        if timing.fence_delay.0 == 0 || self.is_disarmed() {
+            return None;
+        }
+        let quorum_lost_at = self.quorum.lost_since()?;
+        let refused_at = self.witness.refused_since().filter(|refused_at| *refused_at >= quorum_lost_at)?;
+        if mutant::is_active(Mutant::SiteYieldsAtOnce) {
+            return Some(refused_at);
+        }
+
+        // A late first answer indicates a wider network outage, after which the other site waits longer too.
+        let answer_expected_by = quorum_lost_at.after(timing.suspect_after.times(WITNESS_ANSWER_TIME_FACTOR));
+        let delay = if refused_at >= answer_expected_by {
+            timing.fence_delay_after_outage()
+        } else {
+            timing.fence_delay
+        };
+        Some(refused_at.after(delay))
     }
 
-    /// Whether the members can learn of this life's end only through the broker.
+    /// Whether this incarnation is ending while it hears no host with a quorum, so that only the broker can carry its announcement.
     pub(super) fn is_only_heard_via_broker(&self) -> bool {
         !self.cluster.sites.is_empty()
             && self.is_incarnation_ending()
             && !self.heard_peers().any(|last| last.heartbeat.quorate)
     }
 
+    /// Announces through the broker that this host has left. Only clusters with sites do this.
     pub(super) fn relay_left(&mut self) {
         if !self.cluster.sites.is_empty() {
             let seq = self.allocate_seq();
