@@ -1,4 +1,17 @@
-//! With whom this host stands, whether it may act, and what keeps a host that may not from doing harm.
+//! Decides whether this host may act for the cluster, and keeps it from doing harm when it may not.
+//!
+//! The *electorate* is the set of members whose votes count, and the *view* is the largest group of them that includes this host and in
+//! which all hosts hear each other. A host has a *quorum* while enough voters support its view. Only then may it fence other hosts and
+//! start workloads. Two groups that cannot reach each other never both have a quorum.
+//!
+//! This module holds the state, and its submodules hold the rules:
+//!
+//! - `view` computes the view.
+//! - `state` counts the votes, and kills the workloads once the quorum has been lost for the grace period.
+//! - `witness` requests the vote of the *witness*, an external tie-breaker. `rank` decides which side of a tie asks first.
+//! - `site_change` keeps the count safe while hosts are reassigned to other sites.
+//! - `watchdog` feeds the hardware watchdog, which resets a host that hangs or has no quorum. `watchdog_pause` handles the changes that
+//!   delay such a reset, and `watchdog_proof` concludes that a silent peer has been reset.
 
 mod rank;
 mod site_change;
@@ -19,39 +32,48 @@ use crate::persisted::PersistedState;
 use crate::view::ViewCandidate;
 pub(crate) use site_change::SiteChange;
 
-/// The witness was proven so long ago at most, else an alarm (ARCHITECTURE, "Between the processes": 30 s).
+/// A witness that has not answered for this long counts as unavailable, and causes an alarm.
 pub(crate) const MAX_WITNESS_SILENCE: Duration = Duration::secs(30);
 
 /// The view and the quorum.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct QuorumState {
     view: BTreeSet<Incarnation>,
-    /// The input from which the view was last computed. The view changes only with it.
+    /// The input from which the view was last computed, kept to avoid repeating the computation.
     #[serde(skip)]
     view_candidates: Vec<ViewCandidate>,
     view_since: Time,
-    /// Since when each member of E has not been in the view.
+    /// When each absent voter dropped out of the view.
     outside_since: BTreeMap<Incarnation, Time>,
-    /// The quorum held as of the last input; it holds before this instant.
+    /// The time at which the quorum expires unless it is renewed. `None` if there was no quorum at the last input.
     held_until: Option<Time>,
-    /// Since when there has been a quorum without any gap.
+    /// Since when this host has had a quorum without interruption.
     held_since: Option<Time>,
-    /// Since when there has been none.
+    /// Since when this host has had no quorum.
     lost_since: Option<Time>,
+    /// Whether this host was quorate according to its last journal record about the quorum.
     recorded_quorate: bool,
-    recorded_votes: (BTreeSet<Incarnation>, bool),
+    /// The votes at the last count, kept so that only changes are recorded.
+    recorded_votes: CountedVotes,
+    /// Whether the grace period has ended since the quorum was lost.
     has_self_fenced: bool,
     #[serde(default)]
     site_change: SiteChange,
-    /// Whether workloads were killed when `grace` ended, and their writes may still be on their way.
+    /// Whether the kernel may still hold unwritten data of the workloads that were killed at the end of the grace period.
     #[serde(default)]
     may_have_pending_writes: bool,
-    /// When the shell was asked to write those out.
+    /// When the daemon was asked to flush that data to the disks.
     #[serde(default)]
     flush_requested_at: Option<Time>,
-    /// When the last `disarm` that this host has acknowledged ends, or has ended.
+    /// The end, past or future, of the last operator's order to disarm fencing that this host has acknowledged.
     #[serde(default)]
     disarm_end: Option<Time>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct CountedVotes {
+    voters: BTreeSet<Incarnation>,
+    has_witness_vote: bool,
 }
 
 impl QuorumState {
@@ -65,7 +87,7 @@ impl QuorumState {
             held_since: None,
             lost_since: saved.quorum_lost_since,
             recorded_quorate: false,
-            recorded_votes: (BTreeSet::new(), false),
+            recorded_votes: CountedVotes::default(),
             has_self_fenced: false,
             site_change,
             may_have_pending_writes: false,
@@ -98,27 +120,27 @@ impl QuorumState {
         self.lost_since
     }
 
-    /// Since when a member of E has not been in the view.
-    pub(crate) fn outside_since(&self, who: Incarnation) -> Option<Time> {
-        self.outside_since.get(&who).copied()
+    /// Returns when `voter` dropped out of the view, or `None` if it is in the view or has never been in it.
+    pub(crate) fn outside_since(&self, voter: Incarnation) -> Option<Time> {
+        self.outside_since.get(&voter).copied()
     }
 
-    /// Whether `grace` has passed without a quorum, so that the workloads were killed.
+    /// Whether the grace period has passed without a quorum, so that any workloads have been killed.
     pub(crate) fn has_killed_workloads(&self) -> bool {
         self.has_self_fenced
     }
 
-    /// Whether workloads have been killed since the quorum was lost, and their writes may still be on their way.
+    /// Whether workloads have been killed since the quorum was lost, and their data may not have been flushed yet.
     pub(crate) fn has_killed_writers(&self) -> bool {
         self.has_self_fenced && self.may_have_pending_writes
     }
 
     /// Whether the witness votes for this host.
     pub(crate) fn has_witness_vote(&self) -> bool {
-        self.recorded_votes.1
+        self.recorded_votes.has_witness_vote
     }
 
-    /// This life is admitted: its grace begins.
+    /// Starts the grace period in which a newly admitted host must gain its first quorum.
     pub(crate) fn begin_grace(&mut self, now: Time) {
         self.lost_since = Some(now);
     }
@@ -128,40 +150,41 @@ impl QuorumState {
         self.view_candidates.clear();
     }
 
-    /// Forgets those that are not counted any more.
+    /// Forgets the absent incarnations that have been removed from the electorate.
     pub(crate) fn retain_voters(&mut self, electorate: &Electorate) {
-        self.outside_since.retain(|who, _| electorate.is_voter(*who));
+        self.outside_since.retain(|voter, _| electorate.is_voter(*voter));
     }
 }
 
-/// The questions of this host to the witness, and the time of the last answer.
+/// The state of this host's exchange with the witness.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WitnessLink {
+    /// When the newest request was sent that the witness has answered.
     last_answer_at: Option<Time>,
-    /// Since when nothing that the witness was asked has been answered.
+    /// When the first request was sent that no answer has followed.
     unanswered_since: Option<Time>,
     verdict: Option<WitnessVerdict>,
     next_beacon_at: Time,
     next_request_at: Time,
+    /// The send time of each unanswered request, by its sequence number.
     pending_requests: BTreeMap<Seq, Time>,
-    /// Since when it has voted for other hosts while this host has had no quorum.
+    /// Since when the witness has refused its vote because it supports other hosts.
     #[serde(default)]
     refused_since: Option<Time>,
-    /// Whether its last answer was that it cannot serve this cluster. Only for the status, and recordings leave it out.
+    /// Whether the witness last answered that it cannot serve this cluster. Only the status report uses this, so snapshots omit it.
     #[serde(skip)]
     is_rejecting: bool,
 }
 
 impl WitnessLink {
     pub(crate) fn new(now: Time) -> Self {
-        let (next_beacon, next_ask, pending) = (now, now, BTreeMap::new());
         Self {
             last_answer_at: None,
             unanswered_since: None,
             verdict: None,
-            next_beacon_at: next_beacon,
-            next_request_at: next_ask,
-            pending_requests: pending,
+            next_beacon_at: now,
+            next_request_at: now,
+            pending_requests: BTreeMap::new(),
             refused_since: None,
             is_rejecting: false,
         }
@@ -183,38 +206,41 @@ impl WitnessLink {
         self.unanswered_since
     }
 
-    /// Its last verdict, except for a mere confirmation.
+    /// Returns the last verdict of the witness on a request for its vote or its consent.
     pub(crate) fn verdict(&self) -> Option<WitnessVerdict> {
         self.verdict
     }
 }
 
-/// The watchdog of this host.
+/// The state of this host's hardware watchdog.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WatchdogState {
+    /// Whether the daemon has confirmed that the device is running.
     is_armed: bool,
+    /// Whether the engine has asked the daemon to arm the device, and that has not failed.
     should_be_armed: bool,
     next_feed_at: Time,
+    /// The earliest time for the next attempt to arm the device.
     next_arm_at: Time,
-    /// The short time-out that the device has.
+    /// The timeout of the device, once the daemon has shortened it.
     #[serde(default)]
     short_timeout: Option<Duration>,
-    /// For how long it may be fed without a quorum, as every member has heard.
+    /// How long the watchdog may still be fed after a loss of the quorum. This grows only after all members have heard the new value.
     #[serde(default)]
     quorum_loss_allowance: Duration,
-    /// The end of that time, since the quorum was lost.
+    /// When that allowance runs out, if the quorum is lost at present.
     #[serde(default)]
     feeds_until: Option<Time>,
-    /// Every member has heard that it is stopped.
+    /// Whether the watchdog may be stopped while fencing is disarmed, because all members know that they cannot rely on it.
     #[serde(default)]
     is_paused: bool,
-    /// The change that the members have yet to hear of, with the seq that they must echo.
+    /// The change that is being announced, with the sequence number of the heartbeat that all members must acknowledge.
     #[serde(default)]
     announced_change: Option<(watchdog_pause::WatchdogChange, Seq)>,
-    /// The first seq of this process. Zero in the recordings of earlier releases.
+    /// The sequence number of this process's first message, or zero in a snapshot from a release that did not store it.
     #[serde(default)]
     first_seq: Seq,
-    /// `[watchdog]` has changed, and the device may still run with the previous settings.
+    /// Whether `[watchdog]` has changed in the configuration, and the device may still be running with the previous settings.
     #[serde(default)]
     has_outdated_settings: bool,
 }

@@ -1,6 +1,8 @@
-//! Which of two groups asks the witness first (PROTOCOL, "Witness" and "Sites", rule 4).
+//! Ranks the two sides of a network partition, so that the side that is better able to run the workloads gets the quorum.
 //!
-//! Never: a vote. If the groups disagree, both ask at once or both wait, and the witness still supports only one of them.
+//! The witness, an external tie-breaker, votes for the side that asks first. So the side that ranks lower delays its request (PROTOCOL,
+//! "Witness" and "Sites", rule 4). Safety does not depend on the ranking: if the two sides disagree about it, both ask at once or both
+//! wait, and the witness still supports only one of them.
 
 use std::cmp::Reverse;
 
@@ -11,53 +13,86 @@ use super::view::health_weight;
 use crate::engine::Engine;
 use palisade_config::Workload;
 
+/// The rank of a group of hosts. The fields are compared in order, and the group with the lower value asks the witness first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupRank {
+    undrained_hosts_at_preferred_site: Reverse<usize>,
+    /// Always zero in a cluster without sites.
+    undrained_hosts_at_any_site: Reverse<usize>,
+    /// The sum of the hosts' health weights, which grow with their failures.
+    health_weight: u32,
+    workload_count: Reverse<usize>,
+    lowest_host_id: u8,
+}
+
 impl Engine {
-    /// Whether `group` asks before `others`.
+    /// Whether `group` should ask the witness before `others` do.
     pub(in crate::engine) fn ranks_above(&self, group: &[Incarnation], others: &[Incarnation]) -> bool {
-        let (ours, theirs) = (self.only_runs_in(group, others), self.only_runs_in(others, group));
-        let has_only_copy = ours.iter().chain(&theirs).any(|workload| workload.is_replicated());
-        if has_only_copy && ours.len() != theirs.len() && !mutant::is_active(Mutant::SiteDataIgnored) {
-            return ours.len() > theirs.len();
+        // If only one side has the current data of a replicated workload, the side on which more workloads depend goes first.
+        let needing_group = self.workloads_only_runnable_in(group, others);
+        let needing_others = self.workloads_only_runnable_in(others, group);
+        let is_data_at_stake =
+            needing_group.iter().chain(&needing_others).any(|workload| workload.is_replicated());
+        if is_data_at_stake
+            && needing_group.len() != needing_others.len()
+            && !mutant::is_active(Mutant::SiteDataIgnored)
+        {
+            return needing_group.len() > needing_others.len();
         }
-        self.rank_of(group) < self.rank_of(others)
+
+        self.group_rank(group) < self.group_rank(others)
     }
 
-    /// The wanted workloads that would stop or lose writes if `others` went on instead of `group`.
-    fn only_runs_in(&self, group: &[Incarnation], others: &[Incarnation]) -> Vec<&Workload> {
-        let runs_in = |workload: &Workload, group: &[Incarnation]| {
-            group.iter().any(|who| {
-                workload.hosts.contains(&who.host)
-                    && self.pinned_home_site(workload, who.host).is_none()
-                    && (!workload.is_replicated() || self.reports_replica_in_sync(*who, workload.id))
+    /// Returns the workloads that should run, and that would stop or lose writes if `others` got the quorum instead of `group`.
+    fn workloads_only_runnable_in(&self, group: &[Incarnation], others: &[Incarnation]) -> Vec<&Workload> {
+        let can_run_in = |workload: &Workload, members: &[Incarnation]| {
+            members.iter().any(|member| {
+                workload.hosts.contains(&member.host)
+                    && self.pinned_home_site(workload, member.host).is_none()
+                    && (!workload.is_replicated() || self.reports_replica_in_sync(*member, workload.id))
             })
         };
-        let wanted = self
-            .cluster
+        self.cluster
             .workloads
             .iter()
-            .filter(|one| !self.workloads.desired_state().stopped.contains(one.id));
-        wanted.filter(|workload| runs_in(workload, group) && !runs_in(workload, others)).collect()
+            .filter(|workload| !self.workloads.desired_state().stopped.contains(workload.id))
+            .filter(|workload| can_run_in(workload, group) && !can_run_in(workload, others))
+            .collect()
     }
 
-    /// The lowest value asks first.
-    fn rank_of(&self, group: &[Incarnation]) -> impl Ord {
-        let (mut health, mut running, mut lowest) = (0, 0, u8::MAX);
-        let (mut preferred, mut working) = (0, 0);
-        for who in group {
-            // A site that an operator has ordered away must not take the workloads back.
-            if let Some(site) = self.cluster.site_of(who.host).filter(|_| !self.is_drained(who.host)) {
-                preferred += usize::from(site.is_preferred && !mutant::is_active(Mutant::SiteNotPreferred));
-                working += 1;
+    fn group_rank(&self, group: &[Incarnation]) -> GroupRank {
+        let mut at_preferred_site = 0;
+        let mut at_any_site = 0;
+        let mut total_health_weight = 0;
+        let mut workload_count = 0;
+        let mut lowest_host_id = u8::MAX;
+        for member in group {
+            // Drained hosts do not count, so that a site that an operator has evacuated does not win the workloads back.
+            if let Some(site) = self.cluster.site_of(member.host)
+                && !self.is_drained(member.host)
+            {
+                at_any_site += 1;
+                if site.is_preferred && !mutant::is_active(Mutant::SiteNotPreferred) {
+                    at_preferred_site += 1;
+                }
             }
-            lowest = lowest.min(who.host.number());
-            if *who == self.me {
-                health += health_weight(self.own_health());
-                running += self.busy_workloads().len();
-            } else if let Some(heartbeat) = self.heartbeat_of(*who) {
-                health += health_weight(heartbeat.health);
-                running += heartbeat.busy_workloads.len();
+
+            if *member == self.me {
+                total_health_weight += health_weight(self.own_health());
+                workload_count += self.busy_workloads().len();
+            } else if let Some(heartbeat) = self.heartbeat_of(*member) {
+                total_health_weight += health_weight(heartbeat.health);
+                workload_count += heartbeat.busy_workloads.len();
             }
+            lowest_host_id = lowest_host_id.min(member.host.number());
         }
-        (Reverse(preferred), Reverse(working), health, Reverse(running), lowest)
+
+        GroupRank {
+            undrained_hosts_at_preferred_site: Reverse(at_preferred_site),
+            undrained_hosts_at_any_site: Reverse(at_any_site),
+            health_weight: total_health_weight,
+            workload_count: Reverse(workload_count),
+            lowest_host_id,
+        }
     }
 }

@@ -1,6 +1,8 @@
-//! The sites of the hosts change while the cluster runs (PROTOCOL, "Sites", rule 3).
+//! Keeps the quorum safe while a new configuration assigns hosts to different sites (PROTOCOL, "Sites", rule 3).
 //!
-//! Hosts with other sites count a quorum in another way. So a host needs the votes of both ways, until all members have its configuration.
+//! The number of votes that make a quorum depends on the *site layout*: which host stands at which site. The hosts reload their
+//! configurations one after the other, and two hosts that count by different layouts could both find a quorum. So after a change, a host
+//! requires enough votes under the new layout and under the former ones, until all members are known to use the new layout.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Incarnation, QuorumThreshold, Seq, Time};
@@ -11,85 +13,104 @@ use crate::engine::workloads::echoes_seq;
 use crate::persisted::PersistedState;
 use palisade_config::{Cluster, SiteLayout};
 
-/// The most changes of the sites that may follow each other before the members agree (SAFE-12).
-const CHANGES_MAX: usize = 8;
+/// The maximum number of former layouts that a host remembers. SAFE-12 requires a bound on everything that is held in memory.
+const MAX_FORMER_LAYOUTS: usize = 8;
 
-/// A change that not all members are known to have.
+/// A change of the site layout that some members may not have made yet.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SiteChange {
-    /// The layouts by which another member may still count. Empty: the sites do not change.
-    former: Vec<SiteLayout>,
-    /// The first message that this host has sent with its present layout.
-    from: Seq,
+    /// The layouts by which another member may still count. The list is empty if no change is in progress.
+    #[serde(rename = "former")]
+    former_layouts: Vec<SiteLayout>,
+    /// The sequence number of the first message that this host has sent under its current layout.
+    #[serde(rename = "from")]
+    first_seq: Seq,
+    /// Since when all living members have reported the same configuration as this host.
     agreed_since: Option<Time>,
 }
 
 impl SiteChange {
-    /// A new process may have read another configuration than the one before it.
+    /// Restores the change that the previous process has saved. If the layout differs from the one that the previous process used, that
+    /// is a further change.
     pub(crate) fn restore(cluster: &Cluster, saved: &PersistedState, first_seq: Seq) -> Self {
-        let former = if mutant::is_active(Mutant::SiteChangeUnwritten) {
+        let former_layouts = if mutant::is_active(Mutant::SiteChangeUnwritten) {
             Vec::new()
         } else {
             saved.former_sites.clone()
         };
-        let mut change = Self { former, from: first_seq, agreed_since: None };
-        saved.sites.into_iter().for_each(|before| change.note(before, cluster.site_layout(), first_seq));
+        let mut change = Self { former_layouts, first_seq, agreed_since: None };
+        if let Some(saved_layout) = saved.sites {
+            change.note_layout(saved_layout, cluster.site_layout(), first_seq);
+        }
         change
     }
 
     pub(crate) fn former_site_layouts(&self) -> &[SiteLayout] {
-        &self.former
+        &self.former_layouts
     }
 
-    fn note(&mut self, before: SiteLayout, now: SiteLayout, next_seq: Seq) {
-        if before.differs_from(now) && !mutant::is_active(Mutant::SiteChangesLive) {
-            self.former.retain(|other| *other != before);
-            self.former.push(before);
-            (self.from, self.agreed_since) = (next_seq, None);
+    fn note_layout(&mut self, old: SiteLayout, new: SiteLayout, next_seq: Seq) {
+        if old.differs_from(new) && !mutant::is_active(Mutant::SiteChangesLive) {
+            self.former_layouts.retain(|layout| *layout != old);
+            self.former_layouts.push(old);
+            self.first_seq = next_seq;
+            self.agreed_since = None;
         }
     }
 }
 
 impl Engine {
-    /// How many votes are a quorum now.
+    /// Returns the number of votes that make a quorum under every layout that a member may be using.
     pub(in crate::engine) fn quorum_threshold(&self) -> QuorumThreshold {
-        let voters = || self.electorate.voters().iter().map(|who| who.host);
-        let former = self.quorum.site_change.former.iter().map(|layout| layout.votes_needed(voters()));
-        former.fold(self.cluster.votes_needed(voters()), QuorumThreshold::combine)
+        let voters = || self.electorate.voters().iter().map(|voter| voter.host);
+        let former_layouts = &self.quorum.site_change.former_layouts;
+        former_layouts
+            .iter()
+            .map(|layout| layout.votes_needed(voters()))
+            .fold(self.cluster.votes_needed(voters()), QuorumThreshold::combine)
     }
 
-    /// The last condition of a reload: it changes the engine if it succeeds.
+    /// Begins a change if the configuration `new` has a different site layout. The caller must switch to `new` if this succeeds.
     pub(in crate::engine) fn apply_site_change(&mut self, new: &Cluster) -> Result<(), String> {
-        let (before, now) = (self.cluster.site_layout(), new.site_layout());
+        let old_layout = self.cluster.site_layout();
+        let new_layout = new.site_layout();
         let change = &mut self.quorum.site_change;
-        if change.former.len() >= CHANGES_MAX && before.differs_from(now) {
+        if change.former_layouts.len() >= MAX_FORMER_LAYOUTS && old_layout.differs_from(new_layout) {
             return Err("the sites were changed too often while not all members had the same configuration: first give the present one to all hosts".to_owned());
         }
-        change.note(before, now, self.next_seq);
+        change.note_layout(old_layout, new_layout, self.next_seq);
         Ok(())
     }
 
+    /// Forgets the former layouts once no member can be relying on them any more.
     pub(in crate::engine) fn run_site_change(&mut self) {
-        if self.quorum.site_change.former.is_empty() {
+        if self.quorum.site_change.former_layouts.is_empty() {
             return;
         }
-        // An older heartbeat may be from before its sender went back to the former sites.
-        let agrees = |who: Incarnation| {
-            self.heartbeat_of(who).is_some_and(|said| {
-                let is_fresh = echoes_seq(said, self.me, self.quorum.site_change.from);
-                said.config_digest == self.config_digest
-                    && (is_fresh || mutant::is_active(Mutant::SiteChangeOldWord))
-            })
-        };
-        let all_agree =
-            self.is_admitted() && self.electorate.living_voters().filter(|who| *who != self.me).all(agrees);
-        let (now, lease) = (self.now, self.timing().voter_lease());
-        let change = &mut self.quorum.site_change;
-        change.agreed_since = all_agree.then(|| change.agreed_since.unwrap_or(now));
-        // A member may act for a lease on a quorum that it has counted in the former way.
-        if change.agreed_since.is_some_and(|since| now >= since.after(lease)) {
-            *change = SiteChange::default();
+        let all_agree = self.is_admitted()
+            && self
+                .electorate
+                .living_voters()
+                .all(|voter| voter == self.me || self.has_adopted_site_change(voter));
+        if !all_agree {
+            self.quorum.site_change.agreed_since = None;
+            return;
+        }
+
+        // A quorum that a member has counted under a former layout stays valid until its votes expire, which takes up to one lease.
+        let agreed_since = *self.quorum.site_change.agreed_since.get_or_insert(self.now);
+        if self.now >= agreed_since.after(self.timing().voter_lease()) {
+            self.quorum.site_change = SiteChange::default();
             self.has_unsent_changes = true;
         }
+    }
+
+    /// Whether `peer` has reported this host's configuration in a heartbeat that acknowledges (echoes) a message from after the change.
+    /// An older heartbeat is no evidence, because the peer may have returned to a former layout since.
+    fn has_adopted_site_change(&self, peer: Incarnation) -> bool {
+        let Some(heartbeat) = self.heartbeat_of(peer) else { return false };
+        let is_fresh = echoes_seq(heartbeat, self.me, self.quorum.site_change.first_seq);
+        heartbeat.config_digest == self.config_digest
+            && (is_fresh || mutant::is_active(Mutant::SiteChangeOldWord))
     }
 }

@@ -1,4 +1,10 @@
-//! This host's watchdog: armed with a quorum, and fed until its patience ends.
+//! Arms and feeds this host's hardware watchdog (PROTOCOL, "The watchdog").
+//!
+//! The watchdog resets the host unless it is fed regularly. The agent feeds it only while the host has a quorum, and for a limited
+//! *allowance* after the quorum was lost. So a host that hangs or is cut off is certain to be reset within a known time, its *watchdog
+//! bound*. The host announces this bound in its heartbeats, and its peers may start its workloads once it has been silent for that long.
+//!
+//! The engine only decides. The daemon operates the device, and reports the results to the `handle_*` methods in this module.
 
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, Time, mutant};
@@ -8,53 +14,61 @@ use crate::engine::Engine;
 use crate::record::AlarmCode;
 use palisade_config::OnQuorumLoss;
 
-/// The rest before another try to arm a watchdog that could not be armed.
-pub(super) const REARM_DELAY: palisade_proto::Duration = palisade_proto::Duration::secs(1);
-/// A quarter of the shortest time-out of a device.
+/// The delay before the next attempt to arm the watchdog, after an attempt has failed or the device was stopped.
+pub(super) const REARM_DELAY: Duration = Duration::secs(1);
+/// A feed interval that suits any device: a quarter of the shortest possible timeout.
 const SHORTEST_FEED_INTERVAL: Duration = Duration::ms(250);
-/// A host that runs nothing has saved that it leaves, and has stopped its watchdog, well within this time.
-const LEAVING_TAKES: Duration = Duration::secs(1);
+/// An upper bound on the time that a host without workloads needs to leave the cluster and stop its watchdog.
+const MAX_LEAVE_DURATION: Duration = Duration::secs(1);
 
 impl Engine {
-    /// The watchdog is fed only right after a check of the quorum, or of the patience that the bound includes.
+    /// Arms or stops the watchdog as needed, and feeds it if that is due and allowed.
     pub(in crate::engine) fn feed_watchdog(&mut self) {
         self.stop_outdated_watchdog();
-        let (short, timing) = (self.watchdog.short_timeout, self.timing());
-        let configured =
-            self.cluster.watchdog.as_ref().filter(|_| self.cluster.on_quorum_loss == OnQuorumLoss::Stop);
-        let interval = match configured.map(|watchdog| watchdog.feed_interval(short, timing)) {
-            // Often enough for any settings that the device may have.
-            _ if self.watchdog.has_outdated_settings => timing.heartbeat_interval.min(SHORTEST_FEED_INTERVAL),
-            None => return,
-            Some(interval) => {
-                self.apply_watchdog_change();
-                if self.watchdog.is_paused {
-                    return self.pause_watchdog();
-                }
-                if self.is_quorate(self.now) {
-                    self.arm_watchdog();
-                }
-                interval
-            }
-        };
-        let due = self.now >= self.watchdog.next_feed_at;
-        let is_patient = self.quorum.lost_since.is_some_and(|lost| self.now < self.feeding_deadline(lost))
-            && !self.is_incarnation_ending()
-            && !mutant::is_active(Mutant::WatchdogImpatient);
+        if self.watchdog.has_outdated_settings {
+            // The timeout with which the device is still running is unknown.
+            self.feed_watchdog_if_due(self.timing().heartbeat_interval.min(SHORTEST_FEED_INTERVAL));
+            return;
+        }
+        let Some(config) = &self.cluster.watchdog else { return };
+        if self.cluster.on_quorum_loss != OnQuorumLoss::Stop {
+            return;
+        }
+        let interval = config.feed_interval(self.watchdog.short_timeout, self.timing());
+
+        self.apply_watchdog_change();
+        if self.watchdog.is_paused {
+            self.pause_watchdog();
+            return;
+        }
+        if self.is_quorate(self.now) {
+            self.arm_watchdog();
+        }
+        self.feed_watchdog_if_due(interval);
+    }
+
+    fn feed_watchdog_if_due(&mut self, interval: Duration) {
+        let is_due = self.now >= self.watchdog.next_feed_at;
+        let is_within_allowance =
+            self.quorum.lost_since.is_some_and(|lost_at| self.now < self.feeding_deadline(lost_at))
+                && !self.is_incarnation_ending()
+                && !mutant::is_active(Mutant::WatchdogImpatient);
         let may_feed =
-            self.is_quorate(self.now) || is_patient || mutant::is_active(Mutant::WatchdogFedUnasked);
-        if self.watchdog.is_armed && due && may_feed {
+            self.is_quorate(self.now) || is_within_allowance || mutant::is_active(Mutant::WatchdogFedUnasked);
+        if self.watchdog.is_armed && is_due && may_feed {
             self.actions.push_back(EngineAction::FeedWatchdog);
             self.watchdog.next_feed_at = self.now.after(interval);
         }
         self.wake_at(self.watchdog.next_feed_at);
     }
 
-    /// PROTOCOL, "Loss of the quorum": a host that can write nothing any more ends its life just before its watchdog would.
+    /// Spares a host without a quorum its reset if it can no longer write to shared data (PROTOCOL, "Loss of the quorum").
+    ///
+    /// Once its workloads have ended and their data is flushed, the host leaves the cluster shortly before the watchdog would fire.
+    /// Leaving stops the watchdog.
     pub(in crate::engine) fn leave_before_watchdog_reset(&mut self) {
-        let Some((watchdog, lost)) = self.cluster.watchdog.as_ref().zip(self.quorum.lost_since) else {
-            return;
-        };
+        let Some(config) = &self.cluster.watchdog else { return };
+        let Some(lost_at) = self.quorum.lost_since else { return };
         let is_idle = self.quorum.has_self_fenced && self.busy_workloads().is_empty();
         if !is_idle
             || !self.watchdog.is_armed
@@ -63,6 +77,9 @@ impl Engine {
         {
             return;
         }
+
+        // The kernel could still write the data of killed workloads after another host has taken them over. If the flush does not
+        // finish in time, only the reset prevents that.
         if self.quorum.may_have_pending_writes && !mutant::is_active(Mutant::LeavesUnflushed) {
             if self.quorum.flush_requested_at.is_none() {
                 self.quorum.flush_requested_at = Some(self.now);
@@ -70,25 +87,30 @@ impl Engine {
             }
             return;
         }
-        let at = self
-            .feeding_deadline(lost)
-            .after(Duration(watchdog.tolerated_quorum_loss().0.saturating_sub(LEAVING_TAKES.0)));
-        if self.now < at {
-            return self.wake_at(at);
+
+        let delay = Duration(config.tolerated_quorum_loss().0.saturating_sub(MAX_LEAVE_DURATION.0));
+        let leave_at = self.feeding_deadline(lost_at).after(delay);
+        if self.now < leave_at {
+            self.wake_at(leave_at);
+            return;
         }
         self.leave_and_rejoin(
             "this host has no quorum and runs no workloads, so it leaves before its watchdog resets it",
         );
     }
 
-    /// The kernel has written out what it held at the time `asked`.
-    pub fn handle_flushed(&mut self, asked: Time, now: Time) {
+    /// Handles the completion of the flush that the engine requested at `requested_at`.
+    pub fn handle_flushed(&mut self, requested_at: Time, now: Time) {
         self.begin_input(now);
-        self.quorum.may_have_pending_writes &= self.quorum.flush_requested_at != Some(asked);
+        if self.quorum.flush_requested_at == Some(requested_at) {
+            self.quorum.may_have_pending_writes = false;
+        }
         self.run_state_machines();
     }
 
-    /// "A process opens the device only right after a check says quorate, or at admission".
+    /// Asks the daemon to arm the watchdog if the configuration calls for that.
+    ///
+    /// Opening the device also feeds it, so call this only while the host has a quorum, or at its admission to the cluster.
     pub(in crate::engine) fn arm_watchdog(&mut self) {
         if self.cluster.watchdog.is_some()
             && self.cluster.on_quorum_loss == OnQuorumLoss::Stop
@@ -101,10 +123,10 @@ impl Engine {
         }
     }
 
-    /// The shell armed the watchdog, adopted an armed one, or could not.
-    pub fn handle_watchdog_armed(&mut self, armed: Result<(), String>, now: palisade_proto::Time) {
+    /// Handles the result of the daemon's attempt to arm the watchdog, or to take over one that was already running.
+    pub fn handle_watchdog_armed(&mut self, result: Result<(), String>, now: Time) {
         self.begin_input(now);
-        match armed {
+        match result {
             Ok(()) => {
                 self.watchdog.is_armed = true;
                 self.watchdog.should_be_armed = true;
@@ -127,43 +149,48 @@ impl Engine {
         self.run_state_machines();
     }
 
-    /// The device has this short time-out, and is fed only until the deadline that each feed of the agent renews.
+    /// Handles the news that the daemon has shortened the timeout of the device, which shortens the bound.
+    ///
+    /// From then on, a helper process also feeds the device, but only until a deadline that each feed by the agent extends.
     pub fn handle_watchdog_shortened(&mut self, timeout: Duration, now: Time) {
         self.begin_input(now);
-        (self.watchdog.short_timeout, self.watchdog.next_feed_at) = (Some(timeout), self.now);
+        self.watchdog.short_timeout = Some(timeout);
+        self.watchdog.next_feed_at = self.now;
         self.run_state_machines();
     }
 
-    /// Whether the engine was told of a short time-out.
+    /// Whether the daemon has reported a shortened timeout.
     #[must_use]
     pub fn is_watchdog_shortened(&self) -> bool {
         self.watchdog.short_timeout.is_some()
     }
 
+    /// Returns the watchdog bound for this host's heartbeats. In a heartbeat, zero means that the peers must not rely on a reset.
     pub(in crate::engine) fn advertised_watchdog_bound(&self) -> Duration {
-        let runs = self.cluster.watchdog.as_ref().filter(|watchdog| watchdog.runs_while_frozen);
-        match runs {
-            Some(watchdog)
-                if self.watchdog.is_armed
-                    && !self.watchdog.has_outdated_settings
-                    && self.cluster.on_quorum_loss == OnQuorumLoss::Stop
-                    && !self.is_disarmed() =>
-            {
-                let assumed =
-                    watchdog.short_timeout().filter(|_| mutant::is_active(Mutant::WatchdogBoundUnshortened));
-                let unfed = match self.watchdog.short_timeout.or(assumed) {
-                    Some(short) => watchdog.short_reset_bound(short, self.timing()),
-                    None => watchdog.reset_bound(self.timing().clock_drift),
-                };
-                let fed = self.timing().clock_drift.add_margin(self.timing().watchdog_grace());
-                Duration(unfed.0.saturating_add(if mutant::is_active(Mutant::WatchdogBoundWithoutPatience) {
-                    0
-                } else {
-                    fed.0
-                }))
-            }
-            Some(_) | None => Duration::ms(0),
+        let Some(config) = &self.cluster.watchdog else { return Duration::ms(0) };
+        let is_reset_certain = config.runs_while_frozen
+            && self.watchdog.is_armed
+            && !self.watchdog.has_outdated_settings
+            && self.cluster.on_quorum_loss == OnQuorumLoss::Stop
+            && !self.is_disarmed();
+        if !is_reset_certain {
+            return Duration::ms(0);
         }
+
+        let timing = self.timing();
+        let mut short_timeout = self.watchdog.short_timeout;
+        if mutant::is_active(Mutant::WatchdogBoundUnshortened) {
+            short_timeout = short_timeout.or(config.short_timeout());
+        }
+        let time_to_reset = match short_timeout {
+            Some(timeout) => config.short_reset_bound(timeout, timing),
+            None => config.reset_bound(timing.clock_drift),
+        };
+        if mutant::is_active(Mutant::WatchdogBoundWithoutPatience) {
+            return time_to_reset;
+        }
+        let allowance = timing.clock_drift.add_margin(timing.watchdog_grace());
+        Duration(time_to_reset.0.saturating_add(allowance.0))
     }
 
     pub(in crate::engine) fn disarm_watchdog(&mut self) {

@@ -1,4 +1,8 @@
-//! The watchdog of a lost host, which is a proof once it must have reset that host.
+//! Proves a silent peer dead once its hardware watchdog must have reset it (PROTOCOL, "The watchdog").
+//!
+//! A host stops feeding its watchdog when it loses its quorum, and announces in its heartbeats how long the reset takes from then on at
+//! most: its *watchdog bound*. While this host has a quorum, no peer outside its *view* (the group of hosts that it is connected with) can
+//! have one. So a peer that has been outside the view for its whole bound, while this host had a quorum all the time, has been reset.
 
 use palisade_ladder::FenceProof;
 use palisade_proto::mutant::Mutant;
@@ -9,62 +13,70 @@ use crate::engine::workloads::echoes_seq;
 
 impl Engine {
     pub(super) fn prove_deaths_by_watchdog(&mut self) {
-        let absent: Vec<Incarnation> = self
+        let absent_peers: Vec<Incarnation> = self
             .electorate
             .living_voters()
-            .filter(|who| *who != self.me && !self.quorum.view.contains(who))
+            .filter(|voter| *voter != self.me && !self.quorum.view.contains(voter))
             .collect();
-        for who in absent {
-            let Some((from, bound)) = self.watchdog_countdown_of(who) else { continue };
-            match FenceProof::from_watchdog_expiry(who, self.now.since(from), bound, self.now) {
+        for peer in absent_peers {
+            let Some((start, bound)) = self.watchdog_countdown_of(peer) else { continue };
+            match FenceProof::from_watchdog_expiry(peer, self.now.since(start), bound, self.now) {
                 Some(proof) => self.mark_dead(proof),
-                None => self.wake_at(from.after(bound)),
+                None => self.wake_at(start.after(bound)),
             }
         }
     }
 
-    /// "watchdog: h has been quorate **without any gap** with x not in V for x's bound, counted from the later of that and the
-    /// first time h heard x say it is admitted." Since when this counts, and the bound; `None` where it proves nothing.
-    pub(in crate::engine) fn watchdog_countdown_of(&self, who: Incarnation) -> Option<(Time, Duration)> {
-        let since = self.quorum.held_since.filter(|_| self.is_quorate(self.now))?;
-        let known = self.peers.get(who.host).and_then(|peer| peer.watchdog_bound);
-        let said = known.filter(|(life, _)| *life == who).map(|(_, bound)| bound);
-        let bound = said.or_else(|| self.unsaid_bound())?;
-        // Silence it must be: a host that still speaks has a watchdog that did not fire.
-        if self.recent_heartbeat_of(who).is_some() {
+    /// Returns the start and the length of the wait after which `absent` is proven dead, or `None` if its watchdog proves nothing.
+    pub(in crate::engine) fn watchdog_countdown_of(&self, absent: Incarnation) -> Option<(Time, Duration)> {
+        // A peer that is still sending heartbeats has evidently not been reset.
+        if !self.is_quorate(self.now) || self.recent_heartbeat_of(absent).is_some() {
             return None;
         }
-        let assumed = mutant::is_active(Mutant::WatchdogNeverArmed).then_some(since);
-        let armed = self.peers.get(who.host).and_then(|peer| peer.armed_since).or(assumed)?;
-        let outside = self.quorum.outside_since.get(&who).copied().unwrap_or(self.started_at);
-        let spoke = self.last_accepted(who.host).map_or(armed, |last| last.received_at);
-        let from = since.max(outside).max(armed).max(spoke);
-        let bound = match &self.cluster.watchdog {
-            Some(watchdog) if mutant::is_active(Mutant::WatchdogBoundOnce) => watchdog.timeout,
-            Some(_) | None => bound,
-        };
-        Some((from, bound))
-    }
-
-    /// The limit that counts for the sender after this heartbeat. `None`: it has none. It is saved before the heartbeat is echoed.
-    pub(in crate::engine) fn watchdog_bound_after(&self, said: &Heartbeat) -> Option<Duration> {
-        let bound = Some(said.watchdog_bound).filter(|bound| bound.0 > 0)?;
-        let first_seq = self.watchdog.first_seq;
-        if first_seq == 0
-            || echoes_seq(said, self.me, first_seq)
-            || mutant::is_active(Mutant::WatchdogOldBoundCounts)
-        {
-            return Some(bound);
+        let quorate_since = self.quorum.held_since?;
+        let mut bound = self.known_watchdog_bound(absent);
+        let mut armed_since = self.peers.get(absent.host).and_then(|peer| peer.armed_since);
+        if mutant::is_active(Mutant::WatchdogNeverArmed) {
+            let own_bound =
+                self.cluster.watchdog.as_ref().map(|config| config.reset_bound(self.timing().clock_drift));
+            bound = bound.or(own_bound);
+            armed_since = armed_since.or(Some(quorate_since));
         }
-        // The heartbeat may be a delayed one, and an earlier process of this host may have echoed another limit since.
-        let known = self.peers.get(said.from.host)?.watchdog_bound.filter(|(life, _)| *life == said.from);
-        known.map(|(_, known)| known.max(bound))
+        let bound = bound?;
+        let armed_since = armed_since?;
+
+        // The wait starts only when all conditions of the proof hold.
+        let outside_since = self.quorum.outside_since(absent).unwrap_or(self.started_at);
+        let silent_since = self.last_accepted(absent.host).map_or(armed_since, |last| last.received_at);
+        let start = quorate_since.max(outside_since).max(armed_since).max(silent_since);
+        match &self.cluster.watchdog {
+            Some(config) if mutant::is_active(Mutant::WatchdogBoundOnce) => Some((start, config.timeout)),
+            Some(_) | None => Some((start, bound)),
+        }
     }
 
-    /// The bound for a host that has never reported a watchdog. Only a broken rule assumes one like ours.
-    fn unsaid_bound(&self) -> Option<palisade_proto::Duration> {
-        let ours =
-            self.cluster.watchdog.as_ref().filter(|_| mutant::is_active(Mutant::WatchdogNeverArmed))?;
-        Some(ours.reset_bound(self.timing().clock_drift))
+    /// Returns the bound on which this host may rely for the sender of `heartbeat` from now on, or `None` if there is none.
+    ///
+    /// The bound is saved before this host acknowledges (echoes) the heartbeat, because the sender may then delay its reset accordingly.
+    pub(in crate::engine) fn watchdog_bound_after(&self, heartbeat: &Heartbeat) -> Option<Duration> {
+        let announced_bound = heartbeat.watchdog_bound;
+        if announced_bound.0 == 0 {
+            return None;
+        }
+
+        // A snapshot from a release without this check has no first sequence number, and is replayed without the check.
+        let first_seq = self.watchdog.first_seq;
+        let was_sent_after_process_start = first_seq == 0 || echoes_seq(heartbeat, self.me, first_seq);
+        if was_sent_after_process_start || mutant::is_active(Mutant::WatchdogOldBoundCounts) {
+            return Some(announced_bound);
+        }
+
+        // The heartbeat may be a delayed one, and an earlier process of this host may have acknowledged a longer bound since.
+        self.known_watchdog_bound(heartbeat.from).map(|known_bound| known_bound.max(announced_bound))
+    }
+
+    fn known_watchdog_bound(&self, incarnation: Incarnation) -> Option<Duration> {
+        let (announced_by, bound) = self.peers.get(incarnation.host)?.watchdog_bound?;
+        if announced_by == incarnation { Some(bound) } else { None }
     }
 }

@@ -1,4 +1,13 @@
-//! The witness: when this host asks for its vote, and what an answer says.
+//! Sends requests to the witness, and handles its answers (PROTOCOL, "Witness").
+//!
+//! The witness is a tie-breaker outside the cluster. If the hosts split into two equal groups, it votes for the group that asks first, and
+//! never for both. A host's group is its *view*: the members that it is connected with. There are four kinds of requests:
+//!
+//! - `QuorumVote` asks for the witness's vote, normally only when that vote would decide the quorum.
+//! - `Beacon` tells the witness regularly that a cluster with a quorum exists.
+//! - `ColdStartConsent` asks whether hosts may form a new cluster. The witness agrees only if it has had no sign of a running one.
+//! - `VoteHistoryQuery` asks for how long the witness has not voted for a view without this host. The answer can rule out that another
+//!   host has ordered this host's power off.
 
 use palisade_proto::message::{IncarnationSet, MemberPresence, WitnessVerdict};
 use palisade_proto::mutant::Mutant;
@@ -10,40 +19,46 @@ use crate::action::EngineAction;
 use crate::engine::Engine;
 use crate::record;
 
-/// PROTOCOL, "Witness": "Every quorate host sends a beacon each 5 s."
+/// The interval at which a host with a quorum sends beacons.
 const BEACON_INTERVAL: Duration = Duration::secs(5);
-/// Asks to the witness whose answer is still looked for.
-const MAX_PENDING_ASKS: usize = 256;
+/// The maximum number of unanswered requests that are remembered. An answer to an older request is ignored.
+const MAX_PENDING_REQUESTS: usize = 256;
 
 impl Engine {
-    /// An authentic answer of the witness arrived.
+    /// Handles an authentic answer from the witness.
     pub fn handle_witness_answer(&mut self, answer: &WitnessAnswer, now: Time) {
         self.begin_input(now);
         if answer.requester == self.me && !self.has_exited {
-            self.take_answer(answer);
+            self.apply_witness_answer(answer);
         }
         self.run_state_machines();
     }
 
-    fn take_answer(&mut self, answer: &WitnessAnswer) {
-        // Only an answer to an ask of this process says that the witness is there now.
-        let Some(asked) = self.witness.pending_requests.remove(&answer.request_seq) else { return };
-        self.witness.last_answer_at = self.witness.last_answer_at.max(Some(asked));
+    fn apply_witness_answer(&mut self, answer: &WitnessAnswer) {
+        // An answer that matches no pending request may be a replayed one, and does not show that the witness is reachable.
+        let Some(requested_at) = self.witness.pending_requests.remove(&answer.request_seq) else { return };
+        self.witness.last_answer_at = self.witness.last_answer_at.max(Some(requested_at));
         if let WitnessVerdict::NotExcludedForMs(ms) = answer.verdict {
-            return self.fences.note_witness_votes(answer.request_seq, self.now, Duration(ms.into()));
+            self.fences.note_witness_votes(answer.request_seq, self.now, Duration(ms.into()));
+            return;
         }
+
         self.witness.is_rejecting =
             matches!(answer.verdict, WitnessVerdict::TimingMismatch | WitnessVerdict::CapacityExceeded);
-        let awaited = self.witness.unanswered_since.take();
-        if awaited.is_some_and(|since| self.now >= since.after(self.timing().suspect_after)) {
+        let unanswered_since = self.witness.unanswered_since.take();
+        if unanswered_since.is_some_and(|since| self.now >= since.after(self.timing().suspect_after)) {
             self.note_witness_returned();
         }
-        let refused = self
-            .witness
-            .refused_since
-            .filter(|since| self.quorum.lost_since.is_some_and(|lost| *since >= lost));
-        self.witness.refused_since =
-            (answer.verdict == WitnessVerdict::ConflictingView).then(|| refused.unwrap_or(self.now));
+
+        self.witness.refused_since = if answer.verdict == WitnessVerdict::ConflictingView {
+            // An earlier refusal counts only if it belongs to the current loss of the quorum.
+            let is_current =
+                |refused_at: &Time| self.quorum.lost_since.is_some_and(|lost_at| *refused_at >= lost_at);
+            self.witness.refused_since.filter(is_current).or(Some(self.now))
+        } else {
+            None
+        };
+
         match answer.verdict {
             WitnessVerdict::Granted => {
                 self.view_support.note_witness_grant(answer.request_seq);
@@ -58,13 +73,14 @@ impl Engine {
             | WitnessVerdict::CapacityExceeded
             | WitnessVerdict::NotExcludedForMs(_) => {}
         }
+
         if self.witness.verdict != Some(answer.verdict) && answer.verdict != WitnessVerdict::BeaconNoted {
             self.witness.verdict = Some(answer.verdict);
-            let verdict = verdict_in_words(answer.verdict).to_owned();
-            self.record(record::Witness { verdict });
+            self.record(record::Witness { verdict: describe_verdict(answer.verdict).to_owned() });
         }
     }
 
+    /// Sends the requests that are due.
     pub(in crate::engine) fn ask_witness(&mut self) {
         if self.cluster.witness.is_none()
             || self.heartbeat_sender.last_sent_at().is_none()
@@ -73,7 +89,7 @@ impl Engine {
             return;
         }
         if self.now >= self.witness.next_request_at {
-            self.ask_for_support();
+            self.request_witness_vote_or_consent();
         } else {
             self.wake_at(self.witness.next_request_at);
         }
@@ -83,9 +99,9 @@ impl Engine {
         }
     }
 
-    /// As often as a heartbeat goes, but at once when the view has changed or the hesitation is over.
-    fn ask_for_support(&mut self) {
-        if self.is_admitted() && self.may_ask_witness() {
+    /// Requests the witness's vote or its consent if this host needs either, and schedules the renewal after one heartbeat interval.
+    fn request_witness_vote_or_consent(&mut self) {
+        if self.is_admitted() && self.should_request_witness_vote() {
             if self.wants_witness_votes() {
                 self.ask(WitnessRequestKind::VoteHistoryQuery, IncarnationSet::new());
             }
@@ -94,10 +110,10 @@ impl Engine {
                 WitnessRequestKind::QuorumVote { is_incumbent: self.view_support.is_incumbent(self.now) };
             let seq = self.ask(kind, view);
             self.view_support.note_witness_request(seq, self.now);
-        } else if let Some(present) = self.cold_start.next_consent_request().cloned() {
-            let seq = self.ask(WitnessRequestKind::ColdStartConsent, present.into_iter().collect());
-            let until = self.now.after(self.timing().lease);
-            self.cold_start.note_consent_request(seq, until);
+        } else if let Some(present_hosts) = self.cold_start.next_consent_request().cloned() {
+            let seq = self.ask(WitnessRequestKind::ColdStartConsent, present_hosts.into_iter().collect());
+            let valid_until = self.now.after(self.timing().lease);
+            self.cold_start.note_consent_request(seq, valid_until);
         } else {
             return;
         }
@@ -105,73 +121,84 @@ impl Engine {
         self.wake_at(self.witness.next_request_at);
     }
 
+    /// Sends one request to the witness, and returns its sequence number.
     pub(in crate::engine) fn ask(&mut self, kind: WitnessRequestKind, view: IncarnationSet) -> Seq {
         let seq = self.allocate_seq();
-        while self.witness.pending_requests.len() >= MAX_PENDING_ASKS {
+        while self.witness.pending_requests.len() >= MAX_PENDING_REQUESTS {
             self.witness.pending_requests.pop_first();
         }
         self.witness.pending_requests.insert(seq, self.now);
         self.witness.unanswered_since.get_or_insert(self.now);
-        let (lease, drift) = (self.timing().lease, self.timing().clock_drift);
+
         self.actions.push_back(EngineAction::AskWitness(Box::new(WitnessRequest {
             from: self.me,
             seq,
             kind,
             view,
-            lease,
-            drift,
+            lease: self.timing().lease,
+            drift: self.timing().clock_drift,
         })));
         seq
     }
 
-    /// PROTOCOL, "Witness": the group that ranks lower waits before it first asks for a view, unless all others have announced a restart.
-    fn may_ask_witness(&mut self) -> bool {
+    /// Whether this host should request the witness's vote now. If it should do so a little later, a wake-up is scheduled.
+    fn should_request_witness_vote(&mut self) -> bool {
         // The only member needs no vote. It holds the witness's vote so that a host which was wrongly confirmed off cannot get it.
-        if self.electorate.living_voters().all(|who| who == self.me)
+        if self.electorate.living_voters().all(|voter| voter == self.me)
             && !mutant::is_active(Mutant::SurvivorLeavesVote)
         {
             return true;
         }
-        let can_vote = self.quorum.view.iter().filter(|who| self.can_vote(**who)).count();
-        if !self.quorum_threshold().is_witness_decisive(can_vote) {
+        let available_votes = self.quorum.view.iter().filter(|member| self.is_able_to_vote(**member)).count();
+        if !self.quorum_threshold().is_witness_decisive(available_votes) {
             return false;
         }
-        let others: Vec<Incarnation> =
-            self.electorate.living_voters().filter(|who| !self.quorum.view.contains(who)).collect();
-        let away = |who: &Incarnation| self.peers.get(who.host).is_some_and(|peer| peer.away_since.is_some());
-        if others.iter().all(away) {
+
+        // Hosts whose agents are restarting do not compete for the vote, so there is no reason to wait for them.
+        let absent_voters: Vec<Incarnation> =
+            self.electorate.living_voters().filter(|voter| !self.quorum.view.contains(voter)).collect();
+        let is_restarting =
+            |voter: &Incarnation| self.peers.get(voter.host).is_some_and(|peer| peer.away_since.is_some());
+        if absent_voters.iter().all(is_restarting) {
             return true;
         }
         if self.may_be_losing_a_site() {
             return false;
         }
-        if self.ranks_above(&self.quorum.view.iter().copied().collect::<Vec<_>>(), &others) {
+
+        // The group that ranks lower waits, so that the other group gets the vote if it is still alive.
+        let view: Vec<Incarnation> = self.quorum.view.iter().copied().collect();
+        if self.ranks_above(&view, &absent_voters) {
             return true;
         }
-        let from =
-            self.quorum.view_since.after(self.timing().witness_request_delay(!self.cluster.sites.is_empty()));
-        if self.now < from {
-            self.wake_at(from);
+        let has_sites = !self.cluster.sites.is_empty();
+        let request_at = self.quorum.view_since.after(self.timing().witness_request_delay(has_sites));
+        if self.now < request_at {
+            self.wake_at(request_at);
             return false;
         }
         true
     }
 
-    /// PROTOCOL, "Sites", rule 2: the hosts of a lost site fall silent one by one. So a view with hosts of the other site may be about to
-    /// change again, until each of them has been heard in this view.
+    /// Whether the view includes a host at the other site that has not been heard since the view last changed.
+    ///
+    /// The hosts of a lost site time out one by one, so such a view may be about to shrink again. The request waits until the view has
+    /// settled (PROTOCOL, "Sites", rule 2).
     fn may_be_losing_a_site(&self) -> bool {
-        let mut far =
-            self.quorum.view.iter().filter(|who| self.cluster.are_at_different_sites(self.me.host, who.host));
-        far.any(|who| {
-            self.last_accepted(who.host).is_none_or(|last| last.received_at < self.quorum.view_since)
-        }) && !mutant::is_active(Mutant::SiteSpanAsksAtOnce)
+        let is_remote = |member: &Incarnation| self.cluster.are_at_different_sites(self.me.host, member.host);
+        let is_unheard = |member: &Incarnation| {
+            self.last_accepted(member.host).is_none_or(|last| last.received_at < self.quorum.view_since)
+        };
+        self.quorum.view.iter().any(|member| is_remote(member) && is_unheard(member))
+            && !mutant::is_active(Mutant::SiteSpanAsksAtOnce)
     }
 
-    fn can_vote(&self, who: Incarnation) -> bool {
-        if who == self.me {
+    /// Whether `member` is past its *silent period*, the time after the start of its agent in which it gives no votes.
+    fn is_able_to_vote(&self, member: Incarnation) -> bool {
+        if member == self.me {
             !self.voter.is_silent(self.now) || mutant::is_active(Mutant::SilentCountAsVoters)
         } else {
-            self.heartbeat_of(who).is_some_and(|heartbeat| {
+            self.heartbeat_of(member).is_some_and(|heartbeat| {
                 heartbeat.presence == MemberPresence::Admitted
                     && (!heartbeat.in_silent_period || mutant::is_active(Mutant::SilentCountAsVoters))
             })
@@ -179,8 +206,7 @@ impl Engine {
     }
 }
 
-/// The verdict of the witness in words.
-pub(super) fn verdict_in_words(verdict: WitnessVerdict) -> &'static str {
+fn describe_verdict(verdict: WitnessVerdict) -> &'static str {
     match verdict {
         WitnessVerdict::Granted => {
             "the witness votes for this host and for the hosts that this host can reach"
