@@ -1,4 +1,13 @@
-//! This host as it finds itself: its probes, storages and journal, and what a failure leads to.
+//! Tracks the health of this host, and decides what a failure leads to.
+//!
+//! A *probe* is a configured check that the daemon runs regularly, for example of a storage or of a network link. Depending on the probe's
+//! policy, its failure is only reported, makes the host hand its workloads over, or makes the host reboot.
+//!
+//! This module holds the state, and its submodules hold the rules:
+//!
+//! - `reports` receives the daemon's findings about the journal, the storages and the links.
+//! - `probes` receives the results of probes, and tells a failure of this host from one that many hosts share.
+//! - `drain` moves workloads away from a host that has failed, or that an operator has drained.
 
 mod drain;
 mod probes;
@@ -19,35 +28,39 @@ use palisade_config::{Cluster, ProbeId};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct ProbeState {
     unhealthy: UnhealthyProbe,
-    /// From when on a verdict of failure may be acted on.
+    /// The earliest time to act on a failure. By then, the peers have reported whether they have the same failure.
     actionable_at: Time,
 }
 
 /// The health of this host.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LocalHealth {
+    /// The health of each storage, in the order of the configuration.
     storages: Vec<StorageHealth>,
+    /// The overall health that the daemon has reported, before probes are taken into account.
     class: HealthClass,
-    /// Recordings have this field.
+    /// An obsolete field, which is kept because snapshots of the engine identify fields by position.
     unused: u16,
     unhealthy_probes: BTreeMap<ProbeId, ProbeState>,
-    /// Whether this process has heard of its own probes.
+    /// Whether the daemon has reported the results of the probes at least once.
     has_probe_results: bool,
     /// The health in the last heartbeat of this host.
     advertised_class: HealthClass,
-    /// The workloads that are to leave this host, and that no other host can take.
+    /// The workloads that should leave this host, but that no other host can take.
     stuck_workloads: WorkloadSet,
-    /// When this host was last not served in time.
+    /// When the engine last noticed that it had been called much too late, for example because the host was overloaded.
     last_stall_at: Option<Time>,
     must_not_arm_reasons: Vec<String>,
     journal_error: Option<String>,
-    /// The agent has alarms that this engine does not know.
+    /// Whether the daemon has raised alarms of its own.
     #[serde(default)]
     has_external_alarms: bool,
-    /// Workloads that are not to run here, and that no other host runs or could take, with the time since when.
+    /// The workloads that this host should not run, but that run nowhere and have no other possible host, each with the time at which
+    /// this was first noticed.
     #[serde(default)]
     orphaned_since: BTreeMap<WorkloadId, Time>,
     #[serde(default)]
+    /// Whether a hardware component shows signs of imminent failure.
     is_about_to_fail: bool,
 }
 
@@ -74,37 +87,37 @@ impl LocalHealth {
         &self.storages
     }
 
-    /// The workloads that are to leave this host, and that no other host can take.
+    /// Returns the workloads that should leave this host, but that no other host can take.
     pub(crate) fn stuck_workloads(&self) -> &WorkloadSet {
         &self.stuck_workloads
     }
 
-    /// Why this host must not be armed; empty: it may be.
+    /// Returns the reasons why this host must not become a member. The list is empty if there are none.
     pub(crate) fn must_not_arm_reasons(&self) -> &[String] {
         &self.must_not_arm_reasons
     }
 
-    /// Why the journal takes no records, if it does not.
+    /// Returns the error that keeps the journal from being written, if any.
     pub(crate) fn journal_error(&self) -> Option<&String> {
         self.journal_error.as_ref()
     }
 
-    /// Whether this process has heard of its own probes.
+    /// Whether the daemon has reported the results of the probes at least once.
     pub(crate) fn has_probe_results(&self) -> bool {
         self.has_probe_results
     }
 
-    /// Notes the health in a heartbeat of this host.
+    /// Notes the health that this host has just sent in a heartbeat.
     pub(crate) fn note_advertised(&mut self, class: HealthClass) {
         self.advertised_class = class;
     }
 
-    /// Keeps what is known of the storages that another configuration has as well.
+    /// Switches to the storages of a new configuration. An unchanged storage keeps its health, even if its index has changed.
     pub(crate) fn reconfigure(&mut self, old: &Cluster, new: &Cluster) {
-        let known = |storage| {
-            let before = old.storages.iter().position(|other| other == storage);
-            before.and_then(|at| self.storages.get(at).cloned()).unwrap_or(StorageHealth::Unknown)
+        let previous_health = |storage| {
+            let old_index = old.storages.iter().position(|old_storage| old_storage == storage);
+            old_index.and_then(|index| self.storages.get(index).cloned()).unwrap_or(StorageHealth::Unknown)
         };
-        self.storages = new.storages.iter().map(known).collect();
+        self.storages = new.storages.iter().map(previous_health).collect();
     }
 }

@@ -1,8 +1,15 @@
-//! This host's probes: what it says of itself, and whether a failure is its own or shared.
+//! Receives the results of this host's health probes, derives the health that it reports, and detects failures that many hosts share.
+//!
+//! A *sample* is the result of one run of a probe, and a *verdict* is the conclusion from several samples in a row.
+//!
+//! If a shared component such as a switch fails, the same probe fails on many hosts, and moving workloads would not help. To recognize
+//! such a *common failure*, each host lists a probe in its heartbeats as soon as one sample fails. It acts only later, on a verdict, and
+//! after a delay in which its peers have had time to report the same failure. Probes that check the same component have the same *cause*,
+//! and share one id in heartbeats.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
-use heapless::Vec as Few;
 use palisade_proto::message::{FailedProbeId, HealthClass, MAX_FAILED_PROBES};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::wire::PROBES_AND_ADMIN_VERSION;
@@ -14,254 +21,322 @@ use crate::health::{ProbeVerdict, UnhealthyProbe};
 use crate::record::{self, AlarmCode};
 use palisade_config::{Cluster, FailurePolicy, Probe, ProbeId, ProbeKind};
 
-/// For so long after it was not served in time a host takes itself for worse than others: what it missed was its own doing.
-const BLAME: Duration = Duration::secs(10);
+/// How long a host reports itself as degraded after its agent has stalled.
+const STALL_PENALTY_DURATION: Duration = Duration::secs(10);
 
-/// In a heartbeat: the host has no failing probe, but an alarm. No probe has this id.
-const ATTENTION: FailedProbeId = 0;
-/// In a heartbeat: a part shows that the host is about to fail. An earlier version takes it for a probe that it does not know.
-const ABOUT_TO_FAIL: FailedProbeId = 1;
+/// A reserved id in a heartbeat's list of failed probes, which says that the host has an alarm although no probe is failing.
+const NEEDS_ATTENTION_ID: FailedProbeId = 0;
+/// A reserved id in a heartbeat's list of failed probes, which says that the host's hardware is about to fail. An older agent takes it
+/// for the id of an unknown probe.
+const ABOUT_TO_FAIL_ID: FailedProbeId = 1;
 
+/// The time within which a peer has sampled a probe and reported the result, in probe intervals.
+const PEER_REPORT_INTERVALS: u32 = 3;
+
+/// The extent of a failure that this host shares with its peers. Both counts include this host.
+pub(super) struct CommonFailure {
+    failing_hosts: usize,
+    /// The number of reachable hosts that run a probe with this cause.
+    probing_hosts: usize,
+}
+
+// Receiving results.
 impl Engine {
-    /// Which of this host's probes are not plainly healthy: all of them, each time.
+    /// Handles the complete list of probes that are not healthy at present. All other probes are healthy.
     pub fn handle_unhealthy_probes(&mut self, unhealthy_probes: Vec<UnhealthyProbe>, now: Time) {
         self.begin_input(now);
-        let first = !self.health.has_probe_results;
-        let known: Vec<(UnhealthyProbe, Probe)> = unhealthy_probes
+        let cluster = Arc::clone(&self.cluster);
+        let results: Vec<(&Probe, UnhealthyProbe)> = unhealthy_probes
             .into_iter()
-            .filter_map(|unhealthy| Some((unhealthy.clone(), self.cluster.probe(unhealthy.probe)?.clone())))
+            .filter_map(|unhealthy| Some((cluster.probe(unhealthy.probe)?, unhealthy)))
             .collect();
-        let healthy: Vec<ProbeId> = self
+
+        let recovered_probes: Vec<ProbeId> = self
             .health
             .unhealthy_probes
             .keys()
             .copied()
-            .filter(|id| !known.iter().any(|(unhealthy, _)| unhealthy.probe == *id))
+            .filter(|id| !results.iter().any(|(_, unhealthy)| unhealthy.probe == *id))
             .collect();
-        for id in healthy {
-            if let (Some(before), Some(probe)) =
-                (self.health.unhealthy_probes.remove(&id), self.cluster.probe(id).cloned())
+        for id in recovered_probes {
+            if let Some(previous) = self.health.unhealthy_probes.remove(&id)
+                && let Some(probe) = cluster.probe(id)
             {
-                self.turned(&probe, before.unhealthy.verdict, ProbeVerdict::Healthy, String::new());
+                self.report_probe_verdict(
+                    probe,
+                    previous.unhealthy.verdict,
+                    ProbeVerdict::Healthy,
+                    String::new(),
+                );
                 self.alarms.clear(&mut self.actions, (probe.id, AlarmCode::CommonCauseFailure));
             }
         }
-        for (unhealthy, probe) in known {
-            let told = self
-                .health
-                .unhealthy_probes
-                .get(&unhealthy.probe)
-                .is_some_and(|before| before.unhealthy.has_sample);
-            let before = self
-                .health
-                .unhealthy_probes
-                .get(&unhealthy.probe)
-                .map(|before| (before.unhealthy.verdict, before.actionable_at));
-            let verdict = before.map_or(ProbeVerdict::Healthy, |(verdict, _)| verdict);
-            let due = before.filter(|(verdict, _)| *verdict == unhealthy.verdict).map(|(_, due)| due);
-            let due = due.unwrap_or_else(|| {
-                self.now.after(self.hold(&probe, first || verdict == ProbeVerdict::Unknown))
-            });
-            self.health
-                .unhealthy_probes
-                .insert(unhealthy.probe, ProbeState { unhealthy: unhealthy.clone(), actionable_at: due });
-            if unhealthy.has_sample {
-                let told = if told { verdict } else { ProbeVerdict::Healthy };
-                self.turned(&probe, told, unhealthy.verdict, unhealthy.reason);
-            }
+        for (probe, unhealthy) in results {
+            self.store_unhealthy_probe(probe, unhealthy);
         }
+
         self.health.has_probe_results = true;
         self.has_unsent_changes = true;
         self.run_state_machines();
     }
 
+    fn store_unhealthy_probe(&mut self, probe: &Probe, unhealthy: UnhealthyProbe) {
+        let previous = self.health.unhealthy_probes.get(&unhealthy.probe);
+        let previous_verdict = previous.map_or(ProbeVerdict::Healthy, |previous| previous.unhealthy.verdict);
+        let actionable_at = match previous {
+            Some(previous) if previous_verdict == unhealthy.verdict => previous.actionable_at,
+            Some(_) | None => {
+                let is_first_verdict =
+                    !self.health.has_probe_results || previous_verdict == ProbeVerdict::Unknown;
+                self.now.after(self.delay_before_acting(probe, is_first_verdict))
+            }
+        };
+        // Nothing is reported about a probe before its first sample, so operators know it as healthy until then.
+        let was_reported = previous.is_some_and(|previous| previous.unhealthy.has_sample);
+        let reported_verdict = if was_reported { previous_verdict } else { ProbeVerdict::Healthy };
+
+        self.health
+            .unhealthy_probes
+            .insert(unhealthy.probe, ProbeState { unhealthy: unhealthy.clone(), actionable_at });
+        if unhealthy.has_sample {
+            self.report_probe_verdict(probe, reported_verdict, unhealthy.verdict, unhealthy.reason);
+        }
+    }
+
+    /// Returns how long this host waits after a verdict, so that each peer has reported the same failure or has timed out by then.
+    ///
+    /// The wait is based on the slowest probe with the same cause. The time that this host has needed to reach its verdict is deducted,
+    /// except for a first verdict, for which the samples are taken in quick succession.
+    fn delay_before_acting(&self, probe: &Probe, is_first_verdict: bool) -> Duration {
+        let slowest_interval =
+            self.probes_with_same_cause(probe).map(|other| other.interval).max().unwrap_or(probe.interval);
+        let time_until_peers_report = slowest_interval.times(u64::from(PEER_REPORT_INTERVALS));
+        let elapsed_intervals =
+            if is_first_verdict { 0 } else { probe.failure_threshold.min(PEER_REPORT_INTERVALS) };
+        let elapsed = probe.interval.times(u64::from(elapsed_intervals));
+        let remaining_ms = time_until_peers_report.0.saturating_sub(elapsed.0);
+        Duration(remaining_ms.saturating_add(self.timing().suspect_after.0))
+    }
+
+    /// Updates the alarm about a probe, and writes a journal record if its verdict has changed.
+    fn report_probe_verdict(&mut self, probe: &Probe, old: ProbeVerdict, new: ProbeVerdict, reason: String) {
+        let key = (probe.id, AlarmCode::ProbeFailed);
+        // A probe normally goes from unknown to healthy after a start, which is not worth a record.
+        if old == ProbeVerdict::Unknown && new == ProbeVerdict::Healthy {
+            self.alarms.clear(&mut self.actions, key);
+            return;
+        }
+
+        let message = self.probe_alarm_message(probe, new, &reason);
+        if old == new {
+            // The reason may have changed, so the message of an active alarm is refreshed.
+            if let Some(message) = message
+                && !reason.is_empty()
+                && self.alarms.is_active(key)
+            {
+                self.alarms.raise(&mut self.actions, key, message);
+            }
+            return;
+        }
+        self.alarms.set(&mut self.actions, key, message);
+        self.record(record::Probe { probe: probe.name.clone(), level: probe.level, verdict: new, reason });
+    }
+
+    /// Returns the message for the alarm about a probe, or `None` if this verdict calls for no alarm.
+    fn probe_alarm_message(&self, probe: &Probe, verdict: ProbeVerdict, reason: &str) -> Option<String> {
+        let name = &probe.name;
+        let host = self.host_name(self.me.host);
+        let has_dedicated_alarm =
+            matches!(&probe.kind, ProbeKind::ClusterProbe(kind) if kind.has_engine_alarm());
+        match verdict {
+            ProbeVerdict::Failed if has_dedicated_alarm => None,
+            ProbeVerdict::Failed => Some(format!("probe {name} has failed on {host}: {reason}")),
+            // A probe that should trigger an action gives no protection while it has no result.
+            ProbeVerdict::Unknown if probe.on_failure > FailurePolicy::Report => {
+                Some(format!("probe {name} has no result on {host}: {reason}"))
+            }
+            ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown => None,
+        }
+    }
+
     /// Forgets the probes and workloads that the new configuration does not have.
     pub(in crate::engine) fn forget_removed_probes(&mut self, new: &Cluster) {
-        let ended: Vec<WorkloadId> =
+        let removed_workloads: Vec<WorkloadId> =
             self.health.stuck_workloads.iter().filter(|id| new.workload(*id).is_none()).collect();
-        for id in ended {
+        for id in removed_workloads {
             self.health.stuck_workloads.remove(id);
         }
         self.health.unhealthy_probes.retain(|id, _| new.probe(*id).is_some());
     }
 
-    fn turned(&mut self, probe: &Probe, from: ProbeVerdict, to: ProbeVerdict, why: String) {
-        let alarm = (probe.id, AlarmCode::ProbeFailed);
-        // That nothing was known yet, and then is as it should be, is nothing to tell.
-        if matches!((from, to), (ProbeVerdict::Unknown, ProbeVerdict::Healthy)) {
-            return self.alarms.clear(&mut self.actions, alarm);
+    /// Notes if the engine is called much later than it has requested, for example because the host is overloaded.
+    ///
+    /// Missed heartbeats are then probably this host's own fault. It reports itself as degraded for a while, so that the cluster prefers
+    /// its peers if it has to choose. This affects only that ranking, and never the validity of a vote.
+    pub(in crate::engine) fn detect_stall(&mut self) {
+        if self.now.since(self.next_wakeup).0 > self.timing().suspect_after.0 / 2 {
+            self.health.last_stall_at = Some(self.now);
         }
-        let (name, host) = (&probe.name, self.host_name(self.me.host));
-        let told = matches!(&probe.kind, ProbeKind::ClusterProbe(asked) if asked.has_engine_alarm());
-        let what = match to {
-            ProbeVerdict::Failed if told => None,
-            ProbeVerdict::Failed => Some(format!("probe {name} has failed on {host}: {why}")),
-            // It would lead to something, and cannot.
-            ProbeVerdict::Unknown if probe.on_failure > FailurePolicy::Report => {
-                Some(format!("probe {name} has no result on {host}: {why}"))
-            }
-            ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown => None,
-        };
-        // A verdict that stands may have another reason by now: its alarm tells that one.
-        if from == to {
-            if let Some(what) = what.filter(|_| !why.is_empty() && self.alarms.is_active(alarm)) {
-                self.alarms.raise(&mut self.actions, alarm, what);
-            }
-            return;
-        }
-        self.alarms.set(&mut self.actions, alarm, what);
-        let (probe, level) = (probe.name.clone(), probe.level);
-        self.record(record::Probe { probe, level, verdict: to, reason: why });
     }
+}
 
-    /// The health that this host reports. A host that may not be armed, or that is to give its workloads away, cannot serve.
+// Reporting this host's health.
+impl Engine {
+    /// Returns the health that this host reports. A host that must not join, or that must give all its workloads away, counts as failed.
     pub(in crate::engine) fn own_health(&self) -> HealthClass {
-        if self.must_not_be_armed() || self.host_drain_reason().is_some() {
+        if self.must_not_be_armed() || self.has_host_wide_failure() {
             return HealthClass::Failed;
         }
-        let stalled = self.health.last_stall_at.is_some_and(|at| self.now < at.after(BLAME));
-        let failed_probes = self.unhealthy_probes().any(|(probe, unhealthy)| {
+
+        let has_stalled_recently = self
+            .health
+            .last_stall_at
+            .is_some_and(|stalled_at| self.now < stalled_at.after(STALL_PENALTY_DURATION));
+        let has_unhealthy_probe = self.unhealthy_probes().any(|(probe, unhealthy)| {
             unhealthy.verdict != ProbeVerdict::Healthy && probe.affects_host_health()
         });
-        if stalled || failed_probes {
+        if has_stalled_recently || has_unhealthy_probe {
             self.health.class.max(HealthClass::Degraded)
         } else {
             self.health.class
         }
     }
 
-    /// Whether a probe fails or is degraded. A single failed look is not enough.
-    fn is_ailing(&self) -> bool {
-        self.health.unhealthy_probes.values().any(|state| state.unhealthy.verdict != ProbeVerdict::Healthy)
-    }
-
-    /// Every input begins here. A host whose loop did not run for long was starved itself, so missed heartbeats may be its own fault.
-    /// It blames itself before its peers, but only in its rank: no lease lasts longer for it.
-    pub(in crate::engine) fn detect_stall(&mut self) {
-        if self.now.since(self.next_wakeup).0 > self.timing().suspect_after.0 / 2 {
-            self.health.last_stall_at = Some(self.now);
-        }
-    }
-
-    /// The failures that the heartbeat names. Empty while a host is reachable whose version cannot read them.
-    pub(in crate::engine) fn failed_probes_to_send(&self) -> Few<FailedProbeId, MAX_FAILED_PROBES> {
+    /// Returns the list of failed probes for this host's heartbeat. The list stays empty while a peer is too old to read it.
+    pub(in crate::engine) fn failed_probes_to_send(&self) -> heapless::Vec<FailedProbeId, MAX_FAILED_PROBES> {
         if self.hears_older_agent(PROBES_AND_ADMIN_VERSION) {
-            return Few::new();
+            return heapless::Vec::new();
         }
-        let mut ailing: Vec<(Reverse<FailurePolicy>, FailedProbeId)> = self
+
+        // Until the first results arrive, every probe is listed, so that no peer mistakes a common failure for its own.
+        let may_be_failing = |probe: &Probe| {
+            !self.health.has_probe_results
+                || self
+                    .health
+                    .unhealthy_probes
+                    .get(&probe.id)
+                    .is_some_and(|state| state.unhealthy.is_failing())
+        };
+        // The probes with the most drastic policy come first, in case not all of them fit.
+        let mut failures: Vec<(Reverse<FailurePolicy>, FailedProbeId)> = self
             .cluster
             .probes
             .iter()
-            .filter(|probe| probe.runs_on(self.me.host) && probe.is_announced())
-            .filter(|probe| {
-                !self.health.has_probe_results
-                    || self
-                        .health
-                        .unhealthy_probes
-                        .get(&probe.id)
-                        .is_some_and(|state| state.unhealthy.is_failing())
-            })
+            .filter(|probe| probe.runs_on(self.me.host) && probe.is_announced() && may_be_failing(probe))
             .map(|probe| (Reverse(probe.on_failure), probe.announced_id.0))
             .collect();
-        ailing.sort_unstable();
-        let mut told = Few::new();
-        for (_, failed_probe) in ailing {
-            // One cause may show by several probes; past the last that fits, who reads it knows that there may be more.
-            if !told.contains(&failed_probe) && told.push(failed_probe).is_err() {
-                break;
+        failures.sort_unstable();
+
+        // Ids that do not fit are dropped. The receivers of a full list assume that any other probe may be failing too.
+        let mut ids = heapless::Vec::new();
+        for (_, id) in failures {
+            if !ids.contains(&id) {
+                let _ = ids.push(id);
             }
         }
         if self.health.is_about_to_fail {
-            // The failures that have filled the list matter more.
-            let _ = told.push(ABOUT_TO_FAIL);
+            let _ = ids.push(ABOUT_TO_FAIL_ID);
         }
-        if told.is_empty() && self.needs_attention() {
-            // There is room in what is empty.
-            let _ = told.push(ATTENTION);
+        if ids.is_empty() && self.needs_attention() {
+            let _ = ids.push(NEEDS_ATTENTION_ID);
         }
-        told
+        ids
     }
 
-    /// The health of a member for a choice among those that may take a workload. One that is about to fail comes last.
-    pub(in crate::engine) fn health_for_placement(&self, on: Incarnation) -> HealthClass {
-        let is_about_to_fail = match on == self.me {
-            true => self.health.is_about_to_fail,
-            false => self.heartbeat_of(on).is_some_and(|said| said.failed_probes.contains(&ABOUT_TO_FAIL)),
+    /// Returns the health by which `member` is ranked as a host for a workload. A member that is about to fail ranks last.
+    pub(in crate::engine) fn health_for_placement(&self, member: Incarnation) -> HealthClass {
+        let is_about_to_fail = if member == self.me {
+            self.health.is_about_to_fail
+        } else {
+            self.heartbeat_of(member)
+                .is_some_and(|heartbeat| heartbeat.failed_probes.contains(&ABOUT_TO_FAIL_ID))
         };
-        if is_about_to_fail { HealthClass::Failed } else { self.health_of(on) }
+        if is_about_to_fail { HealthClass::Failed } else { self.health_of(member) }
     }
 
-    /// Whether an operator should look at this host, because of a failure that the other hosts do not have.
+    /// Whether this host has a problem of its own that an operator should look at. A single failed sample is not enough.
     pub(in crate::engine) fn needs_attention(&self) -> bool {
-        self.health.has_external_alarms || self.is_ailing() || self.alarms.has_host_specific_alarm()
+        let has_unhealthy_verdict = self
+            .health
+            .unhealthy_probes
+            .values()
+            .any(|state| state.unhealthy.verdict != ProbeVerdict::Healthy);
+        self.health.has_external_alarms || has_unhealthy_verdict || self.alarms.has_host_specific_alarm()
     }
 
-    /// Whether a host is reachable that cannot read this wire version.
+    /// Whether a reachable peer cannot read this wire version.
     pub(in crate::engine) fn hears_older_agent(&self, version: u8) -> bool {
         self.heard_peers().any(|accepted| accepted.heartbeat.max_wire_version < version)
     }
 
-    /// The probes that look at the same thing as this one, itself among them.
-    fn of_cause(&self, probe: &Probe) -> impl Iterator<Item = &Probe> {
+    /// Returns the configuration and the last result of each probe that is not healthy.
+    pub(in crate::engine) fn unhealthy_probes(&self) -> impl Iterator<Item = (&Probe, &UnhealthyProbe)> {
+        self.health
+            .unhealthy_probes
+            .values()
+            .filter_map(|state| Some((self.cluster.probe(state.unhealthy.probe)?, &state.unhealthy)))
+    }
+}
+
+// Detecting common failures.
+impl Engine {
+    /// Assuming that `probe` fails on this host, returns the extent of the failure if it is a common one.
+    ///
+    /// SAFE-8: a host must not act on a failure that at least two hosts have, if these are at least half of the reachable hosts that run
+    /// a probe with that cause.
+    pub(super) fn common_failure(&self, probe: &Probe) -> Option<CommonFailure> {
+        if mutant::is_active(Mutant::CommonCauseDrains) {
+            return None;
+        }
+
+        let mut probing_hosts = 1;
+        let mut failing_hosts = 1;
+        for accepted in self.heard_peers() {
+            let heartbeat = &accepted.heartbeat;
+            if !self.probes_with_same_cause(probe).any(|other| other.runs_on(heartbeat.from.host)) {
+                continue;
+            }
+            probing_hosts += 1;
+            // A peer with another configuration may not run this probe, and a peer whose list is full may have left it out. Both count as
+            // failing, which is the cautious assumption.
+            let is_result_unknown =
+                heartbeat.config_digest != self.config_digest || heartbeat.failed_probes.is_full();
+            if is_result_unknown || heartbeat.failed_probes.contains(&probe.announced_id.0) {
+                failing_hosts += 1;
+            }
+        }
+
+        let is_common = failing_hosts >= 2 && failing_hosts * 2 >= probing_hosts;
+        if is_common { Some(CommonFailure { failing_hosts, probing_hosts }) } else { None }
+    }
+
+    /// Returns the probes that check the same component as `probe`, including `probe` itself.
+    fn probes_with_same_cause(&self, probe: &Probe) -> impl Iterator<Item = &Probe> {
         let cause = probe.announced_id;
         self.cluster.probes.iter().filter(move |other| other.announced_id == cause)
     }
 
-    /// SAFE-8: "never a host because half or more of the hosts fail the same probe", or one of the same cause. Counted are the
-    /// reachable hosts that run the probe, this one among them. One host alone shares no failure. Hosts report a first failure, but act only
-    /// on a verdict: so a common failure shows on each host before one of them has a verdict.
-    pub(super) fn common_failure_counts(&self, probe: &Probe) -> Option<(usize, usize)> {
-        if mutant::is_active(Mutant::CommonCauseDrains) {
-            return None;
-        }
-        let (mut looking, mut failing) = (1, 1);
-        for accepted in self.heard_peers() {
-            let said = &accepted.heartbeat;
-            if self.of_cause(probe).any(|other| other.runs_on(said.from.host)) {
-                looking += 1;
-                // A host with another configuration may not run this probe. A host whose list of failures is full may have left it out.
-                let untold = said.config_digest != self.config_digest || said.failed_probes.is_full();
-                failing += usize::from(untold || said.failed_probes.contains(&probe.announced_id.0));
-            }
-        }
-        (failing >= 2 && failing * 2 >= looking).then_some((failing, looking))
-    }
-
-    /// For so long after its own verdict a host has heard of every other whether it fails, too, or does not hear it: two intervals
-    /// and a time-out until each has looked and has told, less those that its own row took, and what it takes to hear or to lose one.
-    /// A row that begins when nothing is known yet takes no time to speak of: looks come sooner then. Of a cause the probe that looks
-    /// least often counts.
-    fn hold(&self, probe: &Probe, quick: bool) -> Duration {
-        let slowest = self.of_cause(probe).map(|probe| probe.interval).max().unwrap_or(probe.interval);
-        let row = if quick {
-            0
-        } else {
-            probe.interval.0.saturating_mul(u64::from(probe.failure_threshold.min(3)))
-        };
-        let rest = slowest.0.saturating_mul(3).saturating_sub(row);
-        Duration(rest.saturating_add(self.timing().suspect_after.0))
-    }
-
-    pub(super) fn report_common_causes(&mut self) {
-        let cluster = std::sync::Arc::clone(&self.cluster);
+    pub(super) fn update_common_failure_alarms(&mut self) {
+        let cluster = Arc::clone(&self.cluster);
         for probe in &cluster.probes {
             let Some(state) = self.health.unhealthy_probes.get(&probe.id) else { continue };
-            let shared =
-                self.common_failure_counts(probe).filter(|_| state.unhealthy.verdict == ProbeVerdict::Failed);
-            let what = shared.map(|(failing, looking)| {
-                let name = match probe.common_cause.as_deref() {
-                    Some(cause) => format!("{} (cause: {cause})", probe.name),
-                    None => probe.name.clone(),
-                };
-                format!("probe {name} fails on {failing} of {looking} hosts, so no host moves its workloads. Check what these hosts share, such as a switch")
-            });
-            self.alarms.set(&mut self.actions, (probe.id, AlarmCode::CommonCauseFailure), what);
+            let has_failed = state.unhealthy.verdict == ProbeVerdict::Failed;
+            let failure = if has_failed { self.common_failure(probe) } else { None };
+            let message = failure.map(|failure| failure.describe(probe));
+            self.alarms.set(&mut self.actions, (probe.id, AlarmCode::CommonCauseFailure), message);
         }
     }
+}
 
-    /// The probes of this host that are not healthy, for `status`.
-    pub(in crate::engine) fn unhealthy_probes(&self) -> impl Iterator<Item = (&Probe, &UnhealthyProbe)> {
-        let known = |state: &'_ ProbeState| self.cluster.probe(state.unhealthy.probe);
-        self.health.unhealthy_probes.values().filter_map(move |state| Some((known(state)?, &state.unhealthy)))
+impl CommonFailure {
+    fn describe(&self, probe: &Probe) -> String {
+        let Self { failing_hosts, probing_hosts } = self;
+        let name = match probe.common_cause.as_deref() {
+            Some(cause) => format!("{} (cause: {cause})", probe.name),
+            None => probe.name.clone(),
+        };
+        format!(
+            "probe {name} fails on {failing_hosts} of {probing_hosts} hosts, so no host moves its workloads. Check what these hosts share, such as a switch"
+        )
     }
 }
