@@ -1,55 +1,104 @@
-//! Carries out the lasting orders of operators for hosts (see [`crate::admin`]).
+//! Carries out the *admin orders*: the orders of operators that stay in effect until they are ended (see [`crate::admin`]).
+//!
+//! - A *drained* host hands its workloads to other hosts and takes no new ones, but stays a member and votes.
+//! - A host in *maintenance* also leaves the cluster. Once it has left, it is neither fenced nor powered on.
+//! - While fencing is *disarmed*, no host is fenced automatically. This order ends by itself after the given time.
+//!
+//! Every change increments a version number. Heartbeats carry all admin orders, and each host adopts those with the highest version. A
+//! change is refused while a peer is too old to understand it. Each order raises an alarm for as long as it lasts, so that it is not
+//! forgotten.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use palisade_proto::message::{AdminOrders, MemberPresence};
 use palisade_proto::mutant::Mutant;
 use palisade_proto::wire::{MAINTENANCE_VERSION, PROBES_AND_ADMIN_VERSION, UNMANAGED_VERSION};
 use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
 
+use super::AlarmedHosts;
 use crate::action::RequestRefusedError;
 use crate::admin::{MAX_DISARM_DURATION, MAX_MAINTENANCE_DURATION, host_bit};
 use crate::engine::Engine;
 use crate::engine::alarms::AlarmScope;
 use crate::record::{self, AlarmCode, MaintenanceEntry, UnmanagedEntry};
 
+// Querying the orders.
 impl Engine {
-    /// Whether an operator wants this host to run nothing.
+    /// Whether `host` should run no workloads, because it is drained or in maintenance.
     pub(in crate::engine) fn is_drained(&self, host: HostId) -> bool {
-        self.operator_state.admin_state.drained_host_mask & host_bit(host) != 0
-            || self.is_in_maintenance(host)
+        self.has_drain_order(host) || self.is_in_maintenance(host)
     }
 
-    /// Whether an operator wants this host out: nothing fences it once it has left, and nothing powers it on.
+    fn has_drain_order(&self, host: HostId) -> bool {
+        self.admin_state().drained_host_mask & host_bit(host) != 0
+    }
+
     pub(in crate::engine) fn is_in_maintenance(&self, host: HostId) -> bool {
-        self.operator_state.admin_state.maintenance_until.contains_key(&host)
+        self.admin_state().maintenance_until.contains_key(&host)
     }
 
-    /// For how much longer it was said to last; zero: it outlasts its time.
+    /// Whether the cluster must leave `host` off and outside because of its maintenance. This holds even if the host has not received the
+    /// order itself.
+    pub(in crate::engine) fn is_kept_out_for_maintenance(&self, host: HostId) -> bool {
+        self.is_in_maintenance(host) && !mutant::is_active(Mutant::MaintenanceForgotten)
+    }
+
+    /// Returns the planned remaining time of the maintenance of `host`, which is zero once the maintenance is overdue.
     pub(in crate::engine) fn maintenance_time_left(&self, host: HostId, now: Time) -> Option<Duration> {
-        self.operator_state.admin_state.maintenance_time_left(host, now)
+        self.admin_state().maintenance_time_left(host, now)
     }
 
-    /// Whether no host is fenced automatically, because an operator said so a while ago.
+    /// Whether an operator has suspended automatic fencing.
     pub(in crate::engine) fn is_disarmed(&self) -> bool {
-        self.operator_state.admin_state.disarmed_until.is_some_and(|until| self.now < until)
+        self.admin_state().disarmed_until.is_some_and(|until| self.now < until)
     }
 
-    pub(super) fn drain_by_hand(
+    /// Returns for how much longer fencing is disarmed, or `None` if it is armed.
+    pub(in crate::engine) fn disarm_time_left(&self, now: Time) -> Option<Duration> {
+        let remaining = self.admin_state().disarm_time_left(now);
+        if remaining.0 > 0 { Some(remaining) } else { None }
+    }
+
+    /// Returns the members that have not yet acknowledged that fencing is disarmed. Older agents send no acknowledgements, so no member
+    /// is listed while there is one.
+    pub(in crate::engine) fn members_unaware_of_disarm(&self) -> impl Iterator<Item = Incarnation> {
+        let has_acknowledged = |member: Incarnation| {
+            if member == self.me {
+                return self.has_acknowledged_disarm();
+            }
+            self.heartbeat_of(member).is_some_and(|heartbeat| {
+                let orders = &heartbeat.admin_orders;
+                orders.is_disarm_acknowledged && orders.version >= self.admin_state().version
+            })
+        };
+        let expects_acknowledgements = self.is_disarmed() && !self.knows_older_agent(UNMANAGED_VERSION);
+        self.electorate
+            .living_voters()
+            .filter(move |member| expects_acknowledgements && !has_acknowledged(*member))
+    }
+
+    /// Whether `host` is this host and has left the cluster, or is a peer that is not a living member.
+    pub(in crate::engine) fn is_out_of_cluster(&self, host: HostId) -> bool {
+        if host == self.me.host {
+            return self.membership.presence() == MemberPresence::Left;
+        }
+        !self.is_host_living_voter(host)
+    }
+}
+
+// Changing the orders. Each handler returns the answer for the operator.
+impl Engine {
+    pub(super) fn set_host_drained(
         &mut self,
         host: HostId,
-        drain: bool,
-        by: &str,
+        should_drain: bool,
+        operator: &str,
     ) -> Result<String, RequestRefusedError> {
-        self.check_admin_change(self.told_by())?;
-        let before = self.operator_state.admin_state.drained_host_mask;
-        let drained = if drain { before | host_bit(host) } else { before & !host_bit(host) };
-        if drained != before {
-            self.operator_state.admin_state.drained_host_mask = drained;
-            self.change_admin_state(format!("operator {by}"));
-        }
+        self.check_admin_change(self.wire_version_for_admin_orders())?;
+        self.update_drained_hosts(host_bit(host), should_drain, operator);
+
         let name = self.host_name(host);
-        Ok(if drain {
+        Ok(if should_drain {
             format!(
                 "the workloads of {name} move to other hosts, if those can run them. {name} takes no new workloads, and stays a member"
             )
@@ -58,205 +107,247 @@ impl Engine {
         })
     }
 
-    /// PROTOCOL, "Sites", rule 9: all hosts in one order, so that no workload moves to a host that is drained next.
-    pub(super) fn set_site_away(
+    /// Drains all hosts of a site, or ends their drain. This is a single change, so that no workload moves to a host that is drained next
+    /// (PROTOCOL, "Sites", rule 9).
+    pub(super) fn set_site_drained(
         &mut self,
         name: &str,
-        away: bool,
-        by: &str,
+        should_drain: bool,
+        operator: &str,
     ) -> Result<String, RequestRefusedError> {
-        self.check_admin_change(self.told_by())?;
-        let refuse = |why: String| Err(RequestRefusedError::DeathStatementRejected(why));
+        self.check_admin_change(self.wire_version_for_admin_orders())?;
+        let refuse = |reason: String| Err(RequestRefusedError::DeathStatementRejected(reason));
         let Some(site) = self.cluster.site_named(name) else {
             return refuse(format!("the configuration has no site {name}"));
         };
-        let takes =
-            |who: &Incarnation| site.contains(who.host) != away && !(away && self.is_drained(who.host));
-        if !self.quorum.view().iter().any(takes) {
-            return refuse(match away {
-                true => "no host of the other site can take workloads: see `palisade site status`".to_owned(),
-                false => format!("no host of site {name} is a member yet: see `palisade site status`"),
-            });
+
+        let mut members = self.quorum.view().iter().map(|member| member.host);
+        if should_drain {
+            if !members.any(|host| !site.contains(host) && !self.is_drained(host)) {
+                return refuse(
+                    "no host of the other site can take workloads: see `palisade site status`".to_owned(),
+                );
+            }
+        } else if !members.any(|host| site.contains(host)) {
+            return refuse(format!("no host of site {name} is a member yet: see `palisade site status`"));
         }
-        let in_part = away && mutant::is_active(Mutant::SiteAwayInPart);
-        let hosts = if in_part { site.host_mask & site.host_mask.wrapping_neg() } else { site.host_mask };
-        let before = self.operator_state.admin_state.drained_host_mask;
-        self.operator_state.admin_state.drained_host_mask =
-            if away { before | hosts } else { before & !hosts };
-        if self.operator_state.admin_state.drained_host_mask != before {
-            self.change_admin_state(format!("operator {by}"));
+
+        let mut host_mask = site.host_mask;
+        if should_drain && mutant::is_active(Mutant::SiteAwayInPart) {
+            // This deliberate bug keeps only the lowest bit, and so drains only one host.
+            host_mask &= host_mask.wrapping_neg();
         }
-        Ok(match away {
-            true => format!("the workloads of site {name} move to the other site. Its hosts stay members"),
-            false => format!("site {name} may run workloads again"),
+        self.update_drained_hosts(host_mask, should_drain, operator);
+        Ok(if should_drain {
+            format!("the workloads of site {name} move to the other site. Its hosts stay members")
+        } else {
+            format!("site {name} may run workloads again")
         })
     }
 
+    fn update_drained_hosts(&mut self, host_mask: u32, should_drain: bool, operator: &str) {
+        let old_mask = self.admin_state().drained_host_mask;
+        let new_mask = if should_drain { old_mask | host_mask } else { old_mask & !host_mask };
+        if new_mask != old_mask {
+            self.operator_state.admin_state.drained_host_mask = new_mask;
+            self.commit_admin_change(format!("operator {operator}"));
+        }
+    }
+
+    /// Disarms fencing for `duration` from now. A duration of zero arms it.
     pub(super) fn set_disarm_duration(
         &mut self,
-        disarmed: Duration,
-        by: &str,
+        duration: Duration,
+        operator: &str,
     ) -> Result<String, RequestRefusedError> {
-        self.check_admin_change(self.told_by())?;
-        if disarmed > MAX_DISARM_DURATION {
+        self.check_admin_change(self.wire_version_for_admin_orders())?;
+        if duration > MAX_DISARM_DURATION {
             return Err(RequestRefusedError::DurationTooLong { max: MAX_DISARM_DURATION });
         }
-        self.operator_state.admin_state.disarmed_until = (disarmed.0 > 0).then(|| self.now.after(disarmed));
-        self.change_admin_state(format!("operator {by}"));
-        if disarmed.0 == 0 {
+
+        let should_arm = duration.0 == 0;
+        self.operator_state.admin_state.disarmed_until =
+            if should_arm { None } else { Some(self.now.after(duration)) };
+        self.commit_admin_change(format!("operator {operator}"));
+        if should_arm {
             return Ok("fencing is armed: lost hosts are fenced automatically".to_owned());
         }
-        let older = match self.knows_older_agent(UNMANAGED_VERSION) {
-            true => {
-                ". Warning: a host with an older agent still kills its workloads if it loses its quorum, and its watchdog resets it"
-            }
-            false => "",
+
+        let warning = if self.knows_older_agent(UNMANAGED_VERSION) {
+            ". Warning: a host with an older agent still kills its workloads if it loses its quorum, and its watchdog resets it"
+        } else {
+            ""
         };
         Ok(format!(
-            "no host is fenced automatically for {disarmed}. During that time, the workloads of a lost host stay stopped{older}"
+            "no host is fenced automatically for {duration}. During that time, the workloads of a lost host stay stopped{warning}"
         ))
     }
 
-    /// The members that have not acknowledged yet that fencing is disarmed.
-    pub(in crate::engine) fn members_unaware_of_disarm(&self) -> impl Iterator<Item = Incarnation> {
-        let has_acknowledged = |who: Incarnation| match who == self.me {
-            true => self.has_acknowledged_disarm(),
-            false => self.heartbeat_of(who).is_some_and(|said| {
-                said.admin_orders.is_disarm_acknowledged
-                    && said.admin_orders.version >= self.operator_state.admin_state.version
-            }),
-        };
-        let can_tell = self.is_disarmed() && !self.knows_older_agent(UNMANAGED_VERSION);
-        self.electorate.living_voters().filter(move |who| can_tell && !has_acknowledged(*who))
-    }
-
+    /// Puts `host` into maintenance. The maintenance does not end after `duration`, but its alarm then reports it as overdue.
     pub(super) fn begin_maintenance(
         &mut self,
         host: HostId,
-        length: Duration,
-        by: &str,
+        duration: Duration,
+        operator: &str,
     ) -> Result<String, RequestRefusedError> {
-        self.check_admin_change(self.told_by().max(MAINTENANCE_VERSION))?;
-        if length > MAX_MAINTENANCE_DURATION {
+        self.check_admin_change(self.wire_version_for_admin_orders().max(MAINTENANCE_VERSION))?;
+        if duration > MAX_MAINTENANCE_DURATION {
             return Err(RequestRefusedError::DurationTooLong { max: MAX_MAINTENANCE_DURATION });
         }
-        if !self.quorum.view().iter().any(|who| who.host != host && !self.is_in_maintenance(who.host)) {
+        let has_remaining_member = self
+            .quorum
+            .view()
+            .iter()
+            .any(|member| member.host != host && !self.is_in_maintenance(member.host));
+        if !has_remaining_member {
             return Err(RequestRefusedError::LastHost);
         }
         self.check_no_unmanaged_on(host)?;
-        self.operator_state.admin_state.maintenance_until.insert(host, self.now.after(length));
-        self.change_admin_state(format!("operator {by}"));
+
+        self.operator_state.admin_state.maintenance_until.insert(host, self.now.after(duration));
+        self.commit_admin_change(format!("operator {operator}"));
+
         let name = self.host_name(host);
-        let does = match self.electorate.incarnations_of(host).any(|who| self.electorate.is_living_voter(who))
-        {
-            true => format!("{name} stops its workloads and leaves the cluster"),
-            false => format!("{name} is not a member, and stays out of the cluster"),
+        let effect = if self.is_host_living_voter(host) {
+            format!("{name} stops its workloads and leaves the cluster")
+        } else {
+            format!("{name} is not a member, and stays out of the cluster")
         };
         Ok(format!(
-            "{does}. The host is not fenced or powered on until you run `palisade maintenance off {name}`. After {length}, an alarm reminds you to end the maintenance"
+            "{effect}. The host is not fenced or powered on until you run `palisade maintenance off {name}`. After {duration}, an alarm reminds you to end the maintenance"
         ))
     }
 
-    /// Allowed without a quorum: a host that returns by the rules harms no other, and the remaining hosts may need it for a quorum.
-    pub(super) fn end_maintenance(&mut self, host: HostId, by: &str) -> Result<String, RequestRefusedError> {
+    /// Ends the maintenance of `host`.
+    ///
+    /// This needs no quorum: the host rejoins by the normal rules, which is always safe, and the others may need it to regain their quorum.
+    pub(super) fn end_maintenance(
+        &mut self,
+        host: HostId,
+        operator: &str,
+    ) -> Result<String, RequestRefusedError> {
         self.check_journal_writable()?;
         let name = self.host_name(host).to_owned();
         if !self.is_in_maintenance(host) {
             return Ok(format!("{name} is not in maintenance"));
         }
-        // An order that no other host may be told takes effect on this host alone.
-        let state = &self.operator_state.admin_state;
-        let needed = min_wire_version(!state.unmanaged_until.is_empty(), state.maintenance_until.len() > 1);
-        if host != self.me.host && self.hears_older_agent(needed) {
+
+        // If an older agent keeps the remaining orders from being sent, the change stays on this host. That is of use only if this host
+        // is the one in maintenance.
+        let state = self.admin_state();
+        let has_unmanaged = !state.unmanaged_until.is_empty();
+        let has_other_maintenance = state.maintenance_until.len() > 1;
+        if host != self.me.host
+            && self.hears_older_agent(min_wire_version(has_unmanaged, has_other_maintenance))
+        {
             return Err(RequestRefusedError::OlderAgentsPresent);
         }
+
         self.operator_state.admin_state.maintenance_until.remove(&host);
-        self.change_admin_state(format!("operator {by}"));
+        self.commit_admin_change(format!("operator {operator}"));
         Ok(format!(
             "{name} is no longer in maintenance, and joins the cluster when its agent answers. If {name} is off, power it on by hand. Its workloads do not return by themselves"
         ))
     }
 
-    pub(super) fn check_admin_change(&self, version: u8) -> Result<(), RequestRefusedError> {
+    /// Refuses a change unless this host has a quorum and a working journal, and all reachable peers can read `wire_version`.
+    pub(super) fn check_admin_change(&self, wire_version: u8) -> Result<(), RequestRefusedError> {
         if !self.is_quorate(self.now) {
             return Err(RequestRefusedError::NotQuorate);
         }
         self.check_journal_writable()?;
-        if self.hears_older_agent(version) {
+        if self.hears_older_agent(wire_version) {
             return Err(RequestRefusedError::OlderAgentsPresent);
         }
         Ok(())
     }
 
     pub(in crate::engine) fn check_journal_writable(&self) -> Result<(), RequestRefusedError> {
-        self.health
-            .journal_error()
-            .cloned()
-            .map_or(Ok(()), |error| Err(RequestRefusedError::JournalFailing(error)))
+        match self.health.journal_error() {
+            Some(error) => Err(RequestRefusedError::JournalFailing(error.clone())),
+            None => Ok(()),
+        }
     }
 
-    pub(super) fn change_admin_state(&mut self, by: String) {
-        self.operator_state.admin_state.version = self.operator_state.admin_state.version.saturating_add(1);
-        self.operator_state.admin_state.is_disarm_time_unknown = false;
+    /// Gives the changed orders a new version, so that the peers adopt them, and records them in the journal.
+    pub(super) fn commit_admin_change(&mut self, ordered_by: String) {
+        let state = &mut self.operator_state.admin_state;
+        state.version = state.version.saturating_add(1);
+        state.is_disarm_time_unknown = false;
         self.has_unsent_changes = true;
-        self.record_admin_orders(by);
+        self.record_admin_orders(ordered_by);
     }
 
-    fn record_admin_orders(&mut self, by: String) {
-        let hosts = || self.cluster.hosts.iter();
-        let drained =
-            hosts().filter(|host| self.operator_state.admin_state.drained_host_mask & host_bit(host.id) != 0);
-        let maintained = hosts().filter_map(|host| {
-            let left = self.maintenance_time_left(host.id, self.now)?;
-            Some(MaintenanceEntry { host: host.name.clone(), remaining_ms: left.0 })
+    /// Records all current orders. After a reboot, the agent restores them from the last such record.
+    fn record_admin_orders(&mut self, ordered_by: String) {
+        let state = self.admin_state();
+        let drained = self.cluster.hosts.iter().filter(|host| self.has_drain_order(host.id));
+        let maintenance = self.cluster.hosts.iter().filter_map(|host| {
+            let remaining = state.maintenance_time_left(host.id, self.now)?;
+            Some(MaintenanceEntry { host: host.name.clone(), remaining_ms: remaining.0 })
         });
         let unmanaged = self.cluster.workloads.iter().filter_map(|workload| {
-            let left = self.operator_state.admin_state.unmanaged_time_left(workload.id, self.now)?;
-            Some(UnmanagedEntry { workload: workload.name.clone(), remaining_ms: left.0 })
+            let remaining = state.unmanaged_time_left(workload.id, self.now)?;
+            Some(UnmanagedEntry { workload: workload.name.clone(), remaining_ms: remaining.0 })
         });
         let event = record::AdminChange {
-            version: self.operator_state.admin_state.version,
+            version: state.version,
             drained: drained.map(|host| host.name.clone()).collect(),
-            disarmed_remaining_ms: self.operator_state.admin_state.disarm_time_left(self.now).0,
-            ordered_by: by,
-            maintenance: maintained.collect(),
+            disarmed_remaining_ms: state.disarm_time_left(self.now).0,
+            ordered_by,
+            maintenance: maintenance.collect(),
             unmanaged: unmanaged.collect(),
         };
         self.record(event);
     }
+}
 
-    /// Empty while a host is reachable that could not read it, or that would pass on only a part of it.
+// Exchanging the orders with peers.
+impl Engine {
+    /// Returns the orders for this host's heartbeat. None are sent while a peer is too old to read all of them, because that peer would
+    /// pass on an incomplete set.
     pub(in crate::engine) fn admin_orders_to_send(&self) -> AdminOrders {
-        if self.hears_older_agent(self.told_by()) {
+        if self.hears_older_agent(self.wire_version_for_admin_orders()) {
             return AdminOrders::default();
         }
-        let is_acknowledged = self.has_acknowledged_disarm() && !self.knows_older_agent(UNMANAGED_VERSION);
-        AdminOrders {
-            is_disarm_acknowledged: is_acknowledged,
-            ..self.operator_state.admin_state.to_admin_orders(self.now)
-        }
+        let is_disarm_acknowledged =
+            self.has_acknowledged_disarm() && !self.knows_older_agent(UNMANAGED_VERSION);
+        AdminOrders { is_disarm_acknowledged, ..self.admin_state().to_admin_orders(self.now) }
     }
 
-    /// The wire version that tells all of the operators' present orders.
-    fn told_by(&self) -> u8 {
-        let state = &self.operator_state.admin_state;
-        min_wire_version(!state.unmanaged_until.is_empty(), !state.maintenance_until.is_empty())
+    /// Returns the lowest wire version that can carry all current orders.
+    fn wire_version_for_admin_orders(&self) -> u8 {
+        let has_unmanaged = !self.admin_state().unmanaged_until.is_empty();
+        let has_maintenance = !self.admin_state().maintenance_until.is_empty();
+        min_wire_version(has_unmanaged, has_maintenance)
     }
 
     pub(in crate::engine) fn merge_admin_orders(&mut self, heartbeat: &Heartbeat) {
-        if self.operator_state.admin_state.merge(
-            &heartbeat.admin_orders,
-            heartbeat.max_wire_version,
-            self.now,
-        ) {
+        let state = &mut self.operator_state.admin_state;
+        let has_changed = state.merge(&heartbeat.admin_orders, heartbeat.max_wire_version, self.now);
+        if has_changed {
             self.has_unsent_changes = true;
             self.record_admin_orders(format!("host {}", self.host_name(heartbeat.from.host)));
         }
     }
+}
 
-    /// A disarmed cluster, a drained host and one in maintenance cannot be forgotten: each is an alarm for as long as it lasts.
+// Acting on the orders in each turn of the engine.
+impl Engine {
     pub(in crate::engine) fn run_admin_orders(&mut self) {
-        if let Some(until) = self.operator_state.admin_state.disarmed_until {
+        self.run_disarm_order();
+        self.run_unmanaged();
+        self.update_drain_and_maintenance_alarms();
+
+        // A host that is leaving shuts a virtual machine down if its live migration fails. So the machines move before the leave begins.
+        if self.is_in_maintenance(self.me.host) && !self.has_guests_to_migrate() {
+            self.leave_for_maintenance();
+        }
+    }
+
+    /// Arms fencing again when its time is up, and maintains the alarm until then.
+    fn run_disarm_order(&mut self) {
+        if let Some(until) = self.admin_state().disarmed_until {
             if self.now < until {
                 self.wake_at(until);
             } else {
@@ -268,83 +359,74 @@ impl Engine {
                 );
             }
         }
-        let what = self.operator_state.admin_state.disarmed_until.map(|_| {
-            "fencing is disarmed by an operator: workloads of a lost host stay stopped. To arm it, run `palisade arm`".to_owned()
-        });
-        self.alarms.set(&mut self.actions, AlarmCode::FencingDisarmed, what);
-        self.run_unmanaged();
-        let ends: Vec<Time> = self.operator_state.admin_state.maintenance_until.values().copied().collect();
-        ends.into_iter().for_each(|until| self.wake_at(until));
-        let overdue: BTreeMap<HostId, bool> = self
-            .operator_state
-            .admin_state
-            .maintenance_until
-            .iter()
-            .map(|(host, until)| (*host, self.now >= *until))
-            .collect();
-        let told = (self.operator_state.admin_state.drained_host_mask, overdue);
-        if self.operator_state.alarmed_hosts != told {
-            self.raise_admin_alarms(&told.1);
-            self.operator_state.alarmed_hosts = told;
-        }
-        // PROTOCOL, "Leaving and restarting": "(in maintenance: on every heartbeat)".
-        // A host that leaves shuts a guest down if its migration fails. So guests move first, as in a drain.
-        if self.is_in_maintenance(self.me.host) && !self.has_guests_to_migrate() {
-            self.leave_for_maintenance();
+
+        if self.is_disarmed() {
+            let message = "fencing is disarmed by an operator: workloads of a lost host stay stopped. To arm it, run `palisade arm`";
+            self.alarms.raise(&mut self.actions, AlarmCode::FencingDisarmed, message.to_owned());
+        } else {
+            self.alarms.clear(&mut self.actions, AlarmCode::FencingDisarmed);
         }
     }
 
-    fn raise_admin_alarms(&mut self, overdue: &BTreeMap<HostId, bool>) {
-        let cluster = std::sync::Arc::clone(&self.cluster);
+    fn update_drain_and_maintenance_alarms(&mut self) {
+        let mut current =
+            AlarmedHosts { drained_mask: self.admin_state().drained_host_mask, ..AlarmedHosts::default() };
+        for (host, planned_end) in self.admin_state().maintenance_until.clone() {
+            self.wake_at(planned_end);
+            current.is_maintenance_overdue.insert(host, self.now >= planned_end);
+        }
+        if current == self.operator_state.alarmed_hosts {
+            return;
+        }
+
+        let cluster = Arc::clone(&self.cluster);
         for host in &cluster.hosts {
-            let (id, name) = (host.id, &host.name);
-            let site_is_away = cluster.site_of(id).is_some_and(|site| self.is_site_away(site));
-            let drained = (self.operator_state.admin_state.drained_host_mask & host_bit(id) != 0 && !site_is_away)
-                .then(|| format!("{name} is drained by an operator and takes no workloads. To end the drain, run `palisade host undrain {name}`"));
-            self.alarms.set(&mut self.actions, (id, AlarmCode::HostDrained), drained);
-            let lasts = overdue.get(&id).map(|overdue| {
-                if *overdue {
+            let name = &host.name;
+            // The hosts of a drained site share one alarm.
+            let is_site_drained = cluster.site_of(host.id).is_some_and(|site| self.is_site_away(site));
+            let key = (host.id, AlarmCode::HostDrained);
+            if self.has_drain_order(host.id) && !is_site_drained {
+                let message = format!(
+                    "{name} is drained by an operator and takes no workloads. To end the drain, run `palisade host undrain {name}`"
+                );
+                self.alarms.raise(&mut self.actions, key, message);
+            } else {
+                self.alarms.clear(&mut self.actions, key);
+            }
+
+            let message = current.is_maintenance_overdue.get(&host.id).map(|&is_overdue| {
+                if is_overdue {
                     format!("{name} is in maintenance for longer than planned: it runs no workloads and is not fenced. To end the maintenance, run `palisade maintenance off {name}`")
                 } else {
                     format!("{name} is in maintenance: it runs no workloads and is not fenced. To end the maintenance, run `palisade maintenance off {name}`")
                 }
             });
-            self.alarms.set(&mut self.actions, (id, AlarmCode::HostInMaintenance), lasts);
+            self.alarms.set(&mut self.actions, (host.id, AlarmCode::HostInMaintenance), message);
         }
-        for (at, site) in cluster.sites.iter().enumerate() {
+
+        for (index, site) in cluster.sites.iter().enumerate() {
             let name = &site.name;
-            let what = self.is_site_away(site).then(|| {
-                format!("site {name} is drained by an operator and takes no workloads. To fail its workloads back, run `palisade site back {name}`")
-            });
-            self.alarms.set(&mut self.actions, (AlarmScope::Site(at), AlarmCode::HostDrained), what);
+            let key = (AlarmScope::Site(index), AlarmCode::HostDrained);
+            if self.is_site_away(site) {
+                let message = format!(
+                    "site {name} is drained by an operator and takes no workloads. To fail its workloads back, run `palisade site back {name}`"
+                );
+                self.alarms.raise(&mut self.actions, key, message);
+            } else {
+                self.alarms.clear(&mut self.actions, key);
+            }
         }
-    }
-
-    /// For `status`: for how much longer.
-    pub(in crate::engine) fn disarm_time_left(&self, now: Time) -> Option<Duration> {
-        Some(self.operator_state.admin_state.disarm_time_left(now)).filter(|left| left.0 > 0)
-    }
-
-    /// PROTOCOL, "Leaving and restarting", calls such a host `left`, and no host fences it. A host that an operator keeps out is kept out
-    /// even before it has received that order itself.
-    pub(in crate::engine) fn is_kept_out_for_maintenance(&self, host: HostId) -> bool {
-        self.is_in_maintenance(host) && !mutant::is_active(Mutant::MaintenanceForgotten)
-    }
-
-    /// Whether the last life of that host has reported its own end, or no life of it is a member.
-    pub(in crate::engine) fn is_out_of_cluster(&self, host: HostId) -> bool {
-        if host == self.me.host {
-            return self.membership.presence() == MemberPresence::Left;
-        }
-        !self.electorate.incarnations_of(host).any(|who| self.electorate.is_living_voter(who))
+        self.operator_state.alarmed_hosts = current;
     }
 }
 
-/// The lowest wire version that has room for these orders.
+/// Returns the lowest wire version that can carry a set of orders with these contents.
 pub(super) fn min_wire_version(has_unmanaged: bool, has_maintenance: bool) -> u8 {
-    match () {
-        () if has_unmanaged => UNMANAGED_VERSION,
-        () if has_maintenance => MAINTENANCE_VERSION,
-        () => PROBES_AND_ADMIN_VERSION,
+    if has_unmanaged {
+        UNMANAGED_VERSION
+    } else if has_maintenance {
+        MAINTENANCE_VERSION
+    } else {
+        PROBES_AND_ADMIN_VERSION
     }
 }

@@ -1,6 +1,9 @@
-//! The engine's part in a drill: a fence that does not count (SAFE-8), and a workload that is killed.
+//! Carries out the two orders that a *drill* needs. A drill tests a failover by crashing a host or killing a workload on purpose.
 //!
-//! Never: a decision that differs because of a drill, other than the count. The drill's host is noticed, fenced and proven dead as any other.
+//! The cluster limits how many hosts it fences within a period (the *fence budget*), and keeps a host off that is fenced too often
+//! (*quarantine*). The first order exempts the target of a drill from both counts (SAFE-8). The second order kills a workload.
+//!
+//! The engine makes no other exception for a drill: it detects, fences and proves the loss of the host as it would in a real failure.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
@@ -11,57 +14,67 @@ use crate::engine::workloads::WorkloadPhase;
 use crate::record::{WorkloadChangeReason, WorkloadState};
 use crate::status::BudgetExemption;
 
-/// The longest time for which a fence is not counted. A fence that takes longer has failed.
-const EXEMPT_MAX: Duration = Duration::secs(600);
+/// The maximum length of an exemption from the fence budget, which leaves ample time for any fence that succeeds.
+const MAX_EXEMPTION_DURATION: Duration = Duration::secs(600);
 
 impl Engine {
-    /// SAFE-8: one life at a time, and never for long, so that no order switches the budget off.
+    /// Exempts the fence of `host` from the budget for `duration`. A duration of zero ends the exemption.
+    ///
+    /// SAFE-8: an exemption is short, covers only one host, and ends when that host reboots. So no order can switch the budget off.
     pub(super) fn exempt_from_budget(
         &mut self,
         host: HostId,
-        length: Duration,
+        duration: Duration,
     ) -> Result<String, RequestRefusedError> {
         let name = self.host_name(host).to_owned();
-        if length == Duration(0) {
-            self.operator_state.budget_exemption.take_if(|(who, _)| who.host == host);
+        if duration == Duration(0) {
+            self.operator_state.budget_exemption.take_if(|(target, _)| target.host == host);
             self.save_state();
             return Ok(format!("fences of {name} count again"));
         }
+
         if !self.is_quorate(self.now) {
             return Err(RequestRefusedError::NotQuorate);
         }
         self.check_journal_writable()?;
-        if length > EXEMPT_MAX {
-            return Err(RequestRefusedError::DurationTooLong { max: EXEMPT_MAX });
+        if duration > MAX_EXEMPTION_DURATION {
+            return Err(RequestRefusedError::DurationTooLong { max: MAX_EXEMPTION_DURATION });
         }
-        let who = self
+
+        let target = self
             .quorum
             .view()
             .iter()
             .copied()
-            .find(|who| who.host == host)
+            .find(|member| member.host == host)
             .ok_or(RequestRefusedError::NotInElectorate)?;
-        self.operator_state.budget_exemption = Some((who, self.now.after(length)));
+        self.operator_state.budget_exemption = Some((target, self.now.after(duration)));
         self.save_state();
-        Ok(format!("for {length}, a fence of {name} counts neither in the budget nor towards a quarantine"))
+        Ok(format!("for {duration}, a fence of {name} counts neither in the budget nor towards a quarantine"))
     }
 
-    /// Whether a fence of this life belongs to a drill.
-    pub(in crate::engine) fn is_exempt_from_budget(&self, who: Incarnation) -> bool {
-        let stands = |(exempt, until): (Incarnation, Time)| exempt == who && self.now < until;
-        self.operator_state.budget_exemption.is_some_and(stands) && !mutant::is_active(Mutant::DrillCounts)
+    /// Whether a fence of `victim` would be part of a drill.
+    pub(in crate::engine) fn is_exempt_from_budget(&self, victim: Incarnation) -> bool {
+        let exemption = self.operator_state.budget_exemption;
+        exemption.is_some_and(|(target, until)| target == victim && self.now < until)
+            && !mutant::is_active(Mutant::DrillCounts)
     }
 
     pub(in crate::engine) fn budget_exemption_status(&self, now: Time) -> Option<BudgetExemption> {
-        let (who, until) = self.operator_state.budget_exemption.filter(|(_, until)| now < *until)?;
+        let (target, until) = self.operator_state.budget_exemption.filter(|(_, until)| now < *until)?;
         Some(BudgetExemption {
-            host: self.host_name(who.host).to_owned(),
-            incarnation: who.id.to_string(),
+            host: self.host_name(target.host).to_owned(),
+            incarnation: target.id.to_string(),
             remaining_ms: until.since(now).0,
         })
     }
 
-    pub(super) fn kill_by_hand(&mut self, id: WorkloadId, by: &str) -> Result<String, RequestRefusedError> {
+    /// Kills a workload that runs on this host, after which the cluster starts it again.
+    pub(super) fn kill_for_drill(
+        &mut self,
+        id: WorkloadId,
+        operator: &str,
+    ) -> Result<String, RequestRefusedError> {
         if !self.is_quorate(self.now) {
             return Err(RequestRefusedError::NotQuorate);
         }
@@ -72,8 +85,9 @@ impl Engine {
                 "workload {name} is not running on this host"
             )));
         }
-        let why = WorkloadChangeReason::KilledByDrill { ordered_by: by.to_owned() };
-        self.record_workload_state(id, WorkloadState::Stopping, why.to_string(), Some(why));
+
+        let reason = WorkloadChangeReason::KilledByDrill { ordered_by: operator.to_owned() };
+        self.record_workload_state(id, WorkloadState::Stopping, reason.to_string(), Some(reason));
         self.kill_workload(id);
         self.has_unsent_changes = true;
         Ok(format!("workload {name} is killed, and starts again on one of its hosts"))

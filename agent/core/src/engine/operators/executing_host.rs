@@ -1,5 +1,10 @@
-//! Which other host has to carry out an order that an operator gives on this host. It changes nothing, and leaves no record: the host that
-//! carries out the order, or rejects it, records it.
+//! Decides which host has to carry out an operator's order.
+//!
+//! An operator can give any order on any host, but some orders work only on a certain one: the host that runs the workload, the host that
+//! can reach the fence device, or the *coordinator* (the member with the lowest id in the group that has the quorum). The daemon forwards
+//! such an order to the host that this module names.
+//!
+//! The decision changes nothing, and is not recorded. The host that carries out or rejects the order writes the journal record.
 
 use palisade_proto::{HostId, Time};
 
@@ -8,53 +13,60 @@ use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 
 impl Engine {
-    /// The host that has to carry out this order. `None`: this host decides about the order itself.
+    /// Returns the host to which the order must be forwarded, or `None` if this host should carry it out or reject it.
     #[must_use]
     pub fn executing_host(&self, request: &OrderRequest, now: Time) -> Option<HostId> {
-        // Who decides about the start of the cluster is known before any host has a quorum.
+        let unless_local = |host: HostId| if host == self.me.host { None } else { Some(host) };
+
+        // While a new cluster is being formed, the host that leads this cold start needs the confirmation, and no host has a quorum yet.
         if let OrderRequest::ConfirmDead { host, .. } = request
             && !self.is_admitted()
             && let Some(lock) = self.cold_start.lock()
         {
             let decider = lock.decider.host;
-            return (decider != self.me.host && decider != *host).then_some(decider);
+            return if decider == *host { None } else { unless_local(decider) };
         }
-        // The order is about the copy on one host, whether that host has a quorum or not.
+
+        // An order about a replica goes to the host that has the replica, whether that host has a quorum or not.
         if let OrderRequest::AcceptLoss { workload, .. } = request {
             return self.host_for_accepted_loss(*workload);
         }
         if let OrderRequest::RunReplicaTask { workload, task: ReplicaTask::Release, .. } = request {
             return self.other_host_running(*workload);
         }
-        if let OrderRequest::RebuildReplica { host: on, .. }
-        | OrderRequest::RunReplicaTask { host: on, .. }
-        | OrderRequest::NewGeneration { host: on, .. } = request
+        if let OrderRequest::RebuildReplica { host, .. }
+        | OrderRequest::RunReplicaTask { host, .. }
+        | OrderRequest::NewGeneration { host, .. } = request
         {
-            return on.filter(|on| *on != self.me.host);
+            return host.and_then(unless_local);
         }
-        // Each host gets an order of its own.
+
+        // These orders affect only the host that receives them, so the sender gives them to each host separately.
         if let OrderRequest::ExemptFromFenceBudget { .. } | OrderRequest::PowerDown { .. } = request {
             return None;
         }
+
         if !self.is_quorate(now) {
-            // The end of a maintenance needs no quorum, and the host in maintenance has none.
+            // Ending a maintenance needs no quorum, so that it also works on the host that is in maintenance.
             let needs_quorum = !matches!(request, OrderRequest::SetMaintenance { duration: None, .. });
-            return self.quorate_peer(request).filter(|_| needs_quorum);
+            return if needs_quorum { self.quorate_peer_for(request) } else { None };
         }
+
         match request {
             OrderRequest::Fence { host, .. }
                 if !self.cluster.can_reach_power_devices(self.me.host, *host) =>
             {
-                self.power_switcher_of(*host).map(|who| who.host)
+                self.power_switcher_of(*host).map(|switcher| switcher.host)
             }
-            // Only the coordinator ends a quarantine.
+            // The host that switches the target's power can power it on. But only the coordinator can end a quarantine, which keeps a
+            // host off after too many fences.
             OrderRequest::Unfence { host, .. }
                 if self.power_switcher_of(*host).is_some() && !self.is_quarantined(*host) =>
             {
-                self.power_switcher_of(*host).map(|who| who.host).filter(|host| *host != self.me.host)
+                self.power_switcher_of(*host).and_then(|switcher| unless_local(switcher.host))
             }
             OrderRequest::Unfence { .. } if !self.is_coordinator(now) => {
-                self.quorum.view().first().map(|who| who.host).filter(|host| *host != self.me.host)
+                self.quorum.view().first().and_then(|coordinator| unless_local(coordinator.host))
             }
             OrderRequest::Move { workload, .. }
             | OrderRequest::MoveOrRestart { workload, .. }
@@ -63,7 +75,7 @@ impl Engine {
             {
                 self.other_host_running(*workload)
             }
-            // A host does not have itself fenced by another one: only there, the operator sees what becomes of it.
+            // An order to fence this host is rejected instead of being forwarded, because the operator would not get to see its result.
             OrderRequest::Fence { .. }
             | OrderRequest::AcceptLoss { .. }
             | OrderRequest::RebuildReplica { .. }
@@ -85,10 +97,13 @@ impl Engine {
         }
     }
 
-    /// A host that reports a quorum, for a host that has none. It is not the one that the order takes away.
-    fn quorate_peer(&self, request: &OrderRequest) -> Option<HostId> {
-        let (_, about, ..) = request.to_order();
-        let quorate = self.heard_peers().filter(|accepted| accepted.heartbeat.quorate);
-        quorate.map(|accepted| accepted.heartbeat.from.host).filter(|host| Some(*host) != about).min()
+    /// Returns a peer that reports a quorum, other than the host that the order is about, which the order may take out of service.
+    fn quorate_peer_for(&self, request: &OrderRequest) -> Option<HostId> {
+        let (_, target_host, ..) = request.to_order();
+        self.heard_peers()
+            .filter(|accepted| accepted.heartbeat.quorate)
+            .map(|accepted| accepted.heartbeat.from.host)
+            .filter(|host| Some(*host) != target_host)
+            .min()
     }
 }

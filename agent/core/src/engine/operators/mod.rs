@@ -1,4 +1,14 @@
-//! Operators: their orders, and what they want of hosts.
+//! Carries out the orders that operators give to the cluster.
+//!
+//! Some orders take effect once, such as a manual fence. *Admin orders* last, and spread to all hosts through heartbeats: they drain a
+//! host, put it into maintenance, leave a workload unmanaged, or disarm fencing.
+//!
+//! This module holds the state, and its submodules hold the rules:
+//!
+//! - `executing_host` decides which host must carry out an order, and `protection_losses` warns of its risks.
+//! - `orders` dispatches an order, and records its outcome.
+//! - `admin_orders` and `unmanaged` implement the admin orders.
+//! - `drills` implements the orders of a failover test, and `power_down` the order to prepare for a shutdown.
 
 mod admin_orders;
 mod drills;
@@ -16,13 +26,13 @@ use serde::{Deserialize, Serialize};
 use crate::admin::AdminState;
 use crate::persisted::{PersistedState, PowerDownTimes};
 
-/// The lasting orders of operators for hosts, and the alarms about them.
+/// The operators' orders that are in effect on this host.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct OperatorState {
     admin_state: AdminState,
-    /// The hosts with an alarm: the drained hosts, and the hosts in maintenance, with whether the maintenance lasts too long.
-    alarmed_hosts: (u32, BTreeMap<HostId, bool>),
-    /// The life whose fence belongs to a drill, and until when.
+    /// The facts from which the alarms about drains and maintenance were last built. The alarms are rebuilt only when these change.
+    alarmed_hosts: AlarmedHosts,
+    /// The member whose fence is part of a drill and does not count towards the limit on fences, with the end of that exemption.
     #[serde(default)]
     budget_exemption: Option<(Incarnation, Time)>,
     /// Present while this host is about to shut down.
@@ -30,11 +40,19 @@ pub(crate) struct OperatorState {
     power_down: Option<PowerDownTimes>,
 }
 
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct AlarmedHosts {
+    /// The drained hosts, with one bit for each host id.
+    drained_mask: u32,
+    /// For each host in maintenance, whether the maintenance has lasted longer than planned.
+    is_maintenance_overdue: BTreeMap<HostId, bool>,
+}
+
 impl OperatorState {
     pub(crate) fn new(saved: &PersistedState) -> Self {
         Self {
             admin_state: saved.admin_state.clone(),
-            alarmed_hosts: (0, BTreeMap::new()),
+            alarmed_hosts: AlarmedHosts::default(),
             budget_exemption: saved.budget_exemption,
             power_down: saved.power_down,
         }
@@ -52,8 +70,8 @@ impl OperatorState {
         &self.admin_state
     }
 
-    /// Another configuration may give names to others.
+    /// Makes the next turn update the alarms about drains and maintenance, because a reload may have changed the hosts or their names.
     pub(crate) fn reset_alarmed_hosts(&mut self) {
-        self.alarmed_hosts = Default::default();
+        self.alarmed_hosts = AlarmedHosts::default();
     }
 }

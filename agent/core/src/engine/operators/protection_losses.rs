@@ -1,92 +1,73 @@
-//! The protection that an order takes away. The operator is told beforehand. It never decides whether the order is carried out.
+//! Works out the warnings that an operator sees before a risky order, for example that a workload would have no host left to fail over to.
+//!
+//! The warnings about an order that takes hosts out of service come from the *forecast*, which predicts the outcome of their departure.
+//! The warnings only inform, and never decide whether an order is carried out.
 
-use palisade_proto::{HostId, Time};
+use palisade_proto::{Duration, HostId, Time, WorkloadId};
 
 use crate::action::OrderRequest;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 use crate::status::{ClusterConcern, DepartureKind, Status};
-use palisade_config::{FencingMode, Workload};
+use palisade_config::FencingMode;
 
 impl Engine {
-    /// The protection that the cluster loses by this order, a sentence each. `reports` is as for [`Self::forecast`]. Without it, only the
-    /// losses that the heartbeats show are named.
+    /// Returns one sentence for each protection that the cluster would lose by this order.
+    ///
+    /// `statuses` are the status reports of the members, as for [`Self::forecast`]. Without them, only the losses that are evident from
+    /// heartbeats are named.
     #[must_use]
     pub fn protection_losses(
         &self,
         request: &OrderRequest,
-        reports: Option<&[Status]>,
+        statuses: Option<&[Status]>,
         now: Time,
     ) -> Vec<String> {
+        // A host without a quorum would refuse the order anyway.
         if !self.is_quorate(now) {
-            // The order is refused.
             return Vec::new();
         }
-        let without = |hosts: &[HostId], departure| self.lost_with(hosts, departure, reports, now);
+
+        let losses_without =
+            |hosts: &[HostId], departure| self.losses_by_departure(hosts, departure, statuses, now);
         match request {
             OrderRequest::SetDrain { host, drain: true, .. } if !self.is_drained(*host) => {
-                without(&[*host], DepartureKind::Drain)
+                losses_without(&[*host], DepartureKind::Drain)
             }
             OrderRequest::SetSiteDrain { site, drain: true, .. } => {
-                let hosts =
-                    self.cluster.site_named(site).into_iter().flat_map(|site| self.cluster.hosts_at(site));
-                without(&hosts.map(|host| host.id).collect::<Vec<_>>(), DepartureKind::Drain)
+                let hosts: Vec<HostId> = match self.cluster.site_named(site) {
+                    Some(site) => self.cluster.hosts_at(site).map(|host| host.id).collect(),
+                    None => Vec::new(),
+                };
+                losses_without(&hosts, DepartureKind::Drain)
             }
             OrderRequest::SetMaintenance { host, duration: Some(_), .. }
                 if !self.is_in_maintenance(*host) =>
             {
-                without(&[*host], DepartureKind::Leave)
+                losses_without(&[*host], DepartureKind::Leave)
             }
             OrderRequest::Fence { host, .. } => {
-                // Until its proof the host is missing as after a crash, and then as if it had left.
-                let until_proof =
-                    self.forecast_from(&[*host], DepartureKind::Crash, reports, now).describe_quorum_gap();
-                until_proof.into_iter().chain(without(&[*host], DepartureKind::Leave)).collect()
+                // A fenced host is missing as after a crash until it is proven off, and from then on as if it had left.
+                let quorum_gap =
+                    self.forecast_from(&[*host], DepartureKind::Crash, statuses, now).describe_quorum_gap();
+                quorum_gap.into_iter().chain(losses_without(&[*host], DepartureKind::Leave)).collect()
             }
-            OrderRequest::SetDisarm { disarm_for: disarmed, .. } => {
-                let armed = self.cluster.fencing.mode == FencingMode::Enforce;
-                let longer = self.disarm_time_left(now).is_none_or(|left| left < *disarmed);
-                let lost = (armed && longer && disarmed.0 > 0).then(|| {
-                    format!(
-                        "for {disarmed}, lost hosts are not fenced, and their workloads stay stopped. To end this earlier, run `palisade arm`"
-                    )
-                });
-                lost.into_iter().collect()
-            }
+            OrderRequest::SetDisarm { disarm_for, .. } => self.losses_by_disarm(*disarm_for, now),
             OrderRequest::SetDesiredState { workload, should_run: false, .. } => {
-                let needs = |other: &&Workload| {
-                    other.start_after.contains(workload)
-                        && !self.workloads.desired_state().stopped.contains(other.id)
-                };
-                let others =
-                    self.cluster.workloads.iter().filter(needs).map(|workload| workload.name.as_str());
-                let name = self.named_workload(*workload);
-                let told = others.map(|other| {
-                    format!(
-                        "workload {other} starts after {name}, and keeps running without it. To stop it too, run `palisade workload stop {other}`"
-                    )
-                });
-                told.collect()
+                self.losses_by_workload_stop(*workload)
             }
             OrderRequest::SetDesiredState { workload, should_run: true, .. } => {
-                let (name, own) = (self.named_workload(*workload).name, self.status(now));
-                let alarms = reports.into_iter().flatten().chain([&own]).flat_map(Status::active_alarms);
-                let is_outside = alarms.into_iter().any(|alarm| {
-                    alarm.code == AlarmCode::WorkloadOutsideItsHosts && alarm.is_about_workload(&name)
-                });
-                let told = (is_outside && self.workloads.desired_state().stopped.contains(*workload)).then(|| {
-                    format!("workload {name} may still run outside the cluster. If it does, it then runs twice and damages its data")
-                });
-                told.into_iter().collect()
+                self.losses_by_workload_start(*workload, statuses, now)
             }
             OrderRequest::RebuildReplica { workload, .. } => {
-                let lost = self
+                let loss = self
                     .cluster
                     .workload(*workload)
                     .and_then(|workload| self.protection_lost_by_rebuild(workload));
-                lost.into_iter().collect()
+                loss.into_iter().collect()
             }
-            // What is lost can only be told with the facts of the program that keeps the copy.
+            // The engine has no warnings for the remaining orders. Only the program that manages a replica knows which writes
+            // `AcceptLoss` would give up.
             OrderRequest::AcceptLoss { .. }
             | OrderRequest::SetDrain { .. }
             | OrderRequest::SetMaintenance { .. }
@@ -104,29 +85,78 @@ impl Engine {
         }
     }
 
-    /// The protection that the cluster loses by the stop of this host's agent, a sentence each.
+    /// Returns one sentence for each protection that the cluster would lose if this host's agent were stopped.
     #[must_use]
     pub fn protection_losses_of_stop(&self) -> Vec<String> {
-        let counts = self.is_quorate(self.now) && !self.is_in_maintenance(self.me.host);
-        if counts {
-            self.lost_with(&[self.me.host], DepartureKind::Leave, None, self.now)
-        } else {
-            Vec::new()
+        if !self.is_quorate(self.now) || self.is_in_maintenance(self.me.host) {
+            return Vec::new();
         }
+        self.losses_by_departure(&[self.me.host], DepartureKind::Leave, None, self.now)
     }
 
-    /// The part of the forecast that the departure causes. It leaves out what is wrong already.
-    fn lost_with(
+    /// Warns if the order suspends automatic fencing, or extends the time for which it is suspended.
+    fn losses_by_disarm(&self, duration: Duration, now: Time) -> Vec<String> {
+        let is_fencing_enforced = self.cluster.fencing.mode == FencingMode::Enforce;
+        let extends_disarm =
+            duration.0 > 0 && self.disarm_time_left(now).is_none_or(|remaining| remaining < duration);
+        if !is_fencing_enforced || !extends_disarm {
+            return Vec::new();
+        }
+        vec![format!(
+            "for {duration}, lost hosts are not fenced, and their workloads stay stopped. To end this earlier, run `palisade arm`"
+        )]
+    }
+
+    /// Warns of each workload that depends on the one being stopped, and that keeps running.
+    fn losses_by_workload_stop(&self, id: WorkloadId) -> Vec<String> {
+        let name = self.named_workload(id);
+        let mut warnings = Vec::new();
+        for workload in &self.cluster.workloads {
+            if workload.start_after.contains(&id)
+                && !self.workloads.desired_state().stopped.contains(workload.id)
+            {
+                let dependent = &workload.name;
+                warnings.push(format!(
+                    "workload {dependent} starts after {name}, and keeps running without it. To stop it too, run `palisade workload stop {dependent}`"
+                ));
+            }
+        }
+        warnings
+    }
+
+    /// Warns if the workload is marked as stopped, and an alarm on any member says that it may be running outside the cluster.
+    fn losses_by_workload_start(
+        &self,
+        id: WorkloadId,
+        statuses: Option<&[Status]>,
+        now: Time,
+    ) -> Vec<String> {
+        let name = self.named_workload(id).name;
+        let own_status = self.status(now);
+        let may_run_outside =
+            statuses.unwrap_or_default().iter().chain([&own_status]).flat_map(Status::active_alarms).any(
+                |alarm| alarm.code == AlarmCode::WorkloadOutsideItsHosts && alarm.is_about_workload(&name),
+            );
+        if !may_run_outside || !self.workloads.desired_state().stopped.contains(id) {
+            return Vec::new();
+        }
+        vec![format!(
+            "workload {name} may still run outside the cluster. If it does, it then runs twice and damages its data"
+        )]
+    }
+
+    /// Returns the problems in the forecast that the departure of `hosts` would cause. Problems that already exist are left out.
+    fn losses_by_departure(
         &self,
         hosts: &[HostId],
         departure: DepartureKind,
-        reports: Option<&[Status]>,
+        statuses: Option<&[Status]>,
         now: Time,
     ) -> Vec<String> {
-        let prediction = self.forecast_from(hosts, departure, reports, now);
-        let is_caused = |concern: &ClusterConcern| match concern {
-            ClusterConcern::NoQuorumMargin { .. } => prediction.quorum.margin_before > 0,
-            ClusterConcern::LastInSyncReplica { would_lose_writes: is_lost, .. } => *is_lost,
+        let forecast = self.forecast_from(hosts, departure, statuses, now);
+        let is_caused_by_departure = |concern: &ClusterConcern| match concern {
+            ClusterConcern::NoQuorumMargin { .. } => forecast.quorum.margin_before > 0,
+            ClusterConcern::LastInSyncReplica { would_lose_writes, .. } => *would_lose_writes,
             ClusterConcern::GraceTooShort
             | ClusterConcern::WritesWouldBlock(_)
             | ClusterConcern::NeedsDepartingDisk(_)
@@ -139,9 +169,10 @@ impl Engine {
             | ClusterConcern::HostUnreported(_)
             | ClusterConcern::WorkloadDown(_) => false,
         };
-        let mut told: Vec<String> = prediction.quorum_objection().into_iter().collect();
-        told.extend(prediction.describe_concerns(is_caused));
-        told.extend(prediction.workload_objections());
-        told
+
+        let mut warnings: Vec<String> = forecast.quorum_objection().into_iter().collect();
+        warnings.extend(forecast.describe_concerns(is_caused_by_departure));
+        warnings.extend(forecast.workload_objections());
+        warnings
     }
 }

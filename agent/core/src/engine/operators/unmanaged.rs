@@ -1,11 +1,16 @@
-//! Workloads that an operator has taken over, for example to upgrade them. The host keeps its claim, whatever it sees of the workload, and
-//! every host refuses to start it.
+//! Lets an operator take manual control of a workload, for example to upgrade it.
 //!
-//! Never: a weaker proof. A host that leaves, or has to kill its workloads, ends an unmanaged one too.
+//! While a workload is *unmanaged*, the cluster does not check, restart or move it. Its host keeps the workload reserved whether it appears
+//! to run or not, and every host refuses to start it. The order lasts until an operator ends it. Its duration only determines when the
+//! alarm about it is reported as overdue.
+//!
+//! The safety rules still apply: a host that leaves the cluster or has to kill its workloads also ends the unmanaged ones.
+
+use std::sync::Arc;
 
 use palisade_proto::message::MAX_UNMANAGED;
 use palisade_proto::wire::UNMANAGED_VERSION;
-use palisade_proto::{Duration, HostId, WorkloadId, WorkloadSet};
+use palisade_proto::{Duration, HostId, Time, WorkloadId, WorkloadSet};
 
 use super::admin_orders::min_wire_version;
 use crate::action::RequestRefusedError;
@@ -15,7 +20,7 @@ use crate::record::AlarmCode;
 use palisade_config::{PartKind, Workload};
 
 impl Engine {
-    /// The workloads that no host checks, restarts or moves.
+    /// Returns the workloads that no host checks, restarts or moves.
     #[must_use]
     pub fn unmanaged_workloads(&self) -> WorkloadSet {
         self.operator_state.admin_state.unmanaged_until.keys().copied().collect()
@@ -28,59 +33,79 @@ impl Engine {
     pub(super) fn unmanage_by_hand(
         &mut self,
         id: WorkloadId,
-        length: Duration,
-        by: &str,
+        duration: Duration,
+        operator: &str,
     ) -> Result<String, RequestRefusedError> {
         self.check_admin_change(UNMANAGED_VERSION)?;
-        if length > MAX_MAINTENANCE_DURATION {
+        if duration > MAX_MAINTENANCE_DURATION {
             return Err(RequestRefusedError::DurationTooLong { max: MAX_MAINTENANCE_DURATION });
         }
-        if let Some(why) = self.cluster.workload(id).and_then(|workload| self.why_managed(workload)) {
-            return Err(RequestRefusedError::DeathStatementRejected(why));
+        if let Some(reason) =
+            self.cluster.workload(id).and_then(|workload| self.reason_to_stay_managed(workload))
+        {
+            return Err(RequestRefusedError::DeathStatementRejected(reason));
         }
-        self.operator_state.admin_state.unmanaged_until.insert(id, self.now.after(length));
-        self.change_admin_state(format!("operator {by}"));
+
+        self.operator_state.admin_state.unmanaged_until.insert(id, self.now.after(duration));
+        self.commit_admin_change(format!("operator {operator}"));
         let name = self.named_workload(id);
         Ok(format!(
-            "workload {name} is not checked, restarted or moved until you run `palisade workload manage {name}`. After {length}, an alarm reminds you of that"
+            "workload {name} is not checked, restarted or moved until you run `palisade workload manage {name}`. After {duration}, an alarm reminds you of that"
         ))
     }
 
-    fn why_managed(&self, workload: &Workload) -> Option<String> {
-        let (id, name) = (workload.id, &workload.name);
-        // Such a server acknowledges writes only as its keeper has started it (SAFE-13).
-        let has_kept_server = workload.is_replicated()
-            && !workload.parts.iter().any(|part| matches!(part.kind, PartKind::Drbd(_)));
-        match () {
-            () if self.is_unmanaged(id) => None,
-            () if has_kept_server => Some(format!(
-                "workload {name} has replicas, which are safe only while Palisade starts and stops its server. To update or restart it, use `palisade replica restart` or `palisade replica upgrade`"
-            )),
-            () if !self.is_running_somewhere(id) || self.workloads.desired_state().stopped.contains(id) => {
-                Some(format!(
-                    "workload {name} does not run, so no host can keep it for you: first run `palisade workload start {name}`"
-                ))
-            }
-            () if self.operator_state.admin_state.unmanaged_until.len() >= MAX_UNMANAGED => Some(format!(
-                "at most {MAX_UNMANAGED} workloads can be unmanaged at once: first run `palisade workload manage` for one of them"
-            )),
-            () => None,
+    /// Returns why the workload cannot become unmanaged, or `None` if it can.
+    fn reason_to_stay_managed(&self, workload: &Workload) -> Option<String> {
+        let id = workload.id;
+        let name = &workload.name;
+        // A repeated order only changes the duration.
+        if self.is_unmanaged(id) {
+            return None;
         }
+
+        // SAFE-13: a database server that was started by hand could acknowledge writes that its replicas do not have. DRBD replicates
+        // below the workload, so it does not depend on how the workload was started.
+        let is_replicated_by_its_server = workload.is_replicated()
+            && !workload.parts.iter().any(|part| matches!(part.kind, PartKind::Drbd(_)));
+        if is_replicated_by_its_server {
+            return Some(format!(
+                "workload {name} has replicas, which are safe only while Palisade starts and stops its server. To update or restart it, use `palisade replica restart` or `palisade replica upgrade`"
+            ));
+        }
+        if !self.is_running_somewhere(id) || self.workloads.desired_state().stopped.contains(id) {
+            return Some(format!(
+                "workload {name} does not run, so no host can keep it for you: first run `palisade workload start {name}`"
+            ));
+        }
+        if self.operator_state.admin_state.unmanaged_until.len() >= MAX_UNMANAGED {
+            return Some(format!(
+                "at most {MAX_UNMANAGED} workloads can be unmanaged at once: first run `palisade workload manage` for one of them"
+            ));
+        }
+        None
     }
 
-    pub(super) fn manage_by_hand(&mut self, id: WorkloadId, by: &str) -> Result<String, RequestRefusedError> {
-        // Beside an older agent, this order is the only way to have the other orders told again.
+    pub(super) fn manage_by_hand(
+        &mut self,
+        id: WorkloadId,
+        operator: &str,
+    ) -> Result<String, RequestRefusedError> {
+        // While a peer is too old to know about unmanaged workloads, they keep all lasting orders from being sent to the peers. This order
+        // is the only way out of that, so it must be accepted despite such a peer.
+        let has_unmanaged = false;
         let has_maintenance = !self.operator_state.admin_state.maintenance_until.is_empty();
-        self.check_admin_change(min_wire_version(false, has_maintenance))?;
+        self.check_admin_change(min_wire_version(has_unmanaged, has_maintenance))?;
         if self.operator_state.admin_state.unmanaged_until.remove(&id).is_some() {
-            self.change_admin_state(format!("operator {by}"));
+            self.commit_admin_change(format!("operator {operator}"));
         }
+
         let name = self.named_workload(id);
-        Ok(match self.hears_older_agent(UNMANAGED_VERSION) && !self.unmanaged_workloads().is_empty() {
-            true => format!(
+        Ok(if self.hears_older_agent(UNMANAGED_VERSION) && !self.unmanaged_workloads().is_empty() {
+            format!(
                 "workload {name} is managed again only on this host, because another host runs an older agent. To tell all hosts, manage the other unmanaged workloads here too"
-            ),
-            false => format!("workload {name} is managed. If it does not run, it starts"),
+            )
+        } else {
+            format!("workload {name} is managed. If it does not run, it starts")
         })
     }
 
@@ -95,54 +120,76 @@ impl Engine {
         )))
     }
 
-    /// Refuses an order for which a host would stop an unmanaged workload.
+    /// Refuses an order that would make `host` stop an unmanaged workload.
     pub(super) fn check_no_unmanaged_on(&self, host: HostId) -> Result<(), RequestRefusedError> {
-        let is_there = |id: &WorkloadId| {
-            self.electorate
+        for id in self.unmanaged_workloads().iter() {
+            let is_on_host = self
+                .electorate
                 .living_voters()
-                .any(|who| who.host == host && self.is_busy_with_workload(who, *id))
-        };
-        self.unmanaged_workloads().iter().filter(is_there).try_for_each(|id| self.check_managed(id))
+                .any(|member| member.host == host && self.is_busy_with_workload(member, id));
+            if is_on_host {
+                self.check_managed(id)?;
+            }
+        }
+        Ok(())
     }
 
+    /// Takes note of workloads that were started by hand, discards the check results of unmanaged ones, and maintains their alarms.
     pub(super) fn run_unmanaged(&mut self) {
         self.run_adoptions();
         if self.operator_state.admin_state.unmanaged_until.is_empty() && !self.alarms.has_any() {
             return;
         }
-        let cluster = std::sync::Arc::clone(&self.cluster);
-        for Workload { id, name, .. } in &cluster.workloads {
-            let until = self.operator_state.admin_state.unmanaged_until.get(id).copied();
-            if let Some(until) = until {
-                self.wake_at(until);
-                self.forget_service(*id);
+
+        let cluster = Arc::clone(&self.cluster);
+        for workload in &cluster.workloads {
+            let planned_end = self.operator_state.admin_state.unmanaged_until.get(&workload.id).copied();
+            if let Some(planned_end) = planned_end {
+                self.wake_at(planned_end);
+                self.forget_service(workload.id);
             }
-            for (code, is_over, how) in [
-                (AlarmCode::WorkloadUnmanaged, false, ""),
-                (AlarmCode::UnmanagedOverdue, true, " for longer than planned"),
-            ] {
-                let what = until.filter(|until| (self.now >= *until) == is_over).map(|_| {
-                    format!("workload {name} is unmanaged{how}: it is not checked, restarted or moved. To end this, run `palisade workload manage {name}`")
-                });
-                self.alarms.set(&mut self.actions, (*id, code), what);
-            }
+            self.update_unmanaged_alarms(workload, planned_end);
         }
         self.forget_removed_unmanaged();
     }
 
-    /// The id of a workload that no configuration has any more may soon belong to another one.
+    /// Raises the one alarm that applies, and clears the other. `planned_end` is `None` for a managed workload, which has neither.
+    fn update_unmanaged_alarms(&mut self, workload: &Workload, planned_end: Option<Time>) {
+        let name = &workload.name;
+        let active_code = planned_end.map(|end| {
+            if self.now >= end { AlarmCode::UnmanagedOverdue } else { AlarmCode::WorkloadUnmanaged }
+        });
+        for (code, qualifier) in
+            [(AlarmCode::WorkloadUnmanaged, ""), (AlarmCode::UnmanagedOverdue, " for longer than planned")]
+        {
+            if active_code == Some(code) {
+                let message = format!(
+                    "workload {name} is unmanaged{qualifier}: it is not checked, restarted or moved. To end this, run `palisade workload manage {name}`"
+                );
+                self.alarms.raise(&mut self.actions, (workload.id, code), message);
+            } else {
+                self.alarms.clear(&mut self.actions, (workload.id, code));
+            }
+        }
+    }
+
+    /// Ends the order for a workload that all members have removed from their configurations, because its id may be reused.
     fn forget_removed_unmanaged(&mut self) {
-        let Some(gone) = self.unmanaged_workloads().iter().find(|id| self.cluster.workload(*id).is_none())
+        let Some(removed_id) =
+            self.unmanaged_workloads().iter().find(|id| self.cluster.workload(*id).is_none())
         else {
             return;
         };
-        let agrees = |who| {
-            who == self.me
-                || self.heartbeat_of(who).is_some_and(|said| said.config_digest == self.config_digest)
+        let has_same_config = |member| {
+            member == self.me
+                || self
+                    .heartbeat_of(member)
+                    .is_some_and(|heartbeat| heartbeat.config_digest == self.config_digest)
         };
-        if self.is_coordinator(self.now) && self.electorate.living_voters().all(agrees) {
-            self.operator_state.admin_state.unmanaged_until.remove(&gone);
-            self.change_admin_state(
+        // Only one host, the coordinator, makes this change. The others learn of it from its heartbeats.
+        if self.is_coordinator(self.now) && self.electorate.living_voters().all(has_same_config) {
+            self.operator_state.admin_state.unmanaged_until.remove(&removed_id);
+            self.commit_admin_change(
                 "the agent (an unmanaged workload was removed from the configuration)".to_owned(),
             );
         }
