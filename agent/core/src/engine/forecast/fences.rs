@@ -1,4 +1,11 @@
-//! How the hosts that stay would prove that a silent host is off, and how soon.
+//! Predicts whether and how soon the remaining hosts (the *survivors*) could prove that a departing host is off. Its workloads can start
+//! elsewhere only after such a proof.
+//!
+//! There are three ways to get one: a fence device powers the host off, a fence device *isolates* it from shared storage or the network,
+//! or its hardware watchdog resets it within a known time. The fence devices of a host are grouped in *levels*. All devices of one level
+//! must work, and if a level fails, the next one is tried.
+//!
+//! A device counts as working only if the survivor that would use it has recently tested its connection to that device.
 
 use std::collections::BTreeSet;
 
@@ -12,110 +19,168 @@ use crate::status::{DepartureKind, FenceForecast, FenceObstacle};
 use palisade_config::{Device, FencingMode, Workload};
 
 impl Forecaster<'_> {
+    /// Returns one forecast for each departing member, or none for a drain, in which the hosts stay members. `orphans` are the workloads
+    /// of the departing hosts.
     pub(super) fn forecast_fences(&self, orphans: &[&Workload]) -> Vec<FenceForecast> {
-        let silent = self.departing_incarnations.iter().filter(|_| self.departure != DepartureKind::Drain);
-        silent.map(|who| self.fence(*who, orphans)).collect()
+        if self.departure == DepartureKind::Drain {
+            return Vec::new();
+        }
+        self.departing_incarnations.iter().map(|victim| self.forecast_fence(*victim, orphans)).collect()
     }
 
-    /// The longest time from the loss until all hosts are proven off.
+    /// Returns the longest time from the departure until all departing hosts are proven off, given the result of `forecast_fences`.
     pub(super) fn time_to_proof(&self, fences: &[FenceForecast]) -> Duration {
-        let (cluster, timing) = (&self.engine.cluster, self.engine.timing());
-        let takes = |(who, fence): (&Incarnation, &FenceForecast)| {
-            if fence.obstacle.is_some() {
-                return fence.watchdog_bound_ms.unwrap_or(0);
-            }
-            // PROTOCOL, "Sites", rule 5.
-            let is_spared = self
-                .survivors
-                .first()
-                .is_some_and(|first| cluster.are_at_different_sites(first.host, who.host));
-            let spared = timing.fence_delay.0.max(if is_spared {
-                cluster.losing_site_grace().0 + timing.lease.0
-            } else {
-                0
-            });
-            let devices = cluster.devices_of(who.host).filter(|device| device.effect == FenceEffect::Power);
-            let (working, failing): (Vec<&Device>, Vec<&Device>) =
-                devices.partition(|device| fence.devices.contains(&device.name));
-            let time_to_proof = |device: &&Device| device.power_timeout.0 + device.min_off_time.0;
-            let switching = working.iter().map(time_to_proof).max().unwrap_or(0);
-            spared + switching + timing.order_deadline.0 * failing.len() as u64
-        };
-        let sudden = self.departing_incarnations.iter().zip(fences).filter(|_| !self.departure.is_planned());
-        // The loss is noticed after `suspect`, and the quorum for the new view takes up to a lease.
-        Duration(timing.suspect_after.0 + timing.lease.0 + sudden.map(takes).max().unwrap_or(0))
+        // The loss is noticed after `suspect_after`, and collecting the votes for a quorum of the survivors takes up to one lease.
+        let timing = self.engine.timing();
+        let detection_ms = timing.suspect_after.0 + timing.lease.0;
+        if self.departure.is_planned() {
+            return Duration(detection_ms);
+        }
+
+        let slowest_fence_ms = self
+            .departing_incarnations
+            .iter()
+            .zip(fences)
+            .map(|(victim, fence)| self.fence_duration_ms(victim.host, fence))
+            .max()
+            .unwrap_or(0);
+        Duration(detection_ms + slowest_fence_ms)
     }
 
-    fn fence(&self, who: Incarnation, orphans: &[&Workload]) -> FenceForecast {
+    fn fence_duration_ms(&self, victim: HostId, fence: &FenceForecast) -> u64 {
+        if fence.obstacle.is_some() {
+            return fence.watchdog_bound_ms.unwrap_or(0);
+        }
+        let cluster = &self.engine.cluster;
+        let timing = self.engine.timing();
+
+        // A host at the other site first gets the time to kill its workloads and leave by itself (PROTOCOL, "Sites", rule 5).
+        let is_at_other_site = self
+            .survivors
+            .first()
+            .is_some_and(|coordinator| cluster.are_at_different_sites(coordinator.host, victim));
+        let mut delay_ms = timing.fence_delay.0;
+        if is_at_other_site {
+            delay_ms = delay_ms.max(cluster.losing_site_grace().0 + timing.lease.0);
+        }
+
+        let (working, failing): (Vec<&Device>, Vec<&Device>) = self
+            .devices_with_effect(victim, FenceEffect::Power)
+            .partition(|device| fence.devices.contains(&device.name));
+        let switching_ms =
+            working.iter().map(|device| device.power_timeout.0 + device.min_off_time.0).max().unwrap_or(0);
+        let failed_attempts_ms = timing.order_deadline.0 * failing.len() as u64;
+        delay_ms + switching_ms + failed_attempts_ms
+    }
+
+    fn forecast_fence(&self, victim: Incarnation, orphans: &[&Workload]) -> FenceForecast {
         let engine = self.engine;
-        let by = engine.power_switcher_among(self.survivors.iter().copied(), who.host);
-        let power =
-            || engine.cluster.devices_of(who.host).filter(|device| device.effect == FenceEffect::Power);
-        let obstacle = match by {
-            _ if self.departure == DepartureKind::PowerOutage => Some(FenceObstacle::DeviceLosesPower),
-            _ if power().next().is_none() => Some(FenceObstacle::NoDevice),
-            None => Some(FenceObstacle::OutOfReach),
-            Some(by) => self.withheld_by(by).or_else(|| self.broken_ladder(by, who.host, FenceEffect::Power)),
-        };
-        let works = |device: &&Device| {
+        let fencer = engine.power_switcher_among(self.survivors.iter().copied(), victim.host);
+        let is_working = |device: &&Device| {
             self.departure != DepartureKind::PowerOutage
-                && by.is_some_and(|by| self.broken_path(by, device).is_none())
+                && fencer.is_some_and(|fencer| self.device_obstacle(fencer, device).is_none())
         };
-        let bound = match who == engine.me {
-            true => Some(engine.advertised_watchdog_bound()),
-            false => engine.heartbeat_of(who).map(|heartbeat| heartbeat.watchdog_bound),
+        let watchdog_bound = if victim == engine.me {
+            Some(engine.advertised_watchdog_bound())
+        } else {
+            engine.heartbeat_of(victim).map(|heartbeat| heartbeat.watchdog_bound)
         };
+
         FenceForecast {
-            host: self.host_name(who.host),
-            fenced_by: by.map(|by| self.host_name(by.host)),
-            devices: power().filter(works).map(|device| device.name.clone()).collect(),
-            obstacle,
-            watchdog_bound_ms: bound.map(|bound| bound.0).filter(|ms| *ms > 0),
-            isolation_suffices: self.isolation_suffices(who.host, orphans),
+            host: self.host_name(victim.host),
+            fenced_by: fencer.map(|fencer| self.host_name(fencer.host)),
+            devices: self
+                .devices_with_effect(victim.host, FenceEffect::Power)
+                .filter(is_working)
+                .map(|device| device.name.clone())
+                .collect(),
+            obstacle: self.power_off_obstacle(fencer, victim.host),
+            watchdog_bound_ms: watchdog_bound.map(|bound| bound.0).filter(|ms| *ms > 0),
+            isolation_suffices: self.isolation_suffices(victim.host, orphans),
         }
     }
 
-    /// Why this member would send no order to any fence device.
-    fn withheld_by(&self, by: Incarnation) -> Option<FenceObstacle> {
-        let (engine, fencing) = (self.engine, &self.engine.cluster.fencing);
-        let recent = engine.lost_hosts.fence_ages(self.now).filter(|(_, ago)| *ago < fencing.budget_window);
-        let fenced: BTreeSet<Incarnation> =
-            recent.map(|(who, _)| who).chain(self.departing_incarnations.iter().copied()).collect();
-        match self.status_of(by) {
-            _ if fencing.mode == FencingMode::Shadow => Some(FenceObstacle::ShadowMode),
-            _ if engine.is_disarmed() => Some(FenceObstacle::Disarmed),
-            _ if fenced.len() > fencing.budget as usize && self.departure != DepartureKind::Drill => {
-                Some(FenceObstacle::BudgetSpent)
-            }
+    /// Returns why `victim` could not be powered off. `fencer` is the survivor that would try, if any can reach the power devices.
+    fn power_off_obstacle(&self, fencer: Option<Incarnation>, victim: HostId) -> Option<FenceObstacle> {
+        if self.departure == DepartureKind::PowerOutage {
+            return Some(FenceObstacle::DeviceLosesPower);
+        }
+        if self.devices_with_effect(victim, FenceEffect::Power).next().is_none() {
+            return Some(FenceObstacle::NoDevice);
+        }
+        let Some(fencer) = fencer else { return Some(FenceObstacle::OutOfReach) };
+        self.general_obstacle(fencer)
+            .or_else(|| self.obstacle_on_all_levels(fencer, victim, FenceEffect::Power))
+    }
+
+    /// Returns why `fencer` would not send an order to any fence device at all.
+    fn general_obstacle(&self, fencer: Incarnation) -> Option<FenceObstacle> {
+        if self.engine.cluster.fencing.mode == FencingMode::Shadow {
+            return Some(FenceObstacle::ShadowMode);
+        }
+        if self.engine.is_disarmed() {
+            return Some(FenceObstacle::Disarmed);
+        }
+        if self.departure != DepartureKind::Drill && self.would_exceed_fence_budget() {
+            return Some(FenceObstacle::BudgetSpent);
+        }
+        match self.status_of(fencer) {
             None => Some(FenceObstacle::DevicesUnreported),
-            Some(report) => (!report.journal.is_writable).then_some(FenceObstacle::JournalFailed),
+            Some(status) if !status.journal.is_writable => Some(FenceObstacle::JournalFailed),
+            Some(_) => None,
         }
     }
 
-    /// A proof needs one level all of whose devices work. If there is none, this is the fault of the first level.
-    fn broken_ladder(&self, by: Incarnation, host: HostId, effect: FenceEffect) -> Option<FenceObstacle> {
-        let devices = || self.engine.cluster.devices_of(host).filter(|device| device.effect == effect);
-        let levels: BTreeSet<u8> = devices().map(|device| device.level).collect();
-        let fault = |level: u8| {
-            devices().filter(|device| device.level == level).find_map(|device| self.broken_path(by, device))
-        };
-        levels.into_iter().map(fault).collect::<Option<Vec<_>>>()?.into_iter().next()
+    /// Whether fencing the departing hosts would exceed the configured limit on fences within a period.
+    fn would_exceed_fence_budget(&self) -> bool {
+        let fencing = &self.engine.cluster.fencing;
+        let victims: BTreeSet<Incarnation> = self
+            .engine
+            .lost_hosts
+            .fence_ages(self.now)
+            .filter(|(_, age)| *age < fencing.budget_window)
+            .map(|(victim, _)| victim)
+            .chain(self.departing_incarnations.iter().copied())
+            .collect();
+        victims.len() > fencing.budget as usize
     }
 
-    fn broken_path(&self, by: Incarnation, device: &Device) -> Option<FenceObstacle> {
-        let mut paths = self.member_statuses.into_iter().flatten().flat_map(|report| &report.fence_paths);
-        if mutant::is_active(Mutant::ForecastAnyPath)
-            && paths.any(|path| path.device == device.name && path.is_recently_verified())
-        {
-            return None;
+    /// Returns the obstacle on the first level if every level has one, or `None` if all devices of some level work.
+    fn obstacle_on_all_levels(
+        &self,
+        fencer: Incarnation,
+        victim: HostId,
+        effect: FenceEffect,
+    ) -> Option<FenceObstacle> {
+        let levels: BTreeSet<u8> =
+            self.devices_with_effect(victim, effect).map(|device| device.level).collect();
+        let mut first_obstacle = None;
+        for level in levels {
+            let obstacle = self
+                .devices_with_effect(victim, effect)
+                .filter(|device| device.level == level)
+                .find_map(|device| self.device_obstacle(fencer, device))?;
+            first_obstacle.get_or_insert(obstacle);
         }
-        let Some(report) = self.status_of(by) else { return Some(FenceObstacle::DevicesUnreported) };
-        let is_wrong = report.active_alarms().any(|alarm| {
+        first_obstacle
+    }
+
+    /// Returns why `fencer` cannot be expected to operate `device`, according to its status report.
+    fn device_obstacle(&self, fencer: Incarnation, device: &Device) -> Option<FenceObstacle> {
+        if mutant::is_active(Mutant::ForecastAnyPath) {
+            let mut paths = self.reported_statuses().flat_map(|status| &status.fence_paths);
+            if paths.any(|path| path.device == device.name && path.is_recently_verified()) {
+                return None;
+            }
+        }
+
+        let Some(status) = self.status_of(fencer) else { return Some(FenceObstacle::DevicesUnreported) };
+        let is_untrustworthy = status.active_alarms().any(|alarm| {
             [AlarmCode::DeviceContradicts, AlarmCode::DeviceIdentityMismatch].contains(&alarm.code)
                 && alarm.subject.device.as_ref() == Some(&device.name)
         });
-        match report.fence_paths.iter().find(|path| path.device == device.name) {
-            Some(path) if is_wrong || path.error.is_some() => {
+        match status.fence_paths.iter().find(|path| path.device == device.name) {
+            Some(path) if is_untrustworthy || path.error.is_some() => {
                 Some(FenceObstacle::DeviceFailedTest(device.name.clone()))
             }
             Some(path) if path.is_recently_verified() => None,
@@ -123,24 +188,32 @@ impl Forecaster<'_> {
         }
     }
 
-    /// PROTOCOL, "Isolation". Each host that stays may have to take part, as with firewalls.
-    fn isolation_suffices(&self, host: HostId, orphans: &[&Workload]) -> bool {
+    /// Whether isolating `victim` would work, and would let all workloads continue without powering it off (PROTOCOL, "Isolation").
+    fn isolation_suffices(&self, victim: HostId, orphans: &[&Workload]) -> bool {
         let engine = self.engine;
-        let Some(effect) =
-            engine.isolation_effect(host).filter(|_| self.departure != DepartureKind::PowerOutage)
-        else {
+        if self.departure == DepartureKind::PowerOutage {
             return false;
+        }
+        let Some(effect) = engine.isolation_effect(victim) else { return false };
+
+        // An isolation by firewalls needs every other living host to take part, which a second departing host would not do.
+        let is_only_departure = self.departing_incarnations.len() == 1;
+        let can_isolate = |survivor: &Incarnation| {
+            self.general_obstacle(*survivor).is_none()
+                && self.obstacle_on_all_levels(*survivor, victim, effect).is_none()
         };
-        // A primary waits for the copy of an isolated host.
-        let has_copy = |workload: &Workload| workload.is_replicated() && workload.hosts.contains(&host);
-        let is_able = |by: &Incarnation| {
-            self.withheld_by(*by).is_none() && self.broken_ladder(*by, host, effect).is_none()
-        };
-        // Another silent host would not block this one by its firewall.
-        self.departing_incarnations.len() == 1
+        // An isolated host is not proven dead, so the writes of a replicated workload would keep waiting for its replica.
+        let has_replica_on_victim =
+            |workload: &Workload| workload.is_replicated() && workload.hosts.contains(&victim);
+
+        is_only_departure
             && !self.survivors.is_empty()
-            && self.survivors.iter().all(is_able)
-            && orphans.iter().all(|workload| engine.isolation_frees_workload(host, workload.id))
-            && !engine.cluster.workloads.iter().any(has_copy)
+            && self.survivors.iter().all(can_isolate)
+            && orphans.iter().all(|workload| engine.isolation_frees_workload(victim, workload.id))
+            && !engine.cluster.workloads.iter().any(has_replica_on_victim)
+    }
+
+    fn devices_with_effect(&self, host: HostId, effect: FenceEffect) -> impl Iterator<Item = &Device> {
+        self.engine.cluster.devices_of(host).filter(move |device| device.effect == effect)
     }
 }

@@ -1,7 +1,14 @@
-//! The one forecast: what happens if these hosts go now?
+//! Predicts what would happen if certain hosts went out of service now, whether by a drain, a reboot, a crash or a power outage.
 //!
-//! It counts the heartbeats, and what each host that stays reports of itself in its status. So every member gives the same answer.
-//! Never: a change of the engine, or a "yes" that rests on a fact which no host has reported.
+//! The hosts in question are the *departing* hosts, and the other connected members are the *survivors*. A forecast has four parts, each
+//! in its own submodule: whether the survivors keep a `quorum`, whether their `fences` could prove the departing hosts off, where the
+//! `workloads` would start, and whether `replication` would lose data. This module adds the *concerns*: the present conditions that make
+//! the departure risky or the forecast uncertain.
+//!
+//! A forecast is based on heartbeats and on the status reports that the caller has collected from the members, so every member arrives at
+//! the same result. A fact that no host has reported never counts in favour of a departure. Forecasting does not change the engine.
+//!
+//! An *incarnation* is one membership of a host, which ends when the host reboots or leaves.
 
 mod fences;
 mod quorum;
@@ -18,58 +25,61 @@ use crate::status::{
 };
 use palisade_config::Workload;
 
-/// The alarms of a host that would not be admitted after a reboot.
-const KEEP_OUT: [AlarmCode; 2] = [AlarmCode::ConfigurationRefused, AlarmCode::HostNotArmed];
+/// The alarms which show that a host could not rejoin the cluster after a reboot.
+const ALARMS_PREVENTING_REJOIN: [AlarmCode; 2] = [AlarmCode::ConfigurationRefused, AlarmCode::HostNotArmed];
 
-/// One question, with the facts for its answer.
+/// The inputs of one forecast.
 struct Forecaster<'a> {
     engine: &'a Engine,
     departing_hosts: &'a [HostId],
     departure: DepartureKind,
-    /// The status of each member that has answered. `None`: no member was asked.
+    /// The status report of each member that has answered, or `None` if the members were not asked.
     member_statuses: Option<&'a [Status]>,
-    /// The members that stay, the coordinator first.
+    /// The survivors in the order of their ids. The first would become the coordinator, which fences hosts and places workloads.
     survivors: Vec<Incarnation>,
-    /// The lives of `departing_hosts` that may run workloads.
+    /// The incarnations of the departing hosts that may be running workloads.
     departing_incarnations: Vec<Incarnation>,
     now: Time,
 }
 
 impl Engine {
-    /// What happens if these hosts go now. `reports` has the status of each member that has answered, and that of this host.
+    /// Predicts what would happen if `hosts` departed now. `statuses` has the status report of this host, and of each member that has
+    /// answered.
     #[must_use]
     pub fn forecast(
         &self,
         hosts: &[HostId],
         departure: DepartureKind,
-        reports: &[Status],
+        statuses: &[Status],
         now: Time,
     ) -> Forecast {
-        self.forecast_from(hosts, departure, Some(reports), now)
+        self.forecast_from(hosts, departure, Some(statuses), now)
     }
 
-    /// What the crash of each member would lead to.
+    /// Returns one forecast for the crash of each connected member.
     #[must_use]
-    pub fn forecast_each_crash(&self, reports: &[Status], now: Time) -> Vec<Forecast> {
+    pub fn forecast_each_crash(&self, statuses: &[Status], now: Time) -> Vec<Forecast> {
         self.quorum
             .view()
             .iter()
-            .map(|who| self.forecast(&[who.host], DepartureKind::Crash, reports, now))
+            .map(|member| self.forecast(&[member.host], DepartureKind::Crash, statuses, now))
             .collect()
     }
 
-    /// Without `reports`, only the heartbeats speak against a departure. Such an answer serves for warnings, and never as a "yes".
+    /// Like [`Self::forecast`], but also works without status reports. The forecast then finds only the problems that heartbeats reveal,
+    /// so it is suitable for warnings, but must not be used to approve a departure.
     pub(in crate::engine) fn forecast_from(
         &self,
         hosts: &[HostId],
         departure: DepartureKind,
-        reports: Option<&[Status]>,
+        statuses: Option<&[Status]>,
         now: Time,
     ) -> Forecast {
-        self.forecaster(hosts, departure, reports, now).answer()
+        self.forecaster(hosts, departure, statuses, now).build_forecast()
     }
 
-    /// Whether the other hosts keep their quorum and their workloads if this one falls silent. Only this host's view of the witness counts.
+    /// Whether the other hosts would keep their quorum and their workloads if `host` fell silent. This assumes that they can reach the
+    /// witness (the external tie-breaker) if this host can.
     pub(in crate::engine) fn quorum_survives_crash_of(&self, host: HostId) -> bool {
         let hosts = [host];
         let forecaster = self.forecaster(&hosts, DepartureKind::Crash, None, self.now);
@@ -81,159 +91,194 @@ impl Engine {
         &'a self,
         hosts: &'a [HostId],
         departure: DepartureKind,
-        reports: Option<&'a [Status]>,
+        statuses: Option<&'a [Status]>,
         now: Time,
     ) -> Forecaster<'a> {
-        let goes = |who: &Incarnation| hosts.contains(&who.host);
-        let survivors = self.quorum.view().iter().copied().filter(|who| !goes(who)).collect();
-        let can_be_asked = |who: &Incarnation| !departure.is_planned() || self.quorum.view().contains(who);
-        let lives = self.electorate.living_voters().filter(goes).filter(can_be_asked).collect();
+        let view = self.quorum.view();
+        let is_departing = |member: &Incarnation| hosts.contains(&member.host);
+        let survivors = view.iter().copied().filter(|member| !is_departing(member)).collect();
+        // A planned departure is an order, which only a connected member can receive.
+        let can_depart = |member: &Incarnation| !departure.is_planned() || view.contains(member);
+        let departing_incarnations =
+            self.electorate.living_voters().filter(is_departing).filter(can_depart).collect();
         Forecaster {
             engine: self,
             departing_hosts: hosts,
             departure,
-            member_statuses: reports,
+            member_statuses: statuses,
             survivors,
-            departing_incarnations: lives,
+            departing_incarnations,
             now,
         }
     }
 }
 
 impl Forecaster<'_> {
-    fn answer(&self) -> Forecast {
+    fn build_forecast(&self) -> Forecast {
         let engine = self.engine;
-        let out: Vec<HostId> =
-            self.departing_hosts.iter().copied().filter(|host| self.is_out(*host)).collect();
-        let without_votes =
-            |votes| QuorumForecast { survivors: Vec::new(), votes, margin: 0, margin_before: 0 };
-        let mut prediction = Forecast {
+        let already_out: Vec<HostId> =
+            self.departing_hosts.iter().copied().filter(|host| self.is_out_of_cluster(*host)).collect();
+        let mut forecast = Forecast {
             departing_hosts: self.host_names(self.departing_hosts.iter().copied()),
             departure: self.departure,
-            quorum: without_votes(VoteSufficiency::Unaffected),
+            quorum: QuorumForecast {
+                survivors: Vec::new(),
+                votes: VoteSufficiency::Unaffected,
+                margin: 0,
+                margin_before: 0,
+            },
             fences: Vec::new(),
             workloads: Vec::new(),
-            concerns: self
-                .host_names(out.iter().copied())
-                .into_iter()
-                .map(ClusterConcern::AlreadyOut)
+            concerns: already_out
+                .iter()
+                .map(|host| ClusterConcern::AlreadyOut(self.host_name(*host)))
                 .collect(),
             unprotected_guests: Vec::new(),
         };
-        if self.departure.is_planned() && out.len() == self.departing_hosts.len() {
-            return prediction;
+        if self.departure.is_planned() && already_out.len() == self.departing_hosts.len() {
+            return forecast;
         }
         if !engine.is_quorate(self.now) {
-            prediction.quorum =
-                without_votes(VoteSufficiency::AskedHostNotQuorate(self.host_name(engine.me.host)));
-            return prediction;
+            forecast.quorum.votes = VoteSufficiency::AskedHostNotQuorate(self.host_name(engine.me.host));
+            return forecast;
         }
+
         let orphans = self.orphaned_workloads();
-        prediction.quorum = self.forecast_quorum();
-        prediction.fences = self.forecast_fences(&orphans);
-        prediction.workloads = self.place_orphans(&orphans, self.time_to_proof(&prediction.fences));
-        prediction.concerns.extend(self.hosts_in_doubt(&out));
-        prediction
-            .concerns
-            .extend(self.outlasts_grace(&prediction.quorum).then_some(ClusterConcern::GraceTooShort));
-        prediction.concerns.extend(self.down(&orphans));
-        prediction.concerns.extend(self.replicas_at_risk(&prediction.workloads));
-        if self.departure == DepartureKind::Leave && !self.departing_incarnations.is_empty() {
-            prediction.concerns.extend(self.last_margin(&prediction.quorum));
-            prediction.concerns.extend(self.kept_out());
+        forecast.quorum = self.forecast_quorum();
+        forecast.fences = self.forecast_fences(&orphans);
+        forecast.workloads = self.place_orphans(&orphans, self.time_to_proof(&forecast.fences));
+
+        forecast.concerns.extend(self.membership_concerns(&already_out));
+        if self.outlasts_grace(&forecast.quorum) {
+            forecast.concerns.push(ClusterConcern::GraceTooShort);
         }
-        prediction
+        forecast.concerns.extend(self.down_workload_concerns(&orphans));
+        forecast.concerns.extend(self.replicas_at_risk(&forecast.workloads));
+        if self.departure == DepartureKind::Leave && !self.departing_incarnations.is_empty() {
+            forecast.concerns.extend(self.quorum_margin_concern(&forecast.quorum));
+            forecast.concerns.extend(self.rejoin_concerns());
+        }
+        forecast
     }
 
-    /// The hosts whose state may change the outcome.
-    fn hosts_in_doubt(&self, out: &[HostId]) -> Vec<ClusterConcern> {
-        let (engine, view) = (self.engine, self.engine.quorum.view());
-        let is_member = |host: &HostId| view.iter().any(|who| who.host == *host);
-        let absent = self
-            .departing_hosts
-            .iter()
-            .filter(|host| self.departure.is_planned() && !is_member(host) && !out.contains(host));
-        let mut concerns: Vec<ClusterConcern> =
-            absent.map(|host| ClusterConcern::NotMember(self.host_name(*host))).collect();
-        for who in engine.electorate.living_voters().filter(|who| !self.departing_hosts.contains(&who.host)) {
-            if engine.needs_fencing(who) {
-                concerns.push(ClusterConcern::LostHostUnconfirmed(self.host_name(who.host)));
-            } else if !view.contains(&who) || !self.is_steady(who) {
-                concerns.push(ClusterConcern::HostUnsettled(self.host_name(who.host)));
+    /// Returns the concerns about hosts whose state is in flux, which could change the outcome.
+    fn membership_concerns(&self, already_out: &[HostId]) -> Vec<ClusterConcern> {
+        let engine = self.engine;
+        let view = engine.quorum.view();
+        let mut concerns = Vec::new();
+
+        for host in self.departing_hosts {
+            let is_connected = view.iter().any(|member| member.host == *host);
+            if self.departure.is_planned() && !is_connected && !already_out.contains(host) {
+                concerns.push(ClusterConcern::NotMember(self.host_name(*host)));
             }
         }
-        if view
-            .iter()
-            .filter_map(|who| engine.heartbeat_of(*who))
-            .any(|heartbeat| heartbeat.config_digest != engine.config_digest)
+
+        for voter in
+            engine.electorate.living_voters().filter(|voter| !self.departing_hosts.contains(&voter.host))
         {
+            if engine.needs_fencing(voter) {
+                concerns.push(ClusterConcern::LostHostUnconfirmed(self.host_name(voter.host)));
+            } else if !view.contains(&voter) || !self.is_settled(voter) {
+                concerns.push(ClusterConcern::HostUnsettled(self.host_name(voter.host)));
+            }
+        }
+
+        let mut heartbeats = view.iter().filter_map(|member| engine.heartbeat_of(*member));
+        if heartbeats.any(|heartbeat| heartbeat.config_digest != engine.config_digest) {
             concerns.push(ClusterConcern::ConfigurationsDiffer);
         }
         concerns
     }
 
-    /// Whether a member has a quorum with all hosts that stay, and is not about to go itself.
-    fn is_steady(&self, who: Incarnation) -> bool {
+    /// Whether `member` has a quorum, is connected with all survivors, and is not about to depart itself.
+    fn is_settled(&self, member: Incarnation) -> bool {
         let engine = self.engine;
-        let is_connected = engine.heartbeat_of(who).is_some_and(|heartbeat| {
-            heartbeat.quorate && self.survivors.iter().all(|other| heartbeat.view.contains(*other))
-        });
-        let leaves =
-            |workload: &Workload| self.start_refusals(who, workload).contains(&StartRefusal::Leaving);
-        (who == engine.me || is_connected)
-            && !engine.is_in_maintenance(who.host)
-            && !engine.requests_storage_fence(who)
-            && !engine.cluster.workloads.first().is_some_and(leaves)
+        let is_connected = member == engine.me
+            || engine.heartbeat_of(member).is_some_and(|heartbeat| {
+                heartbeat.quorate && self.survivors.iter().all(|survivor| heartbeat.view.contains(*survivor))
+            });
+        // A host that is leaving refuses all workloads for that reason, so it is enough to check one of them.
+        let is_leaving =
+            engine.cluster.workloads.first().is_some_and(|workload| {
+                self.start_refusals(member, workload).contains(&StartRefusal::Leaving)
+            });
+        is_connected
+            && !is_leaving
+            && !engine.is_in_maintenance(member.host)
+            && !engine.requests_storage_fence(member)
     }
 
-    fn down(&self, orphans: &[&Workload]) -> Vec<ClusterConcern> {
-        let is_silent = |workload: &Workload| {
-            let mut reports = self.member_statuses.into_iter().flatten();
-            self.departure.is_planned()
-                && reports.any(|report| {
-                    report.workload_named(&workload.name).is_some_and(WorkloadStatus::is_unresponsive)
-                })
+    /// Returns a concern for each workload that should be running but is already down. Before a planned departure, this includes
+    /// workloads that fail their checks. `orphans` are the workloads of the departing hosts.
+    fn down_workload_concerns(&self, orphans: &[&Workload]) -> Vec<ClusterConcern> {
+        let is_unresponsive = |workload: &Workload| {
+            self.reported_statuses().any(|status| {
+                status.workload_named(&workload.name).is_some_and(WorkloadStatus::is_unresponsive)
+            })
         };
-        let is_down = |workload: &&Workload| {
+
+        let mut concerns = Vec::new();
+        for workload in
+            self.engine.cluster.workloads.iter().filter(|workload| self.is_desired_running(workload))
+        {
             let runs_nowhere = !self.engine.is_running_somewhere(workload.id)
                 && orphans.iter().all(|orphan| orphan.id != workload.id);
-            self.is_desired_running(workload) && (runs_nowhere || is_silent(workload))
-        };
-        let down = self.engine.cluster.workloads.iter().filter(is_down);
-        down.map(|workload| ClusterConcern::WorkloadDown(workload.name.clone())).collect()
+            if runs_nowhere || (self.departure.is_planned() && is_unresponsive(workload)) {
+                concerns.push(ClusterConcern::WorkloadDown(workload.name.clone()));
+            }
+        }
+        concerns
     }
 
-    fn last_margin(&self, quorum: &QuorumForecast) -> Option<ClusterConcern> {
+    /// Returns a concern if the survivors would have a quorum, but would lose it with one more host.
+    fn quorum_margin_concern(&self, quorum: &QuorumForecast) -> Option<ClusterConcern> {
+        if !quorum.is_quorate() || quorum.margin != 0 {
+            return None;
+        }
         let is_missing = |host: &HostId| {
-            !self.departing_hosts.contains(host) && self.survivors.iter().all(|who| who.host != *host)
+            !self.departing_hosts.contains(host)
+                && self.survivors.iter().all(|survivor| survivor.host != *host)
         };
-        let missing = || self.engine.cluster.hosts.iter().map(|host| host.id).filter(is_missing);
-        (quorum.is_quorate() && quorum.margin == 0).then(|| ClusterConcern::NoQuorumMargin {
-            missing_hosts: self.host_names(missing()),
-            in_maintenance: self.host_names(missing().filter(|host| self.engine.is_in_maintenance(*host))),
+        let missing_hosts = || self.engine.cluster.hosts.iter().map(|host| host.id).filter(is_missing);
+        Some(ClusterConcern::NoQuorumMargin {
+            missing_hosts: self.host_names(missing_hosts()),
+            in_maintenance: self
+                .host_names(missing_hosts().filter(|host| self.engine.is_in_maintenance(*host))),
         })
     }
 
-    fn kept_out(&self) -> Vec<ClusterConcern> {
+    /// Returns the concerns about departing hosts that might be unable to rejoin after a reboot.
+    fn rejoin_concerns(&self) -> Vec<ClusterConcern> {
+        if self.member_statuses.is_none() {
+            return Vec::new();
+        }
         let mut concerns = Vec::new();
-        for who in self.departing_incarnations.iter().filter(|_| self.member_statuses.is_some()) {
-            let Some(report) = self.status_of(*who) else {
-                concerns.push(ClusterConcern::HostUnreported(self.host_name(who.host)));
+        for member in &self.departing_incarnations {
+            let Some(status) = self.status_of(*member) else {
+                concerns.push(ClusterConcern::HostUnreported(self.host_name(member.host)));
                 continue;
             };
-            let alarms = report.active_alarms().filter(|alarm| KEEP_OUT.contains(&alarm.code));
+            let alarms =
+                status.active_alarms().filter(|alarm| ALARMS_PREVENTING_REJOIN.contains(&alarm.code));
             concerns.extend(alarms.map(|alarm| ClusterConcern::CannotRejoin(alarm.message.to_owned())));
         }
         concerns
     }
 
-    /// The status of exactly this life.
-    fn status_of(&self, who: Incarnation) -> Option<&Status> {
-        let (host, life) = (self.engine.host_name(who.host), who.id.to_string());
-        self.member_statuses?.iter().find(|report| report.host == host && report.incarnation == life)
+    fn reported_statuses(&self) -> impl Iterator<Item = &Status> {
+        self.member_statuses.unwrap_or_default().iter()
     }
 
-    fn is_out(&self, host: HostId) -> bool {
+    /// Returns the status report of exactly this incarnation.
+    fn status_of(&self, member: Incarnation) -> Option<&Status> {
+        let host_name = self.engine.host_name(member.host);
+        let incarnation_id = member.id.to_string();
+        self.reported_statuses()
+            .find(|status| status.host == host_name && status.incarnation == incarnation_id)
+    }
+
+    fn is_out_of_cluster(&self, host: HostId) -> bool {
         self.engine
             .cluster
             .host(host)

@@ -1,4 +1,10 @@
-//! Whether a copy of a workload's data could take over after the hosts have gone (PROTOCOL, "Copies").
+//! Predicts whether a replicated workload could continue without losing data after some hosts have departed (PROTOCOL, "Copies").
+//!
+//! Such a workload runs on its *primary*, and its other hosts keep *replicas* of its data. A replica is *in sync* if it has every
+//! acknowledged write, and can then take over. A replica that lags behind can take over only if the workload's `max_loss` setting allows
+//! the resulting loss. Each host describes its replica in a *notice* in its heartbeats.
+//!
+//! The members that remain after the departure are the *survivors*.
 
 use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{Duration, HostId, Incarnation};
@@ -10,124 +16,187 @@ use crate::status::{
 };
 use palisade_config::Workload;
 
+/// The data with which a host would take a workload over.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TakeoverData {
+    Complete,
+    /// Some acknowledged writes would be lost, within the limit of `max_loss`.
+    LacksWrites,
+}
+
 impl Forecaster<'_> {
-    /// Whether this member would lose writes if it took over, or why it cannot. `lacks_writes`: the member itself says so now.
+    /// Predicts with which data `member` would take the workload over, or why it could not.
+    ///
+    /// `refusals` are the member's present reasons not to start the workload, and `time_to_proof` is the time until the departing hosts
+    /// would be proven off.
     pub(super) fn check_takeover(
         &self,
         workload: &Workload,
-        on: Incarnation,
-        lacks_writes: bool,
-        delay: Duration,
-    ) -> Result<bool, TakeoverObstacle> {
-        let Some(copies) = self.engine.replication_status(workload) else { return Ok(false) };
-        let notice = self.notice(workload, on).ok_or(TakeoverObstacle::ReplicaUnreported)?;
-        let is_complete =
-            !lacks_writes && self.is_complete(&copies, on) && notice.sync_set.complete_replicas.contains(&on);
-        let catches_up = self.will_catch_up(workload, on.host) && notice.state == ReplicaState::Usable;
-        let loses_writes = !is_complete && !catches_up;
-        if loses_writes {
-            self.within_max_loss(workload, &copies, on, &notice, delay)?;
+        member: Incarnation,
+        refusals: &[StartRefusal],
+        time_to_proof: Duration,
+    ) -> Result<TakeoverData, TakeoverObstacle> {
+        let Some(replication) = self.engine.replication_status(workload) else {
+            return Ok(TakeoverData::Complete);
+        };
+        let notice = self.replica_notice(workload, member).ok_or(TakeoverObstacle::ReplicaUnreported)?;
+
+        let is_in_sync = !refusals.contains(&StartRefusal::ReplicaOutOfSync)
+            && self.is_in_sync(&replication, member)
+            && notice.sync_set.complete_replicas.contains(&member);
+        let will_be_in_sync =
+            self.will_catch_up(workload, member.host) && notice.state == ReplicaState::Usable;
+        let data = if is_in_sync || will_be_in_sync {
+            TakeoverData::Complete
+        } else {
+            self.check_max_loss(workload, &replication, member, &notice, time_to_proof)?;
+            TakeoverData::LacksWrites
+        };
+
+        if self.member_statuses.is_some() {
+            self.check_reported_obstacle(workload, member)?;
         }
-        if self.member_statuses.is_none() {
-            return Ok(loses_writes);
-        }
-        let own = self.status_of(on).and_then(|report| {
-            report.workload_named(&workload.name)?.replication.as_ref()?.replica_on(&report.host)
-        });
-        // An agent of version 0.3 tells only what its copy does.
-        let own = own
-            .filter(|copy| copy.has_host_answered || copy.activity.is_some())
-            .ok_or(TakeoverObstacle::ReplicaUnreported)?;
-        own.takeover_obstacle
-            .clone()
-            .map_or(Ok(loses_writes), |why| Err(TakeoverObstacle::TakeoverFails(why)))
+        Ok(data)
     }
 
-    /// PROTOCOL, "Sites": with `replication = "async"`, the primary waits for a copy at the other site once its own site is drained.
+    /// Checks that `member` has reported on its own replica, and has found nothing that would make a takeover fail.
+    fn check_reported_obstacle(
+        &self,
+        workload: &Workload,
+        member: Incarnation,
+    ) -> Result<(), TakeoverObstacle> {
+        let replica = self.status_of(member).and_then(|status| {
+            status.workload_named(&workload.name)?.replication.as_ref()?.replica_on(&status.host)
+        });
+        // An agent of version 0.3 does not set `has_host_answered`, but does report the activity of its replica.
+        let replica = replica
+            .filter(|replica| replica.has_host_answered || replica.activity.is_some())
+            .ok_or(TakeoverObstacle::ReplicaUnreported)?;
+        match &replica.takeover_obstacle {
+            Some(reason) => Err(TakeoverObstacle::TakeoverFails(reason.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether an asynchronous replica on `host` would be in sync by the time that it takes over.
+    ///
+    /// When the primary's whole site is drained, the primary waits for the replica at the other site before it stops (PROTOCOL, "Sites").
     /// A primary that is already stopping does not wait.
     pub(super) fn will_catch_up(&self, workload: &Workload, host: HostId) -> bool {
-        let is_abroad = self.engine.cluster.home_site(workload).is_some_and(|home| !home.contains(host));
-        let stops = |who: &Incarnation| {
-            let there = self.status_of(*who).and_then(|report| report.workload_named(&workload.name));
-            there.is_some_and(|there| there.local_state == LocalWorkloadState::Stopping)
+        let is_at_other_site =
+            self.engine.cluster.home_site(workload).is_some_and(|home| !home.contains(host));
+        let is_stopping_on = |member: &Incarnation| {
+            self.status_of(*member)
+                .and_then(|status| status.workload_named(&workload.name))
+                .is_some_and(|status| status.local_state == LocalWorkloadState::Stopping)
         };
         workload.replicates_async
-            && is_abroad
+            && is_at_other_site
             && self.drains_home_of(workload)
-            && !self.departing_incarnations.iter().any(stops)
+            && !self.departing_incarnations.iter().any(is_stopping_on)
     }
 
-    /// The workloads whose last complete copy goes, or whose writes would wait.
+    /// Returns the concerns about workloads whose writes would block, or whose last in-sync replica would depart. `orphans` are the
+    /// forecasts for the workloads of the departing hosts.
     pub(super) fn replicas_at_risk(&self, orphans: &[WorkloadForecast]) -> Vec<ClusterConcern> {
+        // A drained host keeps its replicas.
+        if self.departure == DepartureKind::Drain {
+            return Vec::new();
+        }
+
         let mut concerns = Vec::new();
-        // A drained host keeps its copies.
-        for workload in
-            self.engine.cluster.workloads.iter().filter(|_| self.departure != DepartureKind::Drain)
-        {
-            let Some(copies) = self.engine.replication_status(workload) else { continue };
-            let name = workload.name.clone();
-            let staying = self.survivors.iter().filter(|who| self.is_complete(&copies, **who)).count();
-            let has_copy = |who: &Incarnation| workload.hosts.contains(&who.host);
-            if copies.synchronous_strict
-                && staying < 2
+        for workload in &self.engine.cluster.workloads {
+            let Some(replication) = self.engine.replication_status(workload) else { continue };
+            let name = &workload.name;
+            let in_sync_survivors =
+                self.survivors.iter().filter(|survivor| self.is_in_sync(&replication, **survivor)).count();
+
+            // Strictly synchronous replication acknowledges a write only when two hosts have it.
+            let loses_a_replica =
+                self.departing_incarnations.iter().any(|member| workload.hosts.contains(&member.host));
+            if replication.synchronous_strict
+                && in_sync_survivors < 2
+                && loses_a_replica
                 && self.is_desired_running(workload)
-                && self.departing_incarnations.iter().any(has_copy)
             {
                 concerns.push(ClusterConcern::WritesWouldBlock(name.clone()));
             }
-            if staying == 0 && self.departing_incarnations.iter().any(|who| self.is_complete(&copies, *who)) {
-                let runs = |who: &Incarnation| {
-                    copies.replica_on(self.engine.host_name(who.host)).is_some_and(ReplicaStatus::is_primary)
-                };
-                // PROTOCOL, "Copies", rule 9.
-                let lacks_disk = |who: &Incarnation| {
-                    self.notice(workload, *who).is_some_and(|notice| notice.state == ReplicaState::Partial)
-                };
-                if self.survivors.iter().any(|who| runs(who) && lacks_disk(who)) {
+
+            let loses_last_in_sync_replica = in_sync_survivors == 0
+                && self.departing_incarnations.iter().any(|member| self.is_in_sync(&replication, *member));
+            if loses_last_in_sync_replica {
+                if self
+                    .survivors
+                    .iter()
+                    .any(|survivor| self.is_primary_without_disk(workload, &replication, *survivor))
+                {
                     concerns.push(ClusterConcern::NeedsDepartingDisk(name.clone()));
                 }
-                let is_lost = orphans
-                    .iter()
-                    .any(|one| one.name == name && matches!(one.fate, WorkloadFate::StartsWithLoss(_)));
+                let would_lose_writes = orphans.iter().any(|orphan| {
+                    orphan.name == *name && matches!(orphan.fate, WorkloadFate::StartsWithLoss(_))
+                });
                 concerns
-                    .push(ClusterConcern::LastInSyncReplica { workload: name, would_lose_writes: is_lost });
+                    .push(ClusterConcern::LastInSyncReplica { workload: name.clone(), would_lose_writes });
             }
         }
         concerns
     }
 
-    /// Rule 8. The loss counts until the last primary is proven dead.
-    fn within_max_loss(
+    /// Whether `member` is the primary, but lacks a complete disk of its own and depends on that of a peer (PROTOCOL, "Copies", rule 9).
+    fn is_primary_without_disk(
         &self,
         workload: &Workload,
-        copies: &ReplicationStatus,
-        on: Incarnation,
+        replication: &ReplicationStatus,
+        member: Incarnation,
+    ) -> bool {
+        replication.replica_on(self.engine.host_name(member.host)).is_some_and(ReplicaStatus::is_primary)
+            && self
+                .replica_notice(workload, member)
+                .is_some_and(|notice| notice.state == ReplicaState::Partial)
+    }
+
+    /// Checks that `max_loss` would let the lagging replica of `member` take over (PROTOCOL, "Copies", rule 8).
+    fn check_max_loss(
+        &self,
+        workload: &Workload,
+        replication: &ReplicationStatus,
+        member: Incarnation,
         notice: &ReplicaNotice,
-        delay: Duration,
+        time_to_proof: Duration,
     ) -> Result<(), TakeoverObstacle> {
-        let is_allowed = workload.max_data_loss > Duration(0)
+        // Data may be given up only if the departing primary has named this replica as a successor, and no survivor has all the data.
+        let is_loss_permitted = workload.max_data_loss > Duration(0)
             && self.departure != DepartureKind::Drain
             && notice.state == ReplicaState::Usable
-            && notice.sync_set.successors.contains(on.host)
-            && notice.sync_set.written_by.is_some_and(|by| self.departing_incarnations.contains(&by))
-            && !self.survivors.iter().any(|who| self.is_complete(copies, *who));
-        let behind = notice
-            .max_lag
-            .filter(|_| is_allowed)
-            .ok_or(TakeoverObstacle::Refuses(StartRefusal::ReplicaOutOfSync))?;
-        let lost = behind.0.saturating_add(delay.0);
-        if lost <= workload.max_data_loss.0 { Ok(()) } else { Err(TakeoverObstacle::BeyondMaxLoss(lost)) }
+            && notice.sync_set.successors.contains(member.host)
+            && notice
+                .sync_set
+                .written_by
+                .is_some_and(|primary| self.departing_incarnations.contains(&primary))
+            && !self.survivors.iter().any(|survivor| self.is_in_sync(replication, *survivor));
+        let lag = match notice.max_lag {
+            Some(lag) if is_loss_permitted => lag,
+            Some(_) | None => return Err(TakeoverObstacle::Refuses(StartRefusal::ReplicaOutOfSync)),
+        };
+
+        // The old primary may accept writes until it is proven off, so that time adds to the loss.
+        let loss_ms = lag.0.saturating_add(time_to_proof.0);
+        if loss_ms <= workload.max_data_loss.0 {
+            Ok(())
+        } else {
+            Err(TakeoverObstacle::BeyondMaxLoss(loss_ms))
+        }
     }
 
-    fn is_complete(&self, copies: &ReplicationStatus, who: Incarnation) -> bool {
-        copies.replica_on(self.engine.host_name(who.host)).is_some_and(|copy| copy.is_in_sync)
+    fn is_in_sync(&self, replication: &ReplicationStatus, member: Incarnation) -> bool {
+        replication.replica_on(self.engine.host_name(member.host)).is_some_and(|replica| replica.is_in_sync)
     }
 
-    /// What a member says about its copy in its heartbeats.
-    fn notice(&self, workload: &Workload, who: Incarnation) -> Option<ReplicaNotice> {
-        if who == self.engine.me {
+    /// Returns the latest notice of `member` about its replica of the workload.
+    fn replica_notice(&self, workload: &Workload, member: Incarnation) -> Option<ReplicaNotice> {
+        if member == self.engine.me {
             return self.engine.own_replica_notices().find(|notice| notice.workload == workload.id);
         }
-        self.engine.last_replica_notice(self.engine.heartbeat_of(who)?, workload.id).cloned()
+        self.engine.last_replica_notice(self.engine.heartbeat_of(member)?, workload.id).cloned()
     }
 }

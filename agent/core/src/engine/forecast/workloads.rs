@@ -1,5 +1,11 @@
-//! Where the workloads of the hosts that go would start. It follows the placement of the coordinator, and the simulation compares the
-//! two.
+//! Predicts where the workloads of departing hosts (the *orphans*) would start, or why they would not.
+//!
+//! The orphans are placed one by one on the remaining members (the *survivors*), so that each placement sees the memory that the earlier
+//! ones have used, and their affinity rules. The logic mirrors the real placement in `workloads/placement.rs`, and the simulation tests
+//! check that the two agree.
+//!
+//! A *drained* host is one that an operator has ordered to run no workloads. A *guest* is a virtual machine. In all signatures,
+//! `time_to_proof` is the time until the departing hosts would be proven off, which adds to the data that a lagging replica would lose.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,198 +15,268 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
 
 use super::Forecaster;
+use super::replication::TakeoverData;
 use crate::status::{
     DepartureKind, LocalWorkloadState, StartRefusal, TakeoverObstacle, WorkloadFate, WorkloadForecast,
 };
 use palisade_config::Workload;
 
-/// The workloads that have been given a new host so far.
-type Placed = Vec<(WorkloadId, Incarnation)>;
+/// The orphans that have been placed so far, each with its new host.
+type Placements = [(WorkloadId, Incarnation)];
 
-/// A host that would take a workload.
+/// A survivor that could take a workload.
 #[derive(Clone, Copy)]
 struct Candidate {
-    on: Incarnation,
-    /// It is drained, so it takes the workload only if no other host can.
+    member: Incarnation,
+    /// Whether the host is drained, so that it takes the workload only if no other host can.
     is_last_resort: bool,
-    loses_writes: bool,
+    data: TakeoverData,
 }
 
 impl<'a> Forecaster<'a> {
-    /// The workloads that may run on the hosts that go, in the order of placement.
+    /// Returns the orphans in the order of their placement: each after the workloads that it depends on, and otherwise by priority.
     pub(super) fn orphaned_workloads(&self) -> Vec<&'a Workload> {
-        let engine = self.engine;
-        let is_orphan = |workload: &&Workload| {
-            let is_unheard = |who: Incarnation| {
-                who != engine.me
-                    && engine.heartbeat_of(who).is_none()
-                    && !engine.is_any_host_busy(workload.id)
-            };
-            self.is_desired_running(workload)
-                && self
-                    .departing_incarnations
-                    .iter()
-                    .any(|who| engine.is_busy_with_workload(*who, workload.id) || is_unheard(*who))
-        };
-        let mut waiting: Vec<&Workload> = engine.cluster.workloads.iter().filter(is_orphan).collect();
-        waiting.sort_by_key(|workload| (Reverse(workload.priority), workload.id));
+        let mut remaining: Vec<&Workload> =
+            self.engine.cluster.workloads.iter().filter(|workload| self.is_orphan(workload)).collect();
+        remaining.sort_by_key(|workload| (Reverse(workload.priority), workload.id));
+
         let mut ordered = Vec::new();
-        while !waiting.is_empty() {
+        while !remaining.is_empty() {
             let is_ready = |workload: &&Workload| {
-                let mut earlier = workload.start_after.iter().chain(&workload.reads_from_database);
-                !earlier.any(|id| waiting.iter().any(|other| other.id == *id))
+                let mut dependencies = workload.start_after.iter().chain(&workload.reads_from_database);
+                !dependencies.any(|id| remaining.iter().any(|other| other.id == *id))
             };
-            let (ready, later): (Vec<&Workload>, Vec<&Workload>) =
-                waiting.iter().copied().partition(is_ready);
-            // A reader and its database may name each other.
-            let (next, rest) = if ready.is_empty() { (later, ready) } else { (ready, later) };
-            ordered.extend(next);
-            waiting = rest;
+            let (ready, blocked): (Vec<&Workload>, Vec<&Workload>) =
+                remaining.iter().copied().partition(is_ready);
+            if ready.is_empty() {
+                // The dependencies form a cycle, which is possible between a database and a workload that reads from it.
+                ordered.extend(blocked);
+                break;
+            }
+            ordered.extend(ready);
+            remaining = blocked;
         }
         ordered
     }
 
-    /// `delay`: the time until the hosts are proven off.
-    pub(super) fn place_orphans(&self, orphans: &[&Workload], delay: Duration) -> Vec<WorkloadForecast> {
-        let mut placed = Placed::new();
-        let mut told = Vec::new();
-        for workload in orphans {
-            let (on, fate) =
-                match (self.waits_for(workload, orphans, &placed), self.choose(workload, &placed, delay)) {
-                    (_, Err(obstacles)) => (None, WorkloadFate::Stranded(obstacles)),
-                    (Some(earlier), Ok(_)) => {
-                        (None, WorkloadFate::WaitsForDependency(self.engine.named_workload(earlier).name))
-                    }
-                    (None, Ok(Candidate { on, loses_writes, .. })) => {
-                        let fate = match self.rival(workload, orphans, delay) {
-                            Some(rival) => WorkloadFate::AntiAffinityConflict(rival.name.clone()),
-                            None if !self.has_room(workload, on, &placed) => WorkloadFate::LacksMemory,
-                            None if let Some(doubt) = self.doubt(workload, on) => {
-                                WorkloadFate::StartMayFail(doubt.clone())
-                            }
-                            None if loses_writes => WorkloadFate::StartsWithLoss(workload.max_data_loss.0),
-                            None => WorkloadFate::Starts,
-                        };
-                        (Some(on), fate)
-                    }
-                };
-            placed.extend(on.map(|on| (workload.id, on)));
-            told.push(WorkloadForecast::new(
-                workload.name.clone(),
-                on.map(|on| self.host_name(on.host)),
-                fate,
-            ));
-        }
-        told
-    }
-
-    /// A workload in `start_after` that would not run.
-    fn waits_for(&self, workload: &Workload, orphans: &[&Workload], placed: &Placed) -> Option<WorkloadId> {
+    /// Whether the workload should run, and may be on a departing host.
+    fn is_orphan(&self, workload: &Workload) -> bool {
         let engine = self.engine;
-        let would_run = |id: WorkloadId| match orphans.iter().any(|orphan| orphan.id == id) {
-            // A drained host keeps a workload that no other host can run.
-            true if self.departure == DepartureKind::Drain => true,
-            true => placed.iter().any(|(other, _)| *other == id),
-            false => engine.is_running_somewhere(id) || engine.workloads.desired_state().stopped.contains(id),
+        let may_have_workload = |member: &Incarnation| {
+            // A member that this host has never heard from may have any workload that no other host has.
+            let was_never_heard = *member != engine.me && engine.heartbeat_of(*member).is_none();
+            engine.is_busy_with_workload(*member, workload.id)
+                || (was_never_heard && !engine.is_any_host_busy(workload.id))
         };
-        workload.start_after.iter().copied().find(|id| !would_run(*id))
+        self.is_desired_running(workload) && self.departing_incarnations.iter().any(may_have_workload)
     }
 
-    /// Several hosts never go at the same instant, so their workloads are placed in any order. This is a workload with the same
-    /// `anti_affinity` that would leave this one without a host.
-    fn rival<'b>(
+    /// Returns the predicted host and fate of each orphan.
+    pub(super) fn place_orphans(
+        &self,
+        orphans: &[&Workload],
+        time_to_proof: Duration,
+    ) -> Vec<WorkloadForecast> {
+        let mut placed = Vec::new();
+        let mut forecasts = Vec::new();
+        for workload in orphans {
+            let name = workload.name.clone();
+            let chosen = match self.choose_host(workload, &placed, time_to_proof) {
+                Ok(chosen) => chosen,
+                Err(obstacles) => {
+                    forecasts.push(WorkloadForecast::new(name, None, WorkloadFate::Stranded(obstacles)));
+                    continue;
+                }
+            };
+            if let Some(dependency) = self.missing_dependency(workload, orphans, &placed) {
+                let fate = WorkloadFate::WaitsForDependency(self.engine.named_workload(dependency).name);
+                forecasts.push(WorkloadForecast::new(name, None, fate));
+                continue;
+            }
+
+            let fate = if let Some(rival) = self.anti_affinity_rival(workload, orphans, time_to_proof) {
+                WorkloadFate::AntiAffinityConflict(rival.name.clone())
+            } else if !self.has_capacity_for(workload, chosen.member, &placed) {
+                WorkloadFate::LacksMemory
+            } else if let Some(warning) = self.relevant_start_warning(workload, chosen.member) {
+                WorkloadFate::StartMayFail(warning.clone())
+            } else if chosen.data == TakeoverData::LacksWrites {
+                WorkloadFate::StartsWithLoss(workload.max_data_loss.0)
+            } else {
+                WorkloadFate::Starts
+            };
+            placed.push((workload.id, chosen.member));
+            forecasts.push(WorkloadForecast::new(name, Some(self.host_name(chosen.member.host)), fate));
+        }
+        forecasts
+    }
+
+    /// Returns a workload in `start_after` for which this workload would wait in vain.
+    fn missing_dependency(
+        &self,
+        workload: &Workload,
+        orphans: &[&Workload],
+        placed: &Placements,
+    ) -> Option<WorkloadId> {
+        let engine = self.engine;
+        let is_satisfied = |id: WorkloadId| {
+            if orphans.iter().any(|orphan| orphan.id == id) {
+                // A drained host keeps a workload that no other host can run.
+                self.departure == DepartureKind::Drain || placed.iter().any(|(placed_id, _)| *placed_id == id)
+            } else {
+                engine.is_running_somewhere(id) || engine.workloads.desired_state().stopped.contains(id)
+            }
+        };
+        workload.start_after.iter().copied().find(|id| !is_satisfied(*id))
+    }
+
+    /// Returns another orphan of the same `anti_affinity` group if placing that group first would leave `workload` without a host.
+    ///
+    /// Several hosts never depart at exactly the same time, so their workloads may be placed in any order.
+    fn anti_affinity_rival<'b>(
         &self,
         workload: &Workload,
         orphans: &[&'b Workload],
-        delay: Duration,
+        time_to_proof: Duration,
     ) -> Option<&'b Workload> {
         let rivals = || orphans.iter().copied().filter(|other| are_kept_apart(workload, other));
-        let first = rivals().next()?;
-        let mut placed = Placed::new();
+        let first_rival = rivals().next()?;
+
+        let mut placed = Vec::new();
         for rival in rivals() {
-            placed.extend(self.choose(rival, &placed, delay).ok().map(|chosen| (rival.id, chosen.on)));
+            if let Ok(chosen) = self.choose_host(rival, &placed, time_to_proof) {
+                placed.push((rival.id, chosen.member));
+            }
         }
-        self.choose(workload, &placed, delay).is_err().then_some(first)
+        match self.choose_host(workload, &placed, time_to_proof) {
+            Ok(_) => None,
+            Err(_) => Some(first_rival),
+        }
     }
 
-    /// The host that would take a workload, or the obstacle on each of its hosts.
-    fn choose(
+    /// Returns the host that would take the workload, or else the name and the obstacle of each host that might have.
+    fn choose_host(
         &self,
         workload: &Workload,
-        placed: &Placed,
-        delay: Duration,
+        placed: &Placements,
+        time_to_proof: Duration,
     ) -> Result<Candidate, Vec<(String, TakeoverObstacle)>> {
-        let (mut able, mut obstacles) = (Vec::new(), Vec::new());
+        let mut candidates = Vec::new();
+        let mut obstacles = Vec::new();
         for host in workload.hosts.iter().copied().filter(|host| !self.departing_hosts.contains(host)) {
-            match self.candidate(workload, host, placed, delay) {
-                Ok(candidate) => able.push(candidate),
+            match self.check_candidate(workload, host, placed, time_to_proof) {
+                Ok(candidate) => candidates.push(candidate),
                 Err(obstacle) => obstacles.push((host, obstacle)),
             }
         }
-        // PROTOCOL, "Copies", rule 8: a copy that is less far behind is waited for, also if its host cannot start the workload.
-        let may_be_newer = |(host, obstacle): &(HostId, TakeoverObstacle)| {
-            self.survivors.iter().any(|who| who.host == *host)
+
+        // A lagging replica does not take over while a survivor may have newer data, even if that survivor cannot start the workload
+        // (PROTOCOL, "Copies", rule 8).
+        let may_have_newer_data = |(host, obstacle): &(HostId, TakeoverObstacle)| {
+            self.survivors.iter().any(|survivor| survivor.host == *host)
                 && !matches!(obstacle, TakeoverObstacle::BeyondMaxLoss(_))
         };
-        if obstacles.iter().any(may_be_newer) {
-            let waiting = able.extract_if(.., |candidate| candidate.loses_writes);
-            obstacles.extend(waiting.map(|candidate| {
-                (candidate.on.host, TakeoverObstacle::Refuses(StartRefusal::ReplicaOutOfSync))
-            }));
+        if obstacles.iter().any(may_have_newer_data) {
+            for lagging in candidates.extract_if(.., |candidate| candidate.data == TakeoverData::LacksWrites)
+            {
+                obstacles
+                    .push((lagging.member.host, TakeoverObstacle::Refuses(StartRefusal::ReplicaOutOfSync)));
+            }
         }
-        let rank = |candidate: &Candidate| {
-            let on = candidate.on;
-            let reads_primary =
-                workload.reads_from_database.is_some_and(|source| self.would_run(source, on, placed));
-            let is_apart = self.parts_from_companions(workload, on, placed, delay);
-            let preference = self.engine.placement_rank(workload, on, reads_primary || is_apart, |other| {
-                self.would_run(other, on, placed)
-            });
-            // Among drained hosts, the first one takes the workload.
-            (candidate.is_last_resort, Some(preference).filter(|_| !candidate.is_last_resort))
-        };
-        let named = |(host, obstacle)| (self.host_name(host), obstacle);
-        able.into_iter().min_by_key(rank).ok_or_else(|| obstacles.into_iter().map(named).collect())
+
+        // Drained hosts are not ranked. If there are no other candidates, the first one takes the workload.
+        let best = candidates
+            .iter()
+            .filter(|candidate| !candidate.is_last_resort)
+            .min_by_key(|candidate| self.placement_rank(workload, candidate.member, placed, time_to_proof));
+        match best.or(candidates.first()) {
+            Some(chosen) => Ok(*chosen),
+            None => {
+                Err(obstacles.into_iter().map(|(host, obstacle)| (self.host_name(host), obstacle)).collect())
+            }
+        }
     }
 
-    fn candidate(
+    /// Ranks `member` as the real placement would. The lowest value wins.
+    fn placement_rank(
+        &self,
+        workload: &Workload,
+        member: Incarnation,
+        placed: &Placements,
+        time_to_proof: Duration,
+    ) -> impl Ord {
+        let is_avoided = self.would_run_database_of(workload, member, placed)
+            || self.would_separate_from_companion(workload, member, placed, time_to_proof);
+        self.engine
+            .placement_rank(workload, member, is_avoided, |other| self.would_run(other, member, placed))
+    }
+
+    /// Checks whether `host` could take the workload, and returns the first obstacle if not.
+    fn check_candidate(
         &self,
         workload: &Workload,
         host: HostId,
-        placed: &Placed,
-        delay: Duration,
+        placed: &Placements,
+        time_to_proof: Duration,
     ) -> Result<Candidate, TakeoverObstacle> {
         let engine = self.engine;
-        let is_drained = engine.is_drained(host);
-        if let Some(home) = engine.pinned_home_site(workload, host).filter(|_| !self.drains_home_of(workload))
+        if let Some(home) = engine.pinned_home_site(workload, host)
+            && !self.drains_home_of(workload)
         {
             return Err(TakeoverObstacle::KeptAtSite(home.name.clone()));
         }
         if engine.is_in_maintenance(host) {
             return Err(TakeoverObstacle::Maintenance);
         }
-        let on =
-            self.survivors.iter().copied().find(|who| who.host == host).ok_or(TakeoverObstacle::NotMember)?;
+        let Some(&member) = self.survivors.iter().find(|survivor| survivor.host == host) else {
+            return Err(TakeoverObstacle::NotMember);
+        };
+        let is_drained = engine.is_drained(host);
         if is_drained && self.departure == DepartureKind::Drain {
             return Err(TakeoverObstacle::Drained);
         }
-        let is_neighbour =
-            |other: &Workload| are_kept_apart(workload, other) && self.would_run(other.id, on, placed);
-        if engine.cluster.workloads.iter().any(is_neighbour) {
+        let conflicts =
+            |other: &Workload| are_kept_apart(workload, other) && self.would_run(other.id, member, placed);
+        if engine.cluster.workloads.iter().any(conflicts) {
             return Err(TakeoverObstacle::AntiAffinity);
         }
-        if engine.health_of(on) == HealthClass::Failed {
+        if engine.health_of(member) == HealthClass::Failed {
             return Err(TakeoverObstacle::Refuses(StartRefusal::ProbeNotHealthy));
         }
-        let passes = |refusal: &StartRefusal| match refusal {
-            _ if is_drained && mutant::is_active(Mutant::ForecastDrainedAble) => true,
-            // The copy is judged below, as it will be after the loss.
-            StartRefusal::Drained | StartRefusal::ReplicaOutOfSync => true,
-            StartRefusal::NoReadableReplica => {
-                workload.reads_from_database.is_some_and(|source| self.would_run(source, on, placed))
+
+        let refusals = self.start_refusals(member, workload);
+        for refusal in &refusals {
+            if !self.may_refusal_end(*refusal, workload, member, placed) {
+                return Err(TakeoverObstacle::Refuses(*refusal));
             }
+        }
+        if !self.guest_fits(workload, member, placed) {
+            return Err(TakeoverObstacle::Refuses(StartRefusal::LacksMemory));
+        }
+
+        let data = self.check_takeover(workload, member, &refusals, time_to_proof)?;
+        Ok(Candidate { member, is_last_resort: is_drained, data })
+    }
+
+    /// Whether a reason for which `member` refuses the workload now may no longer apply after the departure.
+    fn may_refusal_end(
+        &self,
+        refusal: StartRefusal,
+        workload: &Workload,
+        member: Incarnation,
+        placed: &Placements,
+    ) -> bool {
+        let is_drained = self.engine.is_drained(member.host);
+        if is_drained && mutant::is_active(Mutant::ForecastDrainedAble) {
+            return true;
+        }
+        match refusal {
+            // A drained host takes a workload as a last resort, and `check_takeover` judges the replica as it would be by then.
+            StartRefusal::Drained | StartRefusal::ReplicaOutOfSync => true,
+            StartRefusal::NoReadableReplica => self.would_run_database_of(workload, member, placed),
+            // Without status reports the reason is unknown. It is taken for a drain or a lagging replica if either could explain it.
             StartRefusal::Other => {
-                self.member_statuses.is_none() && (is_drained || self.will_catch_up(workload, host))
+                self.member_statuses.is_none() && (is_drained || self.will_catch_up(workload, member.host))
             }
             StartRefusal::Leaving
             | StartRefusal::Moving
@@ -215,97 +291,115 @@ impl<'a> Forecaster<'a> {
             | StartRefusal::GuestNeedsUnknown
             | StartRefusal::LacksMemory
             | StartRefusal::FailedTooOften => false,
-        };
-        let refusals = self.start_refusals(on, workload);
-        if let Some(refusal) = refusals.iter().find(|refusal| !passes(refusal)) {
-            return Err(TakeoverObstacle::Refuses(*refusal));
         }
-        if !self.guest_fits(workload, on, placed) {
-            return Err(TakeoverObstacle::Refuses(StartRefusal::LacksMemory));
-        }
-        let loses_writes =
-            self.check_takeover(workload, on, refusals.contains(&StartRefusal::ReplicaOutOfSync), delay)?;
-        Ok(Candidate { on, is_last_resort: is_drained, loses_writes })
     }
 
-    /// Why a start may fail on this member. That does not count if the workload has started on its present host with the same doubt.
-    fn doubt(&self, workload: &Workload, on: Incarnation) -> Option<&String> {
-        let doubt = self.status_of(on)?.workload_named(&workload.name)?.start_warning.as_ref()?;
-        let mut all = self.member_statuses?.iter().filter_map(|report| report.workload_named(&workload.name));
-        let is_disproved = all.any(|one| {
-            one.local_state == LocalWorkloadState::Running && one.warning_before_start.as_ref() == Some(doubt)
-        });
-        (!is_disproved).then_some(doubt)
+    /// Returns the warning of `member` that a start of the workload may fail. The warning is ignored if the workload has started
+    /// successfully on its present host despite the same warning.
+    fn relevant_start_warning(&self, workload: &Workload, member: Incarnation) -> Option<&String> {
+        let warning = self.status_of(member)?.workload_named(&workload.name)?.start_warning.as_ref()?;
+        let has_started_despite_warning = self
+            .reported_statuses()
+            .filter_map(|status| status.workload_named(&workload.name))
+            .any(|status| {
+                status.local_state == LocalWorkloadState::Running
+                    && status.warning_before_start.as_ref() == Some(warning)
+            });
+        if has_started_despite_warning { None } else { Some(warning) }
     }
 
-    /// The reasons for which a member does not start a workload now. Its heartbeat has only one bit for all of them.
-    pub(super) fn start_refusals(&self, on: Incarnation, workload: &Workload) -> Vec<StartRefusal> {
-        if on == self.engine.me {
+    /// Returns the reasons for which `member` would not start the workload now.
+    pub(super) fn start_refusals(&self, member: Incarnation, workload: &Workload) -> Vec<StartRefusal> {
+        if member == self.engine.me {
             return self.engine.start_refusals(workload).collect();
         }
         let reported =
-            self.status_of(on).and_then(|report| report.workload_named(&workload.name)?.refusals.clone());
-        reported.unwrap_or_else(|| {
-            self.engine.refuses_workload(on, workload.id).then_some(StartRefusal::Other).into_iter().collect()
-        })
+            self.status_of(member).and_then(|status| status.workload_named(&workload.name)?.refusals.clone());
+        match reported {
+            Some(refusals) => refusals,
+            // A heartbeat says only that its sender refuses a workload, but not why.
+            None if self.engine.refuses_workload(member, workload.id) => vec![StartRefusal::Other],
+            None => Vec::new(),
+        }
     }
 
-    /// Whether the whole home site of a workload is drained afterwards, as by `palisade site away`.
+    /// Whether the departure is a drain after which the whole home site of the workload is drained, as by `palisade site away`.
     pub(super) fn drains_home_of(&self, workload: &Workload) -> bool {
-        let home = self.engine.cluster.home_site(workload).filter(|_| self.departure == DepartureKind::Drain);
-        home.is_some_and(|home| self.engine.would_site_be_away(home, self.departing_hosts))
+        let home = self.engine.cluster.home_site(workload);
+        self.departure == DepartureKind::Drain
+            && home.is_some_and(|home| self.engine.would_site_be_away(home, self.departing_hosts))
     }
 
-    fn would_run(&self, id: WorkloadId, on: Incarnation, placed: &Placed) -> bool {
-        self.engine.is_busy_with_workload(on, id) || placed.contains(&(id, on))
+    /// Whether `member` already has the workload, or has been given it in this forecast.
+    fn would_run(&self, id: WorkloadId, member: Incarnation, placed: &Placements) -> bool {
+        self.engine.is_busy_with_workload(member, id) || placed.contains(&(id, member))
     }
 
-    fn parts_from_companions(
+    /// Whether `member` would be the primary of the database from which the workload reads.
+    fn would_run_database_of(&self, workload: &Workload, member: Incarnation, placed: &Placements) -> bool {
+        workload.reads_from_database.is_some_and(|database| self.would_run(database, member, placed))
+    }
+
+    /// Whether the workload would end up on another host than a *companion* (a workload with the same `affinity`) if `member` took it.
+    fn would_separate_from_companion(
         &self,
         workload: &Workload,
-        on: Incarnation,
-        placed: &Placed,
-        delay: Duration,
+        member: Incarnation,
+        placed: &Placements,
+        time_to_proof: Duration,
     ) -> bool {
-        self.engine.affinity_companions(workload).any(|other| {
-            let mut staying = self.survivors.iter().filter(|who| !self.departing_hosts.contains(&who.host));
-            match staying.find(|who| self.would_run(other.id, **who, placed)) {
-                Some(home) => *home != on,
-                None => {
-                    !other.hosts.contains(&on.host) || self.candidate(other, on.host, placed, delay).is_err()
-                }
+        self.engine.affinity_companions(workload).any(|companion| {
+            let companion_host =
+                self.survivors.iter().find(|survivor| self.would_run(companion.id, **survivor, placed));
+            if let Some(companion_host) = companion_host {
+                return *companion_host != member;
             }
+            let could_follow = companion.hosts.contains(&member.host)
+                && self.check_candidate(companion, member.host, placed, time_to_proof).is_ok();
+            !could_follow
         })
     }
 
-    /// By the memory that the host itself has measured and read.
-    fn guest_fits(&self, workload: &Workload, on: Incarnation, placed: &Placed) -> bool {
-        let (engine, report) = (self.engine, self.status_of(on).filter(|_| on != self.engine.me));
-        let measured = if on == engine.me {
+    /// Whether `member` would have enough memory left for the workload's guest, by the sizes that the member itself has measured. An
+    /// unknown size is assumed to fit.
+    fn guest_fits(&self, workload: &Workload, member: Incarnation, placed: &Placements) -> bool {
+        let engine = self.engine;
+        let is_local = member == engine.me;
+        let peer_status = if is_local { None } else { self.status_of(member) };
+        let total_memory = if is_local {
             engine.memory_for_guests()
         } else {
-            report.and_then(|report| report.memory_for_guests)
+            peer_status.and_then(|status| status.memory_for_guests)
         };
-        // A search for each name would make a forecast cubic in the number of guests.
-        let reported = report.into_iter().flat_map(|report| &report.workloads);
-        let reported: BTreeMap<&str, u64> =
-            reported.filter_map(|one| Some((one.name.as_str(), one.guest.as_ref()?.memory_bytes?))).collect();
-        let needs =
-            |one: &Workload| reported.get(one.name.as_str()).copied().or_else(|| engine.memory_of_guest(one));
-        let others = engine
+
+        // The sizes are indexed by name, because a linear search would make a forecast cubic in the number of guests.
+        let reported_sizes: BTreeMap<&str, u64> = peer_status
+            .into_iter()
+            .flat_map(|status| &status.workloads)
+            .filter_map(|status| Some((status.name.as_str(), status.guest.as_ref()?.memory_bytes?)))
+            .collect();
+        let memory_of = |guest: &Workload| {
+            reported_sizes.get(guest.name.as_str()).copied().or_else(|| engine.memory_of_guest(guest))
+        };
+
+        let Some(needed) = memory_of(workload) else { return true };
+        let other_workloads = engine
             .cluster
             .workloads
             .iter()
-            .filter(|other| other.id != workload.id && self.would_run(other.id, on, placed));
-        let Some(needed) = needs(workload) else { return true };
-        engine.guest_memory_left_on(on.host, measured, others, needs).is_none_or(|left| needed <= left)
+            .filter(|other| other.id != workload.id && self.would_run(other.id, member, placed));
+        engine
+            .guest_memory_left_on(member.host, total_memory, other_workloads, memory_of)
+            .is_none_or(|available| needed <= available)
     }
 
-    fn has_room(&self, workload: &Workload, on: Incarnation, placed: &Placed) -> bool {
-        self.engine.has_room_beside(workload, on.host, |other| self.would_run(other, on, placed))
+    /// Whether the workload fits into the configured capacity of `member`, beside the other workloads that it would run.
+    fn has_capacity_for(&self, workload: &Workload, member: Incarnation, placed: &Placements) -> bool {
+        self.engine.has_room_beside(workload, member.host, |other| self.would_run(other, member, placed))
     }
 }
 
-fn are_kept_apart(one: &Workload, other: &Workload) -> bool {
-    one.id != other.id && one.anti_affinity.is_some() && one.anti_affinity == other.anti_affinity
+/// Whether two different workloads belong to the same `anti_affinity` group, and so must not share a host.
+fn are_kept_apart(first: &Workload, second: &Workload) -> bool {
+    first.id != second.id && first.anti_affinity.is_some() && first.anti_affinity == second.anti_affinity
 }
