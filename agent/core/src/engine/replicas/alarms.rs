@@ -1,17 +1,20 @@
-//! Alarms about the copies of workloads' data. The host with the primary raises them, since it knows the most.
+//! Raises and clears the alarms about replicas.
+//!
+//! The primary's host reports missing replicas and stalled writes, because it knows the most about them.
+//! These two alarms are delayed, so that a routine restart or fence does not raise them.
 
 use palisade_proto::replication::{ReplicaNotice, ReplicaState};
-use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
+use palisade_proto::{Duration, HostId, WorkloadId};
 
 use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::record::AlarmCode;
 use palisade_config::{PartKind, Workload};
 
-/// A standby that restarts is back sooner.
-const SINGLE: Duration = Duration::secs(10);
-/// A lost standby is usually confirmed off sooner, and then the writes go on.
-const WAITS: Duration = Duration::secs(3);
+/// A standby that merely restarts is back within this time.
+const MISSING_REPLICA_DELAY: Duration = Duration::secs(10);
+/// A lost standby is usually confirmed off within this time, and then the writes go on.
+const STALLED_WRITES_DELAY: Duration = Duration::secs(3);
 
 impl Engine {
     pub(super) fn watch_replicas(&mut self) {
@@ -29,148 +32,160 @@ impl Engine {
                 continue;
             }
             self.watch_unreported_replicas(id);
-            let single = self.why_single(workload);
-            let single = self.lasting(id, single, SINGLE, |copy| &mut copy.sole_replica_since);
-            self.alarms.set(&mut self.actions, (id, AlarmCode::ReplicaMissing), single);
-            let waits = self.why_writes_wait(workload);
-            let waits = self.lasting(id, waits, WAITS, |copy| &mut copy.stalled_since);
-            self.alarms.set(&mut self.actions, (id, AlarmCode::WritesWaitForReplica), waits);
-            let apart = self.have_replicas_diverged(id).then(|| self.describe_divergence(workload));
-            self.alarms.set(&mut self.actions, (id, AlarmCode::ReplicasDiverged), apart);
+            let missing = self.describe_missing_redundancy(workload);
+            let missing = self
+                .delay_alarm(id, missing, MISSING_REPLICA_DELAY, |replica| &mut replica.sole_replica_since);
+            self.alarms.set(&mut self.actions, (id, AlarmCode::ReplicaMissing), missing);
+            let stalled = self.describe_stalled_writes(workload);
+            let stalled =
+                self.delay_alarm(id, stalled, STALLED_WRITES_DELAY, |replica| &mut replica.stalled_since);
+            self.alarms.set(&mut self.actions, (id, AlarmCode::WritesWaitForReplica), stalled);
+
+            let divergence =
+                if self.have_replicas_diverged(id) { Some(self.describe_divergence(workload)) } else { None };
+            self.alarms.set(&mut self.actions, (id, AlarmCode::ReplicasDiverged), divergence);
         }
     }
 
-    /// The program that keeps this host's copy needs a person.
+    /// Raises or clears the alarm for a problem that the keeper of this host's replica cannot solve by
+    /// itself.
     pub(super) fn report_keeper_problem(&mut self, id: WorkloadId, problem: Option<&str>) {
-        let (name, here) = (self.named_workload(id), self.host_name(self.me.host));
-        let what = problem.map(|problem| format!("the replica of {name} on {here} has a problem: {problem}"));
-        self.alarms.set(&mut self.actions, (id, AlarmCode::ReplicaFailed), what);
+        let name = self.named_workload(id);
+        let here = self.host_name(self.me.host);
+        let message =
+            problem.map(|problem| format!("the replica of {name} on {here} has a problem: {problem}"));
+        self.alarms.set(&mut self.actions, (id, AlarmCode::ReplicaFailed), message);
     }
 
-    /// What is still so after this time.
-    fn lasting(
+    /// Returns the message once its condition has lasted for `delay`. `since` selects the field that holds
+    /// the start of the condition.
+    fn delay_alarm(
         &mut self,
         id: WorkloadId,
-        what: Option<String>,
-        time: Duration,
+        message: Option<String>,
+        delay: Duration,
         since: fn(&mut super::LocalReplica) -> &mut Option<palisade_proto::Time>,
     ) -> Option<String> {
         let now = self.now;
         let since = since(self.workloads.replicas.get_mut(&id)?);
-        if what.is_none() {
+        if message.is_none() {
             *since = None;
             return None;
         }
-        let until = since.get_or_insert(now).after(time);
+        let until = since.get_or_insert(now).after(delay);
         self.wake_at(until);
-        what.filter(|_| now >= until)
+        if now >= until { message } else { None }
     }
 
     pub(super) fn is_local_primary(&self, id: WorkloadId) -> bool {
         self.workloads.local_phases().get(&id) == Some(&WorkloadPhase::Running)
     }
 
-    /// Why no second copy has every acknowledged write.
-    fn why_single(&self, workload: &Workload) -> Option<String> {
-        let copy =
-            self.workloads.replicas.get(&workload.id).filter(|_| self.is_local_primary(workload.id))?;
+    /// Returns the alarm text if this host is the primary and no second replica has every acknowledged write.
+    fn describe_missing_redundancy(&self, workload: &Workload) -> Option<String> {
+        if !self.is_local_primary(workload.id) {
+            return None;
+        }
+        let replica = self.workloads.replicas.get(&workload.id)?;
         let others = workload.hosts.iter().copied().filter(|host| *host != self.me.host);
         let others: Vec<HostId> = others.collect();
-        let has_second = copy.known_sync_set.complete_replicas.iter().any(|who| *who != self.me);
-        // The configuration accepts the loss of the writes that such a copy lacks.
+        let has_second = replica.known_sync_set.complete_replicas.iter().any(|member| *member != self.me);
+        // The configuration accepts the loss of the writes that such a replica lacks.
         let is_recent = |notice: &ReplicaNotice| {
             notice.state == ReplicaState::Usable
-                && notice.max_lag.is_some_and(|behind| behind <= workload.max_data_loss)
+                && notice.max_lag.is_some_and(|lag| lag <= workload.max_data_loss)
         };
         let successors = self
             .other_replica_holders(workload.id)
-            .filter(|(who, _)| copy.known_sync_set.successors.contains(who.host));
+            .filter(|(member, _)| replica.known_sync_set.successors.contains(member.host));
         let mut notices = successors.filter_map(|(_, notice)| notice);
-        // So does `replication = "async"`, if an operator decides about each loss.
-        let is_by_hand = workload.replicates_async
+        // With `replication = "async"` and no `max_loss`, lag is expected, and an operator decides about each
+        // loss.
+        let is_lag_expected = workload.replicates_async
             && workload.max_data_loss == Duration(0)
-            && !copy.connected_standbys.is_empty();
-        if has_second || is_by_hand || others.is_empty() || notices.any(is_recent) {
+            && !replica.connected_standbys.is_empty();
+        if has_second || is_lag_expected || others.is_empty() || notices.any(is_recent) {
             return None;
         }
-        let why = others.iter().map(|host| self.why_incomplete(workload, *host)).collect::<Vec<_>>();
-        let (name, here) = (&workload.name, self.host_name(self.me.host));
+        let reasons =
+            others.iter().map(|host| self.describe_incomplete_replica(workload, *host)).collect::<Vec<_>>();
+        let name = &workload.name;
+        let here = self.host_name(self.me.host);
         Some(format!(
             "only {here} has an in-sync replica of {name}, so no other host can start {name} without a loss: {}",
-            why.join(". ")
+            reasons.join(". ")
         ))
     }
 
-    fn why_incomplete(&self, workload: &Workload, host: HostId) -> String {
+    fn describe_incomplete_replica(&self, workload: &Workload, host: HostId) -> String {
         let never_waits = workload.parts.iter().any(|part| matches!(part.kind, PartKind::CustomReplica(_)));
-        let (name, here) = (self.host_name(host), self.host_name(self.me.host));
-        let heard =
+        let name = self.host_name(host);
+        let here = self.host_name(self.me.host);
+        if self.is_in_maintenance(host) {
+            return format!("{name} is in maintenance. To end it, run `palisade maintenance off {name}`");
+        }
+        let heartbeat =
             self.last_accepted(host).and_then(|accepted| self.recent_heartbeat_of(accepted.heartbeat.from));
-        let state = heard.map(|said| self.last_replica_notice(said, workload.id).map(|notice| notice.state));
-        match state {
-            _ if self.is_in_maintenance(host) => {
-                format!("{name} is in maintenance. To end it, run `palisade maintenance off {name}`")
-            }
-            None => format!("{name} is not connected. Start {name}, or repair the network to it"),
-            Some(None) => {
-                format!("the agent on {name} does not report a replica. If it is older, upgrade it")
-            }
-            Some(Some(ReplicaState::Usable)) if never_waits && workload.max_data_loss == Duration(0) => {
+        let Some(heartbeat) = heartbeat else {
+            return format!("{name} is not connected. Start {name}, or repair the network to it");
+        };
+        let Some(notice) = self.last_replica_notice(heartbeat, workload.id) else {
+            return format!("the agent on {name} does not report a replica. If it is older, upgrade it");
+        };
+        match notice.state {
+            ReplicaState::Usable if never_waits && workload.max_data_loss == Duration(0) => {
                 format!(
                     "the replica on {name} may lack the last writes. To accept their loss, set `max_loss`"
                 )
             }
-            Some(Some(ReplicaState::Usable)) => {
-                format!(
-                    "the replica on {name} does not follow {here} yet. `palisade replica list` shows what it does"
-                )
-            }
-            Some(Some(ReplicaState::Partial | ReplicaState::Absent)) => {
-                format!(
-                    "the replica on {name} has no complete data yet. `palisade replica list` shows whether it is being rebuilt"
-                )
-            }
+            ReplicaState::Usable => format!(
+                "the replica on {name} does not follow {here} yet. `palisade replica list` shows what it does"
+            ),
+            ReplicaState::Partial | ReplicaState::Absent => format!(
+                "the replica on {name} has no complete data yet. `palisade replica list` shows whether it is being rebuilt"
+            ),
         }
     }
 
-    /// For which copy the clients wait.
-    fn why_writes_wait(&self, workload: &Workload) -> Option<String> {
+    /// Returns the alarm text if this host is the primary and its writes wait for a lagging standby.
+    fn describe_stalled_writes(&self, workload: &Workload) -> Option<String> {
         let id = workload.id;
-        let copy = self.workloads.replicas.get(&id).filter(|_| self.is_local_primary(id))?;
-        // The alarm about the disk says more.
-        let (waits_for, _) = copy.wait_order.as_ref().filter(|_| !copy.has_failed_disk())?;
-        let late: Vec<HostId> =
-            waits_for.iter().copied().filter(|host| copy.lagging_standbys.contains(host)).collect();
-        let first = late.iter().find(|host| !self.awaits_power_off(**host))?;
-        // The primary goes on without it as soon as all of these know about it, or are proven dead.
-        let unaware: Vec<Incarnation> = self.members_unaware_of_sync_set(id).collect();
-        let why = unaware.first().map_or_else(
-            || {
-                format!(
-                    "{} must record this on its disk. If that takes long, check the disk",
-                    self.host_name(self.me.host)
-                )
-            },
-            |who| {
-                let name = self.host_name(who.host);
-                if let Some(wait) = self.silent_standby_timeout(id, *who) {
-                    return format!(
-                        "{name} must be confirmed off or stay silent for {wait} (`standby_timeout`). No action is needed"
-                    );
-                }
-                match self.recent_heartbeat_of(*who) {
-                    Some(_) => format!("{name} has not confirmed it: see `palisade status` on {name}"),
-                    None => {
-                        let remedy = self.not_proven_dead_reason(*who).unwrap_or_else(|| self.not_proven_dead_hint(*who));
-                        format!("{name} must be confirmed off first. {remedy}")
-                    }
-                }
-            },
-        );
+        let replica = self.workloads.replicas.get(&id)?;
+        // A failed disk has its own, more specific alarm.
+        if !self.is_local_primary(id) || replica.has_failed_disk() {
+            return None;
+        }
+        let (awaited_hosts, _) = replica.wait_order.as_ref()?;
+        let lagging_host = awaited_hosts
+            .iter()
+            .find(|host| replica.lagging_standbys.contains(host) && !self.awaits_power_off(**host))?;
         Some(format!(
-            "writes to {} wait for the replica on {}, which does not follow. To go on without this replica, {why}",
+            "writes to {} wait for the replica on {}, which does not follow. To go on without this replica, {}",
             workload.name,
-            self.host_name(*first)
+            self.host_name(*lagging_host),
+            self.describe_pending_removal(id)
         ))
+    }
+
+    /// Says what has to happen before the primary can go on without a standby. Every member with a replica
+    /// must know the new sync set or be proven dead, and then the primary must store the sync set.
+    fn describe_pending_removal(&self, id: WorkloadId) -> String {
+        let Some(member) = self.members_unaware_of_sync_set(id).next() else {
+            return format!(
+                "{} must record this on its disk. If that takes long, check the disk",
+                self.host_name(self.me.host)
+            );
+        };
+        let name = self.host_name(member.host);
+        if let Some(wait) = self.silent_standby_timeout(id, member) {
+            return format!(
+                "{name} must be confirmed off or stay silent for {wait} (`standby_timeout`). No action is needed"
+            );
+        }
+        if self.recent_heartbeat_of(member).is_some() {
+            return format!("{name} has not confirmed it: see `palisade status` on {name}");
+        }
+        let remedy = self.not_proven_dead_reason(member).unwrap_or_else(|| self.not_proven_dead_hint(member));
+        format!("{name} must be confirmed off first. {remedy}")
     }
 }

@@ -1,8 +1,9 @@
-//! Keeps older data from undoing a setup, a restore, an upgrade or an accepted loss (PROTOCOL, "Generations").
+//! Keeps older data from undoing a setup, a restore, an upgrade or an accepted loss (PROTOCOL,
+//! "Generations").
 //!
-//! A sync set says which hosts are in sync, but not which data they hold. So each replacement of the data begins a new *generation*: a sync
-//! set with one more number in `losses`, which names only the host with the new data. It is newer than every sync set before it, also for
-//! the agents of earlier releases.
+//! A sync set says which hosts are in sync, but not which data they hold. So each replacement of the data
+//! begins a new *generation*: a sync set with one more number in `generations`, which names only the host
+//! with the new data. It is newer than every sync set before it, also for the agents of earlier releases.
 
 use std::collections::BTreeSet;
 
@@ -16,10 +17,12 @@ use crate::engine::workloads::WorkloadPhase;
 use crate::record::ReplicaChange;
 use palisade_config::Workload;
 
-/// A keeper reports within this time after a boot or a setup, even on a cold disk. Until then, a workload that waits for it is no fault.
-const KEEPER_START: Duration = Duration::secs(30);
+/// A keeper reports within this time after a boot or a setup, even on a cold disk. Until then, waiting for it
+/// raises no alarm.
+const KEEPER_START_GRACE: Duration = Duration::secs(30);
 
-/// The successors in the first sync set of a generation. There are none, because no other copy has the new data yet.
+/// The successors in the first sync set of a generation. There are none, because no other replica has the new
+/// data yet.
 pub(super) fn first_successors(previous: &SyncSet) -> SuccessorSet {
     if mutant::is_active(Mutant::OldGenerationSucceeds) {
         previous.successors
@@ -29,21 +32,24 @@ pub(super) fn first_successors(previous: &SyncSet) -> SuccessorSet {
 }
 
 impl Engine {
-    /// A command has replaced the data on the host `on`, or is about to.
+    /// Begins a generation because a command has replaced the data on the host `target`, or is about to.
     pub(in crate::engine) fn begin_generation_by_hand(
         &mut self,
         id: WorkloadId,
-        on: Option<HostId>,
+        target: Option<HostId>,
     ) -> Result<String, RequestRefusedError> {
         self.check_journal_writable()?;
-        let refused = |why: String| Err(RequestRefusedError::ReplicaStateForbids { reason: why });
+        let refused = |reason: String| Err(RequestRefusedError::ReplicaStateForbids { reason });
         let name = self.named_workload(id);
         let here = self.host_name(self.me.host).to_owned();
-        if let Some(on) = on.filter(|on| *on != self.me.host) {
-            return refused(format!("the replica is on {0}: run this command on {0}", self.host_name(on)));
+        if let Some(target) = target.filter(|target| *target != self.me.host) {
+            return refused(format!(
+                "the replica is on {0}: run this command on {0}",
+                self.host_name(target)
+            ));
         }
-        let copies_data = self.cluster.workload(id).is_some_and(Workload::is_replicated);
-        if !copies_data || !self.workloads.replicas.contains_key(&id) {
+        let is_replicated = self.cluster.workload(id).is_some_and(Workload::is_replicated);
+        if !is_replicated || !self.workloads.replicas.contains_key(&id) {
             return refused(format!("{here} has no replica of the data of {name}"));
         }
         self.check_generation_may_begin(id)?;
@@ -52,7 +58,7 @@ impl Engine {
     }
 
     fn check_generation_may_begin(&self, id: WorkloadId) -> Result<(), RequestRefusedError> {
-        let refused = |why: String| Err(RequestRefusedError::ReplicaStateForbids { reason: why });
+        let refused = |reason: String| Err(RequestRefusedError::ReplicaStateForbids { reason });
         let name = self.named_workload(id);
         if self.is_any_host_busy(id) {
             return refused(format!("{name} is not stopped. Run `palisade workload stop {name}` first"));
@@ -60,8 +66,8 @@ impl Engine {
         // The generation has to descend from all that exist, and each member has to learn it.
         let silent = self
             .other_replica_holders(id)
-            .map(|(who, _)| who)
-            .find(|who| self.recent_heartbeat_of(*who).is_none());
+            .map(|(member, _)| member)
+            .find(|member| self.recent_heartbeat_of(*member).is_none());
         if let Some(silent) = silent
             && self.is_admitted()
         {
@@ -80,32 +86,33 @@ impl Engine {
 
     /// Whether this host has usable data of an older generation than the newest one that it knows.
     pub(super) fn has_superseded_data(&self, id: WorkloadId) -> bool {
-        self.workloads.replicas.get(&id).is_some_and(|copy| {
-            copy.advertised_state() == ReplicaState::Usable
-                && !copy.stored_sync_set.descends_from(&copy.known_sync_set)
-                && !copy.known_sync_set.complete_replicas.contains(&self.me)
+        self.workloads.replicas.get(&id).is_some_and(|replica| {
+            replica.advertised_state() == ReplicaState::Usable
+                && !replica.stored_sync_set.descends_from(&replica.known_sync_set)
+                && !replica.known_sync_set.complete_replicas.contains(&self.me)
         })
     }
 
-    /// An operator prefers this host's data to a newer generation that another member has, as after a recovery that does not start. The
-    /// generation begins at once, because the other host would otherwise start first.
+    /// Makes this host's older data supersede another member's newer generation, for example after a restore
+    /// that does not start. The generation begins at once, because the other host would otherwise start
+    /// first.
     pub(super) fn return_to_superseded_data(
         &mut self,
         id: WorkloadId,
         random: u64,
-        by: &str,
+        operator: &str,
     ) -> Result<String, RequestRefusedError> {
         if !self.is_quorate(self.now) {
             return Err(RequestRefusedError::NotQuorate);
         }
         self.check_generation_may_begin(id)?;
         let newest = self.newest_sync_set(id);
-        if let Some(copy) = self.workloads.replicas.get_mut(&id) {
-            copy.accepted_loss = Some(random);
+        if let Some(replica) = self.workloads.replicas.get_mut(&id) {
+            replica.accepted_loss = Some(random);
         }
         self.record_data_loss(id, &newest);
         self.begin_generation(id, random);
-        self.order_desired_state(id, true, by);
+        self.order_desired_state(id, true, operator);
         Ok(format!(
             "{} starts on {} with the data from before its last replacement. The other replicas follow this one, and set their data aside",
             self.named_workload(id),
@@ -113,31 +120,35 @@ impl Engine {
         ))
     }
 
-    /// The driver has found replaced data while this host prepares a start. The takeover begins again, in a new generation.
+    /// Restarts the takeover in a new generation, because the driver has found replaced data while preparing
+    /// a start.
     pub(super) fn begin_generation_for_start(&mut self, id: WorkloadId) {
         let Some(WorkloadPhase::Claimed(claim)) = self.workloads.local_phases().get(&id).copied() else {
             return;
         };
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
-        // Only a takeover that the previous data was good for may supersede the other copies.
-        if copy.proposed_for_claim == Some(claim) && copy.replaced_for_claim != Some(claim) {
-            copy.replaced_for_claim = Some(claim);
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
+        // The new data may supersede the other replicas only if the previous data was good enough for a
+        // takeover.
+        if replica.proposed_for_claim == Some(claim) && replica.replaced_for_claim != Some(claim) {
+            replica.replaced_for_claim = Some(claim);
             self.begin_generation(id, self.unique_number(claim));
         }
     }
 
     pub(super) fn run_generations(&mut self) {
-        let is_copied = |id: &WorkloadId| self.cluster.workload(*id).is_some_and(Workload::is_replicated);
-        let ids: Vec<WorkloadId> = self.workloads.replicas.keys().copied().filter(is_copied).collect();
+        let is_replicated = |id: &WorkloadId| self.cluster.workload(*id).is_some_and(Workload::is_replicated);
+        let ids: Vec<WorkloadId> = self.workloads.replicas.keys().copied().filter(is_replicated).collect();
         for id in ids {
             self.begin_generation_of_origin(id);
             self.store_generation(id);
         }
     }
 
-    /// SAFE-13: a new origin supersedes what the agents remember, but never a usable copy.
+    /// Begins a generation for a replica that was declared the origin. An origin supersedes the sync sets
+    /// that the agents remember, but never a usable replica (SAFE-13).
     fn begin_generation_of_origin(&mut self, id: WorkloadId) {
-        let is_new_origin = self.workloads.replicas.get(&id).is_some_and(|copy| copy.is_declared_origin);
+        let is_new_origin =
+            self.workloads.replicas.get(&id).is_some_and(|replica| replica.is_declared_origin);
         if !is_new_origin
             || !self.is_admitted()
             || !self.has_current_replica_notices(id)
@@ -145,48 +156,49 @@ impl Engine {
         {
             return;
         }
-        let has_rival = self
+        let has_other_usable_replica = self
             .other_replica_holders(id)
-            .any(|(_, notice)| notice.is_some_and(|one| one.state == ReplicaState::Usable));
-        if !has_rival {
+            .any(|(_, notice)| notice.is_some_and(|notice| notice.state == ReplicaState::Usable));
+        if !has_other_usable_replica {
             self.begin_generation(id, self.unique_number(self.next_seq));
-        } else if let Some(copy) = self.workloads.replicas.get_mut(&id) {
-            copy.is_declared_origin = false;
+        } else if let Some(replica) = self.workloads.replicas.get_mut(&id) {
+            replica.is_declared_origin = false;
             self.has_unsent_changes = true;
         }
     }
 
     fn begin_generation(&mut self, id: WorkloadId, random: u64) {
-        let losses = self.next_generations(id, random);
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
-        copy.is_declared_origin = false;
+        let generations = self.next_generations(id, random);
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
+        replica.is_declared_origin = false;
         if mutant::is_active(Mutant::GenerationIgnored) {
             return;
         }
         // The term stays, so that it shows whether the new data has been started.
         let sync_set = SyncSet {
-            generations: losses,
-            term: copy.stored_sync_set.term,
+            generations,
+            term: replica.stored_sync_set.term,
             version: 0,
             written_by: Some(self.me),
             complete_replicas: [self.me].into_iter().collect(),
-            successors: first_successors(&copy.known_sync_set),
+            successors: first_successors(&replica.known_sync_set),
         };
-        copy.proposed_for_claim = None;
-        copy.accepted_loss = None;
+        replica.proposed_for_claim = None;
+        replica.accepted_loss = None;
         self.workloads.disputed_workloads.remove(id);
         self.record_replica_change(id, ReplicaChange::NewGeneration, self.me.host, &sync_set);
         self.write_sync_set(id, sync_set);
     }
 
-    /// Stores a generation of this life beside the stopped data, once every member knows it. This happens again if a command brings data
-    /// with an older file into place. A takeover stores its own sync set.
+    /// Stores a generation of this incarnation beside the stopped data, once every member knows it. This
+    /// happens again if a command brings data with an older file into place. A takeover stores its own sync
+    /// set.
     fn store_generation(&mut self, id: WorkloadId) {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return };
-        let is_due = copy.known_sync_set.written_by == Some(self.me)
-            && !copy.stored_sync_set.descends_from(&copy.known_sync_set)
-            && copy.state == ReplicaState::Usable
-            && !copy.is_declared_origin
+        let Some(replica) = self.workloads.replicas.get(&id) else { return };
+        let is_due = replica.known_sync_set.written_by == Some(self.me)
+            && !replica.stored_sync_set.descends_from(&replica.known_sync_set)
+            && replica.state == ReplicaState::Usable
+            && !replica.is_declared_origin
             && !self.workloads.local_phases().contains_key(&id);
         if is_due && self.has_current_replica_notices(id) && self.is_sync_set_in_force(id) {
             self.store_known_sync_set(id);
@@ -204,7 +216,7 @@ impl Engine {
             .replicas
             .get(&id)
             .into_iter()
-            .flat_map(|copy| [&copy.known_sync_set, &copy.stored_sync_set]);
+            .flat_map(|replica| [&replica.known_sync_set, &replica.stored_sync_set]);
         let reported = self.other_replica_holders(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
         let mut numbers: BTreeSet<u64> =
             own.chain(reported).flat_map(|sync_set| sync_set.generations.iter().copied()).collect();
@@ -212,62 +224,67 @@ impl Engine {
         numbers.iter().skip(numbers.len().saturating_sub(MAX_GENERATIONS)).copied().collect()
     }
 
-    /// A number that differs for each life and message, and is the same in a replay.
+    /// A number that differs for each incarnation and message, and is the same in a replay.
     pub(super) fn unique_number(&self, seq: Seq) -> u64 {
         self.me.id.0.iter().fold(seq, |number, byte| number.wrapping_mul(257).wrapping_add(u64::from(*byte)))
     }
 
-    /// Whether the copy on `host` has received data from this primary. Only then may it become a successor.
+    /// Whether the replica on `host` has received data from this primary. Only then may it become a
+    /// successor.
     pub(super) fn has_current_generation(&self, id: WorkloadId, host: HostId) -> bool {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return false };
-        // Without any generation, all copies have the same data.
-        if copy.known_sync_set.contains_host(host)
-            || copy.known_sync_set.generation().is_none()
+        let Some(replica) = self.workloads.replicas.get(&id) else { return false };
+        // Without any generation, all replicas have the same data.
+        if replica.known_sync_set.contains_host(host)
+            || replica.known_sync_set.generation().is_none()
             || mutant::is_active(Mutant::OldGenerationSucceeds)
         {
             return true;
         }
-        let Some((accepted, primary_since)) = self.last_accepted(host).zip(copy.primary_since) else {
+        let Some((accepted, primary_since)) = self.last_accepted(host).zip(replica.primary_since) else {
             return false;
         };
         self.last_replica_notice(&accepted.heartbeat, id).is_some_and(|notice| {
-            let is_fresh =
-                notice.max_lag.is_some_and(|behind| behind < accepted.received_at.since(primary_since));
+            let is_fresh = notice.max_lag.is_some_and(|lag| lag < accepted.received_at.since(primary_since));
             is_fresh
                 && notice.state == ReplicaState::Usable
-                && notice.sync_set.descends_from(&copy.known_sync_set)
+                && notice.sync_set.descends_from(&replica.known_sync_set)
         })
     }
 
     /// The members whose keepers have not reported yet.
     fn unread_hosts(&self, id: WorkloadId) -> Vec<HostId> {
-        let unread =
-            self.other_replica_holders(id).filter(|(_, notice)| notice.is_some_and(|one| one.is_disk_unread));
-        unread.map(|(who, _)| who.host).collect()
+        let unread = self
+            .other_replica_holders(id)
+            .filter(|(_, notice)| notice.is_some_and(|notice| notice.is_disk_unread));
+        unread.map(|(member, _)| member.host).collect()
     }
 
-    /// As [`Self::unread_hosts`], and the members that should have a copy and send no notice about it.
+    /// Returns the members whose keepers have not reported yet, and those that should have a replica but send
+    /// no notice about it.
     pub(super) fn hosts_without_report(&self, id: WorkloadId) -> Vec<HostId> {
-        let missing =
-            self.other_replica_holders(id).filter(|(_, notice)| notice.is_none_or(|one| one.is_disk_unread));
-        missing.map(|(who, _)| who.host).collect()
+        let missing = self
+            .other_replica_holders(id)
+            .filter(|(_, notice)| notice.is_none_or(|notice| notice.is_disk_unread));
+        missing.map(|(member, _)| member.host).collect()
     }
 
     pub(super) fn watch_unreported_replicas(&mut self, id: WorkloadId) {
         let has_unread = !self.hosts_without_report(id).is_empty();
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
         if has_unread {
-            copy.keeper_unreported_since.get_or_insert(self.now);
+            replica.keeper_unreported_since.get_or_insert(self.now);
         } else {
-            copy.keeper_unreported_since = None;
+            replica.keeper_unreported_since = None;
         }
     }
 
-    /// Whether it is too early for an alarm that the workload runs nowhere, because keepers are still starting.
+    /// Whether it is too early for an alarm that the workload runs nowhere, because keepers are still
+    /// starting.
     pub(in crate::engine) fn awaits_replica_keepers(&self, id: WorkloadId) -> bool {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return false };
-        let is_recent = copy.keeper_unreported_since.is_none_or(|since| self.now < since.after(KEEPER_START));
-        let awaits_members = copy.is_declared_origin || !self.unread_hosts(id).is_empty();
-        !copy.has_driver_report || (awaits_members && is_recent)
+        let Some(replica) = self.workloads.replicas.get(&id) else { return false };
+        let is_recent =
+            replica.keeper_unreported_since.is_none_or(|since| self.now < since.after(KEEPER_START_GRACE));
+        let awaits_members = replica.is_declared_origin || !self.unread_hosts(id).is_empty();
+        !replica.has_driver_report || (awaits_members && is_recent)
     }
 }

@@ -1,6 +1,9 @@
-//! The copies of a guest that migrates live: both are open for the time of the migration (PROTOCOL, "Live migration with copies").
+//! Opens the replica on the destination of a live migration, so that both hosts can use the guest's disks
+//! while it moves.
 //!
-//! SAFE-13 rests on this: an open copy acknowledges no write without the other copy, until its host has taken over as after any claim.
+//! An open replica acknowledges no write without the other replica until its host has taken over, as it would
+//! after a claim. This keeps both replicas complete (SAFE-13). The rule numbers refer to PROTOCOL, "Live
+//! migration with copies".
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::replication::{ReplicaMigration, ReplicaState};
@@ -13,123 +16,144 @@ use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::record::WorkloadState;
 
-/// The other host opens its copy well within this time.
-const OPENS_WITHIN: Duration = Duration::secs(15);
+/// The other host opens its replica well within this time.
+const OPEN_TIMEOUT: Duration = Duration::secs(15);
 
-/// How far a standby is open for a guest.
+/// The progress of opening a standby's replica for an arriving guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum StandbyOpenState {
     #[default]
     Closed,
     Ordered,
     Open,
-    /// The invitation has ended. The host looks whether the guest has arrived just before.
+    /// The invitation has ended. The host is checking whether the guest arrived just before that.
     Ending,
 }
 
+/// Whether the destination of a live migration can use the guest's disks.
+pub(in crate::engine) enum ReceiverDisks {
+    Ready,
+    Opening,
+    /// The destination will not open its replica, for the given reason.
+    Unavailable(String),
+}
+
 impl Engine {
-    /// Whether the last takeover of this life is in force and on the disk.
-    fn has_taken_over(&self, copy: &LocalReplica) -> bool {
-        copy.known_sync_set.written_by == Some(self.me)
-            && copy.stored_sync_set.written_by == Some(self.me)
-            && copy.stored_sync_set.term == copy.known_sync_set.term
+    /// Whether the last takeover of this incarnation is in force and on the disk.
+    fn has_taken_over(&self, replica: &LocalReplica) -> bool {
+        replica.known_sync_set.written_by == Some(self.me)
+            && replica.stored_sync_set.written_by == Some(self.me)
+            && replica.stored_sync_set.term == replica.known_sync_set.term
     }
 
-    /// Whether a guest has just left this host, or has just arrived. The host then leaves no copy out.
+    /// Whether a guest has just left this host, or has just arrived. The host then leaves no replica out.
     pub(super) fn is_guest_in_handover(&self, id: WorkloadId) -> bool {
-        let has_arrived = || self.workloads.replicas.get(&id).is_some_and(|copy| !self.has_taken_over(copy));
+        let has_arrived =
+            || self.workloads.replicas.get(&id).is_some_and(|replica| !self.has_taken_over(replica));
         self.may_run_without_claim(id) && (self.has_sent_guest(id) || has_arrived())
     }
 
-    /// Whether the workload can come to run here before its takeover: by a live migration, or because an operator has started it.
+    /// Whether the workload can come to run here before its takeover: by a live migration, or because an
+    /// operator has started it.
     fn may_run_without_claim(&self, id: WorkloadId) -> bool {
         self.may_arrive_by_migration(id) || self.workloads.is_being_adopted(id)
     }
 
-    /// Rule 1: a primary invites the other copy for as long as both are complete, and after the guest has left.
+    /// Returns the migration state for this host's notice. A primary invites the destination while both
+    /// replicas are complete, and keeps doing so after the guest has left (rule 1).
     pub(super) fn replica_migration_state(&self, id: WorkloadId) -> ReplicaMigration {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return ReplicaMigration::None };
-        let are_complete = |to| {
-            copy.known_sync_set == copy.stored_sync_set
-                && copy.known_sync_set.contains_host(to)
-                && !copy.lagging_standbys.contains(&to)
-                && !copy.has_failed_disk()
+        let Some(replica) = self.workloads.replicas.get(&id) else { return ReplicaMigration::None };
+        let are_complete = |destination| {
+            replica.known_sync_set == replica.stored_sync_set
+                && replica.known_sync_set.contains_host(destination)
+                && !replica.lagging_standbys.contains(&destination)
+                && !replica.has_failed_disk()
         };
         match self.migration_destination(id) {
             Some(destination) if self.has_sent_guest(id) || are_complete(destination) => {
                 ReplicaMigration::InvitesTarget
             }
-            None if copy.open_state == StandbyOpenState::Open => ReplicaMigration::OpenOnTarget,
+            None if replica.open_state == StandbyOpenState::Open => ReplicaMigration::OpenOnTarget,
             Some(_) | None => ReplicaMigration::None,
         }
     }
 
-    /// Whether the host of this heartbeat can open the guest's disks, or why it will not. A guest without copies needs nothing.
-    pub(in crate::engine) fn has_opened_replica(
-        &self,
-        there: &Heartbeat,
-        id: WorkloadId,
-    ) -> Result<bool, String> {
-        let is_copied = self.cluster.workload(id).is_some_and(|workload| workload.is_replicated());
-        let Some(copy) = self.workloads.replicas.get(&id).filter(|_| is_copied) else { return Ok(true) };
-        let name = self.host_name(there.from.host);
+    /// Returns the state of the guest's disks on the sender of the heartbeat. A guest without replicas is
+    /// always ready.
+    pub(in crate::engine) fn receiver_disks(&self, heartbeat: &Heartbeat, id: WorkloadId) -> ReceiverDisks {
+        if !self.is_replicated_workload(id) {
+            return ReceiverDisks::Ready;
+        }
+        let Some(replica) = self.workloads.replicas.get(&id) else { return ReceiverDisks::Ready };
+        let name = self.host_name(heartbeat.from.host);
         if self.replica_migration_state(id) != ReplicaMigration::InvitesTarget {
-            return Err(format!(
+            return ReceiverDisks::Unavailable(format!(
                 "this host and {name} are not both in sync. See `palisade replica list {}`",
                 self.named_workload(id)
             ));
         }
-        if copy.migration_invited_at.is_some_and(|at| self.now > at.after(OPENS_WITHIN)) {
-            return Err(format!(
+        if replica.migration_invited_at.is_some_and(|invited_at| self.now > invited_at.after(OPEN_TIMEOUT)) {
+            return ReceiverDisks::Unavailable(format!(
                 "{name} has not opened its replica of the disks. See `palisade status` on {name}"
             ));
         }
         let is_open = self
-            .last_replica_notice(there, id)
+            .last_replica_notice(heartbeat, id)
             .is_some_and(|notice| notice.migration == ReplicaMigration::OpenOnTarget);
-        Ok(is_open && self.has_current_replica_notices(id))
+        if is_open && self.has_current_replica_notices(id) {
+            ReceiverDisks::Ready
+        } else {
+            ReceiverDisks::Opening
+        }
     }
 
     /// Whether the primary under the sync set that this host knows wants to send the guest here.
-    fn is_invited(&self, id: WorkloadId, copy: &LocalReplica) -> bool {
-        let primary = copy
+    fn is_invited(&self, id: WorkloadId, replica: &LocalReplica) -> bool {
+        let primary = replica
             .known_sync_set
             .written_by
-            .filter(|by| *by != self.me && self.electorate.is_living_voter(*by));
-        let notice = primary.and_then(|by| self.last_replica_notice(self.heartbeat_of(by)?, id));
+            .filter(|writer| *writer != self.me && self.electorate.is_living_voter(*writer));
+        let notice = primary.and_then(|writer| self.last_replica_notice(self.heartbeat_of(writer)?, id));
         notice.is_some_and(|notice| {
-            notice.migration == ReplicaMigration::InvitesTarget && notice.sync_set == copy.known_sync_set
-        }) && copy.known_sync_set.complete_replicas.contains(&self.me)
-            && copy.state == ReplicaState::Usable
+            notice.migration == ReplicaMigration::InvitesTarget && notice.sync_set == replica.known_sync_set
+        }) && replica.known_sync_set.complete_replicas.contains(&self.me)
+            && replica.state == ReplicaState::Usable
             && self.is_quorate(self.now)
             && !self.exit_state.has_begun()
     }
 
     pub(super) fn run_replicated_guests(&mut self) {
-        let takes_part = |(id, copy): &(&WorkloadId, &LocalReplica)| {
-            copy.open_state != StandbyOpenState::Closed || self.may_run_without_claim(**id)
+        let takes_part = |(id, replica): &(&WorkloadId, &LocalReplica)| {
+            replica.open_state != StandbyOpenState::Closed || self.may_run_without_claim(**id)
         };
         let ids: Vec<WorkloadId> =
             self.workloads.replicas.iter().filter(takes_part).map(|(id, _)| *id).collect();
         for id in ids {
             self.take_over_guest(id);
-            let (opening, migrates, now) =
-                (self.open_or_close(id), self.migration_destination(id).is_some(), self.now);
-            if let Some(copy) = self.workloads.replicas.get_mut(&id) {
-                self.has_unsent_changes |= std::mem::replace(&mut copy.open_state, opening) != opening;
-                copy.migration_invited_at = copy.migration_invited_at.or(Some(now)).filter(|_| migrates);
+            let next_state = self.open_or_close_replica(id);
+            let is_migrating = self.migration_destination(id).is_some();
+            if let Some(replica) = self.workloads.replicas.get_mut(&id) {
+                self.has_unsent_changes |= replica.open_state != next_state;
+                replica.open_state = next_state;
+                if is_migrating {
+                    replica.migration_invited_at.get_or_insert(self.now);
+                } else {
+                    replica.migration_invited_at = None;
+                }
             }
         }
     }
 
-    /// Rules 2 and 3. Returns the next state.
-    fn open_or_close(&mut self, id: WorkloadId) -> StandbyOpenState {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return StandbyOpenState::Closed };
-        let (opening, here) = (copy.open_state, self.workloads.local_phases().get(&id).copied());
-        let is_invited = self.is_invited(id, copy)
-            || (opening != StandbyOpenState::Closed && mutant::is_active(Mutant::CopyStaysOpen));
-        match (here, opening) {
-            // The copy is the primary now, or its driver closes it.
+    /// Opens this standby when it is invited, and closes it when the invitation ends (rules 2 and 3). Returns
+    /// the next state.
+    fn open_or_close_replica(&mut self, id: WorkloadId) -> StandbyOpenState {
+        let Some(replica) = self.workloads.replicas.get(&id) else { return StandbyOpenState::Closed };
+        let open_state = replica.open_state;
+        let phase = self.workloads.local_phases().get(&id).copied();
+        let is_invited = self.is_invited(id, replica)
+            || (open_state != StandbyOpenState::Closed && mutant::is_active(Mutant::CopyStaysOpen));
+        match (phase, open_state) {
+            // The replica is the primary now, or its driver closes it.
             (
                 Some(
                     WorkloadPhase::Starting
@@ -148,11 +172,11 @@ impl Engine {
                 StandbyOpenState::Ordered | StandbyOpenState::Open,
             ) if !is_invited => {
                 self.clear_guest_arriving(id);
-                self.check_for_guest(id);
+                self.check_for_workload(id);
                 StandbyOpenState::Ending
             }
             (None | Some(WorkloadPhase::NotCheckedYet), StandbyOpenState::Ending)
-                if here.is_none() || self.is_guest_arriving(id) =>
+                if phase.is_none() || self.is_guest_arriving(id) =>
             {
                 self.end_arrival(id);
                 StandbyOpenState::Closed
@@ -165,18 +189,19 @@ impl Engine {
                     | WorkloadPhase::AwaitingJournal(..),
                 ),
                 _,
-            ) => opening,
+            ) => open_state,
         }
     }
 
-    /// Rule 4: a guest that has arrived needs a takeover, and must not run on a copy that lacks writes.
+    /// Takes over the data for a guest that has arrived, or kills the guest if this replica may lack writes
+    /// (rule 4).
     fn take_over_guest(&mut self, id: WorkloadId) {
-        let is_new = self
+        let needs_takeover = self
             .workloads
             .replicas
             .get(&id)
-            .is_some_and(|copy| copy.has_driver_report && !self.has_taken_over(copy));
-        if !is_new
+            .is_some_and(|replica| replica.has_driver_report && !self.has_taken_over(replica));
+        if !needs_takeover
             || !self.is_local_primary(id)
             || !self.has_current_replica_notices(id)
             || mutant::is_active(Mutant::CopyArrivalUntaken)
@@ -190,7 +215,7 @@ impl Engine {
         }
     }
 
-    /// A kill also ends a guest that is still arriving, and closes the copy.
+    /// Kills the guest, even if it is still arriving. The driver then closes the replica.
     fn end_arrival(&mut self, id: WorkloadId) {
         let detail =
             "the live migration to this host is given up, and its replica of the disks is closed again"

@@ -1,13 +1,18 @@
-//! Workloads whose data each of their hosts copies, as PostgreSQL and DRBD do it: which copy lacks no acknowledged write (SAFE-13).
+//! Tracks which replicas of a workload's data, such as PostgreSQL standbys or DRBD disks, have every
+//! acknowledged write (SAFE-13).
 //!
-//! SAFE-1 already lets only one host run such a workload, the primary. In addition, a [`SyncSet`] names the **lives** whose copies are
-//! complete. If a life is named in the newest sync set that it knows, then its copy lacks nothing: a primary goes on without a copy only
-//! after the life with this copy has reported that it knows the newer sync set, or after that life is proven dead.
+//! Only one host runs such a workload (SAFE-1), and that host is the *primary*. A [`SyncSet`] names the
+//! incarnations whose replicas are complete. An incarnation that is named in the newest sync set that it
+//! knows can rely on that, because a primary goes on without a replica only after the replica's incarnation
+//! has confirmed the newer sync set, or is proven dead.
 //!
-//! `takeover` decides whether this host may become the primary, and `standbys` which copies a primary waits for. `generation` keeps older
-//! data from undoing a restore, and `standby_timeout` lets a primary go on without a silent standby. The data program itself is
-//! the task of the workload's driver. `notices` exchanges the sync sets, and `migration` lets a guest move live.
-//! `status`, `alarms`, `loss` and `records` tell people.
+//! The *data program* is the software that replicates, such as PostgreSQL. The engine controls it through the
+//! workload's driver, whose *keeper* looks after the replica on each host.
+//!
+//! `takeover` decides whether this host may become the primary, and `standbys` decides which replicas a
+//! primary waits for. `generation` keeps older data from undoing a restore, and `standby_timeout` lets a
+//! primary go on without a silent standby. `notices` exchanges the sync sets, and `migration` lets a guest
+//! migrate live. `status`, `alarms`, `loss` and `records` report to operators.
 
 mod alarms;
 mod generation;
@@ -26,6 +31,7 @@ mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(super) use migration::ReceiverDisks;
 use migration::StandbyOpenState;
 pub(super) use notices::ReplicaNoticeRotation;
 use palisade_proto::mutant::{self, Mutant};
@@ -41,19 +47,21 @@ use super::workloads::WorkloadPhase;
 use crate::action::{EngineAction, ReplicaOrder, ReplicaReport};
 use crate::engine::Engine;
 
-/// This host's copy of one workload's data.
+/// This host's replica of one workload's data.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct LocalReplica {
-    /// The newest sync set that this life knows. It is saved in `/run`, so that a restart of the agent does not forget it.
+    /// The newest sync set that this incarnation knows. It is saved in `/run`, so that a restart of the agent
+    /// does not forget it.
     known_sync_set: SyncSet,
-    /// The sync set beside the copy on the disk: the last one under which this host was the primary.
+    /// The sync set beside the replica on the disk: the last one under which this host was the primary.
     stored_sync_set: SyncSet,
     state: ReplicaState,
     /// Whether the driver has reported what is on the disk.
     has_driver_report: bool,
-    /// The sync set that is on its way to the disk.
+    /// The sync set that the driver is writing to the disk.
     storing_sync_set: Option<SyncSet>,
-    /// An operator accepts the loss of writes if this host becomes the primary: a random number for this loss.
+    /// Set if an operator has accepted a loss of writes for the next takeover. The random number identifies
+    /// the loss.
     accepted_loss: Option<u64>,
     /// The claim for which `known_sync_set` was written.
     proposed_for_claim: Option<Seq>,
@@ -61,41 +69,45 @@ struct LocalReplica {
     wait_order: Option<(Vec<HostId>, u64)>,
     /// The last such order that the data program has confirmed.
     confirmed_wait_order: Option<u64>,
-    /// The copy that is about to count again, with the number of the question whether it has caught up.
+    /// The standby that is about to rejoin the sync set, with the number of the order that checks whether it
+    /// has caught up.
     catching_up_standby: Option<(Incarnation, Option<u64>)>,
-    /// The standbys that the data program sends to, and those that it waits for in vain.
+    /// The standbys that the data program sends to.
     connected_standbys: BTreeSet<HostId>,
+    /// The standbys that the data program waits for in vain.
     lagging_standbys: BTreeSet<HostId>,
     last_order: u64,
-    /// The primary that this copy was told to follow.
+    /// The primary that this replica was told to follow.
     followed_primary: Option<HostId>,
-    /// Whether this copy cannot follow the primary as it is.
+    /// Whether this replica cannot follow the primary as it is.
     cannot_follow: bool,
-    /// Since when only this host has all data, and since when its writes wait for a copy that does not follow.
+    /// Since when only this host has had all data.
     sole_replica_since: Option<Time>,
+    /// Since when writes have waited for a standby that does not follow.
     stalled_since: Option<Time>,
-    /// When the driver has last reported how far this copy is behind, and how far.
+    /// The time and the value of the driver's last report of this replica's lag.
     reported_lag: Option<(Time, Duration)>,
-    /// The other living members with a copy.
+    /// The other living members with a replica.
     other_members: BTreeSet<Incarnation>,
-    /// Later than that, no host was the primary of which this life does not know.
+    /// The latest time at which another host may have been the primary without this incarnation's knowledge.
     unknown_primary_until: Option<Time>,
-    /// The driver was told that this host no longer keeps the copy.
+    /// The driver was told that this host no longer keeps the replica.
     #[serde(default)]
     has_stopped_replicating: bool,
     /// The standby that an operator is about to restart, and until when this primary does not wait for it.
     #[serde(default)]
     released_standby: Option<(HostId, Time)>,
-    /// Since when this standby has been recent enough for readers, and until when it stays so without another report.
+    /// Since when this standby has been recent enough for readers, and until when it stays so without another
+    /// report.
     #[serde(default)]
     readable_period: Option<(Time, Time)>,
     /// Whether this standby is open for a guest that arrives.
     #[serde(default)]
     open_state: StandbyOpenState,
-    /// Since when this primary waits for the other host to open its copy.
+    /// Since when this primary waits for the other host to open its replica.
     #[serde(default)]
     migration_invited_at: Option<Time>,
-    /// A command has declared this copy the origin of all copies, and its generation has not begun yet.
+    /// A command has declared this replica the origin of all replicas, and its generation has not begun yet.
     #[serde(default)]
     is_declared_origin: bool,
     /// The claim during which the driver has reported that the data was replaced.
@@ -107,20 +119,20 @@ struct LocalReplica {
     /// Since when the keeper of a member has not reported.
     #[serde(default)]
     keeper_unreported_since: Option<Time>,
-    /// What this life has promised for the time in which it is a standby.
+    /// What this incarnation has promised for the time in which it is a standby.
     #[serde(default)]
     standby_promise: Option<StandbyPromiseState>,
     /// The silent standbys that this primary is about to go on without.
     #[serde(default)]
     silent_standbys: BTreeMap<Incarnation, SilentStandby>,
-    /// The sync set that was in force when this copy was ordered to be made anew.
+    /// The sync set that was in force when this replica was ordered to be rebuilt.
     #[serde(default)]
     rebuilt_under: Option<SyncSet>,
 }
 
 impl LocalReplica {
-    /// The configuration names other data, as in a major upgrade of PostgreSQL. Its driver has reported nothing yet, and has got no order.
-    /// The sync sets still hold (SAFE-13).
+    /// Forgets all reports and orders, because the configuration now names other data, as in a major upgrade
+    /// of PostgreSQL. The known sync set and the standby promise remain valid (SAFE-13).
     pub(super) fn reset_for_other_data(&mut self) {
         let promise = self.standby_promise.take();
         *self = Self {
@@ -131,19 +143,19 @@ impl LocalReplica {
         };
     }
 
-    /// Without a sync set beside it, a copy does not say which sync sets its host has written before: its disk is another one, or it was
-    /// just made anew. Then it counts as absent.
+    /// Returns the state that this host reports to the others. A replica without a stored sync set counts as
+    /// absent: its disk was replaced or rebuilt, so it does not show which sync sets its host wrote before.
     fn advertised_state(&self) -> ReplicaState {
         if self.stored_sync_set == SyncSet::default() { ReplicaState::Absent } else { self.state }
     }
 
-    /// Whether a primary's copy has become unusable since its start.
+    /// Whether a primary's replica has become unusable since its start.
     fn has_failed_disk(&self) -> bool {
         self.state == ReplicaState::Partial
     }
 
     fn lag_at(&self, now: Time) -> Option<Duration> {
-        self.reported_lag.map(|(at, behind)| Duration(behind.0.saturating_add(now.since(at).0)))
+        self.reported_lag.map(|(reported_at, lag)| Duration(lag.0.saturating_add(now.since(reported_at).0)))
     }
 
     fn next_order_number(&mut self) -> u64 {
@@ -153,67 +165,75 @@ impl LocalReplica {
 }
 
 impl Engine {
-    /// A driver reports about this host's copy of a workload's data.
+    pub(in crate::engine) fn is_replicated_workload(&self, id: WorkloadId) -> bool {
+        self.cluster.workload(id).is_some_and(|workload| workload.is_replicated())
+    }
+
+    /// Handles a driver's report about this host's replica of a workload's data.
     pub fn handle_replica_report(&mut self, id: WorkloadId, report: ReplicaReport, now: Time) {
         self.begin_input(now);
         let me = self.me;
         if let ReplicaReport::Problem(problem) = &report {
             self.report_keeper_problem(id, problem.as_deref());
         }
-        if let Some(copy) = self.workloads.replicas.get_mut(&id) {
+        if let Some(replica) = self.workloads.replicas.get_mut(&id) {
             match report {
                 ReplicaReport::FoundOnDisk { state, sync_set } => {
-                    self.has_unsent_changes |= !copy.has_driver_report || copy.state != state;
-                    if copy.stored_sync_set != sync_set {
-                        copy.is_declared_origin = sync_set == SyncSet::for_origin(me.host);
+                    self.has_unsent_changes |= !replica.has_driver_report || replica.state != state;
+                    if replica.stored_sync_set != sync_set {
+                        replica.is_declared_origin = sync_set == SyncSet::for_origin(me.host);
                     }
-                    // SAFE-13: a generation that this life has learned before the first report must not hide an independent one.
-                    let is_hidden = !copy.has_driver_report && !copy.known_sync_set.descends_from(&sync_set);
-                    copy.has_driver_report = true;
-                    copy.state = state;
-                    copy.stored_sync_set = sync_set;
-                    if copy.stored_sync_set.is_newer(&copy.known_sync_set) || is_hidden {
-                        copy.known_sync_set = copy.stored_sync_set.clone();
+                    // SAFE-13: a generation that this incarnation has learned before the first report must
+                    // not hide an independent one.
+                    let is_hidden =
+                        !replica.has_driver_report && !replica.known_sync_set.descends_from(&sync_set);
+                    replica.has_driver_report = true;
+                    replica.state = state;
+                    replica.stored_sync_set = sync_set;
+                    if replica.stored_sync_set.is_newer(&replica.known_sync_set) || is_hidden {
+                        replica.known_sync_set = replica.stored_sync_set.clone();
                     }
                 }
                 ReplicaReport::SyncSetStored(sync_set) => {
-                    copy.storing_sync_set.take_if(|storing| *storing == sync_set);
-                    copy.is_declared_origin = false;
-                    let before = std::mem::replace(&mut copy.stored_sync_set, sync_set);
-                    // The other hosts learn only now which copy counts again.
-                    if copy.stored_sync_set.is_newer(&copy.known_sync_set)
-                        && copy.stored_sync_set.written_by == Some(me)
+                    replica.storing_sync_set.take_if(|storing| *storing == sync_set);
+                    replica.is_declared_origin = false;
+                    let before = std::mem::replace(&mut replica.stored_sync_set, sync_set);
+                    // The other hosts learn only now which replica counts again.
+                    if replica.stored_sync_set.is_newer(&replica.known_sync_set)
+                        && replica.stored_sync_set.written_by == Some(me)
                     {
-                        copy.known_sync_set = copy.stored_sync_set.clone();
+                        replica.known_sync_set = replica.stored_sync_set.clone();
                     }
                     self.has_unsent_changes = true;
                     self.record_sync_set(id, &before);
                 }
-                ReplicaReport::CannotFollow => copy.cannot_follow = true,
+                ReplicaReport::CannotFollow => replica.cannot_follow = true,
                 ReplicaReport::Problem(_) => {}
                 ReplicaReport::DataReplaced => self.begin_generation_for_start(id),
                 ReplicaReport::OpenForMigration => {
-                    copy.open_state = StandbyOpenState::Open;
+                    replica.open_state = StandbyOpenState::Open;
                     self.has_unsent_changes = true;
                 }
-                ReplicaReport::LagMeasured { lag_ms: ms } => {
-                    copy.reported_lag = Some((self.now, Duration(ms)))
+                ReplicaReport::LagMeasured { lag_ms } => {
+                    replica.reported_lag = Some((self.now, Duration(lag_ms)))
                 }
-                ReplicaReport::ReadableWithDelay(delay_ms) => copy.note_apply_delay(me, delay_ms, self.now),
-                ReplicaReport::WaitOrderConfirmed(order) => copy.confirmed_wait_order = Some(order),
+                ReplicaReport::ReadableWithDelay(delay_ms) => {
+                    replica.note_apply_delay(me, delay_ms, self.now)
+                }
+                ReplicaReport::WaitOrderConfirmed(order) => replica.confirmed_wait_order = Some(order),
                 ReplicaReport::StandbyConnected(host) => {
-                    copy.lagging_standbys.remove(&host);
-                    copy.connected_standbys.insert(host);
+                    replica.lagging_standbys.remove(&host);
+                    replica.connected_standbys.insert(host);
                 }
                 ReplicaReport::StandbyLagging(host) => {
-                    copy.connected_standbys.remove(&host);
-                    copy.lagging_standbys.insert(host);
+                    replica.connected_standbys.remove(&host);
+                    replica.lagging_standbys.insert(host);
                 }
                 ReplicaReport::CaughtUp { host, order_number: order } => {
-                    if let Some((who, Some(asked))) = copy.catching_up_standby
-                        && (who.host, asked) == (host, order)
+                    if let Some((member, Some(awaited_order))) = replica.catching_up_standby
+                        && (member.host, awaited_order) == (host, order)
                     {
-                        self.count_replica_in_sync(id, who);
+                        self.count_replica_in_sync(id, member);
                     }
                 }
             }
@@ -221,47 +241,63 @@ impl Engine {
         self.run_state_machines();
     }
 
-    /// SAFE-13: the workload has run on another host too, so only an operator may discard what this life has written.
+    /// Marks the replica as disputed because the workload has also run on another host. Only an operator may
+    /// then discard what this incarnation has written (SAFE-13).
     pub(super) fn mark_replica_disputed(&mut self, id: WorkloadId) {
         let was_primary = self
             .workloads
             .replicas
             .get(&id)
-            .is_some_and(|copy| copy.stored_sync_set.written_by == Some(self.me));
+            .is_some_and(|replica| replica.stored_sync_set.written_by == Some(self.me));
         if was_primary && !mutant::is_active(Mutant::TwiceOverwrites) {
             self.workloads.disputed_workloads.insert(id);
             self.save_state();
         }
     }
 
-    /// SAFE-13: only an operator may discard a copy that went on alone, after a loss of which the running primary has never heard. A reboot has
-    /// ended that split.
+    /// Marks each replica as disputed that went on alone after a loss of which the running primary has never
+    /// heard. This happens when a reboot has ended a split brain. Only an operator may discard such a replica
+    /// (SAFE-13).
     fn dispute_unheard_losses(&mut self) {
-        let is_unheard = |(id, copy): (&WorkloadId, &LocalReplica)| {
-            let is_new = copy.has_driver_report
-                && !copy.stored_sync_set.generations.is_empty()
-                && !copy.stored_sync_set.is_disputed()
-                && !self.workloads.disputed_workloads.contains(*id);
-            let primary = is_new.then(|| self.host_running_guest(*id)).flatten()?;
-            let theirs = &self.last_replica_notice(self.heartbeat_of(primary)?, *id)?.sync_set;
-            let is_unheard = theirs.written_by == Some(primary)
-                && copy.stored_sync_set.descends_from(theirs)
-                && !theirs.descends_from(&copy.stored_sync_set);
-            is_unheard.then_some((*id, primary))
-        };
-        for (id, primary) in self.workloads.replicas.iter().filter_map(is_unheard).collect::<Vec<_>>() {
-            let (name, here, there) =
-                (self.named_workload(id), self.host_name(self.me.host), self.host_name(primary.host));
-            let what = format!(
+        let unaware_primaries: Vec<(WorkloadId, Incarnation)> = self
+            .workloads
+            .replicas
+            .iter()
+            .filter_map(|(id, replica)| Some((*id, self.primary_unaware_of_loss(*id, replica)?)))
+            .collect();
+        for (id, primary) in unaware_primaries {
+            let name = self.named_workload(id);
+            let here = self.host_name(self.me.host);
+            let there = self.host_name(primary.host);
+            let message = format!(
                 "workload {name} has run on {here} while {there} went on with it. Both replicas are kept. Check its data"
             );
-            self.report_split_brain(Some(id), &what);
+            self.report_split_brain(Some(id), &message);
             self.workloads.disputed_workloads.insert(id);
             self.save_state();
         }
     }
 
-    /// Stores that beside each such copy, as soon as its workload has ended here.
+    /// Returns the running primary if this replica has a generation that the primary lacks, and is not marked
+    /// as disputed yet.
+    fn primary_unaware_of_loss(&self, id: WorkloadId, replica: &LocalReplica) -> Option<Incarnation> {
+        let stored = &replica.stored_sync_set;
+        let has_undisputed_generation = replica.has_driver_report
+            && !stored.generations.is_empty()
+            && !stored.is_disputed()
+            && !self.workloads.disputed_workloads.contains(id);
+        if !has_undisputed_generation {
+            return None;
+        }
+        let primary = self.living_member_running(id)?;
+        let reported = &self.last_replica_notice(self.heartbeat_of(primary)?, id)?.sync_set;
+        let is_unaware = reported.written_by == Some(primary)
+            && stored.descends_from(reported)
+            && !reported.descends_from(stored);
+        if is_unaware { Some(primary) } else { None }
+    }
+
+    /// Stores the dispute beside each disputed replica, as soon as its workload has ended on this host.
     fn store_disputed_marks(&mut self) {
         self.dispute_unheard_losses();
         for id in self
@@ -272,9 +308,9 @@ impl Engine {
             .collect::<Vec<_>>()
         {
             match self.workloads.replicas.get(&id) {
-                Some(copy) if !copy.has_driver_report || copy.storing_sync_set.is_some() => {}
-                Some(copy) if !copy.stored_sync_set.is_disputed() => {
-                    let sync_set = copy.stored_sync_set.to_disputed(u64::from_le_bytes(self.me.id.0));
+                Some(replica) if !replica.has_driver_report || replica.storing_sync_set.is_some() => {}
+                Some(replica) if !replica.stored_sync_set.is_disputed() => {
+                    let sync_set = replica.stored_sync_set.to_disputed(u64::from_le_bytes(self.me.id.0));
                     self.write_sync_set(id, sync_set.clone());
                     self.store_sync_set(id, sync_set);
                 }
@@ -283,32 +319,39 @@ impl Engine {
         }
     }
 
-    /// Whether a life could take over without a loss, by its own last word. Both sides of a split have that word.
-    pub(in crate::engine) fn reports_replica_in_sync(&self, who: Incarnation, id: WorkloadId) -> bool {
-        if who == self.me && self.has_expired_as_standby(id) {
+    /// Whether a member last reported that it could take over without a loss. After a split brain, both sides
+    /// report this.
+    pub(in crate::engine) fn reports_replica_in_sync(&self, member: Incarnation, id: WorkloadId) -> bool {
+        if member == self.me && self.has_expired_as_standby(id) {
             return false;
         }
-        let told = if who == self.me {
-            self.workloads.replicas.get(&id).map(|copy| (copy.advertised_state(), &copy.known_sync_set))
+        let reported = if member == self.me {
+            self.workloads
+                .replicas
+                .get(&id)
+                .map(|replica| (replica.advertised_state(), &replica.known_sync_set))
         } else {
-            let notice = self.heartbeat_of(who).and_then(|said| self.last_replica_notice(said, id));
+            let notice =
+                self.heartbeat_of(member).and_then(|heartbeat| self.last_replica_notice(heartbeat, id));
             notice.map(|notice| (notice.state, &notice.sync_set))
         };
-        told.is_some_and(|(state, sync_set)| {
-            state == ReplicaState::Usable && sync_set.complete_replicas.contains(&who)
+        reported.is_some_and(|(state, sync_set)| {
+            state == ReplicaState::Usable && sync_set.complete_replicas.contains(&member)
         })
     }
 
-    /// The sync set under which this life is the primary.
+    /// The sync set under which this incarnation is the primary.
     #[must_use]
     pub fn sync_set_in_force(&self, id: WorkloadId) -> Option<&SyncSet> {
-        let copy = self.workloads.replicas.get(&id)?;
-        (copy.known_sync_set == copy.stored_sync_set && copy.known_sync_set.written_by == Some(self.me))
-            .then_some(&copy.known_sync_set)
+        let replica = self.workloads.replicas.get(&id)?;
+        (replica.known_sync_set == replica.stored_sync_set
+            && replica.known_sync_set.written_by == Some(self.me))
+        .then_some(&replica.known_sync_set)
     }
 
-    /// Takes over the newer sync sets of a member that has written them, or that knows a newer generation. A delayed heartbeat of a dead host does not count. A host
-    /// that is not a member yet takes over none, because the members do not wait for its word.
+    /// Adopts the newer sync sets from a member that wrote them, or that knows a newer generation. A delayed
+    /// heartbeat from a dead host is ignored. A host that is not a member yet adopts nothing, because the
+    /// members do not wait for its confirmation.
     pub(in crate::engine) fn merge_sync_sets(&mut self, heartbeat: &Heartbeat) {
         let is_member = self.is_admitted() || mutant::is_active(Mutant::CopyNewcomerTakes);
         let is_living =
@@ -317,22 +360,27 @@ impl Engine {
             return;
         }
         for notice in &self.notices_with_newer_sync_set(heartbeat) {
-            let runs = matches!(
+            let is_active_here = matches!(
                 self.workloads.local_phases().get(&notice.workload),
-                Some(here) if !matches!(here, WorkloadPhase::Claimed(_) | WorkloadPhase::AwaitingJournal(..))
+                Some(phase) if !matches!(phase, WorkloadPhase::Claimed(_) | WorkloadPhase::AwaitingJournal(..))
             );
-            let Some(copy) = self.workloads.replicas.get_mut(&notice.workload).filter(|_| !runs) else {
+            if is_active_here {
+                continue;
+            }
+            let Some(replica) = self.workloads.replicas.get_mut(&notice.workload) else {
                 continue;
             };
-            if copy.open_state == StandbyOpenState::Closed || mutant::is_active(Mutant::CopyOpenLearns) {
-                let before = std::mem::replace(&mut copy.known_sync_set, notice.sync_set.clone());
-                if !before.descends_from(&copy.known_sync_set) {
-                    // The age of the old data says nothing about the new data, which has to be copied even from the same primary.
-                    (copy.reported_lag, copy.followed_primary) = (None, None);
+            if replica.open_state == StandbyOpenState::Closed || mutant::is_active(Mutant::CopyOpenLearns) {
+                let before = std::mem::replace(&mut replica.known_sync_set, notice.sync_set.clone());
+                if !before.descends_from(&replica.known_sync_set) {
+                    // The age of the old data says nothing about the new data, which has to be copied even
+                    // from the same primary.
+                    replica.reported_lag = None;
+                    replica.followed_primary = None;
                 }
                 self.has_unsent_changes = true;
                 if mutant::is_active(Mutant::CopyMembersStore) {
-                    let sync_set = copy.known_sync_set.clone();
+                    let sync_set = replica.known_sync_set.clone();
                     self.store_sync_set(notice.workload, sync_set);
                 }
                 self.record_left_out_of_sync_set(notice.workload, &before);
@@ -340,81 +388,89 @@ impl Engine {
         }
     }
 
-    /// The other living members that have a copy or should have one, each with its last notice about it. A host that a sync set names counts
-    /// too, even if the configuration no longer has it. A successor counts until its heartbeat shows that it has no copy.
+    /// The other living members that have a replica or should have one, each with its last notice about it. A
+    /// host that a sync set names counts too, even if the configuration no longer has it. A successor counts
+    /// until its heartbeat shows that it has no replica.
     fn other_replica_holders(
         &self,
         id: WorkloadId,
     ) -> impl Iterator<Item = (Incarnation, Option<&ReplicaNotice>)> {
         let hosts = self.cluster.workload(id).map_or(&[][..], |workload| &workload.hosts);
-        let copy = self.workloads.replicas.get(&id);
-        let is_named = move |who: &Incarnation| {
-            copy.is_some_and(|copy| {
-                copy.stored_sync_set.complete_replicas.contains(who)
-                    || copy.known_sync_set.complete_replicas.contains(who)
+        let replica = self.workloads.replicas.get(&id);
+        let is_named = move |member: &Incarnation| {
+            replica.is_some_and(|replica| {
+                replica.stored_sync_set.complete_replicas.contains(member)
+                    || replica.known_sync_set.complete_replicas.contains(member)
             })
         };
-        // SAFE-13: a successor without a notice may still have its copy. An agent that has restarted has no heartbeat of a host that is
-        // cut off, and no host tells its copies while it hears an older agent.
-        let may_succeed = move |who: &Incarnation| {
-            let names = |sync_set: &SyncSet| sync_set.successors.contains(who.host);
-            copy.is_some_and(|copy| names(&copy.stored_sync_set) || names(&copy.known_sync_set))
-                && (self.heartbeat_of(*who).is_none() || self.hears_older_agent(SUCCESSORS_VERSION))
+        // SAFE-13: a successor without a notice may still have its replica. A restarted agent has no
+        // heartbeat from a host that is cut off, and no host sends notices while it hears an older agent.
+        let may_succeed = move |member: &Incarnation| {
+            let names = |sync_set: &SyncSet| sync_set.successors.contains(member.host);
+            replica.is_some_and(|replica| names(&replica.stored_sync_set) || names(&replica.known_sync_set))
+                && (self.heartbeat_of(*member).is_none() || self.hears_older_agent(SUCCESSORS_VERSION))
                 && !mutant::is_active(Mutant::CopySuccessorUnheard)
         };
-        let others = self.electorate.living_voters().filter(|who| *who != self.me);
+        let others = self.electorate.living_voters().filter(|member| *member != self.me);
         others
-            .map(move |who| (who, self.heartbeat_of(who).and_then(|said| self.last_replica_notice(said, id))))
-            .filter(move |(who, notice)| {
-                notice.is_some() || hosts.contains(&who.host) || is_named(who) || may_succeed(who)
+            .map(move |member| {
+                (
+                    member,
+                    self.heartbeat_of(member).and_then(|heartbeat| self.last_replica_notice(heartbeat, id)),
+                )
+            })
+            .filter(move |(member, notice)| {
+                notice.is_some() || hosts.contains(&member.host) || is_named(member) || may_succeed(member)
             })
     }
 
     /// Whether a takeover of the workload's data needs an answer from this member.
     pub(super) fn may_have_replica(&self, member: Incarnation, id: WorkloadId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| workload.is_replicated())
-            && self.other_replica_holders(id).any(|(who, _)| who == member)
+            && self.other_replica_holders(id).any(|(holder, _)| holder == member)
     }
 
-    /// Whether every other living member with a copy knows exactly this sync set. Then none of them can go on from an older one.
+    /// Whether every other living member with a replica knows exactly this sync set. Then none of them can go
+    /// on from an older one.
     fn is_sync_set_in_force(&self, id: WorkloadId) -> bool {
         mutant::is_active(Mutant::CopyUnconfirmed) || self.members_unaware_of_sync_set(id).next().is_none()
     }
 
-    /// The other living members with a copy that do not report exactly the sync set that this life knows.
+    /// The other living members with a replica that do not report exactly the sync set that this incarnation
+    /// knows.
     fn members_unaware_of_sync_set(&self, id: WorkloadId) -> impl Iterator<Item = Incarnation> {
-        let known = self.workloads.replicas.get(&id).map(|copy| &copy.known_sync_set);
+        let known = self.workloads.replicas.get(&id).map(|replica| &replica.known_sync_set);
         let unaware = self
             .other_replica_holders(id)
-            .filter(move |(_, notice)| notice.is_none_or(|one| Some(&one.sync_set) != known));
-        unaware.map(|(who, _)| who)
+            .filter(move |(_, notice)| notice.is_none_or(|notice| Some(&notice.sync_set) != known));
+        unaware.map(|(member, _)| member)
     }
 
-    /// Writes a new sync set, which the next heartbeat tells. It is saved in `/run` before.
+    /// Sets a new sync set, and saves it in `/run` before the next heartbeat announces it.
     fn write_sync_set(&mut self, id: WorkloadId, sync_set: SyncSet) {
-        if let Some(copy) = self.workloads.replicas.get_mut(&id) {
-            copy.known_sync_set = sync_set;
-            copy.rebuilt_under = None;
+        if let Some(replica) = self.workloads.replicas.get_mut(&id) {
+            replica.known_sync_set = sync_set;
+            replica.rebuilt_under = None;
             self.has_unsent_changes = true;
             self.save_state();
         }
     }
 
     fn store_sync_set(&mut self, id: WorkloadId, sync_set: SyncSet) {
-        if let Some(copy) = self.workloads.replicas.get_mut(&id) {
-            copy.storing_sync_set = Some(sync_set.clone());
+        if let Some(replica) = self.workloads.replicas.get_mut(&id) {
+            replica.storing_sync_set = Some(sync_set.clone());
             self.actions.push_back(EngineAction::Replica { id, order: ReplicaOrder::StoreSyncSet(sync_set) });
         }
     }
 
-    /// Stores the sync set that this life knows beside the copy. True once it is there.
+    /// Stores the known sync set beside the replica. Returns true once it is on the disk.
     fn store_known_sync_set(&mut self, id: WorkloadId) -> bool {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return true };
-        if copy.known_sync_set != copy.stored_sync_set && copy.storing_sync_set.is_none() {
-            let sync_set = copy.known_sync_set.clone();
+        let Some(replica) = self.workloads.replicas.get(&id) else { return true };
+        if replica.known_sync_set != replica.stored_sync_set && replica.storing_sync_set.is_none() {
+            let sync_set = replica.known_sync_set.clone();
             self.store_sync_set(id, sync_set);
             return false;
         }
-        copy.known_sync_set == copy.stored_sync_set
+        replica.known_sync_set == replica.stored_sync_set
     }
 }

@@ -1,4 +1,7 @@
-//! Orders of operators about the copies of a workload's data.
+//! Handles an operator's orders to accept a loss of writes and to rebuild a replica.
+//!
+//! Both orders can discard data, so each is refused unless it is needed and the state of the replicas permits
+//! it.
 
 use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
@@ -8,40 +11,48 @@ use crate::engine::Engine;
 use palisade_config::Workload;
 
 impl Engine {
-    /// An operator accepts the loss of the acknowledged writes that this host's copy lacks, so that the workload can start here. `loss` is a
-    /// new random number. The permission is good for one start, and ends with the agent's process.
+    /// Lets the workload start here although this host's replica may lack acknowledged writes. `loss` is a
+    /// new random number that identifies the loss. The permission is valid for one start, and ends with the
+    /// agent's process.
     pub(in crate::engine) fn accept_loss_by_hand(
         &mut self,
         id: WorkloadId,
         loss: u64,
-        by: &str,
+        operator: &str,
     ) -> Result<String, RequestRefusedError> {
         self.check_journal_writable()?;
         if self.workloads.desired_state().stopped.contains(id) && !self.is_quorate(self.now) {
             return Err(RequestRefusedError::NotQuorate);
         }
-        let refused = |why: String| Err(RequestRefusedError::ReplicaStateForbids { reason: why });
-        let (name, here) = (self.named_workload(id), self.host_name(self.me.host).to_owned());
+        let refused = |reason: String| Err(RequestRefusedError::ReplicaStateForbids { reason });
+        let name = self.named_workload(id);
+        let here = self.host_name(self.me.host).to_owned();
         if !self.has_current_replica_notices(id) {
             return refused(format!(
                 "another host has news about its replica of {name}. Run the command again in a moment"
             ));
         }
-        // If a third copy has other writes, neither of two complete copies starts until an operator has chosen one.
+        // If a third replica has other writes, neither of two complete replicas starts until an operator has
+        // chosen one.
         let is_named = self
             .workloads
             .replicas
             .get(&id)
-            .is_some_and(|copy| copy.known_sync_set.complete_replicas.contains(&self.me));
-        let is_a_choice = is_named && self.have_replicas_diverged(id);
-        let complete = self.other_replica_holders(id).find(|one| !is_a_choice && self.is_complete(id, *one));
-        if let Some((who, _)) = complete {
+            .is_some_and(|replica| replica.known_sync_set.complete_replicas.contains(&self.me));
+        let is_choosing_between_replicas = is_named && self.have_replicas_diverged(id);
+        let complete = if is_choosing_between_replicas {
+            None
+        } else {
+            self.other_replica_holders(id)
+                .find(|(member, notice)| self.has_complete_replica(id, *member, *notice))
+        };
+        if let Some((member, _)) = complete {
             if self.has_superseded_data(id) {
-                return self.return_to_superseded_data(id, loss, by);
+                return self.return_to_superseded_data(id, loss, operator);
             }
             return refused(format!(
                 "the replica of {name} on {other} is in sync, so nothing has to be lost. `palisade status` on {other} shows why {name} does not start there",
-                other = self.host_name(who.host)
+                other = self.host_name(member.host)
             ));
         }
         if self.workloads.local_phases().contains_key(&id) {
@@ -49,7 +60,7 @@ impl Engine {
         }
         let lacks_writes = self.lacks_writes(id);
         match self.workloads.replicas.get_mut(&id) {
-            Some(copy) if copy.state != ReplicaState::Usable => {
+            Some(replica) if replica.state != ReplicaState::Usable => {
                 return refused(format!("the replica of {name} on {here} is not usable"));
             }
             None => return refused(format!("{here} has no replica of the data of {name}")),
@@ -58,43 +69,53 @@ impl Engine {
                     "the replica of {name} on {here} is in sync, so nothing has to be lost. `palisade status` shows why {name} does not start"
                 ));
             }
-            Some(copy) => copy.accepted_loss = Some(loss),
+            Some(replica) => replica.accepted_loss = Some(loss),
         }
         self.has_unsent_changes = true;
         // Earlier failures of the workload do not count any more.
         if self.is_quorate(self.now) {
-            self.order_desired_state(id, true, by);
+            self.order_desired_state(id, true, operator);
         }
         Ok(format!(
             "{name} may start on {here}, although the replica there may lack acknowledged writes. When the other replicas answer again, they follow this one, and keep aside what only they have"
         ))
     }
 
-    /// Whether a member's copy has all data, and its sync set has every accepted loss that this host knows.
-    fn is_complete(&self, id: WorkloadId, (who, notice): (Incarnation, Option<&ReplicaNotice>)) -> bool {
-        let known = self.workloads.replicas.get(&id).map(|copy| &copy.known_sync_set);
-        let may_run = self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&who.host));
+    /// Whether a member's replica has all data, and its sync set has every accepted loss that this host
+    /// knows.
+    fn has_complete_replica(
+        &self,
+        id: WorkloadId,
+        member: Incarnation,
+        notice: Option<&ReplicaNotice>,
+    ) -> bool {
+        let known = self.workloads.replicas.get(&id).map(|replica| &replica.known_sync_set);
+        let may_run = self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&member.host));
         may_run
             && notice.is_some_and(|notice| {
                 notice.state == ReplicaState::Usable
-                    && notice.sync_set.complete_replicas.contains(&who)
+                    && notice.sync_set.complete_replicas.contains(&member)
                     && known.is_none_or(|known| notice.sync_set.descends_from(known))
             })
     }
 
-    /// An operator has the copy on this host removed and made anew.
+    /// Removes the replica on this host and rebuilds it from the primary, at an operator's request.
     pub(in crate::engine) fn rebuild_replica_by_hand(
         &mut self,
         id: WorkloadId,
-        on: Option<HostId>,
+        target: Option<HostId>,
     ) -> Result<String, RequestRefusedError> {
         self.check_journal_writable()?;
-        let refused = |why: String| Err(RequestRefusedError::ReplicaStateForbids { reason: why });
-        let (name, here) = (self.named_workload(id), self.host_name(self.me.host).to_owned());
-        if let Some(on) = on.filter(|on| *on != self.me.host) {
-            return refused(format!("the replica is on {0}: run this command on {0}", self.host_name(on)));
+        let refused = |reason: String| Err(RequestRefusedError::ReplicaStateForbids { reason });
+        let name = self.named_workload(id);
+        let here = self.host_name(self.me.host).to_owned();
+        if let Some(target) = target.filter(|target| *target != self.me.host) {
+            return refused(format!(
+                "the replica is on {0}: run this command on {0}",
+                self.host_name(target)
+            ));
         }
-        let Some(copy) = self.workloads.replicas.get(&id) else {
+        let Some(replica) = self.workloads.replicas.get(&id) else {
             return refused(format!("{here} has no replica of the data of {name}"));
         };
         if self.workloads.local_phases().contains_key(&id) {
@@ -102,9 +123,11 @@ impl Engine {
                 "{here} runs {name}, and the other replicas follow this one. To rebuild it, first run `palisade workload move {name}`"
             ));
         }
-        let primary = copy.known_sync_set.written_by.filter(|by| *by != self.me);
-        let primary = primary.filter(|by| {
-            let notice = self.recent_heartbeat_of(*by).and_then(|said| self.last_replica_notice(said, id));
+        let primary = replica.known_sync_set.written_by.filter(|writer| *writer != self.me);
+        let primary = primary.filter(|writer| {
+            let notice = self
+                .recent_heartbeat_of(*writer)
+                .and_then(|heartbeat| self.last_replica_notice(heartbeat, id));
             notice.is_some_and(|notice| notice.is_in_force)
         });
         let Some(primary) = primary else {
@@ -119,23 +142,24 @@ impl Engine {
         ))
     }
 
-    /// The host whose copy an operator means who accepts a loss: this one, if it has a usable copy.
+    /// Returns the member to which an order to accept a loss applies. `None` means this host, which is
+    /// preferred if its replica is usable.
     pub(in crate::engine) fn host_for_accepted_loss(&self, id: WorkloadId) -> Option<HostId> {
         let own = self.workloads.replicas.get(&id);
         let is_usable = |(_, notice): &(Incarnation, Option<&ReplicaNotice>)| {
             notice.is_some_and(|notice| notice.state == ReplicaState::Usable)
         };
-        match own.is_some_and(|copy| copy.state == ReplicaState::Usable) {
-            true => None,
-            false => self.other_replica_holders(id).find(is_usable).map(|(who, _)| who.host),
+        if own.is_some_and(|replica| replica.state == ReplicaState::Usable) {
+            return None;
         }
+        self.other_replica_holders(id).find(is_usable).map(|(member, _)| member.host)
     }
 
-    /// The protection that is lost while a copy is made anew.
+    /// Returns a warning if only one in-sync replica would remain while this host's replica is rebuilt.
     pub(in crate::engine) fn protection_lost_by_rebuild(&self, workload: &Workload) -> Option<String> {
-        let copy = self.workloads.replicas.get(&workload.id)?;
-        let others = copy.known_sync_set.complete_replicas.iter().filter(|who| **who != self.me);
-        let others: Vec<&str> = others.map(|who| self.host_name(who.host)).collect();
+        let replica = self.workloads.replicas.get(&workload.id)?;
+        let others = replica.known_sync_set.complete_replicas.iter().filter(|member| **member != self.me);
+        let others: Vec<&str> = others.map(|member| self.host_name(member.host)).collect();
         let [last] = others.as_slice() else { return None };
         Some(format!(
             "until the replica on {} is rebuilt, only {last} has an in-sync replica of {}. If {last} fails meanwhile, no other host can start it",

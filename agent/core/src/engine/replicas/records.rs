@@ -1,4 +1,4 @@
-//! Records of who took over with which copy, and which copies were left out.
+//! Writes journal records when a replica is promoted, leaves the sync set or rejoins it.
 
 use palisade_proto::replication::SyncSet;
 use palisade_proto::{HostId, Incarnation, WorkloadId};
@@ -7,14 +7,17 @@ use crate::engine::Engine;
 use crate::record::{self, ReplicaChange};
 
 impl Engine {
-    /// The sync set beside this host's copy has replaced the one from before.
+    /// Records how the primary's newly stored sync set differs from the one `before`.
     pub(super) fn record_sync_set(&mut self, id: WorkloadId, before: &SyncSet) {
-        let Some(copy) =
-            self.workloads.replicas.get(&id).filter(|copy| copy.stored_sync_set.written_by == Some(self.me))
+        let Some(replica) = self
+            .workloads
+            .replicas
+            .get(&id)
+            .filter(|replica| replica.stored_sync_set.written_by == Some(self.me))
         else {
             return;
         };
-        let stored = copy.stored_sync_set.clone();
+        let stored = replica.stored_sync_set.clone();
         // A generation of a stopped workload has its own record.
         if !self.workloads.local_phases().contains_key(&id) {
             return;
@@ -22,22 +25,23 @@ impl Engine {
         if stored.term != before.term || stored.written_by != before.written_by {
             return self.record_replica_change(id, ReplicaChange::Promoted, self.me.host, &stored);
         }
-        let lacks = |sync_set: &SyncSet, who: &Incarnation| !sync_set.complete_replicas.contains(who);
-        for who in before.complete_replicas.iter().filter(|who| lacks(&stored, who)) {
-            self.record_replica_change(id, ReplicaChange::RemovedFromSyncSet, who.host, &stored);
+        let lacks = |sync_set: &SyncSet, member: &Incarnation| !sync_set.complete_replicas.contains(member);
+        for member in before.complete_replicas.iter().filter(|member| lacks(&stored, member)) {
+            self.record_replica_change(id, ReplicaChange::RemovedFromSyncSet, member.host, &stored);
         }
-        for who in stored.complete_replicas.iter().filter(|who| lacks(before, who)) {
-            self.record_replica_change(id, ReplicaChange::BackInSync, who.host, &stored);
+        for member in stored.complete_replicas.iter().filter(|member| lacks(before, member)) {
+            self.record_replica_change(id, ReplicaChange::BackInSync, member.host, &stored);
         }
     }
 
-    /// This host has learned a newer sync set. If the primary is lost later, only this record tells since when this copy lacks writes.
+    /// Records that a newly learned sync set leaves this host out. If the primary is lost later, only this
+    /// record shows since when this replica has lacked writes.
     pub(super) fn record_left_out_of_sync_set(&mut self, id: WorkloadId, before: &SyncSet) {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return };
+        let Some(replica) = self.workloads.replicas.get(&id) else { return };
         if before.complete_replicas.contains(&self.me)
-            && !copy.known_sync_set.complete_replicas.contains(&self.me)
+            && !replica.known_sync_set.complete_replicas.contains(&self.me)
         {
-            let known = copy.known_sync_set.clone();
+            let known = replica.known_sync_set.clone();
             self.record_replica_change(id, ReplicaChange::RemovedFromSyncSet, self.me.host, &known);
         }
     }
@@ -47,15 +51,15 @@ impl Engine {
         id: WorkloadId,
         change: ReplicaChange,
         host: HostId,
-        now: &SyncSet,
+        sync_set: &SyncSet,
     ) {
         let name = |host: HostId| self.host_name(host).to_owned();
         let event = record::Replicas {
             workload: self.named_workload(id),
             change,
             host: name(host),
-            primary: now.written_by.map(|by| name(by.host)).unwrap_or_default(),
-            in_sync_hosts: now.complete_replicas.iter().map(|who| name(who.host)).collect(),
+            primary: sync_set.written_by.map(|writer| name(writer.host)).unwrap_or_default(),
+            in_sync_hosts: sync_set.complete_replicas.iter().map(|member| name(member.host)).collect(),
         };
         self.record(event);
     }

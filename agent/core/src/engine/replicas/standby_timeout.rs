@@ -1,8 +1,9 @@
-//! Lets a primary go on without a silent standby that cannot be proven dead (PROTOCOL, "A standby that stays silent").
+//! Lets a primary go on without a silent standby that cannot be proven dead (PROTOCOL, "A standby that stays
+//! silent").
 //!
-//! The standby promises to stop counting its own copy as complete after `standby_timeout` without a quorum. While the primary has a quorum
-//! without the standby, the standby has none (S1). So after that time the standby no longer takes over, although it has never heard that it
-//! was left out (SAFE-13).
+//! The standby promises to stop counting its own replica as complete after `standby_timeout` without a
+//! quorum. While the primary has a quorum without the standby, the standby has none (S1). So after that time
+//! the standby no longer takes over, although it has never heard that it was left out (SAFE-13).
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::replication::SyncSet;
@@ -15,21 +16,22 @@ use crate::engine::workloads::echoes_seq;
 use crate::persisted::StandbyPromise;
 use palisade_config::PartKind;
 
-/// A promise is renewed so many times within its timeout. Each renewal writes the state file.
-const RENEWALS: u64 = 8;
+/// How many times a promise is renewed within its timeout. Each renewal writes the state file.
+const RENEWALS_PER_TIMEOUT: u64 = 8;
 
-/// The standby's side.
+/// A standby's promise, with the progress of renewing or relaxing it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StandbyPromiseState {
     saved: StandbyPromise,
-    /// While the promise has expired: a message of this host, and a time before it was sent. Evidence that answers this message renews the
-    /// promise as of that time.
+    /// For an expired promise, the seq of one of this host's messages and a time before it was sent. Evidence
+    /// that answers this message renews the promise as of that time.
     question: Option<(Seq, Time)>,
-    /// The configuration has a longer timeout or none. This is the first message that says so, and that timeout.
+    /// If the configuration now has a longer timeout or none, the seq of the first message that announced it,
+    /// and the new timeout.
     relaxed: Option<(Seq, Option<Duration>)>,
 }
 
-/// The primary's side: a standby that has been left out, and has not confirmed that.
+/// A standby that the primary has removed from its sync set, and that has not confirmed the removal.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SilentStandby {
     since: Time,
@@ -68,21 +70,25 @@ impl Engine {
         Some(self.configured_standby_timeout(id)?.max(self.promise(id)?.saved.timeout))
     }
 
-    /// For the state file, which is written before the heartbeat that makes a promise.
+    /// Returns the promises for the state file, which is written before the heartbeat that announces a
+    /// promise.
     pub(in crate::engine) fn standby_promises(&self) -> Vec<(WorkloadId, StandbyPromise)> {
-        let copies = self.workloads.replicas.iter();
-        copies.filter_map(|(id, copy)| Some((*id, copy.standby_promise.as_ref()?.saved.clone()))).collect()
+        let replicas = self.workloads.replicas.iter();
+        replicas
+            .filter_map(|(id, replica)| Some((*id, replica.standby_promise.as_ref()?.saved.clone())))
+            .collect()
     }
 
-    /// SAFE-13: whether a primary may have gone on without this copy, although the sync set that this life knows names it.
+    /// SAFE-13: whether a primary may have gone on without this replica, although the sync set that this
+    /// incarnation knows names it.
     pub(super) fn has_expired_as_standby(&self, id: WorkloadId) -> bool {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return false };
-        copy.standby_promise.as_ref().is_some_and(|promise| promise.has_expired(self.now))
-            && copy.known_sync_set.written_by != Some(self.me)
-            && copy.known_sync_set.complete_replicas.contains(&self.me)
+        let Some(replica) = self.workloads.replicas.get(&id) else { return false };
+        replica.standby_promise.as_ref().is_some_and(|promise| promise.has_expired(self.now))
+            && replica.known_sync_set.written_by != Some(self.me)
+            && replica.known_sync_set.complete_replicas.contains(&self.me)
     }
 
-    /// Whether the earlier votes of the witness could let a copy on this host count again.
+    /// Whether the earlier votes of the witness could let a replica on this host count again.
     pub(in crate::engine) fn has_expired_standby(&self) -> bool {
         let may_be_renewed = |id: WorkloadId| {
             self.promise(id).is_some_and(|promise| promise.saved.voters == *self.electorate.voters())
@@ -90,19 +96,20 @@ impl Engine {
         self.workloads.replicas.keys().any(|id| self.has_expired_as_standby(*id) && may_be_renewed(*id))
     }
 
-    /// The sync set for this host's notice. An expired standby leaves itself out, so that no third host counts it either.
-    pub(super) fn reported_sync_set(&self, id: WorkloadId, copy: &LocalReplica) -> SyncSet {
-        let mut sync_set = copy.known_sync_set.clone();
+    /// The sync set for this host's notice. An expired standby leaves itself out, so that no third host
+    /// counts it either.
+    pub(super) fn reported_sync_set(&self, id: WorkloadId, replica: &LocalReplica) -> SyncSet {
+        let mut sync_set = replica.known_sync_set.clone();
         if self.has_expired_as_standby(id) {
-            sync_set.complete_replicas.retain(|who| *who != self.me);
+            sync_set.complete_replicas.retain(|member| *member != self.me);
         }
         sync_set
     }
 
     pub(super) fn run_standby_promises(&mut self) {
-        let is_concerned =
+        let uses_promise =
             |id: &WorkloadId| self.promise(*id).is_some() || self.configured_standby_timeout(*id).is_some();
-        let ids: Vec<WorkloadId> = self.workloads.replicas.keys().copied().filter(is_concerned).collect();
+        let ids: Vec<WorkloadId> = self.workloads.replicas.keys().copied().filter(uses_promise).collect();
         for id in ids {
             self.renew_expired_promise(id);
             self.renew_promise_by_quorum(id);
@@ -115,8 +122,8 @@ impl Engine {
         if promise.has_expired(self.now) || !self.is_quorate(self.now) {
             return;
         }
-        let StandbyPromise { timeout, renewed_at: renewed, .. } = promise.saved;
-        let is_due = self.now >= renewed.after(Duration(timeout.0 / RENEWALS));
+        let StandbyPromise { timeout, renewed_at, .. } = promise.saved;
+        let is_due = self.now >= renewed_at.after(Duration(timeout.0 / RENEWALS_PER_TIMEOUT));
         if is_due || promise.saved.voters != *self.electorate.voters() {
             let saved =
                 StandbyPromise { timeout, renewed_at: self.now, voters: self.electorate.voters().clone() };
@@ -126,33 +133,35 @@ impl Engine {
         }
     }
 
-    /// An expired promise is renewed when the primary or the voters show that no primary has gone on without this copy.
+    /// An expired promise is renewed when the primary or the voters show that no primary has gone on without
+    /// this replica.
     fn renew_expired_promise(&mut self, id: WorkloadId) {
         let now = self.now;
         let Some(promise) = self.promise(id).filter(|promise| promise.has_expired(now)) else { return };
         // The answer to an old question would renew the promise for too short a time.
         let lifetime = Duration(promise.saved.timeout.0 / 2);
-        let question = promise.question.filter(|(_, asked)| now < asked.after(lifetime));
-        let (seq, asked) = question.unwrap_or((self.next_seq, now));
-        let StandbyPromise { renewed_at: renewed, voters, .. } = &promise.saved;
-        let by_voters = self.voters_rule_out_other_quorum(voters, seq, |heard| heard.since(*renewed));
+        let question = promise.question.filter(|(_, asked_at)| now < asked_at.after(lifetime));
+        let (seq, asked_at) = question.unwrap_or((self.next_seq, now));
+        let StandbyPromise { renewed_at, voters, .. } = &promise.saved;
+        let by_voters = self.voters_rule_out_other_quorum(voters, seq, |heard| heard.since(*renewed_at));
         let by_primary = self.primary_confirms_sync_set(id, seq);
         let Some(promise) = self.promise_mut(id) else { return };
         if by_voters || by_primary {
-            promise.saved.renewed_at = asked;
+            promise.saved.renewed_at = asked_at;
             promise.question = None;
             if !by_voters {
                 promise.saved.voters.clear();
             }
             self.has_unsent_changes = true;
         } else {
-            promise.question = Some((seq, asked));
+            promise.question = Some((seq, asked_at));
         }
     }
 
-    /// Whether the writer of the newest sync set still had that sync set after it had received the message `seq`.
+    /// Whether the writer of the newest sync set still had that sync set after it had received the message
+    /// `seq`.
     fn primary_confirms_sync_set(&self, id: WorkloadId, seq: Seq) -> bool {
-        let Some(known) = self.workloads.replicas.get(&id).map(|copy| &copy.known_sync_set) else {
+        let Some(known) = self.workloads.replicas.get(&id).map(|replica| &replica.known_sync_set) else {
             return false;
         };
         // No other host becomes the primary without the answer of this one.
@@ -168,30 +177,32 @@ impl Engine {
             && self.last_replica_notice(heartbeat, id).is_some_and(|notice| notice.sync_set == *known)
     }
 
-    /// A shorter timeout holds at once. A longer one, or none, holds when every member with a copy has heard of it.
+    /// Applies a changed `standby_timeout`. A shorter timeout applies at once. A longer one, or none, applies
+    /// only when every member with a replica has heard of it.
     fn follow_configured_timeout(&mut self, id: WorkloadId) {
         let configured = self.configured_standby_timeout(id);
-        let (now, next_seq) = (self.now, self.next_seq);
+        let now = self.now;
+        let next_seq = self.next_seq;
         let is_announced =
             self.promise(id).and_then(|promise| promise.relaxed).is_some_and(|(seq, timeout)| {
                 let has_heard =
-                    |who| self.heartbeat_of(who).is_some_and(|last| echoes_seq(last, self.me, seq));
-                timeout == configured && self.other_replica_holders(id).all(|(who, _)| has_heard(who))
+                    |member| self.heartbeat_of(member).is_some_and(|last| echoes_seq(last, self.me, seq));
+                timeout == configured && self.other_replica_holders(id).all(|(member, _)| has_heard(member))
             });
         let may_relax = is_announced && self.promise(id).is_some_and(|promise| !promise.has_expired(now));
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
-        match (&mut copy.standby_promise, configured) {
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
+        match (&mut replica.standby_promise, configured) {
             (None, None) => {}
             (None, Some(timeout)) => {
                 let saved =
                     StandbyPromise { timeout, renewed_at: now, voters: std::collections::BTreeSet::new() };
-                copy.standby_promise = Some(StandbyPromiseState::new(saved));
+                replica.standby_promise = Some(StandbyPromiseState::new(saved));
             }
             (Some(promise), Some(timeout)) if timeout <= promise.saved.timeout || may_relax => {
                 promise.saved.timeout = timeout;
                 promise.relaxed = None;
             }
-            (Some(_), None) if may_relax => copy.standby_promise = None,
+            (Some(_), None) if may_relax => replica.standby_promise = None,
             (Some(promise), _) => {
                 if promise.relaxed.is_none_or(|(_, timeout)| timeout != configured) {
                     promise.relaxed = Some((next_seq, configured));
@@ -204,56 +215,55 @@ impl Engine {
     pub(super) fn watch_silent_standbys(&mut self, id: WorkloadId) {
         let silent: Vec<(Incarnation, Duration)> = self
             .members_unaware_of_sync_set(id)
-            .filter_map(|who| Some((who, self.timeout_of_silent(id, who)?)))
+            .filter_map(|member| Some((member, self.reliable_promised_timeout(id, member)?)))
             .collect();
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
-        copy.silent_standbys.retain(|who, silence| silent.contains(&(*who, silence.timeout)));
-        for (who, timeout) in silent {
-            copy.silent_standbys.entry(who).or_insert(SilentStandby { since: self.now, timeout });
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
+        replica.silent_standbys.retain(|member, silence| silent.contains(&(*member, silence.timeout)));
+        for (member, timeout) in silent {
+            replica.silent_standbys.entry(member).or_insert(SilentStandby { since: self.now, timeout });
         }
     }
 
     /// The timeout that a member has promised, if this primary may rely on it.
-    fn timeout_of_silent(&self, id: WorkloadId, who: Incarnation) -> Option<Duration> {
+    fn reliable_promised_timeout(&self, id: WorkloadId, member: Incarnation) -> Option<Duration> {
         let configured = self.configured_standby_timeout(id)?;
-        let copy = self.workloads.replicas.get(&id)?;
-        // The promise is only about `complete_replicas`. A silent successor could still take over with a loss.
-        let is_still_successor = copy.known_sync_set.successors.contains(who.host)
-            == copy.stored_sync_set.successors.contains(who.host);
-        if copy.known_sync_set.complete_replicas.contains(&who)
-            || self.quorum.view().contains(&who)
-            || copy.has_failed_disk()
-            || !is_still_successor
+        let replica = self.workloads.replicas.get(&id)?;
+        // The promise is only about `complete_replicas`. A silent successor could still take over with a
+        // loss.
+        let is_successor_status_unchanged = replica.known_sync_set.successors.contains(member.host)
+            == replica.stored_sync_set.successors.contains(member.host);
+        if replica.known_sync_set.complete_replicas.contains(&member)
+            || self.quorum.view().contains(&member)
+            || replica.has_failed_disk()
+            || !is_successor_status_unchanged
         {
             return None;
         }
         if mutant::is_active(Mutant::StandbyUnpromised) {
             return Some(configured);
         }
-        Some(self.last_replica_notice(self.heartbeat_of(who)?, id)?.standby_timeout?.max(configured))
+        Some(self.last_replica_notice(self.heartbeat_of(member)?, id)?.standby_timeout?.max(configured))
     }
 
-    /// For how long this primary has to have a quorum without a silent standby before it goes on. `None`: it waits for a proof.
-    pub(super) fn silent_standby_timeout(&self, id: WorkloadId, who: Incarnation) -> Option<Duration> {
-        let silence = self
-            .workloads
-            .replicas
-            .get(&id)?
-            .silent_standbys
-            .get(&who)
-            .filter(|_| self.is_quorate(self.now))?;
+    /// Returns how long this primary needs a quorum without the silent standby before it goes on, or `None`
+    /// if it has to wait for proof that the standby is dead.
+    pub(super) fn silent_standby_timeout(&self, id: WorkloadId, member: Incarnation) -> Option<Duration> {
+        if !self.is_quorate(self.now) {
+            return None;
+        }
+        let silence = self.workloads.replicas.get(&id)?.silent_standbys.get(&member)?;
         Some(silence.timeout.max(self.timing().fence_delay))
     }
 
     /// SAFE-13: whether each member that has not confirmed this primary's sync set has expired as a standby.
     pub(super) fn have_unaware_members_expired(&self, id: WorkloadId) -> bool {
         self.members_unaware_of_sync_set(id)
-            .all(|who| self.standby_expires_at(id, who).is_some_and(|at| self.now > at))
+            .all(|member| self.standby_expires_at(id, member).is_some_and(|expiry| self.now > expiry))
     }
 
-    fn standby_expires_at(&self, id: WorkloadId, who: Incarnation) -> Option<Time> {
-        let silence = self.workloads.replicas.get(&id)?.silent_standbys.get(&who)?;
-        let start = silence.since.max(self.quorum.held_since()?).max(self.quorum.outside_since(who)?);
-        Some(start.after(self.timing().clock_drift.add_margin(self.silent_standby_timeout(id, who)?)))
+    fn standby_expires_at(&self, id: WorkloadId, member: Incarnation) -> Option<Time> {
+        let silence = self.workloads.replicas.get(&id)?.silent_standbys.get(&member)?;
+        let start = silence.since.max(self.quorum.held_since()?).max(self.quorum.outside_since(member)?);
+        Some(start.after(self.timing().clock_drift.add_margin(self.silent_standby_timeout(id, member)?)))
     }
 }

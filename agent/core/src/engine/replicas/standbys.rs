@@ -1,4 +1,9 @@
-//! The copies that a primary waits for before it acknowledges a write, and the copies that follow a primary.
+//! Keeps a primary's sync set up to date, and makes standbys follow their primary.
+//!
+//! A primary acknowledges a write only when every replica in its sync set has it. To stay available, the
+//! primary removes replicas that are lost or lagging, and adds them again when they have caught up. The order
+//! of the steps ensures that a replica never counts as complete while the primary does not wait for it
+//! (SAFE-13).
 
 use std::collections::BTreeSet;
 
@@ -15,16 +20,17 @@ use crate::engine::workloads::WorkloadPhase;
 use crate::record::{ReplicaChange, WorkloadChangeReason};
 
 impl Engine {
-    /// A primary goes on without copies that are lost or fall behind, and lets them count again when they have caught up.
+    /// Runs one turn of replication for every replica on this host.
     pub(in crate::engine) fn run_replication(&mut self) {
         self.store_disputed_marks();
         self.run_generations();
         self.run_standby_promises();
         self.note_lost_replicas();
         self.run_replicated_guests();
-        let here = self.workloads.local_phases();
-        // A start or a stop also writes, and would otherwise wait for a lost copy.
-        let may_write = |id: &&WorkloadId| match here.get(*id) {
+
+        let phases = self.workloads.local_phases();
+        // A start or a stop also writes, and would otherwise wait for a lost replica.
+        let may_write = |id: &&WorkloadId| match phases.get(*id) {
             Some(
                 WorkloadPhase::Starting
                 | WorkloadPhase::Running
@@ -36,24 +42,26 @@ impl Engine {
             )
             | None => false,
         };
-        let is_copied = |id: &&WorkloadId| self.cluster.workload(**id).is_some_and(|one| one.is_replicated());
-        let primary_of: Vec<WorkloadId> =
-            self.workloads.replicas.keys().filter(may_write).filter(is_copied).copied().collect();
-        for id in primary_of {
+        let is_replicated =
+            |id: &&WorkloadId| self.cluster.workload(**id).is_some_and(|workload| workload.is_replicated());
+        let primary_workloads: Vec<WorkloadId> =
+            self.workloads.replicas.keys().filter(may_write).filter(is_replicated).copied().collect();
+        for id in primary_workloads {
             if self.has_current_replica_notices(id) && !self.is_guest_in_handover(id) {
-                self.guard_copies(id);
+                self.maintain_sync_set(id);
             }
-            self.leave_failed_disk(id);
+            self.evacuate_if_disk_failed(id);
         }
+
         if self.is_admitted() {
-            let standby_of = |id: &&WorkloadId| {
+            let is_standby = |id: &&WorkloadId| {
                 !self.workloads.local_phases().contains_key(*id)
                     && !self.workloads.disputed_workloads.contains(**id)
             };
-            let standby_of: Vec<WorkloadId> =
-                self.workloads.replicas.keys().filter(standby_of).copied().collect();
-            for id in standby_of {
-                if self.still_keeps_copy(id) && self.has_current_replica_notices(id) {
+            let standby_workloads: Vec<WorkloadId> =
+                self.workloads.replicas.keys().filter(is_standby).copied().collect();
+            for id in standby_workloads {
+                if self.stop_standby_unless_needed(id) && self.has_current_replica_notices(id) {
                     self.follow_primary(id);
                 }
             }
@@ -61,70 +69,80 @@ impl Engine {
         self.watch_replicas();
     }
 
-    /// Ends a standby that the configuration no longer has, as soon as the primary goes on without it. The host still answers for it.
-    fn still_keeps_copy(&mut self, id: WorkloadId) -> bool {
+    /// Stops a standby that was removed from the configuration, as soon as the primary goes on without it.
+    /// The host still sends notices about the replica. Returns true if the standby keeps replicating.
+    fn stop_standby_unless_needed(&mut self, id: WorkloadId) -> bool {
         let workload = self.cluster.workload(id).filter(|workload| workload.is_replicated());
         let is_wanted = workload.map(|workload| workload.hosts.contains(&self.me.host));
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return false };
-        // It may be the last complete copy.
-        let counts = copy.known_sync_set.contains_host(self.me.host);
-        let ends = is_wanted.is_none_or(|is_wanted| !is_wanted && (!counts || copy.has_stopped_replicating));
-        if ends && !copy.has_stopped_replicating {
-            (copy.followed_primary, copy.reported_lag) = (None, None);
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return false };
+        // A replica that the sync set names may be the last complete one.
+        let is_in_sync_set = replica.known_sync_set.contains_host(self.me.host);
+        let should_stop = is_wanted
+            .is_none_or(|is_wanted| !is_wanted && (!is_in_sync_set || replica.has_stopped_replicating));
+        if should_stop && !replica.has_stopped_replicating {
+            replica.followed_primary = None;
+            replica.reported_lag = None;
             self.actions.push_back(EngineAction::Replica { id, order: ReplicaOrder::StopReplicating });
         }
-        copy.has_stopped_replicating = ends;
-        !ends
+        replica.has_stopped_replicating = should_stop;
+        !should_stop
     }
 
+    /// Points this standby at the running primary, and rebuilds it if it cannot follow and is no longer
+    /// needed.
     fn follow_primary(&mut self, id: WorkloadId) {
         let me = self.me.host;
-        let Some(copy) = self.workloads.replicas.get(&id) else { return };
-        let primary = copy
+        let Some(replica) = self.workloads.replicas.get(&id) else { return };
+        let primary = replica
             .known_sync_set
             .written_by
-            .filter(|by| *by != self.me)
-            .and_then(|by| self.recent_heartbeat_of(by));
-        let Some(notice) =
-            primary.and_then(|said| self.last_replica_notice(said, id)).filter(|notice| notice.is_in_force)
+            .filter(|writer| *writer != self.me)
+            .and_then(|writer| self.recent_heartbeat_of(writer));
+        let Some(notice) = primary
+            .and_then(|heartbeat| self.last_replica_notice(heartbeat, id))
+            .filter(|notice| notice.is_in_force)
         else {
             return;
         };
-        // The primary goes on without this copy, so no host needs it any more.
+        // The primary goes on without this replica, so no host needs it any more.
         let is_left_out =
-            !copy.known_sync_set.contains_host(self.me.host) && notice.sync_set == copy.known_sync_set;
+            !replica.known_sync_set.contains_host(self.me.host) && notice.sync_set == replica.known_sync_set;
         let may_reinitialise = is_left_out || mutant::is_active(Mutant::CopyRemadeWhileNamed);
-        let Some(host) = copy.known_sync_set.written_by.map(|by| by.host) else { return };
-        // The sync set that leaves this copy out is on the disk of the primary, so no older one can come into force any more.
-        let needs_sync_set = copy.state == ReplicaState::Usable
-            && copy.advertised_state() == ReplicaState::Absent
+        let Some(host) = replica.known_sync_set.written_by.map(|writer| writer.host) else { return };
+        // The sync set that leaves this replica out is on the disk of the primary, so no older one can come
+        // into force any more.
+        let needs_sync_set = replica.state == ReplicaState::Usable
+            && replica.advertised_state() == ReplicaState::Absent
             && is_left_out;
-        // The primary names this copy only after it has received the data of the present generation.
-        let has_joined_generation = notice.sync_set == copy.known_sync_set
-            && !copy.stored_sync_set.descends_from(&copy.known_sync_set)
-            && copy.state == ReplicaState::Usable
-            && !copy.cannot_follow
-            && (copy.known_sync_set.complete_replicas.contains(&self.me)
-                || copy.known_sync_set.successors.contains(me));
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
-        // An accepted loss was meant for a start that has become unnecessary, and must not excuse a later one.
-        copy.accepted_loss = None;
-        if copy.followed_primary != Some(host) {
-            copy.followed_primary = Some(host);
+        // The primary names this replica only after it has received the data of the present generation.
+        let has_joined_generation = notice.sync_set == replica.known_sync_set
+            && !replica.stored_sync_set.descends_from(&replica.known_sync_set)
+            && replica.state == ReplicaState::Usable
+            && !replica.cannot_follow
+            && (replica.known_sync_set.complete_replicas.contains(&self.me)
+                || replica.known_sync_set.successors.contains(me));
+
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
+        // An accepted loss was meant for a start that has become unnecessary, and must not excuse a later
+        // one.
+        replica.accepted_loss = None;
+        if replica.followed_primary != Some(host) {
+            replica.followed_primary = Some(host);
             self.actions.push_back(EngineAction::Replica { id, order: ReplicaOrder::FollowPrimary(host) });
         }
-        if copy.cannot_follow && may_reinitialise {
-            copy.cannot_follow = false;
-            // The other hosts learn that the copy is not usable before it changes.
-            copy.state = ReplicaState::Partial;
-            copy.reported_lag = None;
+        if replica.cannot_follow && may_reinitialise {
+            replica.cannot_follow = false;
+            // The other hosts learn that the replica is not usable before it changes.
+            replica.state = ReplicaState::Partial;
+            replica.reported_lag = None;
             self.has_unsent_changes = true;
-            let was_primary = copy.stored_sync_set.written_by.is_some_and(|by| by.host == me);
-            let keeps_old = (was_primary && !copy.stored_sync_set.descends_from(&copy.known_sync_set))
-                || copy.stored_sync_set == SyncSet::for_origin(me);
-            let order = ReplicaOrder::Reinitialise { primary: host, keeps_old_replica: keeps_old };
-            let known = copy.known_sync_set.clone();
-            copy.rebuilt_under = Some(known.clone());
+            let was_primary = replica.stored_sync_set.written_by.is_some_and(|writer| writer.host == me);
+            let keeps_old_replica = (was_primary
+                && !replica.stored_sync_set.descends_from(&replica.known_sync_set))
+                || replica.stored_sync_set == SyncSet::for_origin(me);
+            let order = ReplicaOrder::Reinitialise { primary: host, keeps_old_replica };
+            let known = replica.known_sync_set.clone();
+            replica.rebuilt_under = Some(known.clone());
             self.actions.push_back(EngineAction::Replica { id, order });
             self.record_replica_change(id, ReplicaChange::Rebuilding, me, &known);
         }
@@ -135,45 +153,53 @@ impl Engine {
         }
     }
 
-    /// If a generation has begun during the rebuild, the copy may have the data from before it, and must not claim the new one.
+    /// Stores a sync set beside a rebuilt replica. If a generation began during the rebuild, the replica may
+    /// hold the older data, so it gets the sync set from the start of the rebuild.
     fn store_after_rebuild(&mut self, id: WorkloadId) {
-        let Some(copy) = self.workloads.replicas.get(&id).filter(|copy| copy.storing_sync_set.is_none())
+        let Some(replica) =
+            self.workloads.replicas.get(&id).filter(|replica| replica.storing_sync_set.is_none())
         else {
             return;
         };
-        let older = copy.rebuilt_under.as_ref().filter(|earlier| copy.known_sync_set.supersedes(earlier));
-        let sync_set = older.unwrap_or(&copy.known_sync_set).clone();
+        let older =
+            replica.rebuilt_under.as_ref().filter(|earlier| replica.known_sync_set.supersedes(earlier));
+        let sync_set = older.unwrap_or(&replica.known_sync_set).clone();
         self.store_sync_set(id, sync_set);
     }
 
-    fn guard_copies(&mut self, id: WorkloadId) {
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
-        if !copy.has_driver_report
-            || copy.storing_sync_set.is_some()
-            || copy.known_sync_set.written_by != Some(self.me)
+    /// Lets the primary remove lost and lagging replicas from its sync set, update the successors, or add a
+    /// replica that has caught up.
+    fn maintain_sync_set(&mut self, id: WorkloadId) {
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
+        if !replica.has_driver_report
+            || replica.storing_sync_set.is_some()
+            || replica.known_sync_set.written_by != Some(self.me)
         {
             return;
         }
-        copy.primary_since.get_or_insert(self.now);
-        let Some(copy) = self.workloads.replicas.get(&id) else { return };
-        if copy.known_sync_set == copy.stored_sync_set {
-            // Rule 9: without its own disk, a primary has nothing to go on with. Of a host that has rebooted, only the old life goes.
-            let needs_all = copy.has_failed_disk() && !mutant::is_active(Mutant::CopyDisklessLeavesOut);
+        replica.primary_since.get_or_insert(self.now);
+        let Some(replica) = self.workloads.replicas.get(&id) else { return };
+        if replica.known_sync_set == replica.stored_sync_set {
+            // A primary whose own disk has failed depends on its standbys, so it removes none of them (rule
+            // 9). The exception is the old incarnation of a host whose new incarnation is in the sync set.
+            let needs_all = replica.has_failed_disk() && !mutant::is_active(Mutant::CopyDisklessLeavesOut);
             let is_replaced = |old: &Incarnation| {
-                let mut named = copy.known_sync_set.complete_replicas.iter();
+                let mut named = replica.known_sync_set.complete_replicas.iter();
                 named.any(|new| new.host == old.host && new != old && self.electorate.is_living_voter(*new))
             };
-            let stays = |who: &Incarnation| {
-                let works =
-                    self.electorate.is_living_voter(*who) && !copy.lagging_standbys.contains(&who.host);
-                *who == self.me
-                    || (works && self.is_waited_for(id, who.host))
-                    || (needs_all && !is_replaced(who))
+            let stays_in_sync_set = |member: &Incarnation| {
+                let is_healthy = self.electorate.is_living_voter(*member)
+                    && !replica.lagging_standbys.contains(&member.host);
+                *member == self.me
+                    || (is_healthy && self.is_waited_for(id, member.host))
+                    || (needs_all && !is_replaced(member))
             };
             let complete: heapless::Vec<_, _> =
-                copy.known_sync_set.complete_replicas.iter().copied().filter(stays).collect();
-            let next = SyncSet { version: copy.known_sync_set.version + 1, ..copy.known_sync_set.clone() };
-            let (wanted, named) = (self.wanted_successors(id), next.successors);
+                replica.known_sync_set.complete_replicas.iter().copied().filter(stays_in_sync_set).collect();
+            let next =
+                SyncSet { version: replica.known_sync_set.version + 1, ..replica.known_sync_set.clone() };
+            let wanted = self.wanted_successors(id);
+            let named = next.successors;
             let successors = named.iter().filter(|host| wanted.contains(*host)).collect();
             let is_eligible = |host: &HostId| named.contains(*host) || self.has_current_generation(id, *host);
             let wanted: SuccessorSet = wanted.iter().filter(is_eligible).collect();
@@ -183,10 +209,11 @@ impl Engine {
                 // A new successor learns of this sync set only when it is on the disk.
                 self.store_sync_set(id, SyncSet { successors: wanted, ..next });
             } else {
-                self.look_for_copies(id);
+                self.admit_next_standby(id);
             }
         }
-        // Until the new sync set is in force and on the disk, writes go on waiting for the copy that is left out.
+        // Until the new sync set is in force and on the disk, writes go on waiting for the replica that is
+        // left out.
         self.watch_silent_standbys(id);
         if self.is_sync_set_in_force(id)
             || self.have_unaware_members_expired(id)
@@ -197,8 +224,8 @@ impl Engine {
         self.ensure_waiting_for_standbys(id);
     }
 
-    /// Rule 9: a primary whose disk has failed gives the workload to a host with a complete copy.
-    fn leave_failed_disk(&mut self, id: WorkloadId) {
+    /// Hands the workload to a host with a complete replica if the primary's disk has failed (rule 9).
+    fn evacuate_if_disk_failed(&mut self, id: WorkloadId) {
         let has_failed = self.workloads.replicas.get(&id).is_some_and(LocalReplica::has_failed_disk);
         if has_failed
             && self.is_local_primary(id)
@@ -206,36 +233,41 @@ impl Engine {
             && self.cluster.workload(id).is_some_and(|workload| self.has_destination(workload))
             && !mutant::is_active(Mutant::CopyDisklessStays)
         {
-            let why = format!("the disk with its data has failed on {}", self.host_name(self.me.host));
-            self.stop_workload(id, WorkloadChangeReason::Evacuated { reason: why, drained: false });
+            let reason = format!("the disk with its data has failed on {}", self.host_name(self.me.host));
+            self.stop_workload(id, WorkloadChangeReason::Evacuated { reason, drained: false });
         }
     }
 
-    /// Whether the configuration wants writes to wait for the copy on this host. With `replication = "async"`, they wait for the other
-    /// site only while the workload should move there or this host shuts down, so that a planned move loses nothing.
+    /// Whether the configuration wants writes to wait for the replica on `host`. With `replication =
+    /// "async"`, they wait for the other site only while the workload should move there or this host shuts
+    /// down, so that a planned move loses nothing.
     fn is_waited_for(&self, id: WorkloadId, host: HostId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| {
             let powers_down = self.is_powering_down() && !mutant::is_active(Mutant::PowerDownLosesWrites);
-            let is_far = workload.replicates_async && self.cluster.are_at_different_sites(self.me.host, host);
+            let is_async_remote =
+                workload.replicates_async && self.cluster.are_at_different_sites(self.me.host, host);
             workload.hosts.contains(&host)
                 && !self.is_standby_released(id, host)
-                && (!is_far || self.is_at_preferred_site(workload, host) || powers_down)
+                && (!is_async_remote || self.is_at_preferred_site(workload, host) || powers_down)
         })
     }
 
-    /// Whether a copy at the other site follows this primary, and does not count as complete yet.
+    /// Whether a replica at the other site follows this primary, and does not count as complete yet.
     pub(in crate::engine) fn awaits_other_site_replica(&self, id: WorkloadId) -> bool {
-        let copy = self.workloads.replicas.get(&id).filter(|_| self.is_local_primary(id));
-        copy.is_some_and(|copy| {
-            let mut far = self
+        if !self.is_local_primary(id) {
+            return false;
+        }
+        let replica = self.workloads.replicas.get(&id);
+        replica.is_some_and(|replica| {
+            let mut remote_members = self
                 .quorum
                 .view()
                 .iter()
-                .filter(|who| self.cluster.are_at_different_sites(self.me.host, who.host));
-            far.any(|who| {
-                copy.connected_standbys.contains(&who.host)
-                    && self.is_waited_for(id, who.host)
-                    && !self.reports_replica_in_sync(*who, id)
+                .filter(|member| self.cluster.are_at_different_sites(self.me.host, member.host));
+            remote_members.any(|member| {
+                replica.connected_standbys.contains(&member.host)
+                    && self.is_waited_for(id, member.host)
+                    && !self.reports_replica_in_sync(*member, id)
             })
         })
     }
@@ -246,90 +278,97 @@ impl Engine {
         workload.into_iter().flat_map(|workload| workload.hosts.iter().copied()).collect()
     }
 
-    /// Lets one copy at a time count again, in these steps: the data program waits for it; it has every write up to a position that was read
-    /// after that; the sync set that names it is on the disk; and only then the other hosts are told.
-    fn look_for_copies(&mut self, id: WorkloadId) {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return };
-        let is_fit = |(who, notice): &(Incarnation, Option<&ReplicaNotice>)| {
-            self.heartbeat_of(*who).is_some_and(|said| said.presence == MemberPresence::Admitted)
+    /// Adds standbys to the sync set, one at a time. First the data program starts to wait for the standby.
+    /// Then the standby has to reach a log position that was read after that. Then the new sync set is
+    /// stored, and only after that do the other hosts learn of it.
+    fn admit_next_standby(&mut self, id: WorkloadId) {
+        let Some(replica) = self.workloads.replicas.get(&id) else { return };
+        let is_candidate = |(member, notice): &(Incarnation, Option<&ReplicaNotice>)| {
+            self.heartbeat_of(*member).is_some_and(|heartbeat| heartbeat.presence == MemberPresence::Admitted)
                 && notice.is_some_and(|notice| notice.state == ReplicaState::Usable)
-                && copy.connected_standbys.contains(&who.host)
-                && self.is_waited_for(id, who.host)
-                && !copy.known_sync_set.complete_replicas.contains(who)
+                && replica.connected_standbys.contains(&member.host)
+                && self.is_waited_for(id, member.host)
+                && !replica.known_sync_set.complete_replicas.contains(member)
         };
-        let fit: Vec<Incarnation> =
-            self.other_replica_holders(id).filter(is_fit).map(|(who, _)| who).collect();
-        let joining = copy.catching_up_standby.filter(|(who, _)| fit.contains(who));
-        let joining = joining.or_else(|| fit.first().map(|who| (*who, None)));
-        if let Some(copy) = self.workloads.replicas.get_mut(&id) {
-            copy.catching_up_standby = joining;
+        let candidates: Vec<Incarnation> =
+            self.other_replica_holders(id).filter(is_candidate).map(|(member, _)| member).collect();
+        let joining = replica.catching_up_standby.filter(|(member, _)| candidates.contains(member));
+        let joining = joining.or_else(|| candidates.first().map(|member| (*member, None)));
+        if let Some(replica) = self.workloads.replicas.get_mut(&id) {
+            replica.catching_up_standby = joining;
         }
-        let waits = self.ensure_waiting_for_standbys(id) || mutant::is_active(Mutant::CopyCountsUnwaited);
-        if let Some((who, None)) = joining.filter(|_| waits)
-            && let Some(copy) = self.workloads.replicas.get_mut(&id)
+        let is_waiting =
+            self.ensure_waiting_for_standbys(id) || mutant::is_active(Mutant::CopyCountsUnwaited);
+        if is_waiting
+            && let Some((member, None)) = joining
+            && let Some(replica) = self.workloads.replicas.get_mut(&id)
         {
-            let order = copy.next_order_number();
-            copy.catching_up_standby = Some((who, Some(order)));
-            let order = ReplicaOrder::AwaitCatchUp { host: who.host, order_number: order };
+            let order_number = replica.next_order_number();
+            replica.catching_up_standby = Some((member, Some(order_number)));
+            let order = ReplicaOrder::AwaitCatchUp { host: member.host, order_number };
             self.actions.push_back(EngineAction::Replica { id, order });
             if mutant::is_active(Mutant::CopyCountsBehind) {
-                self.count_replica_in_sync(id, who);
+                self.count_replica_in_sync(id, member);
             }
         }
     }
 
-    /// The copy of this life has caught up.
-    pub(super) fn count_replica_in_sync(&mut self, id: WorkloadId, who: Incarnation) {
-        let runs = self.workloads.local_phases().get(&id) == Some(&WorkloadPhase::Running);
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
-        // If another change is on its way, the question is asked again afterwards.
-        copy.catching_up_standby = Some((who, None));
-        if !runs
-            || copy.known_sync_set.complete_replicas.len() == MAX_REPLICAS
-            || copy.known_sync_set != copy.stored_sync_set
-            || copy.storing_sync_set.is_some()
-            || !self.electorate.is_living_voter(who)
+    /// Adds a member whose replica has caught up to the sync set.
+    pub(super) fn count_replica_in_sync(&mut self, id: WorkloadId, member: Incarnation) {
+        let is_running = self.workloads.local_phases().get(&id) == Some(&WorkloadPhase::Running);
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
+        // If another change is in progress, the catch-up check is repeated afterwards.
+        replica.catching_up_standby = Some((member, None));
+        if !is_running
+            || replica.known_sync_set.complete_replicas.len() == MAX_REPLICAS
+            || replica.known_sync_set != replica.stored_sync_set
+            || replica.storing_sync_set.is_some()
+            || !self.electorate.is_living_voter(member)
         {
             return;
         }
         let complete: BTreeSet<Incarnation> =
-            copy.known_sync_set.complete_replicas.iter().copied().chain([who]).collect();
+            replica.known_sync_set.complete_replicas.iter().copied().chain([member]).collect();
         let complete = complete.into_iter().collect();
         let sync_set = SyncSet {
-            version: copy.known_sync_set.version + 1,
+            version: replica.known_sync_set.version + 1,
             complete_replicas: complete,
-            ..copy.known_sync_set.clone()
+            ..replica.known_sync_set.clone()
         };
-        copy.catching_up_standby = None;
+        replica.catching_up_standby = None;
         if mutant::is_active(Mutant::CopyToldFirst) {
             return self.write_sync_set(id, sync_set);
         }
         self.store_sync_set(id, sync_set);
     }
 
-    /// Tells the data program which copies to wait for, if that has changed. True once the data program waits for them.
+    /// Tells the data program which replicas to wait for, if that has changed. Returns true once it has
+    /// confirmed the order.
     pub(super) fn ensure_waiting_for_standbys(&mut self, id: WorkloadId) -> bool {
         let me = self.me;
         if mutant::is_active(Mutant::CopyRemovalStoredFirst) && !self.is_sync_set_in_force(id) {
             return false;
         }
-        let Some(copy) = self.workloads.replicas.get_mut(&id) else { return true };
-        // A copy that the stored sync set names can still become the primary after a power failure of all hosts.
+        let Some(replica) = self.workloads.replicas.get_mut(&id) else { return true };
+        // A replica that the stored sync set names can still become the primary after a power failure of all
+        // hosts.
         let is_own =
-            copy.stored_sync_set.written_by == Some(me) && !mutant::is_active(Mutant::CopyReleasedEarly);
-        let stored = copy.stored_sync_set.complete_replicas.iter().filter(|_| is_own);
-        let storing = copy.storing_sync_set.iter().flat_map(|storing| &storing.complete_replicas);
-        let joining = copy.catching_up_standby.iter().map(|(who, _)| who);
-        let named = stored.chain(storing).chain(&copy.known_sync_set.complete_replicas).chain(joining);
-        let wanted: BTreeSet<HostId> = named.map(|who| who.host).filter(|host| *host != me.host).collect();
+            replica.stored_sync_set.written_by == Some(me) && !mutant::is_active(Mutant::CopyReleasedEarly);
+        let stored: &[Incarnation] = if is_own { &replica.stored_sync_set.complete_replicas } else { &[] };
+        let storing = replica.storing_sync_set.iter().flat_map(|storing| &storing.complete_replicas);
+        let joining = replica.catching_up_standby.iter().map(|(member, _)| member);
+        let named =
+            stored.iter().chain(storing).chain(&replica.known_sync_set.complete_replicas).chain(joining);
+        let wanted: BTreeSet<HostId> =
+            named.map(|member| member.host).filter(|host| *host != me.host).collect();
         let wanted: Vec<HostId> = wanted.into_iter().collect();
-        if copy.wait_order.as_ref().is_none_or(|(asked, _)| *asked != wanted) {
-            let order = copy.next_order_number();
-            copy.wait_order = Some((wanted.clone(), order));
-            let order = ReplicaOrder::WaitForStandbys { hosts: wanted, order_number: order };
+        if replica.wait_order.as_ref().is_none_or(|(ordered_hosts, _)| *ordered_hosts != wanted) {
+            let order_number = replica.next_order_number();
+            replica.wait_order = Some((wanted.clone(), order_number));
+            let order = ReplicaOrder::WaitForStandbys { hosts: wanted, order_number };
             self.actions.push_back(EngineAction::Replica { id, order });
         }
         // A confirmation of an earlier order does not count, even if that order named the same hosts.
-        copy.wait_order.as_ref().is_some_and(|(_, order)| copy.confirmed_wait_order == Some(*order))
+        replica.wait_order.as_ref().is_some_and(|(_, order)| replica.confirmed_wait_order == Some(*order))
     }
 }

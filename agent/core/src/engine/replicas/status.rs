@@ -1,4 +1,4 @@
-//! The copies as people see them: the status, and why no host can start a workload. Nothing is decided here.
+//! Describes the replicas for `palisade status`, and explains why no host can start a replicated workload.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,6 @@ use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::takeover::MissingWritesReason;
 use crate::engine::Engine;
-use crate::engine::workloads::WorkloadPhase;
 use crate::status::{ReplicaRole, ReplicaStatus, ReplicationStatus};
 use palisade_config::{PartKind, Workload};
 
@@ -21,10 +20,10 @@ impl Engine {
             .hosts
             .iter()
             .copied()
-            .chain(newest.complete_replicas.iter().map(|who| who.host))
+            .chain(newest.complete_replicas.iter().map(|member| member.host))
             .collect();
-        let hosts = hosts.into_iter().map(|host| self.copy_status(workload.id, host, &newest)).collect();
-        let last_primary = newest.written_by.map(|by| self.host_name(by.host).to_owned());
+        let hosts = hosts.into_iter().map(|host| self.replica_status(workload.id, host, &newest)).collect();
+        let last_primary = newest.written_by.map(|writer| self.host_name(writer.host).to_owned());
         Some(ReplicationStatus {
             replicas: hosts,
             no_redundancy_for_ms: None,
@@ -32,17 +31,17 @@ impl Engine {
             synchronous_strict: workload.parts.iter().any(
                 |part| matches!(&part.kind, PartKind::Postgres(postgres) if postgres.synchronous_strict),
             ),
-            start_obstacle: self.why_no_copy_starts(workload),
+            start_obstacle: self.describe_replica_start_obstacle(workload),
             data_generation: newest.generation(),
             unaware_of_generation: self
                 .other_replica_holders(workload.id)
                 .filter(|(_, notice)| notice.is_none_or(|notice| !notice.sync_set.descends_from(&newest)))
-                .map(|(who, _)| self.host_name(who.host).to_owned())
+                .map(|(member, _)| self.host_name(member.host).to_owned())
                 .collect(),
         })
     }
 
-    fn copy_status(&self, id: WorkloadId, host: HostId, newest: &SyncSet) -> ReplicaStatus {
+    fn replica_status(&self, id: WorkloadId, host: HostId, newest: &SyncSet) -> ReplicaStatus {
         let is_me = host == self.me.host;
         let heard =
             self.last_accepted(host).and_then(|accepted| self.recent_heartbeat_of(accepted.heartbeat.from));
@@ -50,44 +49,49 @@ impl Engine {
             .workloads
             .replicas
             .get(&id)
-            .filter(|copy| is_me && copy.has_driver_report)
-            .map(|copy| copy.state);
-        let notice =
-            heard.and_then(|said| self.last_replica_notice(said, id)).filter(|notice| !notice.is_disk_unread);
+            .filter(|replica| is_me && replica.has_driver_report)
+            .map(|replica| replica.state);
+        let notice = heard
+            .and_then(|heartbeat| self.last_replica_notice(heartbeat, id))
+            .filter(|notice| !notice.is_disk_unread);
         let state = own.or(notice.map(|notice| notice.state));
-        let runs = match is_me {
-            true => self.workloads.local_phases().get(&id) == Some(&WorkloadPhase::Running),
-            false => heard.is_some_and(|said| said.is_running(id)),
+        let is_running = if is_me {
+            self.is_local_primary(id)
+        } else {
+            heard.is_some_and(|heartbeat| heartbeat.is_running(id))
         };
-        // A sync set goes on naming a copy for a while whose disk has failed.
+        // A replica whose disk has failed stays in the sync set for a while.
         let is_partial = state == Some(ReplicaState::Partial);
         let state = match state {
-            _ if runs => ReplicaRole::Primary,
+            _ if is_running => ReplicaRole::Primary,
             None => ReplicaRole::Unknown,
             Some(ReplicaState::Usable) => ReplicaRole::Standby,
             Some(ReplicaState::Partial) => ReplicaRole::Partial,
             Some(ReplicaState::Absent) => ReplicaRole::Absent,
         };
         // A lost host had every write that was acknowledged while it was named.
-        let life = if is_me { Some(self.me) } else { heard.map(|said| said.from) };
+        let incarnation = if is_me { Some(self.me) } else { heard.map(|heartbeat| heartbeat.from) };
         let has_expired = is_me && self.has_expired_as_standby(id);
-        let complete = !is_partial
+        let is_in_sync = !is_partial
             && !has_expired
-            && life
-                .map_or_else(|| newest.contains_host(host), |life| newest.complete_replicas.contains(&life));
-        let age = match is_me {
-            true => self.workloads.replicas.get(&id).and_then(|copy| copy.lag_at(self.now)),
-            false => heard.and_then(|said| self.last_replica_notice(said, id)?.max_lag),
+            && incarnation.map_or_else(
+                || newest.contains_host(host),
+                |incarnation| newest.complete_replicas.contains(&incarnation),
+            );
+        let age = if is_me {
+            self.workloads.replicas.get(&id).and_then(|replica| replica.lag_at(self.now))
+        } else {
+            heard.and_then(|heartbeat| self.last_replica_notice(heartbeat, id)?.max_lag)
         };
-        let is_own_standby = is_me && !runs;
+        let is_own_standby = is_me && !is_running;
         let is_barred = is_own_standby
             && self.cluster.workload(id).is_some_and(|workload| self.is_start_forbidden(workload));
         // A primary's host whose agent restarts is not fenced yet.
-        let away = newest
-            .written_by
-            .filter(|by| self.electorate.is_living_voter(*by) && !self.quorum.view().contains(by));
-        let hold = away
-            .and_then(|by| self.restart_hold_end(by))
+        let absent_primary = newest.written_by.filter(|writer| {
+            self.electorate.is_living_voter(*writer) && !self.quorum.view().contains(writer)
+        });
+        let hold = absent_primary
+            .and_then(|writer| self.restart_hold_end(writer))
             .filter(|end| self.now < *end)
             .map(|end| end.since(self.now));
         ReplicaStatus {
@@ -97,89 +101,66 @@ impl Engine {
                 .max(hold)
                 .filter(|_| is_own_standby)
                 .map(|wait| wait.0),
-            takeover_obstacle: is_barred.then(|| {
-                format!(
+            takeover_obstacle: if is_barred {
+                Some(format!(
                     "the host cannot start this workload now. `palisade status` on {} says why",
                     self.host_name(host)
-                )
-            }),
-            data_age_ms: age.filter(|_| !complete).map(|age| age.0),
+                ))
+            } else {
+                None
+            },
+            data_age_ms: if is_in_sync { None } else { age.map(|age| age.0) },
             state,
-            is_in_sync: complete,
-            data_generation: self
-                .workloads
-                .replicas
-                .get(&id)
-                .filter(|_| is_me)
-                .and_then(|copy| copy.stored_sync_set.generation()),
+            is_in_sync,
+            data_generation: if is_me {
+                self.workloads.replicas.get(&id).and_then(|replica| replica.stored_sync_set.generation())
+            } else {
+                None
+            },
             ..ReplicaStatus::default()
         }
     }
 
     /// The newest sync set that this host has heard of.
     pub(super) fn newest_sync_set(&self, id: WorkloadId) -> SyncSet {
-        let own = self.workloads.replicas.get(&id).map(|copy| &copy.known_sync_set);
-        let told = self.other_replica_holders(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
-        let newest = own.into_iter().chain(told);
-        newest.reduce(|one, other| if other.is_newer(one) { other } else { one }).cloned().unwrap_or_default()
+        let own = self.workloads.replicas.get(&id).map(|replica| &replica.known_sync_set);
+        let reported = self.other_replica_holders(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
+        let newest = own.into_iter().chain(reported);
+        newest
+            .reduce(|newest, next| if next.is_newer(newest) { next } else { newest })
+            .cloned()
+            .unwrap_or_default()
     }
 
-    /// Why no host may start the workload, with the way out. `None`: it runs, or a host can start it, or its copies are not the reason.
-    fn why_no_copy_starts(&self, workload: &Workload) -> Option<String> {
+    /// Explains why no host may start the workload, and what to do. Returns `None` unless the replicas are
+    /// what prevents a start.
+    fn describe_replica_start_obstacle(&self, workload: &Workload) -> Option<String> {
         let id = workload.id;
-        let is_refused = |who: &Incarnation| {
-            self.heartbeat_of(*who).is_none_or(|said| {
-                self.last_replica_notice(said, id).is_none() || said.refused_workloads.contains(id)
+        let is_refused = |member: &Incarnation| {
+            self.heartbeat_of(*member).is_none_or(|heartbeat| {
+                self.last_replica_notice(heartbeat, id).is_none() || heartbeat.refused_workloads.contains(id)
             })
         };
-        let others_refuse = self.quorum.view().iter().filter(|who| **who != self.me).all(is_refused);
+        let others_refuse = self.quorum.view().iter().filter(|member| **member != self.me).all(is_refused);
         let is_wanted = !self.workloads.desired_state().stopped.contains(id) && !self.is_any_host_busy(id);
         if is_wanted && others_refuse { self.describe_missing_writes(workload) } else { None }
     }
 
-    /// Why this host must not start the workload with its own copy, with the way out.
+    /// Explains why this host must not start the workload with its own replica, and what to do.
     pub(in crate::engine) fn describe_missing_writes(&self, workload: &Workload) -> Option<String> {
-        let (name, here) = (&workload.name, self.host_name(self.me.host));
-        let names = |hosts: &[HostId]| {
-            hosts.iter().map(|host| self.host_name(*host)).collect::<Vec<_>>().join(" and ")
-        };
+        let name = &workload.name;
+        let here = self.host_name(self.me.host);
+        let names = |hosts: &[HostId]| self.join_replica_host_names(hosts);
         let accept = format!("`palisade workload start {name} --accept-loss` on {here}");
-        let mut lack = self.missing_writes_reason(workload.id)?;
-        if lack == MissingWritesReason::NewerOnMembers(Vec::new()) {
-            // This copy was being made when the last primary was lost, so any other host may have newer writes.
+        let mut reason = self.missing_writes_reason(workload.id)?;
+        if reason == MissingWritesReason::NewerOnMembers(Vec::new()) {
+            // This replica was being made when the last primary was lost, so any other host may have newer
+            // writes.
             let others = workload.hosts.iter().copied().filter(|host| *host != self.me.host);
-            lack = MissingWritesReason::HostsUnavailable(others.collect());
+            reason = MissingWritesReason::HostsUnavailable(others.collect());
         }
-        Some(match lack {
-            MissingWritesReason::NoReplica => {
-                let others = self.newest_sync_set(workload.id).complete_replicas;
-                let others: Vec<HostId> =
-                    others.iter().map(|who| who.host).filter(|host| *host != self.me.host).collect();
-                let is_database =
-                    workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_)));
-                let fallback = self.fallback_copy(workload).map(|host| self.host_name(host));
-                if let Some(there) = fallback.filter(|_| others.is_empty()) {
-                    return Some(format!(
-                        "the replica of {name} on {here} is not usable, and the replica on {there} may lack the last writes. To give up these writes, run `palisade workload start {name} --accept-loss` on {there}"
-                    ));
-                }
-                match others.is_empty() {
-                    true if is_database => format!(
-                        "no host reports a complete replica of the data of {name}. On the host that has the data, run `palisade replica setup {name}`"
-                    ),
-                    true => format!(
-                        "no host reports a complete replica of the data of {name}. On the host that has the data, run `palisade replica origin {name}`"
-                    ),
-                    false if !others.iter().any(|host| workload.hosts.contains(host)) => format!(
-                        "{here} has no complete replica of the data of {name}, and waits for {0}, which no longer stands in the workload's `hosts`. Add {0} there again, until another replica is in sync",
-                        names(&others)
-                    ),
-                    false => format!(
-                        "{here} has no complete replica of the data of {name}, and waits for {0}. Start {0}, or repair the network to it",
-                        names(&others)
-                    ),
-                }
-            }
+        Some(match reason {
+            MissingWritesReason::NoReplica => self.describe_missing_replica(workload),
             MissingWritesReason::HostsUnavailable(hosts)
                 if hosts.iter().any(|host| !workload.hosts.contains(host)) =>
             {
@@ -212,16 +193,59 @@ impl Engine {
         })
     }
 
-    /// A member with a usable copy, if this host's copy is partial, as after a restore from a snapshot.
-    fn fallback_copy(&self, workload: &Workload) -> Option<HostId> {
-        self.workloads.replicas.get(&workload.id).filter(|copy| copy.state == ReplicaState::Partial)?;
-        let usable = self.other_replica_holders(workload.id).find(|(who, notice)| {
-            workload.hosts.contains(&who.host) && notice.is_some_and(|one| one.state == ReplicaState::Usable)
-        });
-        usable.map(|(who, _)| who.host)
+    /// Explains what to do if this host has no usable replica.
+    fn describe_missing_replica(&self, workload: &Workload) -> String {
+        let name = &workload.name;
+        let here = self.host_name(self.me.host);
+        let in_sync = self.newest_sync_set(workload.id).complete_replicas;
+        let others: Vec<HostId> =
+            in_sync.iter().map(|member| member.host).filter(|host| *host != self.me.host).collect();
+
+        if others.is_empty() {
+            if let Some(fallback) = self.fallback_replica_host(workload) {
+                let there = self.host_name(fallback);
+                return format!(
+                    "the replica of {name} on {here} is not usable, and the replica on {there} may lack the last writes. To give up these writes, run `palisade workload start {name} --accept-loss` on {there}"
+                );
+            }
+            if workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_))) {
+                return format!(
+                    "no host reports a complete replica of the data of {name}. On the host that has the data, run `palisade replica setup {name}`"
+                );
+            }
+            return format!(
+                "no host reports a complete replica of the data of {name}. On the host that has the data, run `palisade replica origin {name}`"
+            );
+        }
+
+        let other_names = self.join_replica_host_names(&others);
+        if others.iter().any(|host| workload.hosts.contains(host)) {
+            format!(
+                "{here} has no complete replica of the data of {name}, and waits for {other_names}. Start {other_names}, or repair the network to it"
+            )
+        } else {
+            format!(
+                "{here} has no complete replica of the data of {name}, and waits for {other_names}, which no longer stands in the workload's `hosts`. Add {other_names} there again, until another replica is in sync"
+            )
+        }
     }
 
-    /// Both hosts have writes that the other one lacks.
+    fn join_replica_host_names(&self, hosts: &[HostId]) -> String {
+        hosts.iter().map(|host| self.host_name(*host)).collect::<Vec<_>>().join(" and ")
+    }
+
+    /// Returns a member with a usable replica if this host's replica is partial, as after a restore from a
+    /// snapshot.
+    fn fallback_replica_host(&self, workload: &Workload) -> Option<HostId> {
+        self.workloads.replicas.get(&workload.id).filter(|replica| replica.state == ReplicaState::Partial)?;
+        let usable = self.other_replica_holders(workload.id).find(|(member, notice)| {
+            workload.hosts.contains(&member.host)
+                && notice.is_some_and(|notice| notice.state == ReplicaState::Usable)
+        });
+        usable.map(|(member, _)| member.host)
+    }
+
+    /// Explains what to do if two replicas each have writes that the other lacks.
     pub(super) fn describe_divergence(&self, workload: &Workload) -> String {
         let name = &workload.name;
         format!(
@@ -229,16 +253,18 @@ impl Engine {
         )
     }
 
-    /// Whether two copies have different writes, after different losses were accepted or the workload has run twice.
+    /// Whether two replicas have different writes, after different losses were accepted or the workload has
+    /// run twice.
     pub(super) fn have_replicas_diverged(&self, id: WorkloadId) -> bool {
-        let Some(copy) = self.workloads.replicas.get(&id) else { return false };
-        let is_apart = |notice: &ReplicaNotice| {
-            let is_open = |one: &SyncSet, other: &SyncSet| one.is_disputed() && !other.is_newer(one);
-            is_open(&notice.sync_set, &copy.known_sync_set)
-                || is_open(&copy.known_sync_set, &notice.sync_set)
-                || !(notice.sync_set.descends_from(&copy.known_sync_set)
-                    || copy.known_sync_set.descends_from(&notice.sync_set))
+        let Some(replica) = self.workloads.replicas.get(&id) else { return false };
+        let has_diverged = |notice: &ReplicaNotice| {
+            let is_unresolved =
+                |disputed: &SyncSet, other: &SyncSet| disputed.is_disputed() && !other.is_newer(disputed);
+            is_unresolved(&notice.sync_set, &replica.known_sync_set)
+                || is_unresolved(&replica.known_sync_set, &notice.sync_set)
+                || !(notice.sync_set.descends_from(&replica.known_sync_set)
+                    || replica.known_sync_set.descends_from(&notice.sync_set))
         };
-        self.other_replica_holders(id).any(|(_, notice)| notice.is_some_and(is_apart))
+        self.other_replica_holders(id).any(|(_, notice)| notice.is_some_and(has_diverged))
     }
 }

@@ -1,4 +1,5 @@
-//! The state of the replicas subsystem. Other subsystems can list the replicas, but only this one can read or change their state.
+//! The state of the replicas subsystem. Other subsystems can list the replicas, but only this one can read or
+//! change their state.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,8 @@ pub(in crate::engine) struct ReplicaTable(BTreeMap<WorkloadId, LocalReplica>);
 impl ReplicaTable {
     /// Restores the replicas that the previous agent process of this incarnation knew.
     ///
-    /// A replica stays in the table even if the configuration no longer names it, because a primary may still rely on it.
+    /// A replica stays in the table even if the configuration no longer names it, because a primary may still
+    /// rely on it.
     pub(in crate::engine) fn restore(cluster: &Cluster, saved: &PersistedState, me: HostId) -> Self {
         let mut replicas = BTreeMap::new();
         for workload in &cluster.workloads {
@@ -63,7 +65,8 @@ impl ReplicaTable {
         self.0.entry(id).or_default();
     }
 
-    /// Forgets what is known about the replica's data, because the configuration now names other data for the workload.
+    /// Forgets what is known about the replica's data, because the configuration now names other data for the
+    /// workload.
     pub(in crate::engine) fn reset_for_other_data(&mut self, id: WorkloadId) {
         if let Some(replica) = self.0.get_mut(&id) {
             replica.reset_for_other_data();
@@ -95,7 +98,8 @@ impl ReplicaTable {
     }
 }
 
-/// The workloads that have run on two hosts at once. A workload stays in this set until that fact is stored beside its replica.
+/// The workloads that have run on two hosts at once. A workload stays in this set until that fact is stored
+/// beside its replica.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(in crate::engine) struct DisputedWorkloads(WorkloadSet);

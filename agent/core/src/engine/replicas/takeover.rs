@@ -1,4 +1,8 @@
-//! Whether this host may become the primary of a workload whose data is copied.
+//! Decides whether this host may become the primary of a replicated workload, and carries out the takeover.
+//!
+//! A replica that lacks acknowledged writes must not become the primary (SAFE-13). A host may take over if
+//! the newest sync set names its incarnation, or if it names the host and all hosts that could have written a
+//! newer one are present. Otherwise an operator or the `max_loss` setting has to accept the loss.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +15,10 @@ use super::generation::first_successors;
 use crate::engine::Engine;
 use palisade_config::{PartKind, Workload};
 
-/// Why this host's copy may lack acknowledged writes.
+/// Why this host's replica may lack acknowledged writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MissingWritesReason {
-    /// There is no copy on this host, or it is being made.
+    /// There is no replica on this host, or it is being made.
     NoReplica,
     /// Each of two hosts has written without the other one, after a loss was accepted there.
     Diverged,
@@ -26,253 +30,293 @@ pub(super) enum MissingWritesReason {
     KeepersNotReported(Vec<HostId>),
 }
 
-/// The facts from which a host may go on as the primary.
-struct Basis {
-    losses: heapless::Vec<u64, MAX_GENERATIONS>,
+/// The facts from which a new primary builds its first sync set.
+struct TakeoverBasis {
+    /// The generations for the new sync set. A takeover with a loss adds one.
+    generations: heapless::Vec<u64, MAX_GENERATIONS>,
     newest: SyncSet,
-    /// The lives whose copies lack nothing, this one among them.
+    /// The incarnations whose replicas are complete, including this one.
     complete: Vec<Incarnation>,
 }
 
 impl Engine {
-    /// Whether this host's copy may lack acknowledged writes, so that the host must not become the primary now (SAFE-13).
+    /// Whether this host's replica may lack acknowledged writes, so that the host must not become the primary
+    /// now (SAFE-13).
     pub(in crate::engine) fn lacks_writes(&self, id: WorkloadId) -> bool {
         self.missing_writes_reason(id).is_some()
     }
 
-    /// Why this host's copy may lack acknowledged writes. `None`: it lacks none, or the workload's data is not copied.
+    /// Returns why this host's replica may lack acknowledged writes, or `None` if it is complete or the
+    /// workload is not replicated.
     pub(super) fn missing_writes_reason(&self, id: WorkloadId) -> Option<MissingWritesReason> {
-        // While the hosts reload, another host may still place the workload here, although this one is no longer to have a copy.
-        let copies_data = self.cluster.workload(id).is_some_and(Workload::is_replicated);
-        copies_data.then(|| self.basis_of(id, 0).err())?
+        // During a reload, another host may still place the workload here although this host is no longer
+        // meant to have a replica.
+        if !self.cluster.workload(id).is_some_and(Workload::is_replicated) {
+            return None;
+        }
+        self.takeover_basis(id, 0).err()
     }
 
-    /// The reason why this host may go on with its copy: it lacks no acknowledged write, or the loss is accepted. Otherwise why it may lack
-    /// some.
-    fn basis_of(&self, id: WorkloadId, claim: Seq) -> Result<Basis, MissingWritesReason> {
-        let copy = self
+    /// Returns the basis for a takeover if this host's replica has every acknowledged write, or if the loss
+    /// is accepted.
+    fn takeover_basis(&self, id: WorkloadId, claim: Seq) -> Result<TakeoverBasis, MissingWritesReason> {
+        let replica = self
             .workloads
             .replicas
             .get(&id)
-            .filter(|copy| copy.state == ReplicaState::Usable && !copy.has_stopped_replicating);
-        let copy = copy.ok_or(MissingWritesReason::NoReplica)?;
+            .filter(|replica| replica.state == ReplicaState::Usable && !replica.has_stopped_replicating);
+        let replica = replica.ok_or(MissingWritesReason::NoReplica)?;
         let workload = self.cluster.workload(id);
         let (hosts, max_loss) =
-            workload.map_or((&[][..], Duration(0)), |one| (&one.hosts, one.max_data_loss));
+            workload.map_or((&[][..], Duration(0)), |workload| (&workload.hosts, workload.max_data_loss));
         let notices: Vec<(Incarnation, &ReplicaNotice)> =
-            self.other_replica_holders(id).filter_map(|(who, notice)| Some((who, notice?))).collect();
-        let mut newest = &copy.known_sync_set;
+            self.other_replica_holders(id).filter_map(|(member, notice)| Some((member, notice?))).collect();
+        let mut newest = &replica.known_sync_set;
         for (_, notice) in &notices {
             if notice.sync_set.is_newer(newest) && !mutant::is_active(Mutant::CopyOthersIgnored) {
                 newest = &notice.sync_set;
             }
         }
-        let after_loss = |random: u64| Basis {
-            losses: self.next_generations(id, random),
+        let basis_with_loss = |random: u64| TakeoverBasis {
+            generations: self.next_generations(id, random),
             newest: newest.clone(),
             complete: vec![self.me],
         };
-        if let Some(random) = copy.accepted_loss {
-            return Ok(after_loss(random));
+
+        if let Some(random) = replica.accepted_loss {
+            return Ok(basis_with_loss(random));
         }
-        if copy.is_declared_origin {
+        if replica.is_declared_origin {
             return Err(MissingWritesReason::KeepersNotReported(self.hosts_without_report(id)));
         }
-        // Two hosts have begun a generation independently.
+        // The replicas have diverged if the workload has run twice, or if two hosts have begun generations
+        // independently.
         let is_disputed = newest.is_disputed() || self.workloads.disputed_workloads.contains(id);
         if is_disputed || !notices.iter().all(|(_, notice)| newest.descends_from(&notice.sync_set)) {
             return Err(MissingWritesReason::Diverged);
         }
-        let names = |sync_set: &SyncSet, who: Incarnation| {
+
+        let lists_as_complete = |sync_set: &SyncSet, member: Incarnation| {
             let is_current =
                 sync_set.descends_from(newest) || mutant::is_active(Mutant::OldGenerationTakesOver);
-            let is_listed = sync_set.complete_replicas.contains(&who)
-                || (mutant::is_active(Mutant::CopyLivesAreOne) && sync_set.contains_host(who.host));
+            let is_listed = sync_set.complete_replicas.contains(&member)
+                || (mutant::is_active(Mutant::CopyLivesAreOne) && sync_set.contains_host(member.host));
             is_current && is_listed
         };
-        // Either no primary has gone on without this life.
-        let is_named = names(&copy.known_sync_set, self.me) && !self.has_expired_as_standby(id);
-        let unread: Vec<HostId> =
-            notices.iter().filter(|(_, notice)| notice.is_disk_unread).map(|(who, _)| who.host).collect();
-        if !is_named && !unread.is_empty() && !mutant::is_active(Mutant::UnreadCopyIsAbsent) {
-            return Err(MissingWritesReason::KeepersNotReported(unread));
+        // First case: the sync set names this incarnation, so no primary has gone on without it.
+        let is_named =
+            lists_as_complete(&replica.known_sync_set, self.me) && !self.has_expired_as_standby(id);
+        let unreported_hosts: Vec<HostId> = notices
+            .iter()
+            .filter(|(_, notice)| notice.is_disk_unread)
+            .map(|(member, _)| member.host)
+            .collect();
+        if !is_named && !unreported_hosts.is_empty() && !mutant::is_active(Mutant::UnreadCopyIsAbsent) {
+            return Err(MissingWritesReason::KeepersNotReported(unreported_hosts));
         }
-        // Or no host can know a newer sync set, because all hosts that could have written one are here, and have not.
-        let is_here = |host: HostId| {
+
+        // Second case: no newer sync set can exist, because all hosts that could have written one are present
+        // and have not done so.
+        let is_present = |host: HostId| {
             let has_disk = |notice: &ReplicaNotice| {
                 notice.state != ReplicaState::Absent || mutant::is_active(Mutant::CopyEmptyCounts)
             };
             host == self.me.host
                 || mutant::is_active(Mutant::CopyColdAlone)
-                || notices.iter().any(|(who, notice)| who.host == host && has_disk(notice))
+                || notices.iter().any(|(member, notice)| member.host == host && has_disk(notice))
         };
-        // A successor may have taken over with a loss, whatever the configuration says now. Sync sets of heartbeat version 8 name no
-        // successors, so the hosts of the configuration count too.
-        let configured =
+        // A successor may have taken over with a loss, whatever the configuration says now. Sync sets of
+        // heartbeat version 8 name no successors, so the hosts of the configuration count too.
+        let configured_successors =
             hosts.iter().copied().filter(|_| max_loss > Duration(0) && newest.written_by.is_some());
-        let named = newest.successors.iter().filter(|_| !mutant::is_active(Mutant::CopySuccessorForgotten));
-        let successors = configured.chain(named).filter(|_| !mutant::is_active(Mutant::CopyGivenUpStarts));
-        let knows_newest =
-            |host: HostId| notices.iter().any(|(who, notice)| who.host == host && notice.sync_set == *newest);
-        let complete = || newest.complete_replicas.iter().map(|who| who.host);
-        let given_up = successors.filter(|host| !knows_newest(*host));
-        let missing: BTreeSet<HostId> = complete().chain(given_up).filter(|host| !is_here(*host)).collect();
-        // SAFE-13, PROTOCOL, "A replica without a sync set beside it counts as absent": this host may itself have written a newer sync set,
-        // before its copy was made anew.
-        let has_sync_set =
-            copy.advertised_state() != ReplicaState::Absent || mutant::is_active(Mutant::CopyOwnEmptyCounts);
-        let all_are_here = has_sync_set && newest.contains_host(self.me.host) && missing.is_empty();
-        if !is_named && !all_are_here && !mutant::is_active(Mutant::CopyAnyStarts) {
-            let other_is_complete =
-                complete().all(is_here) || notices.iter().any(|(who, notice)| names(&notice.sync_set, *who));
+        let named_successors =
+            newest.successors.iter().filter(|_| !mutant::is_active(Mutant::CopySuccessorForgotten));
+        let successors = configured_successors
+            .chain(named_successors)
+            .filter(|_| !mutant::is_active(Mutant::CopyGivenUpStarts));
+        let knows_newest = |host: HostId| {
+            notices.iter().any(|(member, notice)| member.host == host && notice.sync_set == *newest)
+        };
+        let complete_hosts = || newest.complete_replicas.iter().map(|member| member.host);
+        let uninformed_successors = successors.filter(|host| !knows_newest(*host));
+        let missing: BTreeSet<HostId> =
+            complete_hosts().chain(uninformed_successors).filter(|host| !is_present(*host)).collect();
+        // SAFE-13: a replica without a stored sync set counts as absent, because this host may itself have
+        // written a newer sync set before the replica was rebuilt.
+        let has_sync_set = replica.advertised_state() != ReplicaState::Absent
+            || mutant::is_active(Mutant::CopyOwnEmptyCounts);
+        let all_are_present = has_sync_set && newest.contains_host(self.me.host) && missing.is_empty();
+
+        if !is_named && !all_are_present && !mutant::is_active(Mutant::CopyAnyStarts) {
+            let other_is_complete = complete_hosts().all(is_present)
+                || notices.iter().any(|(member, notice)| lists_as_complete(&notice.sync_set, *member));
             if !other_is_complete
-                && *newest == copy.known_sync_set
-                && self.allows_loss(copy, &notices, max_loss)
+                && *newest == replica.known_sync_set
+                && self.allows_loss(replica, &notices, max_loss)
             {
-                return Ok(after_loss(self.unique_number(claim)));
+                return Ok(basis_with_loss(self.unique_number(claim)));
             }
-            return Err(match missing.is_empty() {
-                true => MissingWritesReason::NewerOnMembers(
-                    complete().filter(|host| *host != self.me.host).collect(),
-                ),
-                false => MissingWritesReason::HostsUnavailable(missing.into_iter().collect()),
-            });
+            if missing.is_empty() {
+                let other_hosts = complete_hosts().filter(|host| *host != self.me.host).collect();
+                return Err(MissingWritesReason::NewerOnMembers(other_hosts));
+            }
+            return Err(MissingWritesReason::HostsUnavailable(missing.into_iter().collect()));
         }
-        let are_complete = notices.iter().filter(|(who, notice)| {
-            (names(&notice.sync_set, *who) && notice.state != ReplicaState::Partial)
-                || (all_are_here && newest.contains_host(who.host) && notice.state == ReplicaState::Usable)
+
+        let complete_members = notices.iter().filter(|(member, notice)| {
+            (lists_as_complete(&notice.sync_set, *member) && notice.state != ReplicaState::Partial)
+                || (all_are_present
+                    && newest.contains_host(member.host)
+                    && notice.state == ReplicaState::Usable)
         });
-        let complete = are_complete.map(|(who, _)| *who).chain([self.me]).collect();
-        Ok(Basis { losses: newest.generations.clone(), newest: newest.clone(), complete })
+        let complete = complete_members.map(|(member, _)| *member).chain([self.me]).collect();
+        Ok(TakeoverBasis { generations: newest.generations.clone(), newest: newest.clone(), complete })
     }
 
-    /// SAFE-13: a host that has rebooted may have been restored from a snapshot, and DRBD has no position that would show it. So a copy whose
-    /// host has been running since it counted goes first.
+    /// Whether the DRBD replica of `on` should give way to another one (SAFE-13). A host that has rebooted
+    /// may have been restored from a snapshot, and DRBD has no log position that would show this. An
+    /// incarnation that is itself in sync is therefore preferred.
     pub(in crate::engine) fn may_have_been_rolled_back(&self, workload: &Workload, on: Incarnation) -> bool {
         workload.parts.iter().any(|part| matches!(part.kind, PartKind::Drbd(_)))
             && !self.reports_replica_in_sync(on, workload.id)
-            && self.quorum.view().iter().any(|who| self.reports_replica_in_sync(*who, workload.id))
+            && self.quorum.view().iter().any(|member| self.reports_replica_in_sync(*member, workload.id))
     }
 
-    /// The host that has written the newest sync set which this host or another member knows. `None` also if no data is copied.
+    /// Returns the host that wrote the newest sync set known to any member, or `None` if there is no such
+    /// sync set.
     pub(in crate::engine) fn last_primary(&self, id: WorkloadId) -> Option<HostId> {
-        let own = self.workloads.replicas.get(&id).map(|copy| &copy.known_sync_set);
+        let own = self.workloads.replicas.get(&id).map(|replica| &replica.known_sync_set);
         let others = self.other_replica_holders(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
-        let newest =
-            own.into_iter().chain(others).reduce(|one, other| if other.is_newer(one) { other } else { one });
+        let newest = own
+            .into_iter()
+            .chain(others)
+            .reduce(|newest, next| if next.is_newer(newest) { next } else { newest });
         Some(newest?.written_by?.host)
     }
 
-    /// Whether the configuration accepts the loss of the writes that this copy lacks: the last primary is dead, and no living copy is better.
+    /// Whether `max_loss` permits a takeover with this replica. The last primary must be dead, and no living
+    /// replica may be more recent.
     fn allows_loss(
         &self,
-        copy: &LocalReplica,
+        replica: &LocalReplica,
         notices: &[(Incarnation, &ReplicaNotice)],
         max_loss: Duration,
     ) -> bool {
-        let (Some((at, behind)), Some(until)) = (copy.reported_lag, copy.unknown_primary_until) else {
+        let (Some((lag_reported_at, lag)), Some(primary_alive_until)) =
+            (replica.reported_lag, replica.unknown_primary_until)
+        else {
             return false;
         };
-        // SAFE-13: a host that was down may have been removed from the configuration meanwhile. It knows that its own is current only in
-        // the cluster in which the primary has died, or beside the primary's host.
-        let is_current = |by: Incarnation| {
-            let mut others = self.electorate.living_voters().filter(|who| who.host != self.me.host);
-            self.electorate.is_dead(by)
-                || others.any(|who| who.host == by.host)
+        // SAFE-13: a host that was down may have been removed from the configuration meanwhile. The host can
+        // trust its configuration only if it belongs to the cluster in which the primary died, or if the
+        // primary's host is a member again.
+        let has_current_configuration = |primary: Incarnation| {
+            let mut others = self.electorate.living_voters().filter(|member| member.host != self.me.host);
+            self.electorate.is_dead(primary)
+                || others.any(|member| member.host == primary.host)
                 || mutant::is_active(Mutant::CopyLossAfterBoot)
         };
-        let is_lost = copy
-            .known_sync_set
-            .written_by
-            .is_some_and(|by| !self.electorate.is_living_voter(by) && is_current(by));
+        let is_primary_lost = replica.known_sync_set.written_by.is_some_and(|primary| {
+            !self.electorate.is_living_voter(primary) && has_current_configuration(primary)
+        });
         // The primary may have acknowledged writes until this host learned of its death.
-        let lost = Duration((until.0.saturating_add(behind.0)).saturating_sub(at.0));
-        let own = behind.0.saturating_add(self.now.since(at).0);
-        // Two copies that are equally far behind must not wait for each other.
-        let is_better = |behind: Duration| behind.0.saturating_add(self.cluster.timing.suspect_after.0) < own;
-        let better = notices
+        let loss_window =
+            Duration((primary_alive_until.0.saturating_add(lag.0)).saturating_sub(lag_reported_at.0));
+        let own_lag_ms = lag.0.saturating_add(self.now.since(lag_reported_at).0);
+        // Two replicas that are equally far behind must not wait for each other.
+        let is_better =
+            |lag: Duration| lag.0.saturating_add(self.cluster.timing.suspect_after.0) < own_lag_ms;
+        let has_better_replica = notices
             .iter()
             .any(|(_, notice)| notice.state == ReplicaState::Usable && notice.max_lag.is_some_and(is_better));
-        let is_allowed = lost <= max_loss || mutant::is_active(Mutant::CopyLossUnlimited);
+        let is_within_limit = loss_window <= max_loss || mutant::is_active(Mutant::CopyLossUnlimited);
         // SAFE-13: when the last primary returns, it waits only for the successors in its sync set.
-        let is_successor = copy.known_sync_set.successors.contains(self.me.host);
-        max_loss > Duration(0) && is_successor && is_lost && is_allowed && !better
+        let is_successor = replica.known_sync_set.successors.contains(self.me.host);
+        max_loss > Duration(0) && is_successor && is_primary_lost && is_within_limit && !has_better_replica
     }
 
-    /// Remembers until when another host may have been the primary without the knowledge of this life.
+    /// Records the latest time at which another host may have been the primary without this incarnation's
+    /// knowledge.
     pub(super) fn note_lost_replicas(&mut self) {
         let ids: Vec<WorkloadId> = self.workloads.replicas.keys().copied().collect();
-        for id in ids
-            .into_iter()
-            .filter(|id| self.cluster.workload(*id).is_some_and(|one| one.max_data_loss > Duration(0)))
-        {
-            let others: BTreeSet<Incarnation> = self.other_replica_holders(id).map(|(who, _)| who).collect();
-            let (is_member, now) = (self.is_admitted(), self.now);
-            if let Some(copy) = self.workloads.replicas.get_mut(&id) {
+        for id in ids.into_iter().filter(|id| {
+            self.cluster.workload(*id).is_some_and(|workload| workload.max_data_loss > Duration(0))
+        }) {
+            let others: BTreeSet<Incarnation> =
+                self.other_replica_holders(id).map(|(member, _)| member).collect();
+            let is_member = self.is_admitted();
+            if let Some(replica) = self.workloads.replicas.get_mut(&id) {
                 if !is_member
-                    || copy.unknown_primary_until.is_none()
-                    || !copy.other_members.is_subset(&others)
+                    || replica.unknown_primary_until.is_none()
+                    || !replica.other_members.is_subset(&others)
                 {
-                    copy.unknown_primary_until = Some(now);
+                    replica.unknown_primary_until = Some(self.now);
                 }
-                copy.other_members = others;
+                replica.other_members = others;
             }
         }
     }
 
-    /// The claim is cleared, so every member has answered since it was made. True once the workload may start here: the new sync set is in
-    /// force and on the disk, and the data program waits for every copy that the sync set names.
+    /// Advances the takeover for a cleared claim, which every member has answered. Returns true once the
+    /// workload may start here: the new sync set is in force and stored, and the data program waits for every
+    /// replica that it names.
     pub(in crate::engine) fn try_take_over_data(&mut self, id: WorkloadId, claim: Seq) -> bool {
-        // This host still answers for a copy that the workload had in an earlier configuration.
+        // A replica that remains from an earlier configuration needs no takeover.
         if !self.cluster.workload(id).is_some_and(Workload::is_replicated) {
             return true;
         }
-        let Some(copy) = self.workloads.replicas.get(&id) else { return false };
-        if copy.storing_sync_set.is_some() || !self.has_current_replica_notices(id) {
+        let Some(replica) = self.workloads.replicas.get(&id) else { return false };
+        if replica.storing_sync_set.is_some() || !self.has_current_replica_notices(id) {
             return false;
         }
-        let is_newer = |notice: &ReplicaNotice| notice.sync_set.is_newer(&copy.known_sync_set);
+        let is_newer = |notice: &ReplicaNotice| notice.sync_set.is_newer(&replica.known_sync_set);
         let is_outdated = self.other_replica_holders(id).any(|(_, notice)| notice.is_some_and(is_newer));
-        if copy.proposed_for_claim != Some(claim)
-            || copy.known_sync_set.written_by != Some(self.me)
+        if replica.proposed_for_claim != Some(claim)
+            || replica.known_sync_set.written_by != Some(self.me)
             || is_outdated
         {
-            let Ok(Basis { losses, newest, mut complete }) = self.basis_of(id, claim) else { return false };
-            let (term, version) = match mutant::is_active(Mutant::CopyPlainCounter) {
-                true => (newest.term, newest.version + 1),
-                false => (newest.term + 1, 0),
+            let Ok(TakeoverBasis { generations, newest, mut complete }) = self.takeover_basis(id, claim)
+            else {
+                return false;
             };
-            if losses != newest.generations && !mutant::is_active(Mutant::CopyLossUntold) {
+            let (term, version) = if mutant::is_active(Mutant::CopyPlainCounter) {
+                (newest.term, newest.version + 1)
+            } else {
+                (newest.term + 1, 0)
+            };
+            if generations != newest.generations && !mutant::is_active(Mutant::CopyLossUntold) {
                 self.record_data_loss(id, &newest);
             }
             complete.sort_unstable();
             let complete = complete.into_iter().take(MAX_REPLICAS).collect();
-            // The other hosts learn this sync set before it is on the disk, so it must not name a new successor.
+            // The other hosts learn this sync set before it is on the disk, so it must not name a new
+            // successor.
             let successors =
-                if losses == newest.generations { newest.successors } else { first_successors(&newest) };
+                if generations == newest.generations { newest.successors } else { first_successors(&newest) };
             let sync_set = SyncSet {
-                generations: losses,
+                generations,
                 term,
                 version,
                 written_by: Some(self.me),
                 complete_replicas: complete,
                 successors,
             };
-            if let Some(copy) = self.workloads.replicas.get_mut(&id) {
-                copy.proposed_for_claim = Some(claim);
-                copy.accepted_loss = None;
-                copy.catching_up_standby = None;
-                copy.followed_primary = None;
-                copy.cannot_follow = false;
-                copy.wait_order = None;
-                copy.confirmed_wait_order = None;
-                copy.lagging_standbys.clear();
-                copy.connected_standbys.clear();
-                copy.reported_lag = None;
-                copy.primary_since = None;
+            if let Some(replica) = self.workloads.replicas.get_mut(&id) {
+                replica.proposed_for_claim = Some(claim);
+                replica.accepted_loss = None;
+                replica.catching_up_standby = None;
+                replica.followed_primary = None;
+                replica.cannot_follow = false;
+                replica.wait_order = None;
+                replica.confirmed_wait_order = None;
+                replica.lagging_standbys.clear();
+                replica.connected_standbys.clear();
+                replica.reported_lag = None;
+                replica.primary_since = None;
             }
             self.write_sync_set(id, sync_set);
         }
+
         if !self.is_sync_set_in_force(id) {
             if mutant::is_active(Mutant::CopyTakeoverStoredFirst) {
                 self.store_known_sync_set(id);

@@ -1,48 +1,56 @@
-//! Parts that a reload has added to a workload which runs here. They start in place, and their failure never stops the parts before them.
+//! Starts the parts that a configuration reload has added to a workload that is running on this host.
+//!
+//! A workload consists of parts, such as a mount, an address and a service. New parts start without
+//! interrupting the existing ones. If a new part fails, the workload keeps running and an alarm is raised.
 
 use palisade_proto::{WorkloadId, WorkloadSet};
 
-use super::WorkloadPhase;
+use super::failures::MAX_FAILURES;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 
 impl Engine {
-    /// The workloads that run on this host, and that neither start nor stop.
+    /// Returns the workloads that are running on this host, without those that are starting or stopping.
     #[must_use]
     pub fn workloads_running_locally(&self) -> WorkloadSet {
-        let running = self.workloads.local_phases.iter().filter(|(_, here)| **here == WorkloadPhase::Running);
-        running.map(|(id, _)| *id).collect()
+        let workloads = &self.workloads;
+        workloads.local_phases.keys().copied().filter(|id| workloads.is_running_locally(*id)).collect()
     }
 
-    /// For `status`, until the driver's next report.
+    /// Shows in the status that the workload's parts are changing, until the driver's next report.
     pub(super) fn note_parts_changing(&mut self, id: WorkloadId) {
-        if self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running) {
+        if self.workloads.is_running_locally(id) {
             self.workloads.starting_parts.insert(id, "while its parts change".to_owned());
         }
     }
 
-    /// SAFE-1: they need what any start needs. Another host is busy until it has seen that the new parts do not run there. The driver
-    /// reports again at its next look.
-    pub(super) fn start_added_parts(&mut self, id: WorkloadId, from: u8) {
+    /// Begins to start the parts from the index `first_part` on.
+    ///
+    /// SAFE-1: like any start, this has to wait while another member is busy with the workload, which each
+    /// member is until it has checked that the new parts do not run there. No retry is needed here, because
+    /// the driver reports the missing parts again after each poll.
+    pub(super) fn start_added_parts(&mut self, id: WorkloadId, first_part: u8) {
         self.note_parts_changing(id);
-        let runs = self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running);
-        let workload = self.cluster.workload(id).filter(|_| runs);
-        if let Some(cleared_by) = workload.and_then(|workload| self.restart_clearance(workload)) {
-            self.record_restart_intent(id, from, cleared_by);
+        if self.workloads.is_running_locally(id)
+            && let Some(workload) = self.cluster.workload(id)
+            && let Some(evidence) = self.restart_clearance(workload)
+        {
+            self.record_restart_intent(id, first_part, evidence);
         }
     }
 
-    pub(super) fn report_added_part_failure(&mut self, id: WorkloadId, why: &str) {
-        let (workload, host) = (self.named_workload(id), self.host_name(self.me.host));
-        let what = format!(
-            "workload {workload} runs on {host} without the parts that were added: {why}. {host} tries again every minute. Repair the cause, or remove the part, before the workload has to move"
+    pub(super) fn report_added_part_failure(&mut self, id: WorkloadId, error: &str) {
+        let workload = self.named_workload(id);
+        let host = self.host_name(self.me.host);
+        let message = format!(
+            "workload {workload} runs on {host} without the parts that were added: {error}. {host} tries again every minute. Repair the cause, or remove the part, before the workload has to move"
         );
-        self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadFailed), what);
+        self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadFailed), message);
     }
 
-    /// The alarm about too many failures has the same code, and stays.
     pub(super) fn clear_added_part_failure(&mut self, id: WorkloadId) {
-        if self.workloads.failures.get(&id).is_none_or(|(count, _)| *count < super::failures::MAX_FAILURES) {
+        // The alarm about too many failures uses the same code, and must not be cleared here.
+        if self.workloads.failure_count(id) < MAX_FAILURES {
             self.alarms.clear(&mut self.actions, (id, AlarmCode::WorkloadFailed));
         }
     }

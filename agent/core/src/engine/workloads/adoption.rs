@@ -1,10 +1,15 @@
-//! Adopts an unmanaged workload that an operator has started by hand on a host without a claim to it, usually after a reboot.
+//! Adopts a workload that an operator has started by hand while it was unmanaged.
 //!
-//! The host that adopts a workload is busy with it, so no other host starts it when it is managed again (SAFE-1). An operator may hand the
-//! workload back before any host has seen it. So each of its hosts then looks for it, and is busy until it has looked.
+//! An operator can declare a workload *unmanaged* for some time. No agent then starts it, but the operator
+//! may, usually after a reboot. The host that finds such a workload running *adopts* it: the host reports
+//! the workload as busy in its heartbeats, so that no other host starts it once it is managed again (SAFE-1).
 //!
-//! A host that is still joining adopts a workload too, but nothing fences that host. It therefore keeps the workload only while the workload
-//! is unmanaged and the host hears a member. This module never adopts what a new life finds at its first look (SAFE-9).
+//! The workload may become managed again before any host has noticed that it is running. Therefore, each of
+//! its hosts polls it at that moment, and reports it as busy until the result arrives.
+//!
+//! A host that is still joining the cluster can adopt a workload too, but the members cannot fence that host.
+//! So it keeps the workload only while the workload is unmanaged and a member is reachable. A workload that
+//! is found by the very first poll of a joining host is never adopted (SAFE-9).
 
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
@@ -17,14 +22,15 @@ use crate::engine::Engine;
 use crate::persisted::PersistedState;
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 
-/// The time that a joining host gets to kill a workload, after it has lost contact with the members.
+/// The time that a joining host is given to kill a workload after it has lost contact with the members.
 const KILL_TIME: Duration = Duration::secs(5);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Adoptions {
-    /// The workloads that were unmanaged at the previous input.
+    /// The workloads that were unmanaged when the engine processed its previous input.
     unmanaged: WorkloadSet,
-    /// The workloads that this host has adopted, or looks for because they were handed back. Each stays until the host is no longer busy.
+    /// The workloads that this host has adopted, or is polling because they have become managed again. A
+    /// workload stays in this set until the host is no longer busy with it.
     workloads: WorkloadSet,
 }
 
@@ -42,20 +48,23 @@ impl Adoptions {
 }
 
 impl Engine {
-    /// Adopts a workload that a look has found, if an operator may have started it. Returns whether the workload was adopted.
-    pub(super) fn adopt_started_by_hand(&mut self, id: WorkloadId, seen: &WorkloadRunState) -> bool {
-        let is_found = match seen {
-            // An operator may start the service without its virtual IP.
+    /// Adopts a workload that a poll has found running, if an operator may have started it. Returns whether
+    /// the workload was adopted.
+    pub(super) fn adopt_started_by_hand(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
+        let is_found = match observed {
+            // A partly running workload counts, because an operator may start a service without its address.
             WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) => true,
             WorkloadRunState::Stopped | WorkloadRunState::Unknown(_) => false,
         };
         if !is_found || !self.may_adopt(id) || mutant::is_active(Mutant::UnmanagedNotAdopted) {
             return false;
         }
+
         self.workloads.local_phases.insert(id, WorkloadPhase::Running);
         self.workloads.adoptions.workloads.insert(id);
         self.has_unsent_changes = true;
         self.save_state();
+
         self.alarms.clear(&mut self.actions, (id, AlarmCode::StartedOutsideAgent));
         let reason = WorkloadChangeReason::FoundRunning;
         let detail = format!("{reason}, because it was started by hand while it was unmanaged");
@@ -64,23 +73,26 @@ impl Engine {
     }
 
     fn may_adopt(&self, id: WorkloadId) -> bool {
-        let state = self.workloads.local_phases.get(&id).copied();
-        if !matches!(state, None | Some(WorkloadPhase::NotCheckedYet)) || !self.can_keep_adopted(id) {
+        if self.workloads.is_held_locally(id) || !self.can_keep_adopted(id) {
             return false;
         }
-        // SAFE-13: a replica needs a takeover, which only a member with a quorum can carry out.
-        let copies_data = self.cluster.workload(id).is_some_and(|workload| workload.is_replicated());
-        if copies_data && (!self.is_quorate(self.now) || self.lacks_writes(id)) {
+        // SAFE-13: this host's replica has to become the primary, which needs a quorum and all writes.
+        if self.is_replicated_workload(id) && (!self.is_quorate(self.now) || self.lacks_writes(id)) {
             return false;
         }
+
         if self.is_unmanaged(id) {
-            let is_taken = self.others_last_heartbeats(id).any(|said| said.busy_workloads.contains(id));
+            let is_busy_elsewhere = self
+                .heartbeats_of_possible_runners(id)
+                .any(|heartbeat| heartbeat.busy_workloads.contains(id));
             let is_in_contact = self.is_admitted() || self.has_recently_heard_member();
-            return is_in_contact && (!is_taken || mutant::is_active(Mutant::AdoptedBesideClaim));
+            return is_in_contact && (!is_busy_elsewhere || mutant::is_active(Mutant::AdoptedBesideClaim));
         }
-        // The other hosts are busy too while they look, so only a host that runs the workload counts.
-        let is_handed_back = state.is_some() && self.workloads.adoptions.contains(id);
-        is_handed_back && self.is_admitted() && !self.runs_on_another_host(id)
+
+        // When a workload becomes managed again, all of its hosts are busy while they poll it. So only a host
+        // that actually runs the workload prevents the adoption.
+        let is_managed_again = self.workloads.phase(id).is_some() && self.workloads.adoptions.contains(id);
+        is_managed_again && self.is_admitted() && !self.runs_on_another_host(id)
     }
 
     /// Whether this host is one of the workload's hosts, and is in a state in which a workload may run on it.
@@ -91,21 +103,24 @@ impl Engine {
             && !self.quorum.has_killed_workloads()
     }
 
-    /// The last heartbeats of the other hosts that may run this workload: living members, and hosts that are heard.
-    fn others_last_heartbeats(&self, id: WorkloadId) -> impl Iterator<Item = &Heartbeat> {
+    /// Returns the last heartbeat of each other host that could be running the workload. These are the living
+    /// members and the hosts that were heard recently, unless they are isolated from the workload.
+    fn heartbeats_of_possible_runners(&self, id: WorkloadId) -> impl Iterator<Item = &Heartbeat> {
         let heartbeats = self.peers.all().filter_map(|peer| Some(&*peer.last_accepted.as_ref()?.heartbeat));
-        heartbeats.filter(move |said| {
-            let is_alive = self.electorate.is_living_voter(said.from)
-                || (self.recent_heartbeat_of(said.from).is_some() && !self.electorate.is_dead(said.from));
-            is_alive && !self.is_isolated_from_workload(said.from, id)
+        heartbeats.filter(move |heartbeat| {
+            let sender = heartbeat.from;
+            let is_alive = self.electorate.is_living_voter(sender)
+                || (self.recent_heartbeat_of(sender).is_some() && !self.electorate.is_dead(sender));
+            is_alive && !self.is_isolated_from_workload(sender, id)
         })
     }
 
     fn runs_on_another_host(&self, id: WorkloadId) -> bool {
-        self.others_last_heartbeats(id).any(|said| said.is_running(id))
+        self.heartbeats_of_possible_runners(id).any(|heartbeat| heartbeat.is_running(id))
     }
 
-    /// A new process gets the whole time to hear a member.
+    /// Whether a member was heard within the grace period. If none has been heard yet, the period counts from
+    /// the start of this process.
     fn has_recently_heard_member(&self) -> bool {
         let last_heard = self
             .peers
@@ -119,7 +134,8 @@ impl Engine {
         self.now < last_heard.unwrap_or(self.started_at).after(self.timing().grace_after_last_feed())
     }
 
-    /// Looks for the workloads that were just handed back, and kills those that a joining host may no longer keep.
+    /// Polls the workloads that have just become managed again, and kills the adopted workloads that a
+    /// joining host may no longer keep.
     pub(in crate::engine) fn run_adoptions(&mut self) {
         let adopted = self.workloads.adoptions.workloads;
         self.workloads.adoptions.workloads =
@@ -128,33 +144,32 @@ impl Engine {
         let unmanaged = self.unmanaged_workloads();
         let unmanaged_before = std::mem::replace(&mut self.workloads.adoptions.unmanaged, unmanaged);
         for id in unmanaged_before.iter().filter(|id| !unmanaged.contains(*id)) {
-            self.look_for_handed_back(id);
+            self.poll_newly_managed_workload(id);
         }
 
         if self.membership.presence() == MemberPresence::Joining
             && !mutant::is_active(Mutant::JoiningKeepsAdopted)
         {
             for id in adopted.iter() {
-                self.check_adopted_while_joining(id);
+                self.kill_adopted_if_unsafe(id);
             }
         }
     }
 
-    /// SAFE-1: this host answers no claim with "it does not run here" before it has looked.
-    fn look_for_handed_back(&mut self, id: WorkloadId) {
-        let has_claim =
-            !matches!(self.workloads.local_phases.get(&id), None | Some(WorkloadPhase::NotCheckedYet));
-        if has_claim || self.runs_on_another_host(id) || !self.can_keep_adopted(id) {
+    /// SAFE-1: this host must not tell the others that the workload is stopped here before it has checked.
+    fn poll_newly_managed_workload(&mut self, id: WorkloadId) {
+        if self.workloads.is_held_locally(id) || self.runs_on_another_host(id) || !self.can_keep_adopted(id) {
             return;
         }
         if !mutant::is_active(Mutant::HandedBackUnseen) {
             self.workloads.adoptions.workloads.insert(id);
-            self.check_for_guest(id);
+            self.check_for_workload(id);
         }
     }
 
-    fn check_adopted_while_joining(&mut self, id: WorkloadId) {
-        if self.workloads.local_phases.get(&id) != Some(&WorkloadPhase::Running) {
+    /// Kills a workload that this host has adopted while joining, if a member could start or already runs it.
+    fn kill_adopted_if_unsafe(&mut self, id: WorkloadId) {
+        if !self.workloads.is_running_locally(id) {
             return;
         }
         let cause = if !self.is_unmanaged(id) {
@@ -166,45 +181,48 @@ impl Engine {
         } else {
             return;
         };
+
         let reason = WorkloadChangeReason::RanBeforeAdmission;
-        self.record_workload_state(
-            id,
-            WorkloadState::Stopping,
-            format!("{reason}, and {cause}"),
-            Some(reason),
-        );
+        let detail = format!("{reason}, and {cause}");
+        self.record_workload_state(id, WorkloadState::Stopping, detail, Some(reason));
         self.kill_workload(id);
         self.has_unsent_changes = true;
     }
 
-    /// Whether a joining host may keep this workload through its admission.
+    /// Whether this host is joining and runs the workload by adoption. Such a workload may keep running while
+    /// the host is admitted.
     pub(super) fn is_adopted_while_joining(&self, id: WorkloadId) -> bool {
         self.membership.presence() == MemberPresence::Joining
             && self.workloads.adoptions.contains(id)
-            && self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running)
+            && self.workloads.is_running_locally(id)
     }
 
-    /// SAFE-9: whether a joining host has to stay silent, because it has not looked at a workload or has not killed it yet. The host does
-    /// speak about an adopted workload, because the members must hear that it is busy.
+    /// Whether some workload has not been polled yet, or has been found and not yet killed.
+    ///
+    /// SAFE-9: a joining host sends no heartbeat while this is true. Adopted workloads do not count, because
+    /// the members have to learn that this host is busy with them.
     pub(in crate::engine) fn may_have_stray_workloads(&self) -> bool {
         !self.workloads.not_checked_yet.is_empty()
             || self.workloads.local_phases.keys().any(|id| !self.workloads.adoptions.contains(*id))
     }
 
-    /// SAFE-1: whether a host that is still joining may run the workload. It reports that it is busy, or it has not heard yet that the
-    /// workload is managed again. If it falls silent, its last heartbeat counts until it has had the time to kill the workload.
+    /// Whether the workload may be running on a host that is still joining, so that no member may start it
+    /// (SAFE-1).
+    ///
+    /// That is possible if the host reports the workload as busy, or still considers it unmanaged. If the host
+    /// falls silent, its last heartbeat counts until the host has had enough time to kill the workload.
     pub(super) fn may_run_on_joining_host(&self, id: WorkloadId) -> bool {
         if mutant::is_active(Mutant::JoiningHostIgnored) {
             return false;
         }
         let silence_limit = self.timing().grace_after_last_feed().times(2);
         self.peers.all().filter_map(|peer| peer.last_accepted.as_ref()).any(|last| {
-            let said = &last.heartbeat;
-            said.presence == MemberPresence::Joining
-                && !self.electorate.is_dead(said.from)
+            let heartbeat = &last.heartbeat;
+            heartbeat.presence == MemberPresence::Joining
+                && !self.electorate.is_dead(heartbeat.from)
                 && self.now < last.received_at.after(silence_limit).after(KILL_TIME)
-                && (said.busy_workloads.contains(id)
-                    || said.admin_orders.unmanaged.iter().any(|one| one.workload == id))
+                && (heartbeat.busy_workloads.contains(id)
+                    || heartbeat.admin_orders.unmanaged.iter().any(|order| order.workload == id))
         })
     }
 }

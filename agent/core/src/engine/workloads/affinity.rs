@@ -1,75 +1,93 @@
-//! Workloads with the same `affinity` run on one host whenever a host can take them all. If none can, they run apart, with an alarm.
+//! Keeps workloads with the same `affinity` setting together on one host.
+//!
+//! Such workloads are called *companions*. Affinity is only a preference: if no host can run all companions,
+//! they run on different hosts, and the coordinator raises an alarm.
 
 use palisade_proto::{HostId, Incarnation};
 
 use super::WorkloadPhase;
+use super::placement::priority_order;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 use palisade_config::Workload;
 
 impl Engine {
-    /// The workloads that are to run beside this one.
+    /// Returns the companions of `workload`, except those that are marked as stopped.
     pub(in crate::engine) fn affinity_companions<'a>(
         &'a self,
         workload: &'a Workload,
     ) -> impl Iterator<Item = &'a Workload> {
-        let all = if workload.affinity.is_some() { self.cluster.workloads.as_slice() } else { &[] };
-        all.iter().filter(|other| {
-            workload.has_affinity_with(other) && !self.workloads.desired_state.stopped.contains(other.id)
+        let candidates = if workload.affinity.is_some() { self.cluster.workloads.as_slice() } else { &[] };
+        candidates
+            .iter()
+            .filter(|other| workload.has_affinity_with(other) && !self.workloads.is_marked_stopped(other.id))
+    }
+
+    /// Whether running `workload` on `member` would separate it from a companion, because the companion is on
+    /// another host, or has no host yet and cannot run on `member`.
+    pub(super) fn would_split_companions(&self, workload: &Workload, member: Incarnation) -> bool {
+        self.affinity_companions(workload).any(|companion| match self.expected_host_of(companion) {
+            Some(host) => host != member.host,
+            None => !self.may_take(companion, member),
         })
     }
 
-    /// Whether a companion is on another host than this one, or could not follow.
-    pub(super) fn would_split_companions(&self, workload: &Workload, on: Incarnation) -> bool {
-        self.affinity_companions(workload).any(|other| match self.home_of(other) {
-            Some(host) => host != on.host,
-            None => !self.may_take(other, on),
-        })
-    }
-
-    /// The host that keeps a workload, or is about to get it.
-    fn home_of(&self, workload: &Workload) -> Option<HostId> {
+    /// Returns the host to which the workload is moving, or else the host that has it and will keep it.
+    fn expected_host_of(&self, workload: &Workload) -> Option<HostId> {
         let id = workload.id;
-        let migrates_to = self.guest(id).and_then(|guest| Some(guest.migration.as_ref()?.destination));
-        let placed = || self.workloads.placements.get(&id).map(|on| on.host);
-        let keeps = |on: &&Incarnation| {
-            let only_looks = **on == self.me
-                && self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::NotCheckedYet);
-            self.is_busy_with_workload(**on, id)
-                && (self.is_unmanaged(id) || !self.refuses_workload(**on, id))
-                && !only_looks
+        if let Some(destination) = self.planned_destination(id) {
+            return Some(destination);
+        }
+
+        let keeps_workload = |member: &Incarnation| {
+            let is_only_polling =
+                *member == self.me && self.workloads.phase(id) == Some(WorkloadPhase::NotCheckedYet);
+            self.is_busy_with_workload(*member, id)
+                && (self.is_unmanaged(id) || !self.refuses_workload(*member, id))
+                && !is_only_polling
         };
-        migrates_to.or_else(placed).or_else(|| self.quorum.view().iter().find(keeps).map(|on| on.host))
+        self.quorum.view().iter().copied().find(keeps_workload).map(|member| member.host)
     }
 
+    /// Raises or clears the alarms about companions that run on different hosts.
     pub(in crate::engine) fn run_affinity(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         for workload in &cluster.workloads {
+            // A workload without the setting may still have an alarm from before a reload.
             if workload.affinity.is_some() || self.alarms.has_any() {
-                let what = self.why_apart(workload);
-                self.alarms.set(&mut self.actions, (workload.id, AlarmCode::WorkloadsApart), what);
+                let message = self.separation_alarm(workload);
+                self.alarms.set(&mut self.actions, (workload.id, AlarmCode::WorkloadsApart), message);
             }
         }
     }
 
-    /// The alarm of the coordinator. It names the host of the most important companion.
-    fn why_apart(&self, workload: &Workload) -> Option<String> {
-        let host_of = |one: &Workload| match self.workloads.local_phases.get(&one.id) {
-            Some(WorkloadPhase::Running) => Some(self.me.host),
-            Some(_) | None => self.other_host_running(one.id),
-        };
-        let rank = |one: &Workload| (std::cmp::Reverse(one.priority), one.id);
-        let first = self
-            .affinity_companions(workload)
-            .min_by_key(|other| rank(other))
-            .filter(|first| rank(first) < rank(workload))?;
-        let (own, its) = host_of(workload).zip(host_of(first)).filter(|(own, its)| own != its)?;
-        let (name, own, its) = (&workload.name, self.host_name(own), self.host_name(its));
-        self.is_coordinator(self.now).then(|| {
-            format!(
-                "workload {name} runs on {own}, apart from {} on {its}, although both have the same `affinity`. When {its} can take it, run `palisade workload move {name} --to {its}`",
-                first.name
-            )
-        })
+    /// Returns the text of the alarm if `workload` runs apart from the most important workload of its group.
+    /// Only the coordinator raises this alarm.
+    fn separation_alarm(&self, workload: &Workload) -> Option<String> {
+        let leader = self.affinity_companions(workload).min_by_key(|companion| priority_order(companion))?;
+        if priority_order(leader) >= priority_order(workload) {
+            return None;
+        }
+        let host = self.host_running(workload)?;
+        let leader_host = self.host_running(leader)?;
+        if host == leader_host || !self.is_coordinator(self.now) {
+            return None;
+        }
+
+        let name = &workload.name;
+        let host = self.host_name(host);
+        let leader_host = self.host_name(leader_host);
+        Some(format!(
+            "workload {name} runs on {host}, apart from {} on {leader_host}, although both have the same `affinity`. When {leader_host} can take it, run `palisade workload move {name} --to {leader_host}`",
+            leader.name
+        ))
+    }
+
+    fn host_running(&self, workload: &Workload) -> Option<HostId> {
+        if self.workloads.is_running_locally(workload.id) {
+            Some(self.me.host)
+        } else {
+            self.other_host_running(workload.id)
+        }
     }
 }

@@ -1,252 +1,335 @@
-//! Guests that arrive: a guest that `virsh migrate` or another agent has moved goes on running where it arrived.
+//! Handles virtual machines (*guests*) that arrive on this host by live migration.
 //!
-//! A guest that is gone from one host may have arrived on another a moment ago. So before anybody starts it again, every host that may
-//! run it has looked, after it was gone: until then each says that it is busy with it, which keeps a claim from being cleared (SAFE-1).
+//! A host normally runs only the workloads that it has claimed, and kills any other. A guest that another
+//! agent or `virsh migrate` has sent here has no claim, but has to keep running, so this module takes it over.
+//!
+//! A guest that has disappeared from one host may have arrived on another a moment ago. Before any host starts
+//! it again, every host that could have received it therefore polls libvirt. Until its poll returns, each
+//! host reports the guest as *busy* in its heartbeats, which prevents a start anywhere else (SAFE-1).
 
 use std::collections::BTreeSet;
 
 use palisade_proto::{Duration, Heartbeat, Incarnation, Time, WorkloadId};
 
 use super::WorkloadPhase;
+use super::desired_state::DesiredRunState;
 use crate::action::{WorkloadAction, WorkloadRunState};
 use crate::engine::Engine;
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 use palisade_config::PartKind;
 
-/// For so long two hosts may say that they run one guest: where it was from is asked to look again, which takes as long at most. Then
-/// the one that came later was started past the agent.
+/// How long two hosts may both report a guest as running. After a migration, the sender polls the guest and
+/// notices within this time that it is gone. A longer overlap means that the guest was started twice.
 pub(super) const HANDOVER_TIMEOUT: Duration = Duration::secs(6);
-/// A guest that runs elsewhere so soon after it was gone here has moved, and not failed.
-const MOVED_WITHIN: Duration = Duration::secs(5);
-/// So soon after the beginning of a migration, the other host has a process for the guest.
-const SENT_WITHIN: Duration = Duration::secs(5);
+/// If a guest appears on another host within this time after it ended here, it has migrated and not failed.
+const MAX_REAPPEARANCE_DELAY: Duration = Duration::secs(5);
+/// Within this time after a migration begins, the receiving host has a process for the guest.
+const MAX_RECEIVE_DELAY: Duration = Duration::secs(5);
+
+/// What to do with a guest that a poll has found although this host has not started it.
+enum FoundGuestVerdict {
+    /// The guest did not come here legitimately, so the rules for other workloads apply.
+    NotAnArrival,
+    /// The guest's memory is still being copied to this host.
+    StillArriving,
+    /// This host takes the guest over.
+    Accept,
+    /// The guest is marked as stopped, but an administrator has started it in libvirt.
+    AcceptManualStart,
+    /// The guest is marked as stopped, but has been migrated here from outside the cluster.
+    AcceptFromOutsideCluster,
+}
 
 impl Engine {
+    /// Whether the workload is a guest that is configured to run on this host.
     pub(in crate::engine) fn may_arrive_by_migration(&self, id: WorkloadId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| {
-            let is_guest =
+            let is_single_guest =
                 matches!(workload.parts.as_slice(), [part] if matches!(&part.kind, PartKind::Libvirt(_)));
-            (is_guest || workload.can_migrate()) && workload.hosts.contains(&self.me.host)
+            (is_single_guest || workload.can_migrate()) && workload.hosts.contains(&self.me.host)
         })
     }
 
-    /// A guest that was migrated here is never killed for that, even if this host is not one of its `hosts`.
+    /// Whether this host takes the guest over if it finds it running. A guest that libvirt reports as migrated
+    /// is accepted even if this host is not one of its `hosts`, because the alternative is to kill it.
     pub(super) fn accepts_migrated_guest(&self, id: WorkloadId) -> bool {
-        self.may_arrive_by_migration(id) || self.guest(id).is_some_and(|guest| guest.has_arrived)
+        self.may_arrive_by_migration(id) || self.has_guest_arrived(id)
     }
 
-    /// The host that says it runs a guest, by its last word, also if it is silent now. The word of an isolated host is about a guest that
-    /// has been replaced.
-    pub(in crate::engine) fn host_running_guest(&self, id: WorkloadId) -> Option<Incarnation> {
-        let mut others = self.electorate.living_voters().filter(|who| *who != self.me);
-        others.find(|who| {
-            self.heartbeat_of(*who).is_some_and(|said| said.is_running(id))
-                && !self.is_isolated_from_workload(*who, id)
+    /// Returns another living member whose last heartbeat lists the workload as running, even if that member
+    /// is silent now. A member that is isolated from the workload does not count, because its instance may
+    /// have been replaced.
+    pub(in crate::engine) fn living_member_running(&self, id: WorkloadId) -> Option<Incarnation> {
+        self.electorate.living_voters().filter(|member| *member != self.me).find(|member| {
+            self.heartbeat_of(*member).is_some_and(|heartbeat| heartbeat.is_running(id))
+                && !self.is_isolated_from_workload(*member, id)
         })
     }
 
-    /// A member has spoken twice: what it ran before, and runs no more, may be here.
-    pub(in crate::engine) fn check_for_arrivals(&mut self, before: &Heartbeat, now: &Heartbeat) {
-        let unchanged = before.busy_workloads == now.busy_workloads && before.placements == now.placements;
-        if unchanged {
+    /// Compares two consecutive heartbeats of a member, and polls the guests that may have migrated from that
+    /// member to this host, or from this host to that member.
+    pub(in crate::engine) fn check_for_arrivals(&mut self, previous: &Heartbeat, current: &Heartbeat) {
+        if previous.busy_workloads == current.busy_workloads && previous.placements == current.placements {
             return;
         }
-        let left: Vec<WorkloadId> = before
-            .busy_workloads
-            .iter()
-            .chain(now.busy_workloads.iter().filter(|id| !before.busy_workloads.contains(*id)))
-            .collect();
-        let left: Vec<WorkloadId> =
-            left.into_iter().filter(|id| self.may_have_left(*id, before, now)).collect();
+
+        let newly_busy = current.busy_workloads.iter().filter(|id| !previous.busy_workloads.contains(*id));
+        let mut departed = Vec::new();
+        for id in previous.busy_workloads.iter().chain(newly_busy) {
+            if self.detect_guest_departure(id, previous, current) {
+                departed.push(id);
+            }
+        }
         if !self.is_admitted() || self.exit_state.has_begun() {
             return;
         }
-        left.into_iter().for_each(|id| self.check_for_guest(id));
-        let new = now.busy_workloads.iter().filter(|id| now.is_running(*id) && !before.is_running(*id));
-        let new: Vec<WorkloadId> = new.filter(|id| self.accepts_migrated_guest(*id)).collect();
-        for id in new {
-            // Has it left this host?
-            if self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running) {
+        for id in departed {
+            self.check_for_workload(id);
+        }
+
+        let appeared: Vec<WorkloadId> = current
+            .busy_workloads
+            .iter()
+            .filter(|id| current.is_running(*id) && !previous.is_running(*id))
+            .filter(|id| self.accepts_migrated_guest(*id))
+            .collect();
+        for id in appeared {
+            // The guest may have migrated there from this host.
+            if self.workloads.is_running_locally(id) {
                 self.push_workload_action(id, WorkloadAction::PollState);
             }
-            let moved = |last: Time| self.now < last.after(MOVED_WITHIN);
-            if let Some((count, last)) =
-                self.workloads.failures.get(&id).copied().filter(|(_, last)| moved(*last))
-            {
-                match count {
-                    0 | 1 => self.clear_failures(id),
-                    more => drop(self.workloads.failures.insert(id, (more - 1, last))),
-                }
-            }
+            self.discount_failure_caused_by_migration(id);
         }
     }
 
-    /// Whether a guest may have left the host of these heartbeats. The end of a mere look is no reason for another one: two hosts would
-    /// answer each other's looks for ever.
-    fn may_have_left(&mut self, id: WorkloadId, before: &Heartbeat, now: &Heartbeat) -> bool {
+    /// Takes back the guest's last failure if it has only just been counted, because the guest has turned up
+    /// on another host.
+    fn discount_failure_caused_by_migration(&mut self, id: WorkloadId) {
+        let Some(failures) = self.workloads.failures.get_mut(&id) else { return };
+        if self.now >= failures.last_at.after(MAX_REAPPEARANCE_DELAY) {
+            return;
+        }
+        if failures.count > 1 {
+            failures.count -= 1;
+        } else {
+            self.clear_failures(id);
+        }
+    }
+
+    /// Returns whether the guest may have left the sender of these heartbeats.
+    ///
+    /// A host is also busy with a guest while it only polls it. The end of such a poll must not count as a
+    /// departure, or two hosts would keep triggering each other's polls. So this function tracks which hosts
+    /// became busy without ever running the guest.
+    fn detect_guest_departure(&mut self, id: WorkloadId, previous: &Heartbeat, current: &Heartbeat) -> bool {
         if !self.may_arrive_by_migration(id) {
             return false;
         }
-        let is_arriving = self.guest(id).is_some_and(|guest| guest.is_arriving);
-        let (not_run_by, key) = (&mut self.workloads.guests.busy_without_running, (now.from.host, id));
-        match (before.busy_workloads.contains(id), now.busy_workloads.contains(id)) {
-            _ if now.is_running(id) => {
-                not_run_by.remove(&key);
-                false
-            }
-            (false, _) => {
-                not_run_by.insert(key);
-                false
-            }
-            (true, true) => before.is_running(id),
-            (true, false) => !not_run_by.remove(&key) || is_arriving,
+        let is_arriving_here = self.is_guest_arriving(id);
+        let busy_without_running = &mut self.workloads.guests.busy_without_running;
+        let key = (current.from.host, id);
+
+        if current.is_running(id) {
+            busy_without_running.remove(&key);
+            false
+        } else if !previous.busy_workloads.contains(id) {
+            busy_without_running.insert(key);
+            false
+        } else if current.busy_workloads.contains(id) {
+            previous.is_running(id)
+        } else {
+            let never_ran_there = busy_without_running.remove(&key);
+            !never_ran_there || is_arriving_here
         }
     }
 
-    /// This host is busy with a guest until it has seen whether the guest is here.
-    pub(in crate::engine) fn check_for_guest(&mut self, id: WorkloadId) {
+    /// Polls whether the workload runs on this host, and reports it as busy until the result arrives.
+    pub(in crate::engine) fn check_for_workload(&mut self, id: WorkloadId) {
         self.withdraw_claim(id, "a live migration may have brought the workload here");
-        match self.workloads.local_phases.get(&id) {
-            // A look that is under way may have begun too early.
-            None | Some(WorkloadPhase::NotCheckedYet) => {
-                self.has_unsent_changes |=
-                    self.workloads.local_phases.insert(id, WorkloadPhase::NotCheckedYet).is_none();
-                self.push_workload_action(id, WorkloadAction::PollState);
-            }
-            Some(_) => {}
+        // A poll that is already in progress may have begun before the arrival, so it is repeated.
+        if !self.workloads.is_held_locally(id) {
+            self.mark_not_checked_yet(id);
+            self.push_workload_action(id, WorkloadAction::PollState);
         }
     }
 
-    /// A look found a guest that this host has not started, or that it has taken a moment ago. True: that is dealt with.
-    pub(super) fn apply_guest_arrival(
-        &mut self,
-        id: WorkloadId,
-        state: Option<WorkloadPhase>,
-        seen: &WorkloadRunState,
-    ) -> bool {
-        if !matches!(state, None | Some(WorkloadPhase::NotCheckedYet)) || !self.accepts_migrated_guest(id) {
+    fn mark_not_checked_yet(&mut self, id: WorkloadId) {
+        let previous_phase = self.workloads.local_phases.insert(id, WorkloadPhase::NotCheckedYet);
+        self.has_unsent_changes |= previous_phase.is_none();
+    }
+
+    /// Handles the result of a poll if it shows a guest that is arriving or has arrived. Returns `false` if it
+    /// does not, in which case the caller has to handle the result.
+    pub(super) fn apply_guest_arrival(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
+        if self.workloads.is_held_locally(id) || !self.accepts_migrated_guest(id) {
             return false;
         }
         let guest = self.workloads.guests.by_workload.get_mut(&id);
-        let (was_arriving, is_paused) = guest
-            .map_or((false, false), |guest| (std::mem::take(&mut guest.is_arriving), guest.pause.is_some()));
-        let (runner, is_stopped) =
-            (self.host_running_guest(id), self.workloads.desired_state.stopped.contains(id));
-        let comes =
-            self.electorate.living_voters().any(|who| who != self.me && self.is_busy_with_workload(who, id));
-        let has_arrived = self.guest(id).is_some_and(|guest| guest.has_arrived);
-        let was_expected = was_arriving || state.is_some();
-        // A start begins like an arrival, and libvirt tells them apart only when the guest runs. A stopped guest cannot open copied disks.
-        let has_booted = was_arriving
-            && *seen == WorkloadRunState::Running
-            && !has_arrived
-            && !self.workloads.replicas.contains_key(&id);
-        // An administrator switches a stopped guest on in libvirt. Without `xml`, only the host with its newest definition has it defined.
-        let is_switched_on = is_stopped
-            && (!was_expected || has_booted)
-            && !(comes && *seen == WorkloadRunState::Paused)
-            && runner.is_none()
-            && self.cluster.workload(id).is_some_and(|workload| {
-                workload
-                    .guests()
-                    .any(|guest| guest.stays_off_after_shutdown || (guest.xml.is_none() && !has_arrived))
-            });
-        // SAFE-9: the boot may have started this guest beside the one on another host.
-        let may_be_autostarted =
-            self.may_start_by_itself(id) && !has_arrived && *seen == WorkloadRunState::Running;
-        if !self.is_quorate(self.now) || may_be_autostarted {
-            return false;
+        let was_arriving = guest.is_some_and(|guest| std::mem::take(&mut guest.is_arriving));
+
+        match self.classify_found_guest(id, observed, was_arriving) {
+            FoundGuestVerdict::NotAnArrival => return false,
+            // This host stays busy with the guest until it runs, or until libvirt removes it.
+            FoundGuestVerdict::StillArriving => {
+                self.guest_mut(id).is_arriving = true;
+                self.mark_not_checked_yet(id);
+                return true;
+            }
+            FoundGuestVerdict::AcceptManualStart => {
+                let ordered_by = "the agent, because the guest was started in libvirt".to_owned();
+                self.set_desired_state(id, DesiredRunState::Running, ordered_by);
+            }
+            FoundGuestVerdict::AcceptFromOutsideCluster => {
+                let ordered_by = "the agent, because the guest was migrated into the cluster".to_owned();
+                self.set_desired_state(id, DesiredRunState::Running, ordered_by);
+            }
+            FoundGuestVerdict::Accept => {}
         }
-        match seen {
-            WorkloadRunState::Stopped | WorkloadRunState::PartlyRunning(_) | WorkloadRunState::Unknown(_) => {
-                return false;
-            }
-            // libvirt keeps a guest paused while it starts it.
-            WorkloadRunState::Running | WorkloadRunState::Paused if is_switched_on => {
-                self.set_desired_state(
-                    id,
-                    true,
-                    "the agent, because the guest was started in libvirt".to_owned(),
-                );
-            }
-            // Its memory is being copied. This host is busy with it until it runs, or until libvirt removes it.
-            WorkloadRunState::Paused if !is_paused => {
-                let comes = comes || has_arrived;
-                if comes {
-                    self.guest_mut(id).is_arriving = true;
-                    self.has_unsent_changes |=
-                        self.workloads.local_phases.insert(id, WorkloadPhase::NotCheckedYet).is_none();
-                }
-                return comes;
-            }
-            WorkloadRunState::Running | WorkloadRunState::Paused if is_stopped && has_arrived && !comes => {
-                self.set_desired_state(
-                    id,
-                    true,
-                    "the agent, because the guest was migrated into the cluster".to_owned(),
-                );
-            }
-            WorkloadRunState::Running | WorkloadRunState::Paused if is_stopped && !was_expected => {
-                return false;
-            }
-            WorkloadRunState::Running | WorkloadRunState::Paused => {}
-        }
-        self.workloads.local_phases.insert(id, WorkloadPhase::Running);
-        self.workloads.outside_control.remove(&id);
-        self.has_unsent_changes = true;
-        let reason = WorkloadChangeReason::FoundRunning;
-        let from = match runner {
-            Some(who) => {
-                self.workloads.arrived_guests_since.insert(id, self.now);
-                format!("{reason}, while {} still reports the workload as running", self.host_name(who.host))
-            }
-            None => format!("{reason}, because it was migrated or started by hand"),
-        };
-        self.record_workload_state(id, WorkloadState::Running, from, Some(reason));
+        self.accept_found_guest(id);
         true
     }
 
-    /// SAFE-1: a host is dead or isolated whose last word was that a guest leaves it. The guest may have arrived here just before.
-    fn look_after_losses(&mut self) {
-        let is_leaving = |who: Incarnation, id| {
-            self.heartbeat_of(who)
-                .is_some_and(|said| said.busy_workloads.contains(id) && !said.is_running(id))
+    /// `was_arriving` says whether the previous poll showed a migration to this host in progress.
+    fn classify_found_guest(
+        &self,
+        id: WorkloadId,
+        observed: &WorkloadRunState,
+        was_arriving: bool,
+    ) -> FoundGuestVerdict {
+        let is_paused = match observed {
+            WorkloadRunState::Running => false,
+            WorkloadRunState::Paused => true,
+            WorkloadRunState::Stopped | WorkloadRunState::PartlyRunning(_) | WorkloadRunState::Unknown(_) => {
+                return FoundGuestVerdict::NotAnArrival;
+            }
         };
-        let guests = self
-            .cluster
-            .workloads
-            .iter()
-            .map(|workload| workload.id)
-            .filter(|id| self.may_arrive_by_migration(*id));
-        let leaving: BTreeSet<(Incarnation, WorkloadId)> = guests
-            .flat_map(|id| self.electorate.living_voters().map(move |who| (who, id)))
-            .filter(|(who, id)| is_leaving(*who, *id) && !self.is_isolated_from_workload(*who, *id))
-            .collect();
-        for (who, id) in std::mem::replace(&mut self.workloads.guests.possible_senders, leaving) {
-            let is_lost = !self.electorate.living_voters().any(|one| one == who)
-                || self.is_isolated_from_workload(who, id);
+        let has_arrived = self.has_guest_arrived(id);
+        // SAFE-9: libvirt may have started the guest at boot, although it also runs on another host.
+        let may_be_autostarted = self.may_start_by_itself(id) && !has_arrived && !is_paused;
+        if !self.is_quorate(self.now) || may_be_autostarted {
+            return FoundGuestVerdict::NotAnArrival;
+        }
+
+        let is_marked_stopped = self.workloads.is_marked_stopped(id);
+        let was_expected = was_arriving || self.workloads.phase(id).is_some();
+        let has_possible_sender = self
+            .electorate
+            .living_voters()
+            .any(|member| member != self.me && self.is_busy_with_workload(member, id));
+
+        // libvirt keeps a guest paused while it starts it, so a start looks like an arrival until the guest
+        // runs. A guest with replicated disks cannot have been started, because its disks were closed.
+        let has_booted_instead =
+            was_arriving && !is_paused && !has_arrived && !self.workloads.replicas.contains_key(&id);
+        let is_manual_start = is_marked_stopped
+            && (!was_expected || has_booted_instead)
+            && !(has_possible_sender && is_paused)
+            && self.living_member_running(id).is_none()
+            && self.allows_start_in_libvirt(id);
+        if is_manual_start {
+            return FoundGuestVerdict::AcceptManualStart;
+        }
+
+        let has_known_pause_cause = self.guest(id).is_some_and(|guest| guest.pause.is_some());
+        if is_paused && !has_known_pause_cause {
+            if has_possible_sender || has_arrived {
+                FoundGuestVerdict::StillArriving
+            } else {
+                FoundGuestVerdict::NotAnArrival
+            }
+        } else if is_marked_stopped && has_arrived && !has_possible_sender {
+            FoundGuestVerdict::AcceptFromOutsideCluster
+        } else if is_marked_stopped && !was_expected {
+            FoundGuestVerdict::NotAnArrival
+        } else {
+            FoundGuestVerdict::Accept
+        }
+    }
+
+    /// Whether an administrator may start the stopped guest directly in libvirt. This is allowed if the guest
+    /// stays off after a shutdown. It is also allowed for a guest without an `xml` setting, because such a
+    /// guest is defined only on the host that has its newest definition.
+    fn allows_start_in_libvirt(&self, id: WorkloadId) -> bool {
+        let has_arrived = self.has_guest_arrived(id);
+        self.cluster.workload(id).is_some_and(|workload| {
+            workload
+                .guests()
+                .any(|guest| guest.stays_off_after_shutdown || (guest.xml.is_none() && !has_arrived))
+        })
+    }
+
+    fn accept_found_guest(&mut self, id: WorkloadId) {
+        self.workloads.local_phases.insert(id, WorkloadPhase::Running);
+        self.workloads.outside_control.remove(&id);
+        self.has_unsent_changes = true;
+
+        let reason = WorkloadChangeReason::FoundRunning;
+        let detail = match self.living_member_running(id) {
+            Some(sender) => {
+                self.workloads.arrived_guests_since.insert(id, self.now);
+                format!(
+                    "{reason}, while {} still reports the workload as running",
+                    self.host_name(sender.host)
+                )
+            }
+            None => format!("{reason}, because it was migrated or started by hand"),
+        };
+        self.record_workload_state(id, WorkloadState::Running, detail, Some(reason));
+    }
+
+    /// Polls each guest whose possible sender has just been proven dead or isolated.
+    ///
+    /// SAFE-1: the migration may have finished just before the sender was lost. The sender no longer keeps
+    /// other hosts from starting the guest, so this host has to.
+    fn poll_guests_of_lost_senders(&mut self) {
+        let current_senders = self.possible_guest_senders();
+        let previous_senders =
+            std::mem::replace(&mut self.workloads.guests.possible_senders, current_senders);
+        for (sender, id) in previous_senders {
+            let is_lost = !self.electorate.living_voters().any(|member| member == sender)
+                || self.is_isolated_from_workload(sender, id);
             if is_lost
                 && self.may_arrive_by_migration(id)
                 && self.is_admitted()
                 && !self.exit_state.has_begun()
             {
-                self.check_for_guest(id);
+                self.check_for_workload(id);
             }
         }
     }
 
-    /// SAFE-1: whether this host has to put off its leaving, because another host may be sending it a guest. No migration to a host begins once
-    /// that host leaves. So after a while, a kill ends whatever has arrived unseen.
+    /// Returns the members that are busy with a guest without running it, as the sender of a migration is.
+    fn possible_guest_senders(&self) -> BTreeSet<(Incarnation, WorkloadId)> {
+        let mut senders = BTreeSet::new();
+        let ids = self.cluster.workloads.iter().map(|workload| workload.id);
+        for id in ids.filter(|id| self.may_arrive_by_migration(*id)) {
+            for member in self.electorate.living_voters() {
+                let may_be_sending = self.heartbeat_of(member).is_some_and(|heartbeat| {
+                    heartbeat.busy_workloads.contains(id) && !heartbeat.is_running(id)
+                });
+                if may_be_sending && !self.is_isolated_from_workload(member, id) {
+                    senders.insert((member, id));
+                }
+            }
+        }
+        senders
+    }
+
+    /// Whether this host has to postpone leaving the cluster, because another host may be sending it a guest.
+    ///
+    /// SAFE-1: a host must not leave with a running guest. No new migration to a leaving host begins, so it is
+    /// enough to wait for [`MAX_RECEIVE_DELAY`], and then to kill whatever may have arrived unnoticed.
     pub(in crate::engine) fn must_wait_for_arriving_guests(&mut self) -> bool {
         let guests = &mut self.workloads.guests;
-        let until = *guests.awaits_arrivals_until.get_or_insert(self.now.after(SENT_WITHIN));
+        let deadline = *guests.awaits_arrivals_until.get_or_insert(self.now.after(MAX_RECEIVE_DELAY));
         if guests.possible_senders.is_empty() || guests.has_stopped_awaiting_arrivals {
             return false;
         }
-        if self.now < until {
-            self.wake_at(until);
+        if self.now < deadline {
+            self.wake_at(deadline);
             return true;
         }
+
         guests.has_stopped_awaiting_arrivals = true;
         let expected: BTreeSet<WorkloadId> = guests.possible_senders.iter().map(|(_, id)| *id).collect();
         for id in expected {
@@ -257,36 +340,40 @@ impl Engine {
         false
     }
 
-    /// Kills a guest that runs here and elsewhere for longer than a migration takes to end: somebody started it without the agent.
+    /// Polls the guests of lost senders, and kills found guests that turn out not to have migrated.
     pub(in crate::engine) fn run_arrivals(&mut self) {
-        self.look_after_losses();
-        let arrivals: Vec<_> =
-            self.workloads.arrived_guests_since.iter().map(|(id, since)| (*id, *since)).collect();
-        for (id, since) in arrivals {
-            let runner = self
-                .host_running_guest(id)
-                .filter(|_| self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running));
-            let Some(runner) = runner else {
-                self.workloads.arrived_guests_since.remove(&id);
-                continue;
-            };
-            let until = since.after(HANDOVER_TIMEOUT);
-            // A host that is silent may have lost the guest just before.
-            if self.now < until || self.recent_heartbeat_of(runner).is_none() {
-                self.wake_at(until);
-                continue;
-            }
-            self.workloads.arrived_guests_since.remove(&id);
-            let what = format!(
-                "workload {} is killed on {}, because the agent did not start it there and {} already runs it. Look for an autostart setting or a timer that starts the workload",
-                self.named_workload(id),
-                self.host_name(self.me.host),
-                self.host_name(runner.host)
-            );
-            self.alarms.raise(&mut self.actions, (id, AlarmCode::StartedOutsideAgent), what);
-            let here = self.host_name(self.me.host).to_owned();
-            self.report_double_run(id, runner, &here);
-            self.kill_workload(id);
+        self.poll_guests_of_lost_senders();
+        for (id, found_at) in self.workloads.arrived_guests_since.clone() {
+            self.check_guest_handover(id, found_at);
         }
+    }
+
+    /// Kills a guest that was found here if another host still runs it after [`HANDOVER_TIMEOUT`]. Such a
+    /// guest has not migrated, but was started a second time without the agent.
+    fn check_guest_handover(&mut self, id: WorkloadId, found_at: Time) {
+        let other = match self.living_member_running(id) {
+            Some(other) if self.workloads.is_running_locally(id) => other,
+            Some(_) | None => {
+                self.workloads.arrived_guests_since.remove(&id);
+                return;
+            }
+        };
+        let deadline = found_at.after(HANDOVER_TIMEOUT);
+        // The last heartbeat of a silent host proves nothing, because the guest may have left since.
+        if self.now < deadline || self.recent_heartbeat_of(other).is_none() {
+            self.wake_at(deadline);
+            return;
+        }
+
+        self.workloads.arrived_guests_since.remove(&id);
+        let local_host = self.host_name(self.me.host).to_owned();
+        let message = format!(
+            "workload {} is killed on {local_host}, because the agent did not start it there and {} already runs it. Look for an autostart setting or a timer that starts the workload",
+            self.named_workload(id),
+            self.host_name(other.host)
+        );
+        self.alarms.raise(&mut self.actions, (id, AlarmCode::StartedOutsideAgent), message);
+        self.report_double_run(id, other, &local_host);
+        self.kill_workload(id);
     }
 }

@@ -1,8 +1,11 @@
-//! Workloads that this host would start by itself, for example at boot (SAFE-9).
+//! Tracks the workloads that this host would start without the agent, for example at boot (SAFE-9).
 //!
-//! If such a workload ran here and the host crashed, the next boot would start it beside its successor. So the host refuses that workload,
-//! and kills it wherever the agent has not started it. The host stays a member, and runs all other workloads. The alarm also makes the
-//! forecast object to a reboot of the host.
+//! If such a workload ran here and the host crashed, another host would take the workload over, and the next
+//! boot would start it a second time. So this host refuses the workload, and kills it if it finds it running.
+//! The host stays a member, and runs all other workloads.
+//!
+//! The alarm `HostNotArmed` is the only record of this condition. The forecast also reads that alarm, to warn
+//! against a reboot of the host.
 
 use palisade_proto::WorkloadId;
 
@@ -10,28 +13,32 @@ use crate::engine::Engine;
 use crate::record::AlarmCode;
 
 impl Engine {
-    /// `reason` names the setting that starts the workload. `None`: only the agent starts it.
+    /// `reason` names the setting that starts the workload, or is `None` if only the agent starts it.
     pub(super) fn set_autostart_reason(&mut self, id: WorkloadId, reason: Option<String>) {
         if self.cluster.workload(id).is_none() {
             return;
         }
-        let (workload, host) = (self.named_workload(id), self.host_name(self.me.host));
-        let alarm = reason.map(|reason| {
+        let workload = self.named_workload(id);
+        let host = self.host_name(self.me.host);
+        let message = reason.map(|reason| {
             format!("{host} does not start workload {workload} until this is repaired: {reason}")
         });
-        self.has_unsent_changes |= alarm.is_some() != self.may_start_by_itself(id);
-        self.alarms.set(&mut self.actions, (id, AlarmCode::HostNotArmed), alarm);
+        self.has_unsent_changes |= message.is_some() != self.may_start_by_itself(id);
+        self.alarms.set(&mut self.actions, (id, AlarmCode::HostNotArmed), message);
     }
 
     pub(super) fn may_start_by_itself(&self, id: WorkloadId) -> bool {
         self.alarms.is_active((id, AlarmCode::HostNotArmed))
     }
 
-    /// The reasons for `not_armed_reasons` in the status.
+    /// Returns the field `not_armed_reasons` of the status: the reasons that concern the whole host, followed
+    /// by those of single workloads.
     pub(in crate::engine) fn autostart_reasons(&self) -> Vec<String> {
-        let workloads = self.cluster.workloads.iter();
-        let alarms =
-            workloads.filter_map(|workload| self.alarms.message_of((workload.id, AlarmCode::HostNotArmed)));
-        self.health.must_not_arm_reasons().iter().chain(alarms).cloned().collect()
+        let workload_reasons = self
+            .cluster
+            .workloads
+            .iter()
+            .filter_map(|workload| self.alarms.message_of((workload.id, AlarmCode::HostNotArmed)));
+        self.health.must_not_arm_reasons().iter().chain(workload_reasons).cloned().collect()
     }
 }

@@ -1,78 +1,107 @@
-//! Which workloads operators have stopped. Every host knows it by the heartbeats; the higher version wins.
+//! Tracks which workloads are marked as stopped, and so must not run on any host until an operator starts them.
+//!
+//! This set is called the *desired state*. Every host can change it, and sends it in its heartbeats together
+//! with a version number. A host that receives a higher version replaces its own set with the received one.
 
 use palisade_proto::{Heartbeat, Incarnation, WorkloadId};
 
 use crate::engine::Engine;
 use crate::record;
 
+#[derive(Clone, Copy)]
+pub(super) enum DesiredRunState {
+    Running,
+    Stopped,
+}
+
 impl Engine {
-    /// ARCHITECTURE, "Workloads": "desired state, which persists: what an operator stopped stays stopped".
-    pub(in crate::engine) fn order_desired_state(&mut self, id: WorkloadId, run: bool, by: &str) {
-        self.set_desired_state(id, run, format!("operator {by}"));
+    /// Carries out an operator's order to start or stop a workload.
+    pub(in crate::engine) fn order_desired_state(
+        &mut self,
+        id: WorkloadId,
+        should_run: bool,
+        operator: &str,
+    ) {
+        let state = if should_run { DesiredRunState::Running } else { DesiredRunState::Stopped };
+        self.set_desired_state(id, state, format!("operator {operator}"));
     }
 
-    pub(super) fn set_desired_state(&mut self, id: WorkloadId, run: bool, by: String) {
-        let changed = if run {
-            self.workloads.desired_state.stopped.remove(id)
-        } else {
-            self.workloads.desired_state.stopped.insert(id)
-        };
-        if run {
-            self.clear_failures(id);
-        }
-        // Also where it was not stopped: the others hear by the version that it is to be tried again, wherever it has failed.
-        if changed || run {
-            self.workloads.desired_state.version = self.workloads.desired_state.version.saturating_add(1);
-            self.has_unsent_changes = true;
-            self.record_desired(by);
+    /// `ordered_by` says who has made the change, for the journal.
+    pub(super) fn set_desired_state(&mut self, id: WorkloadId, state: DesiredRunState, ordered_by: String) {
+        match state {
+            // The version is raised even if the workload was not marked as stopped. A new version makes the
+            // other hosts forget their failures too, so that they try the workload again.
+            DesiredRunState::Running => {
+                self.workloads.desired_state.stopped.remove(id);
+                self.clear_failures(id);
+                self.publish_desired_state(ordered_by);
+            }
+            DesiredRunState::Stopped => {
+                if self.workloads.desired_state.stopped.insert(id) {
+                    self.publish_desired_state(ordered_by);
+                }
+            }
         }
     }
 
-    /// A workload that an operator stopped stays stopped as long as the configuration of any host has it. After that, its id may belong to
-    /// another workload, which no operator has stopped.
-    pub(super) fn forget_removed_stopped(&mut self) {
-        let gone: Vec<WorkloadId> = self
-            .workloads
-            .desired_state
-            .stopped
-            .iter()
-            .filter(|id| self.cluster.workload(*id).is_none())
-            .collect();
-        let agree = |who: Incarnation| {
-            who == self.me
-                || self.heartbeat_of(who).is_some_and(|said| said.config_digest == self.config_digest)
-        };
-        if gone.is_empty() || !self.electorate.living_voters().all(agree) {
+    /// Removes the marks of workloads that are no longer in the configuration of any living member. Their ids
+    /// may be reused for new workloads, which no operator has stopped.
+    pub(super) fn unmark_removed_workloads(&mut self) {
+        let stopped = &self.workloads.desired_state.stopped;
+        let removed: Vec<WorkloadId> =
+            stopped.iter().filter(|id| self.cluster.workload(*id).is_none()).collect();
+        if removed.is_empty() || !self.living_members_share_configuration() {
             return;
         }
-        for id in gone {
+
+        for id in removed {
             self.workloads.desired_state.stopped.remove(id);
         }
-        self.workloads.desired_state.version = self.workloads.desired_state.version.saturating_add(1);
-        self.has_unsent_changes = true;
-        self.record_desired(
+        self.publish_desired_state(
             "the agent. Workloads that are no longer in the configuration were removed from this list"
                 .to_owned(),
         );
     }
 
-    fn record_desired(&mut self, by: String) {
-        let stopped = self.workloads.desired_state.stopped.iter().map(|id| self.named_workload(id)).collect();
-        self.record(record::Desired {
-            version: self.workloads.desired_state.version,
-            stopped,
-            ordered_by: by,
-        });
+    /// Whether every living member has reported the same configuration as this host has.
+    pub(super) fn living_members_share_configuration(&self) -> bool {
+        let has_same_configuration = |member: Incarnation| {
+            member == self.me
+                || self
+                    .heartbeat_of(member)
+                    .is_some_and(|heartbeat| heartbeat.config_digest == self.config_digest)
+        };
+        self.electorate.living_voters().all(has_same_configuration)
     }
 
+    /// Takes over the desired state in `heartbeat` if it is newer than this host's.
     pub(in crate::engine) fn merge_desired_state(&mut self, heartbeat: &Heartbeat) {
-        let (theirs, mine) = (heartbeat.desired_workloads, self.workloads.desired_state);
-        if (theirs.version, theirs.stopped.to_bytes()) > (mine.version, mine.stopped.to_bytes()) {
-            self.workloads.desired_state = theirs;
-            self.has_unsent_changes = true;
-            let failed: Vec<WorkloadId> = self.workloads.failures.keys().copied().collect();
-            failed.into_iter().for_each(|id| self.clear_failures(id));
-            self.record_desired(format!("host {}", self.host_name(heartbeat.from.host)));
+        let received = heartbeat.desired_workloads;
+        let current = self.workloads.desired_state;
+        // Two hosts can create the same version at the same time. Comparing the sets breaks that tie in the
+        // same way on every host.
+        if (received.version, received.stopped.to_bytes()) <= (current.version, current.stopped.to_bytes()) {
+            return;
         }
+
+        self.workloads.desired_state = received;
+        self.has_unsent_changes = true;
+        // The new version may stand for an order to start a workload that has failed here.
+        let failed: Vec<WorkloadId> = self.workloads.failures.keys().copied().collect();
+        for id in failed {
+            self.clear_failures(id);
+        }
+        self.record_desired_state(format!("host {}", self.host_name(heartbeat.from.host)));
+    }
+
+    fn publish_desired_state(&mut self, ordered_by: String) {
+        self.workloads.desired_state.version = self.workloads.desired_state.version.saturating_add(1);
+        self.has_unsent_changes = true;
+        self.record_desired_state(ordered_by);
+    }
+
+    fn record_desired_state(&mut self, ordered_by: String) {
+        let stopped = self.workloads.desired_state.stopped.iter().map(|id| self.named_workload(id)).collect();
+        self.record(record::Desired { version: self.workloads.desired_state.version, stopped, ordered_by });
     }
 }

@@ -1,84 +1,130 @@
-//! Workloads that fail on this host: when another host is to have them, and when this host tries again.
+//! Counts the failures of each workload on this host, and decides when the host may try the workload again.
 //!
-//! A workload that fails too often here is left to the other hosts. Once none of them can run it either, the cause may be gone at any time.
-//! So each host then tries again, after a rest that grows with each failure. The host that failed least recently comes first by that.
+//! After [`MAX_FAILURES`] failures, this host refuses the workload, so the coordinator chooses another host.
+//! If no other host can run the workload either, giving up would keep it down even after the cause is gone.
+//! Each host then retries after a backoff that doubles with every failure, so the hosts tend to take turns.
 
 use palisade_proto::message::HealthClass;
-use palisade_proto::mutant::Mutant;
-use palisade_proto::{Duration, Time, WorkloadId, mutant};
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Duration, Time, WorkloadId};
+use serde::{Deserialize, Serialize};
 
+use super::WorkloadTable;
 use crate::engine::Engine;
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 use palisade_config::Workload;
 
-/// After so many failures within [`FAILURE_MEMORY`] another host is placed (ARCHITECTURE, "Workloads").
+/// The number of failures after which this host refuses a workload.
 pub(super) const MAX_FAILURES: u32 = 3;
+/// A workload's failures are forgotten after this time without a new one.
+const FAILURE_EXPIRY: Duration = Duration::secs(600);
+/// The backoff after [`MAX_FAILURES`] failures.
+const INITIAL_BACKOFF: Duration = Duration::secs(10);
+/// The longest backoff. This limits how long a service stays down after the cause of its failures is gone.
+const MAX_BACKOFF: Duration = Duration::secs(60);
 
-/// After so long without a failure, those before it count no more.
-const FAILURE_MEMORY: Duration = Duration::secs(600);
+/// The failures of one workload on this host.
+///
+/// A successful start does not reset the count, because a workload that dies two seconds after each start is
+/// failing too.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct RecentFailures {
+    pub(super) count: u32,
+    pub(super) last_at: Time,
+}
 
-/// Where no other host can run it, a workload is tried again so long after it failed too often. Each further failure doubles this rest, up to
-/// [`RETRY_REST_MAX`]: for so long a service may stay down once the cause is gone.
-const RETRY_REST: Duration = Duration::secs(10);
-const RETRY_REST_MAX: Duration = Duration::secs(60);
+impl RecentFailures {
+    fn backoff_end(self) -> Time {
+        self.last_at.after(backoff_after(self.count))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FailureSeverity {
+    /// The workload may start here again until it has failed [`MAX_FAILURES`] times.
+    Retryable,
+    /// This host refuses the workload at once.
+    Fatal,
+}
+
+impl WorkloadTable {
+    pub(super) fn failure_count(&self, id: WorkloadId) -> u32 {
+        self.failures.get(&id).map_or(0, |failures| failures.count)
+    }
+
+    /// Sets the time of the workload's last failure to `now`, without changing the count.
+    pub(super) fn note_failure_time(&mut self, id: WorkloadId, now: Time) -> &mut RecentFailures {
+        let failures = self.failures.entry(id).or_insert(RecentFailures { count: 0, last_at: now });
+        failures.last_at = now;
+        failures
+    }
+}
 
 impl Engine {
-    pub(super) fn count_failure(&mut self, id: WorkloadId, why: &str) {
-        self.fail(id, why, false);
+    pub(super) fn count_failure(&mut self, id: WorkloadId, error: &str) {
+        self.record_workload_failure(id, error, FailureSeverity::Retryable);
     }
 
-    /// This failure is enough: another host is to run the workload.
-    pub(super) fn give_up_workload(&mut self, id: WorkloadId, why: &str) {
-        self.fail(id, why, true);
+    /// Counts a failure after which this host refuses the workload, however few failures there were before.
+    pub(super) fn give_up_workload(&mut self, id: WorkloadId, error: &str) {
+        self.record_workload_failure(id, error, FailureSeverity::Fatal);
     }
 
-    fn fail(&mut self, id: WorkloadId, why: &str, is_enough: bool) {
-        let (failures, last) = self.workloads.failures.entry(id).or_insert((0, self.now));
-        let count = failures.saturating_add(1);
-        *failures = if is_enough { count.max(MAX_FAILURES) } else { count };
-        *last = self.now;
+    fn record_workload_failure(&mut self, id: WorkloadId, error: &str, severity: FailureSeverity) {
+        let failures = self.workloads.note_failure_time(id, self.now);
+        let count = failures.count.saturating_add(1);
+        failures.count = match severity {
+            FailureSeverity::Retryable => count,
+            FailureSeverity::Fatal => count.max(MAX_FAILURES),
+        };
         self.workloads.retry_allowed.remove(id);
+
         let reason = WorkloadChangeReason::Failed { count };
-        let detail = format!("{why} ({reason})");
+        let detail = format!("{error} ({reason})");
         self.workloads.last_failures.insert(id, detail.clone());
         self.record_workload_state(id, WorkloadState::Failed, detail, Some(reason));
-        if is_enough || count >= MAX_FAILURES {
-            let (workload, host, rest) =
-                (self.named_workload(id), self.host_name(self.me.host), retry_rest(count));
-            let failed = match count {
-                1 => format!("workload {workload} failed on {host}, and does not start again there"),
-                _ => format!("workload {workload} failed {count} times on {host}"),
-            };
-            let what = format!(
-                "{failed}: {why}. If no other host can run the workload, {host} tries again {rest} after this \
-                 failure. Repair the cause, then run `palisade workload start {workload}`"
-            );
-            self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadFailed), what);
+
+        if severity == FailureSeverity::Fatal || count >= MAX_FAILURES {
+            self.raise_workload_failed_alarm(id, count, error);
         }
     }
 
-    /// Whether it failed so often that it is not started here now.
-    pub(in crate::engine) fn has_failed_too_often(&self, id: WorkloadId) -> bool {
-        self.workloads.failures.get(&id).is_some_and(|(count, _)| *count >= MAX_FAILURES)
-            && !self.workloads.retry_allowed.contains(id)
+    fn raise_workload_failed_alarm(&mut self, id: WorkloadId, count: u32, error: &str) {
+        let workload = self.named_workload(id);
+        let host = self.host_name(self.me.host);
+        let backoff = backoff_after(count);
+        let summary = match count {
+            1 => format!("workload {workload} failed on {host}, and does not start again there"),
+            _ => format!("workload {workload} failed {count} times on {host}"),
+        };
+        let message = format!(
+            "{summary}: {error}. If no other host can run the workload, {host} tries again {backoff} after this \
+             failure. Repair the cause, then run `palisade workload start {workload}`"
+        );
+        self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadFailed), message);
     }
 
-    /// Failures are counted within a window, also across successful starts: a workload that dies two seconds after each start has failed
-    /// as well.
+    /// Whether this host currently refuses the workload because of its failures.
+    pub(in crate::engine) fn has_failed_too_often(&self, id: WorkloadId) -> bool {
+        self.workloads.failure_count(id) >= MAX_FAILURES && !self.workloads.retry_allowed.contains(id)
+    }
+
+    /// Forgets the failures that have expired, and allows the retries that are due.
     pub(in crate::engine) fn run_failure_backoff(&mut self) {
-        let failures: Vec<(WorkloadId, Time)> =
-            self.workloads.failures.iter().map(|(id, (_, last))| (*id, *last)).collect();
-        for (id, last) in failures {
-            let forgotten_at = last.after(FAILURE_MEMORY);
-            if self.now >= forgotten_at && !self.runs_on_a_drained_host(id) {
+        for (id, failures) in self.workloads.failures.clone() {
+            let expires_at = failures.last_at.after(FAILURE_EXPIRY);
+            // A drained host hands a workload over as soon as this host accepts it. A service that works there
+            // should not be stopped for another attempt here until an operator has repaired the cause.
+            if self.now >= expires_at && !self.runs_on_a_drained_host(id) {
                 self.clear_failures(id);
                 continue;
             }
-            self.wake_at(forgotten_at);
-            let retried = self.may_retry(id);
-            if retried != self.workloads.retry_allowed.contains(id) {
+            self.wake_at(expires_at);
+
+            let may_retry = self.may_retry_failed_workload(id);
+            if may_retry != self.workloads.retry_allowed.contains(id) {
                 self.has_unsent_changes = true;
-                if retried {
+                if may_retry {
                     self.workloads.retry_allowed.insert(id);
                 } else {
                     self.workloads.retry_allowed.remove(id);
@@ -87,56 +133,64 @@ impl Engine {
         }
     }
 
-    /// Several hosts may find at once that none of the others can run it. So a host that may try again does not give that up because another
-    /// one may as well: the coordinator chooses one of them.
-    fn may_retry(&mut self, id: WorkloadId) -> bool {
-        let retried = self.workloads.retry_allowed.contains(id);
+    /// Whether this host should offer to retry the workload. Also schedules a wakeup for the end of the backoff.
+    ///
+    /// Several hosts can make this offer at the same time. None of them withdraws it because of the others'
+    /// offers, or all of them might. The coordinator chooses one, and the others withdraw when it is busy.
+    fn may_retry_failed_workload(&mut self, id: WorkloadId) -> bool {
+        let is_already_allowed = self.workloads.retry_allowed.contains(id);
         if self.workloads.local_phases.contains_key(&id) {
-            return retried;
+            return is_already_allowed;
         }
         if self.is_any_host_busy(id) || mutant::is_active(Mutant::FailedStaysBarred) {
             return false;
         }
-        let Some(at) = self.next_try(id) else { return retried };
-        self.wake_at(at);
-        retried || self.now >= at
+        let Some(retry_at) = self.next_retry_at(id) else { return is_already_allowed };
+        self.wake_at(retry_at);
+        is_already_allowed || self.now >= retry_at
     }
 
-    /// When this host starts again what failed too often here. `None`: another host can run it.
-    fn next_try(&self, id: WorkloadId) -> Option<Time> {
-        let (count, last) = self.workloads.failures.get(&id).filter(|(count, _)| *count >= MAX_FAILURES)?;
+    /// Returns when this host retries a workload that has failed too often. Returns `None` if this host has no
+    /// quorum, or if another host can run the workload.
+    fn next_retry_at(&self, id: WorkloadId) -> Option<Time> {
+        let failures = self.workloads.failures.get(&id).filter(|failures| failures.count >= MAX_FAILURES)?;
         let workload = self.cluster.workload(id)?;
-        let alone = self.is_quorate(self.now) && !self.others_could_run(workload);
-        alone.then(|| last.after(retry_rest(*count)))
+        if !self.is_quorate(self.now) || self.could_run_on_other_member(workload) {
+            return None;
+        }
+        Some(failures.backoff_end())
     }
 
-    /// For `status`: how long until this host tries again.
+    /// Returns the time until this host retries the workload, for the status.
     pub(in crate::engine) fn next_try_in(&self, id: WorkloadId, now: Time) -> Option<Duration> {
-        let waits = self.has_failed_too_often(id) && !self.is_any_host_busy(id);
-        let at = self.next_try(id).filter(|_| waits)?;
-        Some(if now < at { at.since(now) } else { Duration(0) })
+        if !self.has_failed_too_often(id) || self.is_any_host_busy(id) {
+            return None;
+        }
+        Some(self.next_retry_at(id)?.since(now))
     }
 
-    /// How long this host would still rest if all other hosts were lost now.
+    /// Returns how long this host would still wait before a retry if all other hosts were lost now.
     pub(in crate::engine) fn remaining_backoff(&self, id: WorkloadId) -> Option<Duration> {
-        let (count, last) = self.workloads.failures.get(&id).filter(|_| self.has_failed_too_often(id))?;
-        let end = last.after(retry_rest(*count));
-        (self.now < end).then(|| end.since(self.now))
+        if !self.has_failed_too_often(id) {
+            return None;
+        }
+        let backoff_end = self.workloads.failures.get(&id)?.backoff_end();
+        if self.now < backoff_end { Some(backoff_end.since(self.now)) } else { None }
     }
 
-    /// Whether another host of the view may start it, also one that is drained or fails.
-    fn others_could_run(&self, workload: &Workload) -> bool {
-        self.quorum.view().iter().any(|on| *on != self.me && self.could_run(workload, *on))
+    /// Whether another member of the view could start the workload, even one that is drained or unhealthy.
+    fn could_run_on_other_member(&self, workload: &Workload) -> bool {
+        self.quorum.view().iter().any(|member| *member != self.me && self.could_run(workload, *member))
     }
 
-    /// A drained host gives a workload away as soon as another host takes it. The service works there, so it is not stopped for another try
-    /// here before an operator has said that the cause is repaired.
+    /// Whether the workload runs on another member that is drained and has no failed health probe.
     fn runs_on_a_drained_host(&self, id: WorkloadId) -> bool {
-        let mut others = self.quorum.view().iter().filter(|on| **on != self.me && self.is_drained(on.host));
-        others.any(|on| {
-            self.heartbeat_of(*on)
-                .is_some_and(|said| said.is_running(id) && said.health != HealthClass::Failed)
-        })
+        self.quorum
+            .view()
+            .iter()
+            .filter(|member| **member != self.me && self.is_drained(member.host))
+            .filter_map(|member| self.heartbeat_of(*member))
+            .any(|heartbeat| heartbeat.is_running(id) && heartbeat.health != HealthClass::Failed)
     }
 
     pub(super) fn clear_failures(&mut self, id: WorkloadId) {
@@ -147,7 +201,8 @@ impl Engine {
     }
 }
 
-fn retry_rest(failures: u32) -> Duration {
-    let doubled = failures.saturating_sub(MAX_FAILURES).min(u64::BITS / 2);
-    Duration(RETRY_REST.0.saturating_mul(1 << doubled).min(RETRY_REST_MAX.0))
+fn backoff_after(failure_count: u32) -> Duration {
+    // The limit only keeps the shift from overflowing.
+    let doublings = failure_count.saturating_sub(MAX_FAILURES).min(u64::BITS / 2);
+    Duration(INITIAL_BACKOFF.0.saturating_mul(1 << doublings).min(MAX_BACKOFF.0))
 }

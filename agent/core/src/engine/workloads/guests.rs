@@ -1,6 +1,11 @@
-//! Virtual machines on this host: whether one could start, how many start at once, and what happens to one that is paused or shut down.
+//! Tracks the virtual machines (*guests*) that this host may run: whether each could start here, how much
+//! memory is left for them, and why one is paused.
 //!
-//! A guest starts only if this host has memory for all of it. Otherwise the kernel would choose a guest to kill.
+//! The driver regularly sends a *reading* for each guest, which says how much memory the guest needs, and
+//! whether anything would prevent its start, such as a missing disk.
+//!
+//! A guest starts only if this host has enough memory for all of it. Otherwise, the kernel could run out of
+//! memory later, and kill an arbitrary guest.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +14,7 @@ use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId, WorkloadSe
 use serde::{Deserialize, Serialize};
 
 use super::WorkloadPhase;
+use super::desired_state::DesiredRunState;
 use super::lost_storage::GuestStorageLoss;
 use super::migration::{FailedMove, LiveMigration};
 use crate::action::WorkloadAction;
@@ -19,26 +25,31 @@ use crate::status::{GuestStatus, MigrationStatus};
 use palisade_config::Workload;
 use palisade_config::part::Libvirt;
 
-/// So many guests start on a host at the same time. More would only wait for each other, and miss their time limits.
-const STARTS_AT_ONCE: usize = 4;
-/// How often a guest is resumed that its storage has paused. QEMU repeats the request, and pauses the guest again if that fails.
+/// How many guests may be starting on a host at once. More would only slow each other down, and exceed their
+/// start timeouts.
+const MAX_CONCURRENT_STARTS: usize = 4;
+/// How often to resume a guest that a storage error has paused. QEMU then repeats the failed request, and
+/// pauses the guest again if the error persists.
 const RESUME_INTERVAL: Duration = Duration::secs(5);
+const BYTES_PER_MIB: u64 = 1 << 20;
 
 /// The guests that this host may run.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct LocalGuests {
     pub(super) by_workload: BTreeMap<WorkloadId, Guest>,
+    /// The guests for which the driver has not sent a reading yet.
     unread: WorkloadSet,
-    /// The bytes that all guests together may use, as measured.
+    /// The measured number of bytes that all guests together may use.
     memory: Option<u64>,
-    /// The hosts that are busy with a guest which they have not run: they look for it, or are about to start it.
+    /// The other hosts that became busy with a guest and have not run it since, because they are only polling
+    /// it or are about to start it.
     pub(super) busy_without_running: BTreeSet<(HostId, WorkloadId)>,
-    /// The hosts that are busy with a guest, and do not run it. Each may be sending the guest here.
+    /// The members that are busy with a guest and do not run it at present. Each may be sending the guest here.
     pub(super) possible_senders: BTreeSet<(Incarnation, WorkloadId)>,
-    /// This host leaves, and waits until then for such guests.
+    /// Until when this host postpones leaving the cluster, in case one of those guests arrives.
     pub(super) awaits_arrivals_until: Option<Time>,
     pub(super) has_stopped_awaiting_arrivals: bool,
-    /// This host gives its workloads away, and is then fenced, because a storage hangs.
+    /// Whether this host is moving its workloads away in order to be fenced, because a storage hangs.
     #[serde(default)]
     pub(super) is_evacuating: bool,
 }
@@ -47,32 +58,45 @@ pub(super) struct LocalGuests {
 pub(super) struct Guest {
     pub(super) reading: GuestReading,
     pub(super) pause: Option<Pause>,
-    /// A live migration brings it here, and it uses memory already.
+    /// Whether a live migration to this host is in progress. The guest already uses memory during that time.
     pub(super) is_arriving: bool,
+    /// The live migration from this host to another, if one is in progress.
     pub(super) migration: Option<LiveMigration>,
     pub(super) failed_move: Option<FailedMove>,
-    /// By libvirt's word, its process here stems from a migration.
+    /// Whether libvirt reports that the guest's process on this host was created by a migration.
     #[serde(default)]
     pub(super) has_arrived: bool,
     #[serde(default)]
     pub(super) storage_loss: GuestStorageLoss,
 }
 
+impl Guest {
+    /// Forgets what is known about the guest's current process, because that process is started or ended.
+    pub(super) fn forget_process_state(&mut self) {
+        self.pause = None;
+        self.migration = None;
+        self.is_arriving = false;
+        self.has_arrived = false;
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Pause {
     pub(super) cause: GuestCondition,
+    /// The earliest time for the next attempt to resume the guest.
     resume_at: Time,
-    /// Recordings have this field.
+    /// Always `None`. This field is kept so that existing recordings can still be read.
     unused: Option<Time>,
 }
 
+// Reports from the driver.
 impl Engine {
-    /// The memory that the guests of this host may use together was measured.
+    /// Handles a new measurement of the memory that all guests on this host may use together.
     pub fn handle_guest_memory(&mut self, bytes: u64, now: Time) {
         self.begin_input(now);
-        let before = self.refused_workloads();
+        let refused_before = self.refused_workloads();
         self.workloads.guests.memory = Some(bytes);
-        self.has_unsent_changes |= before != self.refused_workloads();
+        self.has_unsent_changes |= refused_before != self.refused_workloads();
         self.run_state_machines();
     }
 
@@ -80,19 +104,19 @@ impl Engine {
         self.workloads.guests.by_workload.get(&id)
     }
 
+    /// Returns the state of a guest, and creates it if there is none yet.
     pub(super) fn guest_mut(&mut self, id: WorkloadId) -> &mut Guest {
         self.workloads.guests.by_workload.entry(id).or_default()
     }
 
-    /// Returns the host to which a live migration is moving the guest from this host.
-    pub(in crate::engine) fn migration_destination(&self, id: WorkloadId) -> Option<HostId> {
-        let migration = self.guest(id)?.migration.as_ref()?;
-        Some(migration.destination)
-    }
-
-    /// Returns whether a live migration is bringing the guest to this host.
+    /// Whether a live migration is bringing the guest to this host.
     pub(in crate::engine) fn is_guest_arriving(&self, id: WorkloadId) -> bool {
         self.guest(id).is_some_and(|guest| guest.is_arriving)
+    }
+
+    /// Whether libvirt reports that the guest came to this host by a live migration.
+    pub(super) fn has_guest_arrived(&self, id: WorkloadId) -> bool {
+        self.guest(id).is_some_and(|guest| guest.has_arrived)
     }
 
     pub(in crate::engine) fn clear_guest_arriving(&mut self, id: WorkloadId) {
@@ -104,234 +128,278 @@ impl Engine {
         let Some(workload) = cluster.workload(id) else { return };
         match report {
             GuestReport::NotReadYet => self.has_unsent_changes |= self.workloads.guests.unread.insert(id),
-            GuestReport::Reading(reading) => self.take_reading(id, *reading),
-            GuestReport::Condition(GuestCondition::ShutDown) => {
-                let ran = self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running);
-                if ran
-                    && !self.is_unmanaged(id)
-                    && workload.guests().any(|guest| guest.stays_off_after_shutdown)
-                {
-                    let by = format!(
-                        "the agent, because {} has shut down and has `on_shutdown = \"stay_off\"`",
-                        workload.name
-                    );
-                    self.set_desired_state(id, false, by);
-                    self.stop_workload(id, WorkloadChangeReason::GuestShutDown);
-                }
-            }
-            GuestReport::Condition(
-                condition @ (GuestCondition::Ordinary
-                | GuestCondition::MigratedAway
-                | GuestCondition::Arrived),
-            ) => {
-                let guest = self.guest_mut(id);
-                (guest.pause, guest.has_arrived) = (None, condition == GuestCondition::Arrived);
-                if condition == GuestCondition::MigratedAway {
-                    self.hold_migrated_guest(id);
-                }
-            }
-            GuestReport::Condition(
-                cause @ (GuestCondition::StorageFailed(_)
-                | GuestCondition::PausedByHand
-                | GuestCondition::SelfSuspended
-                | GuestCondition::SavedToFile),
-            ) => {
-                let (now, guest) = (self.now, self.guest_mut(id));
-                let resume_at = guest.pause.take().map_or(now, |pause| pause.resume_at);
-                guest.pause = Some(Pause { cause, resume_at, unused: None });
-            }
-            GuestReport::Migrating { total_bytes: total, remaining_bytes: remaining } => {
+            GuestReport::Reading(reading) => self.apply_guest_reading(id, *reading),
+            GuestReport::Condition(condition) => self.apply_guest_condition(workload, condition),
+            GuestReport::Migrating { total_bytes, remaining_bytes } => {
                 if let Some(migration) = &mut self.guest_mut(id).migration {
-                    (migration.total_bytes, migration.remaining_bytes) = (total, remaining);
+                    migration.total_bytes = total_bytes;
+                    migration.remaining_bytes = remaining_bytes;
                 }
             }
         }
     }
 
-    fn take_reading(&mut self, id: WorkloadId, reading: GuestReading) {
+    fn apply_guest_condition(&mut self, workload: &Workload, condition: GuestCondition) {
+        let id = workload.id;
+        match condition {
+            GuestCondition::ShutDown => self.apply_guest_shutdown(workload),
+            GuestCondition::Ordinary | GuestCondition::MigratedAway | GuestCondition::Arrived => {
+                let guest = self.guest_mut(id);
+                guest.pause = None;
+                guest.has_arrived = condition == GuestCondition::Arrived;
+                if condition == GuestCondition::MigratedAway {
+                    self.hold_migrated_guest(id);
+                }
+            }
+            GuestCondition::StorageFailed(_)
+            | GuestCondition::PausedByHand
+            | GuestCondition::SelfSuspended
+            | GuestCondition::SavedToFile => {
+                let now = self.now;
+                let guest = self.guest_mut(id);
+                let resume_at = guest.pause.take().map_or(now, |pause| pause.resume_at);
+                guest.pause = Some(Pause { cause: condition, resume_at, unused: None });
+            }
+        }
+    }
+
+    /// Marks a guest that has shut itself down as stopped, if it is configured to stay off.
+    fn apply_guest_shutdown(&mut self, workload: &Workload) {
+        let id = workload.id;
+        let stays_off = workload.guests().any(|guest| guest.stays_off_after_shutdown);
+        if self.workloads.is_running_locally(id) && !self.is_unmanaged(id) && stays_off {
+            let ordered_by = format!(
+                "the agent, because {} has shut down and has `on_shutdown = \"stay_off\"`",
+                workload.name
+            );
+            self.set_desired_state(id, DesiredRunState::Stopped, ordered_by);
+            self.stop_workload(id, WorkloadChangeReason::GuestShutDown);
+        }
+    }
+
+    fn apply_guest_reading(&mut self, id: WorkloadId, reading: GuestReading) {
         self.workloads.guests.unread.remove(id);
-        let concerns_others = reading.storage_fault.is_some();
-        let before = std::mem::replace(&mut self.guest_mut(id).reading, reading);
-        let all = self.workloads.guests.by_workload.keys().copied();
-        let told: Vec<_> =
-            all.filter(|one| *one == id || concerns_others || before.storage_fault.is_some()).collect();
-        told.into_iter().for_each(|id| self.tell_reading(id));
+        let has_storage_fault = reading.storage_fault.is_some();
+        let previous = std::mem::replace(&mut self.guest_mut(id).reading, reading);
+
+        // Guests with the same storage fault share one alarm, so a fault can change the alarms of all guests.
+        if has_storage_fault || previous.storage_fault.is_some() {
+            let all_guests: Vec<WorkloadId> = self.workloads.guests.by_workload.keys().copied().collect();
+            for guest_id in all_guests {
+                self.update_guest_reading_alarms(guest_id);
+            }
+        } else {
+            self.update_guest_reading_alarms(id);
+        }
         self.has_unsent_changes = true;
     }
 
-    fn tell_reading(&mut self, id: WorkloadId) {
-        let Some(reading) = self.guest(id).map(|guest| &guest.reading) else { return };
-        let (name, host, is_own) =
-            (self.named_workload(id), self.host_name(self.me.host), self.shared_storage_fault(id).is_none());
-        let obstacle = reading.start_obstacle.as_ref().filter(|_| is_own);
-        let unsaved = reading.not_saved_reason.as_ref().filter(|_| is_own);
-        let alarms = [
-            (
-                AlarmCode::GuestCannotStart,
-                obstacle.map(|why| format!("guest {name} cannot start on {host}: {why}")),
-            ),
-            (
-                AlarmCode::GuestDiffers,
-                reading
-                    .difference_from_xml
-                    .as_ref()
-                    .map(|how| format!("guest {name} differs from its XML file: {how}")),
-            ),
-            (
-                AlarmCode::GuestMediumMissing,
-                reading
-                    .missing_medium
-                    .as_ref()
-                    .map(|what| format!("guest {name} lacks a CD on {host}: {what}")),
-            ),
-            (
-                AlarmCode::GuestNotSaved,
-                unsaved.map(|why| format!("changes of guest {name} do not reach its other hosts: {why}")),
-            ),
-        ];
-        alarms.into_iter().for_each(|(code, what)| self.alarms.set(&mut self.actions, (id, code), what));
+    fn update_guest_reading_alarms(&mut self, id: WorkloadId) {
+        let Some(Guest { reading, .. }) = self.guest(id) else { return };
+        let name = self.named_workload(id);
+        let host = self.host_name(self.me.host);
+
+        // If the alarm about lost storage covers this guest, these two alarms would only repeat it.
+        let mut cannot_start = None;
+        let mut not_saved = None;
+        if self.shared_storage_fault(id).is_none() {
+            cannot_start = reading
+                .start_obstacle
+                .as_ref()
+                .map(|obstacle| format!("guest {name} cannot start on {host}: {obstacle}"));
+            not_saved = reading
+                .not_saved_reason
+                .as_ref()
+                .map(|reason| format!("changes of guest {name} do not reach its other hosts: {reason}"));
+        }
+        let differs = reading
+            .difference_from_xml
+            .as_ref()
+            .map(|difference| format!("guest {name} differs from its XML file: {difference}"));
+        let medium_missing = reading
+            .missing_medium
+            .as_ref()
+            .map(|medium| format!("guest {name} lacks a CD on {host}: {medium}"));
+
+        self.alarms.set(&mut self.actions, (id, AlarmCode::GuestCannotStart), cannot_start);
+        self.alarms.set(&mut self.actions, (id, AlarmCode::GuestDiffers), differs);
+        self.alarms.set(&mut self.actions, (id, AlarmCode::GuestMediumMissing), medium_missing);
+        self.alarms.set(&mut self.actions, (id, AlarmCode::GuestNotSaved), not_saved);
     }
 
-    /// Forgets the guests that this host no longer has to read.
-    pub(super) fn retain_guests(&mut self, is_kept: impl Fn(WorkloadId) -> bool) {
-        let gone: Vec<WorkloadId> =
-            self.workloads.guests.by_workload.keys().copied().filter(|id| !is_kept(*id)).collect();
-        for id in gone {
+    /// Forgets the guests for which `should_keep` is false, and clears their alarms.
+    pub(super) fn retain_guests(&mut self, should_keep: impl Fn(WorkloadId) -> bool) {
+        let removed: Vec<WorkloadId> =
+            self.workloads.guests.by_workload.keys().copied().filter(|id| !should_keep(*id)).collect();
+        for id in removed {
             self.workloads.guests.by_workload.remove(&id);
             for code in AlarmCode::GUEST_ALARMS {
                 self.alarms.clear(&mut self.actions, (id, code));
             }
         }
         let guests = &mut self.workloads.guests;
-        guests.unread = guests.unread.iter().filter(|id| is_kept(*id)).collect();
+        guests.unread = guests.unread.iter().filter(|id| should_keep(*id)).collect();
     }
+}
 
-    /// Why this host could not start the guests of a workload.
+// Conditions for starting a guest.
+impl Engine {
+    /// Returns the reason why this host could not start or receive the guest.
     pub(super) fn guest_start_obstacle(&self, id: WorkloadId) -> Option<&String> {
         let reading = &self.guest(id)?.reading;
         if reading.start_obstacle.is_some() {
             return reading.start_obstacle.as_ref();
         }
-        // A live migration needs the CD. Only a guest that is down or stranded is better off without it.
-        let medium = reading.missing_medium.as_ref()?;
-        let its_host = self.current_heartbeat(self.other_host_running(id)?)?;
-        let is_stranded =
-            its_host.storage_loss.has_stranded_guests && its_host.refused_workloads.contains(id);
-        if is_stranded { None } else { Some(medium) }
+
+        // A guest can start without its CD, but cannot migrate without it. So a missing CD is an obstacle only
+        // while the guest runs on another host, and has not lost its storage there.
+        let missing_medium = reading.missing_medium.as_ref()?;
+        let heartbeat = self.current_heartbeat(self.other_host_running(id)?)?;
+        let has_lost_storage =
+            heartbeat.storage_loss.has_stranded_guests && heartbeat.refused_workloads.contains(id);
+        if has_lost_storage { None } else { Some(missing_medium) }
     }
 
-    /// A guest also waits for the reading of a more important one, whose memory it could take.
+    /// Whether a guest has to wait for its own first reading, or for that of a guest with a higher priority.
+    /// Otherwise, it could take the memory that the more important guest turns out to need.
     pub(super) fn awaits_guest_reading(&self, workload: &Workload) -> bool {
-        let comes_first = |id| {
+        let must_be_read_first = |id| {
             id == workload.id
                 || self.cluster.workload(id).is_some_and(|other| other.priority > workload.priority)
         };
         let unread = &self.workloads.guests.unread;
-        !unread.is_empty() && workload.has_guest() && unread.iter().any(comes_first)
+        !unread.is_empty() && workload.has_guest() && unread.iter().any(must_be_read_first)
     }
 
-    /// The memory that counts for the guests of a workload.
+    /// Returns the bytes that a guest needs. The configured value takes precedence over the reading.
     pub(in crate::engine) fn memory_of_guest(&self, workload: &Workload) -> Option<u64> {
-        let read =
-            || self.guest(workload.id).map(|guest| guest.reading.memory_bytes).filter(|bytes| *bytes > 0);
-        workload.memory_bytes.filter(|_| workload.has_guest()).or_else(read)
+        if workload.has_guest() && workload.memory_bytes.is_some() {
+            return workload.memory_bytes;
+        }
+        self.guest(workload.id).map(|guest| guest.reading.memory_bytes).filter(|bytes| *bytes > 0)
     }
 
-    /// The measured memory for the guests of this host.
+    /// Returns the measured number of bytes that all guests on this host may use together.
     pub(in crate::engine) fn memory_for_guests(&self) -> Option<u64> {
         self.workloads.guests.memory
     }
 
-    /// The memory that is left for guests on a host beside `others`. `needs` gives the memory of a guest. The host's `memory` overrides what
-    /// was `measured`, and only then do other kinds of workloads count, because the measurement includes them.
+    /// Returns the memory that is left for guests on `host` if it runs `workloads`, or `None` if the host's
+    /// memory is unknown. `guest_memory` returns the memory that a guest needs.
+    ///
+    /// The host's `memory` setting overrides the `measured` value. Workloads that are not guests are subtracted
+    /// only from that setting, because the measurement already accounts for them.
     pub(in crate::engine) fn guest_memory_left_on<'a>(
         &self,
         host: HostId,
         measured: Option<u64>,
-        others: impl Iterator<Item = &'a Workload>,
-        needs: impl Fn(&Workload) -> Option<u64>,
+        workloads: impl Iterator<Item = &'a Workload>,
+        guest_memory: impl Fn(&Workload) -> Option<u64>,
     ) -> Option<u64> {
         let configured = self.cluster.host(host).and_then(|host| host.workload_memory_bytes);
-        let taken =
-            others.filter_map(|other| needs(other).or(other.memory_bytes.filter(|_| configured.is_some())));
-        Some(taken.fold(configured.or(measured)?, u64::saturating_sub))
+        let mut memory_left = configured.or(measured)?;
+        for workload in workloads {
+            let used = match guest_memory(workload) {
+                Some(bytes) => bytes,
+                None if configured.is_some() => workload.memory_bytes.unwrap_or(0),
+                None => 0,
+            };
+            memory_left = memory_left.saturating_sub(used);
+        }
+        Some(memory_left)
     }
 
-    fn uses_memory(&self, id: WorkloadId) -> bool {
-        self.workloads.local_phases.get(&id).is_some_and(|here| *here != WorkloadPhase::NotCheckedYet)
-            || self.guest(id).is_some_and(|guest| guest.is_arriving)
+    fn has_reserved_memory(&self, id: WorkloadId) -> bool {
+        self.workloads.is_held_locally(id) || self.is_guest_arriving(id)
     }
 
-    /// The memory that is left for further guests on this host.
+    /// Returns the memory that is left for further guests on this host.
     pub(in crate::engine) fn guest_memory_left(&self) -> Option<u64> {
-        let others = self.cluster.workloads.iter().filter(|other| self.uses_memory(other.id));
-        self.guest_memory_left_on(self.me.host, self.memory_for_guests(), others, |one| {
-            self.memory_of_guest(one)
+        let workloads =
+            self.cluster.workloads.iter().filter(|workload| self.has_reserved_memory(workload.id));
+        self.guest_memory_left_on(self.me.host, self.memory_for_guests(), workloads, |workload| {
+            self.memory_of_guest(workload)
         })
     }
 
-    /// As [`Self::guest_memory_left`]. `None` also for a workload that needs no further memory, which spares the sum.
+    /// Like [`Self::guest_memory_left`], but skips the calculation and returns `None` if `workload` needs no
+    /// further memory.
     pub(super) fn guest_memory_left_for(&self, workload: &Workload) -> Option<u64> {
-        (workload.has_guest() && !self.uses_memory(workload.id)).then(|| self.guest_memory_left())?
+        if workload.has_guest() && !self.has_reserved_memory(workload.id) {
+            self.guest_memory_left()
+        } else {
+            None
+        }
     }
 
-    /// `left` is from [`Self::guest_memory_left`].
-    pub(super) fn lacks_memory(&self, workload: &Workload, left: Option<u64>) -> bool {
-        !self.uses_memory(workload.id)
-            && self.memory_of_guest(workload).zip(left).is_some_and(|(needed, left)| needed > left)
+    /// Whether starting the guest would need more than `memory_left`, the result of [`Self::guest_memory_left`].
+    pub(super) fn lacks_memory(&self, workload: &Workload, memory_left: Option<u64>) -> bool {
+        !self.has_reserved_memory(workload.id)
+            && self.memory_of_guest(workload).zip(memory_left).is_some_and(|(needed, left)| needed > left)
     }
 
-    /// Whether the start of a claimed workload has to wait for the starts of other guests.
+    /// Whether a claimed guest has to wait because [`MAX_CONCURRENT_STARTS`] other guests are starting.
     pub(super) fn waits_for_other_guest_starts(&self, id: WorkloadId) -> bool {
         let is_guest = |id: WorkloadId| self.cluster.workload(id).is_some_and(Workload::has_guest);
-        let starting = self.workloads.local_phases.iter().filter(|(other, here)| {
-            matches!(here, WorkloadPhase::AwaitingJournal(..) | WorkloadPhase::Starting)
+        let starting_guests = self.workloads.local_phases.iter().filter(|(other, phase)| {
+            matches!(phase, WorkloadPhase::AwaitingJournal(..) | WorkloadPhase::Starting)
                 && is_guest(**other)
                 && !self.is_run_state_unknown(**other)
         });
-        is_guest(id) && starting.count() >= STARTS_AT_ONCE
+        is_guest(id) && starting_guests.count() >= MAX_CONCURRENT_STARTS
     }
+}
 
+// Supervising guests.
+impl Engine {
+    /// Handles lost storage, paused guests and live migrations, and updates the alarms about them.
     pub(in crate::engine) fn run_guests(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
-        let known: Vec<WorkloadId> = self.workloads.guests.by_workload.keys().copied().collect();
+        let ids: Vec<WorkloadId> = self.workloads.guests.by_workload.keys().copied().collect();
         self.run_lost_storage();
-        let left = OnceCell::new();
-        for workload in known.into_iter().filter_map(|id| cluster.workload(id)) {
-            self.help_paused(workload);
-            self.tell_about_memory(workload, &left);
+
+        // Calculating the memory left visits every workload, so it is done at most once, and only if needed.
+        let memory_left = OnceCell::new();
+        for workload in ids.into_iter().filter_map(|id| cluster.workload(id)) {
+            self.supervise_paused_guest(workload);
+            self.update_guest_memory_alarm(workload, &memory_left);
             self.track_migration(workload);
         }
     }
 
-    /// `left` gets [`Self::guest_memory_left`] when a guest first needs it.
-    fn tell_about_memory(&mut self, workload: &Workload, left: &OnceCell<Option<u64>>) {
+    fn update_guest_memory_alarm(&mut self, workload: &Workload, memory_left: &OnceCell<Option<u64>>) {
         let id = workload.id;
-        let waits = !self.workloads.desired_state.stopped.contains(id)
+        let alarm = (id, AlarmCode::GuestWaitsForMemory);
+        let waits_for_memory = !self.workloads.is_marked_stopped(id)
             && !self.is_any_host_busy(id)
             && self.is_quorate(self.now)
-            && self.lacks_memory(workload, *left.get_or_init(|| self.guest_memory_left()))
+            && self.lacks_memory(workload, *memory_left.get_or_init(|| self.guest_memory_left()))
             && !self.has_destination(workload);
-        let what = waits.then(|| {
-            let (name, host) = (&workload.name, self.host_name(self.me.host));
-            format!(
-                "guest {name} waits for memory: {host} has too little left for its {} MiB. Stop a less important guest. To overcommit memory, write `memory` for the host or the workload",
-                self.memory_of_guest(workload).unwrap_or(0) >> 20
-            )
-        });
-        self.alarms.set(&mut self.actions, (id, AlarmCode::GuestWaitsForMemory), what);
+        if !waits_for_memory {
+            self.alarms.clear(&mut self.actions, alarm);
+            return;
+        }
+
+        let name = &workload.name;
+        let host = self.host_name(self.me.host);
+        let needed_mib = self.memory_of_guest(workload).unwrap_or(0) / BYTES_PER_MIB;
+        let message = format!(
+            "guest {name} waits for memory: {host} has too little left for its {needed_mib} MiB. Stop a less important guest. To overcommit memory, write `memory` for the host or the workload"
+        );
+        self.alarms.raise(&mut self.actions, alarm, message);
     }
 
-    /// Why a guest that this host runs is paused.
-    pub(in crate::engine) fn why_paused(&self, id: WorkloadId) -> Option<String> {
-        let pause = self
-            .guest(id)?
-            .pause
-            .as_ref()
-            .filter(|_| self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running))?;
-        let configured = &self.cluster.workload(id)?.guests().next()?.domain;
-        let name = self.guest(id)?.reading.new_name.as_ref().unwrap_or(configured);
-        let domain = Libvirt::named(name).shell_quoted_domain();
+    /// Describes why a guest on this host is paused, and how to resume it. Returns `None` if it is not paused.
+    fn describe_guest_pause(&self, id: WorkloadId) -> Option<String> {
+        if !self.workloads.is_running_locally(id) {
+            return None;
+        }
+        let guest = self.guest(id)?;
+        let pause = guest.pause.as_ref()?;
+        let configured_name = &self.cluster.workload(id)?.guests().next()?.domain;
+        let current_name = guest.reading.new_name.as_ref().unwrap_or(configured_name);
+        let domain = Libvirt::named(current_name).shell_quoted_domain();
+
         Some(match &pause.cause {
             GuestCondition::StorageFailed(error) => {
                 format!(
@@ -354,36 +422,53 @@ impl Engine {
         })
     }
 
-    fn help_paused(&mut self, workload: &Workload) {
-        let (id, now) = (workload.id, self.now);
-        let what = self.why_paused(id).map(|why| {
-            format!("guest {} is paused on {}: {why}", workload.name, self.host_name(self.me.host))
-        });
-        // SAFE-3: a host without a quorum lets nothing go on.
-        let may_act = what.is_some() && self.is_quorate(now) && !self.is_unmanaged(id);
-        let what = what.filter(|_| self.storage_fault(id).is_none());
-        self.alarms.set(&mut self.actions, (id, AlarmCode::GuestPaused), what);
-        if !may_act {
+    /// Updates the alarm about a paused guest, and resumes the guest if a storage error has paused it.
+    fn supervise_paused_guest(&mut self, workload: &Workload) {
+        let id = workload.id;
+        let now = self.now;
+        let alarm = (id, AlarmCode::GuestPaused);
+        let Some(reason) = self.describe_guest_pause(id) else {
+            self.alarms.clear(&mut self.actions, alarm);
+            return;
+        };
+
+        if self.disruptive_storage_fault(id).is_some() {
+            // The alarm about lost storage already names this guest.
+            self.alarms.clear(&mut self.actions, alarm);
+        } else {
+            let message =
+                format!("guest {} is paused on {}: {reason}", workload.name, self.host_name(self.me.host));
+            self.alarms.raise(&mut self.actions, alarm, message);
+        }
+
+        // SAFE-3: a host without a quorum must not start anything, which includes resuming a guest.
+        if !self.is_quorate(now) || self.is_unmanaged(id) {
             return;
         }
-        let pause = self.guest_mut(id).pause.as_mut().filter(|pause| now >= pause.resume_at);
-        if let Some(pause) = pause.filter(|pause| matches!(pause.cause, GuestCondition::StorageFailed(_))) {
+        if let Some(pause) = &mut self.guest_mut(id).pause
+            && now >= pause.resume_at
+            && matches!(pause.cause, GuestCondition::StorageFailed(_))
+        {
             pause.resume_at = now.after(RESUME_INTERVAL);
             self.push_workload_action(id, WorkloadAction::Resume);
         }
     }
 
+    /// Returns `None` if the workload is not a guest.
     pub(in crate::engine) fn guest_status(&self, workload: &Workload) -> Option<GuestStatus> {
+        if !workload.has_guest() {
+            return None;
+        }
         let guest = self.guest(workload.id);
-        let migration = guest.and_then(|guest| guest.migration.as_ref()).map(|one| MigrationStatus {
-            target_host: self.host_name(one.destination).to_owned(),
-            total_bytes: one.total_bytes,
-            remaining_bytes: one.remaining_bytes,
+        let migration = self.outgoing_migration(workload.id).map(|migration| MigrationStatus {
+            target_host: self.host_name(migration.destination).to_owned(),
+            total_bytes: migration.total_bytes,
+            remaining_bytes: migration.remaining_bytes,
         });
-        workload.has_guest().then(|| GuestStatus {
+        Some(GuestStatus {
             memory_bytes: self.memory_of_guest(workload),
-            pause_reason: self.why_paused(workload.id),
-            lost_storage: self.storage_fault(workload.id).map(|fault| fault.name.clone()),
+            pause_reason: self.describe_guest_pause(workload.id),
+            lost_storage: self.disruptive_storage_fault(workload.id).map(|fault| fault.name.clone()),
             migration,
             move_failure: guest.and_then(|guest| Some(guest.failed_move.as_ref()?.reason.clone())),
             state_locations: guest.map(|guest| guest.reading.state_locations.clone()).unwrap_or_default(),

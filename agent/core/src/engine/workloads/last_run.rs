@@ -1,10 +1,13 @@
 //! Lets a workload start again on the host where it last ran, although a lost member cannot be fenced.
 //!
-//! A start normally waits until every living member has answered the claim. A member outside the view cannot answer, but it cannot have a
-//! quorum either while this host has one. So if this host's quorum has been unbroken since the workload last ran here, that member cannot
-//! have started the workload since (SAFE-1). Every loss of a member from the view breaks the quorum, if only for an instant.
+//! A start normally waits until every living member has confirmed that it does not run the workload. A member
+//! outside the *view*, which is the set of members that reach each other, cannot answer. But that member
+//! cannot have a quorum either while this host has one. So if this host's quorum has been unbroken since the
+//! workload last ran here, that member cannot have started the workload since (SAFE-1).
 //!
-//! This module never excuses a member in the view from answering, and never excuses a member that has a replica of the workload's data.
+//! A member that was still in the view at that time is not covered by this argument, because every loss of a
+//! member from the view breaks the quorum, if only for an instant. The exception also never applies to a
+//! member that has a replica of the workload's data.
 
 use std::collections::BTreeMap;
 
@@ -40,15 +43,16 @@ impl Engine {
         {
             hosts.clear();
         }
+
         if quorum_since.is_some() {
-            for (id, state) in &self.workloads.local_phases {
-                if runs_under_claim(*state) {
+            for (id, phase) in &self.workloads.local_phases {
+                if runs_under_claim(*phase) {
                     hosts.insert(*id, self.me);
                 }
             }
-            for said in self.quorum.view().iter().filter_map(|member| self.heartbeat_of(*member)) {
-                for id in said.busy_workloads.iter().filter(|id| said.is_running(*id)) {
-                    hosts.insert(id, said.from);
+            for heartbeat in self.quorum.view().iter().filter_map(|member| self.heartbeat_of(*member)) {
+                for id in heartbeat.busy_workloads.iter().filter(|id| heartbeat.is_running(*id)) {
+                    hosts.insert(id, heartbeat.from);
                 }
             }
             hosts.retain(|id, _| !self.may_have_migrated_away(*id));
@@ -56,9 +60,9 @@ impl Engine {
         self.workloads.last_runs = LastRuns { quorum_since, hosts };
     }
 
-    /// A live migration starts a guest on another host without a claim, and so without a quorum there.
+    /// A live migration can bring a guest to a host that has no quorum, so the argument above does not hold.
     fn may_have_migrated_away(&self, id: WorkloadId) -> bool {
-        let is_migrating = self.guest(id).is_some_and(|guest| guest.migration.is_some());
+        let is_migrating = self.outgoing_migration(id).is_some();
         (is_migrating || self.is_outside_control(id)) && !mutant::is_active(Mutant::LastRunOutlivesMigration)
     }
 
@@ -70,55 +74,60 @@ impl Engine {
         last_runs.hosts.get(&id).copied()
     }
 
-    /// SAFE-1: whether this host may start the workload without an answer from this member.
+    /// SAFE-1: whether this host may start the workload without an answer from `member`.
     pub(super) fn may_restart_without_member(&self, member: Incarnation, id: WorkloadId) -> bool {
         self.last_ran_on(id) == Some(self.me) && self.is_absent_and_idle(member, id)
     }
 
     /// Whether a member is outside the view, and has neither a claim to the workload nor a replica of its data.
     fn is_absent_and_idle(&self, member: Incarnation, id: WorkloadId) -> bool {
-        // This host may have answered that claim already, and the member would use the answer as soon as it has a quorum again.
+        // This host may already have answered the member's claim. The member would then start the workload as
+        // soon as it has a quorum again.
         let has_claim =
             self.is_busy_with_workload(member, id) && !mutant::is_active(Mutant::LastRunIgnoresClaim);
         !self.quorum.view().contains(&member) && !has_claim && !self.may_have_replica(member, id)
     }
 
-    /// The only member that can start the workload while other members are absent. `None` if no member is absent, or if the workload has to
-    /// wait for them.
+    /// Returns the only member that can start the workload while other members are absent. Returns `None` if
+    /// no member is absent, or if the workload has to wait for the absent ones.
     pub(super) fn sole_restart_host(&self, workload: &Workload) -> Option<Incarnation> {
         let id = workload.id;
-        let host = self.last_ran_on(id)?;
-        let is_awaited = |member: &Incarnation| {
-            !self.quorum.view().contains(member) && !self.is_isolated_from_workload(*member, id)
-        };
-        let mut absent = self.electorate.living_voters().filter(is_awaited).peekable();
-        absent.peek()?;
-        // A host that has claimed the workload waits for the absent members, and keeps it from starting elsewhere.
-        let is_claimed_elsewhere =
-            self.quorum.view().iter().any(|who| *who != host && self.is_busy_with_workload(*who, id));
-        if !is_claimed_elsewhere
-            && absent.all(|member| self.is_absent_and_idle(member, id))
-            && self.could_run(workload, host)
-        {
-            Some(host)
-        } else {
-            None
+        let last_host = self.last_ran_on(id)?;
+        let absent_members: Vec<Incarnation> = self
+            .electorate
+            .living_voters()
+            .filter(|member| {
+                !self.quorum.view().contains(member) && !self.is_isolated_from_workload(*member, id)
+            })
+            .collect();
+        if absent_members.is_empty() {
+            return None;
         }
+
+        // Another host that has claimed the workload waits for the absent members, and blocks any other start.
+        let is_claimed_elsewhere = self
+            .quorum
+            .view()
+            .iter()
+            .any(|member| *member != last_host && self.is_busy_with_workload(*member, id));
+        let can_restart = !is_claimed_elsewhere
+            && absent_members.iter().all(|member| self.is_absent_and_idle(*member, id))
+            && self.could_run(workload, last_host);
+        if can_restart { Some(last_host) } else { None }
     }
 
-    /// Whether the workload needs no proof that the absent members are off.
+    /// Whether the workload can start without a proof that the absent members are off.
     pub(super) fn can_restart_without_proof(&self, id: WorkloadId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| self.sole_restart_host(workload).is_some())
     }
 }
 
-/// A kill does not count, because the agent also kills workloads that it has never claimed.
-fn runs_under_claim(state: WorkloadPhase) -> bool {
-    match state {
+/// Whether the phase shows that this host runs the workload with the consent of the other members. A kill does
+/// not show that, because the agent also kills workloads that it has never claimed.
+fn runs_under_claim(phase: WorkloadPhase) -> bool {
+    match phase {
         WorkloadPhase::Starting | WorkloadPhase::Running | WorkloadPhase::PartRestartPending(_) => true,
-        WorkloadPhase::Stopping { is_kill: kill, .. } => {
-            !kill || mutant::is_active(Mutant::LastRunCountsStray)
-        }
+        WorkloadPhase::Stopping { is_kill, .. } => !is_kill || mutant::is_active(Mutant::LastRunCountsStray),
         WorkloadPhase::NotCheckedYet | WorkloadPhase::Claimed(_) | WorkloadPhase::AwaitingJournal(..) => {
             false
         }

@@ -1,8 +1,12 @@
-//! Decides what happens to a guest whose disks this host cannot read.
+//! Decides what happens to a virtual machine (a *guest*) whose disks this host can no longer read.
 //!
-//! Nothing happens until the guest has been without its disks for `storage_timeout` while another host can read them. If the storage
-//! returns errors, the guest is killed, and starts elsewhere. If the storage hangs, the kernel keeps the guest's last writes, which must
-//! not arrive after that start (SAFE-1). So this host asks to be fenced (`fences/storage_loss.rs`), and first moves what still works.
+//! Nothing happens until the guest has been without its disks for `storage_timeout` while another host could
+//! run it. The remedy then depends on how the storage fails:
+//!
+//! - If the storage returns errors, the guest is killed, and starts on another host.
+//! - If the storage hangs, the kernel still holds the guest's last writes. These must not reach the disk after
+//!   the guest has started elsewhere (SAFE-1), and only powering off this host discards them. So this host
+//!   moves away the workloads that still work, and asks to be fenced (`fences/storage_loss.rs`).
 
 use std::collections::BTreeMap;
 
@@ -17,71 +21,86 @@ use crate::guest::{GuestCondition, StorageFault, StorageFaultImpact};
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 use palisade_config::Workload;
 
-/// After an outage of the storage itself, a host may find it this much later than the others, because its retries have become rare. This
-/// is the longest pause between two retransmissions of TCP.
+/// After an outage of the storage itself, one host may reconnect this much later than the others, because its
+/// retries have backed off. The value is the longest pause between two TCP retransmissions.
 const EXTRA_WAIT_AFTER_SHARED_OUTAGE: Duration = Duration::secs(120);
-/// A guest answers its check again within this time after its storage has returned.
-const RECOVERY: Duration = Duration::secs(60);
-/// An alarm names at most this many guests.
-const NAMED_MAX: usize = 3;
+/// The time that a guest gets to pass its health checks again after its storage has returned.
+const GUEST_RECOVERY_TIME: Duration = Duration::secs(60);
+const MAX_GUESTS_NAMED_IN_ALARM: usize = 3;
+/// The phase of a workload that has survived a kill.
 const UNKILLABLE: WorkloadPhase = WorkloadPhase::Stopping { is_kill: true, has_kill_failed: true };
+/// The first heartbeat version whose agents check a guest's disks before they accept the guest.
+const DISK_CHECK_VERSION: u8 = POWER_DEBT_VERSION;
 
-/// The course of one guest's loss of its storage.
+/// The timers for a guest that has lost its storage.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct GuestStorageLoss {
-    /// Since when another host could have taken the guest.
-    since: Option<Time>,
-    /// Whether there was a time during this loss in which no other host could.
+    /// Since when another host has been able to take the guest. `storage_timeout` counts from this time.
+    #[serde(rename = "since")]
+    movable_since: Option<Time>,
+    /// Whether no other host could take the guest at some time during this loss, which suggests that the
+    /// storage itself was down.
     was_shared: bool,
-    /// When the guest last ran here without a disk.
-    last: Option<Time>,
+    /// The last time at which the guest ran here without a disk.
+    #[serde(rename = "last")]
+    last_seen_at: Option<Time>,
     /// When the present loss began.
-    #[serde(default)]
-    began: Option<Time>,
+    #[serde(default, rename = "began")]
+    began_at: Option<Time>,
 }
 
-/// How a guest gets to a host that has its storage.
+/// How a guest is released, so that it can start on a host that has its storage.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Remedy {
+enum StorageRemedy {
     KillGuest,
     FenceHost,
 }
 
+// Classifying faults.
 impl Engine {
-    fn fault(&self, id: WorkloadId) -> Option<&StorageFault> {
+    fn reported_storage_fault(&self, id: WorkloadId) -> Option<&StorageFault> {
         self.guest(id)?.reading.storage_fault.as_ref()
     }
 
-    /// The fault of a storage on which a guest runs here.
-    pub(super) fn storage_fault(&self, id: WorkloadId) -> Option<&StorageFault> {
-        self.fault(id).filter(|fault| {
+    /// Returns the guest's storage fault if the guest is on this host, and its I/O stalls, fails or hangs.
+    pub(super) fn disruptive_storage_fault(&self, id: WorkloadId) -> Option<&StorageFault> {
+        self.reported_storage_fault(id).filter(|fault| {
             fault.impact >= StorageFaultImpact::IoStalled && self.workloads.local_phases.contains_key(&id)
         })
     }
 
-    /// Whether a guest runs here without one of its disks.
+    /// Whether any guest runs here without one of its disks.
     pub(in crate::engine) fn has_stranded_guests(&self) -> bool {
-        self.workloads.local_phases.keys().any(|id| self.storage_fault(*id).is_some())
+        self.workloads.local_phases.keys().any(|id| self.disruptive_storage_fault(*id).is_some())
     }
 
-    /// Whether its storage may be the reason why a guest does not answer. A restart would then only do harm.
+    /// Whether a current or recent loss of storage may be why the guest fails its health checks. A restart
+    /// would not help in that case.
     pub(super) fn is_recovering_from_storage_loss(&self, id: WorkloadId) -> bool {
         self.guest(id)
-            .and_then(|guest| guest.storage_loss.last)
-            .is_some_and(|last| self.now < last.after(RECOVERY))
+            .and_then(|guest| guest.storage_loss.last_seen_at)
+            .is_some_and(|last_seen_at| self.now < last_seen_at.after(GUEST_RECOVERY_TIME))
     }
 
-    /// The fault that the alarm about storages tells, so that the guest needs none of its own.
+    /// Returns the guest's storage fault if it belongs in the host's alarm about lost storage. That is true for
+    /// every fault, except for a missing file on a storage on which no other guest has a fault.
     pub(super) fn shared_storage_fault(&self, id: WorkloadId) -> Option<&StorageFault> {
-        let fault = self.fault(id)?;
-        let is_same = |other: &WorkloadId| {
-            *other != id && self.fault(*other).is_some_and(|other| other.name == fault.name)
+        let fault = self.reported_storage_fault(id)?;
+        let is_other_guest_on_same_storage = |other: &WorkloadId| {
+            *other != id
+                && self
+                    .reported_storage_fault(*other)
+                    .is_some_and(|other_fault| other_fault.name == fault.name)
         };
-        (fault.impact > StorageFaultImpact::FileMissing
-            || self.workloads.guests.by_workload.keys().any(is_same))
-        .then_some(fault)
+        let concerns_whole_storage = fault.impact > StorageFaultImpact::FileMissing
+            || self.workloads.guests.by_workload.keys().any(is_other_guest_on_same_storage);
+        if concerns_whole_storage { Some(fault) } else { None }
     }
+}
 
+// Choosing and applying remedies.
+impl Engine {
+    /// Applies the remedies that are due, and updates the alarm about lost storage.
     pub(super) fn run_lost_storage(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         let mut affected = Vec::new();
@@ -89,86 +108,110 @@ impl Engine {
             if guest.reading.storage_fault.is_some() {
                 affected.extend(cluster.workload(*id));
             } else {
-                guest.storage_loss =
-                    GuestStorageLoss { last: guest.storage_loss.last, ..GuestStorageLoss::default() };
+                let last_seen_at = guest.storage_loss.last_seen_at;
+                guest.storage_loss = GuestStorageLoss { last_seen_at, ..GuestStorageLoss::default() };
             }
         }
-        let mut needs_fence = None;
+
+        let mut guest_needing_fence = None;
         for workload in affected {
-            match self.due_remedy(workload) {
-                Some(Remedy::KillGuest) => self.kill_guest_without_storage(workload),
-                Some(Remedy::FenceHost) => needs_fence = needs_fence.or(Some(workload)),
+            match self.due_storage_remedy(workload) {
+                Some(StorageRemedy::KillGuest) => self.kill_guest_without_storage(workload),
+                Some(StorageRemedy::FenceHost) => {
+                    guest_needing_fence = guest_needing_fence.or(Some(workload))
+                }
                 None => {}
             }
         }
 
-        let local_obstacle = needs_fence.and_then(|workload| self.reason_to_spare_host(workload.id));
-        self.set_storage_fence_request(needs_fence.is_some() && local_obstacle.is_none());
-        let obstacle = needs_fence.and_then(|_| local_obstacle.or_else(|| self.withdrawal_obstacle()));
-        let evacuates_for = needs_fence.filter(|_| obstacle.is_none());
-        self.has_unsent_changes |= self.workloads.guests.is_evacuating != evacuates_for.is_some();
-        self.workloads.guests.is_evacuating = evacuates_for.is_some();
-        let alarm = self.describe_lost_storages(obstacle);
-        self.alarms.set(&mut self.actions, AlarmCode::GuestStorageLost, alarm);
-        if let Some(workload) = evacuates_for {
+        let fence_obstacle = match guest_needing_fence {
+            Some(workload) => self.try_request_storage_fence(workload.id).err(),
+            None => {
+                self.set_storage_fence_request(false);
+                None
+            }
+        };
+        let is_evacuating = guest_needing_fence.is_some() && fence_obstacle.is_none();
+        self.has_unsent_changes |= self.workloads.guests.is_evacuating != is_evacuating;
+        self.workloads.guests.is_evacuating = is_evacuating;
+
+        let message = self.describe_lost_storages(fence_obstacle);
+        self.alarms.set(&mut self.actions, AlarmCode::GuestStorageLost, message);
+
+        if is_evacuating && let Some(workload) = guest_needing_fence {
             self.evacuate_and_withdraw(workload);
         }
     }
 
-    /// Keeps the time of the guest's loss, and returns the remedy once that time is over.
-    fn due_remedy(&mut self, workload: &Workload) -> Option<Remedy> {
+    /// Asks the other members to fence this host because the guest `id` hangs, unless a fence would do lasting
+    /// harm. Returns the reason if the fence cannot go ahead yet.
+    fn try_request_storage_fence(&mut self, id: WorkloadId) -> Result<(), String> {
+        let local_obstacle = self.reason_to_spare_host(id);
+        self.set_storage_fence_request(local_obstacle.is_none());
+        match local_obstacle.or_else(|| self.withdrawal_obstacle()) {
+            Some(obstacle) => Err(obstacle),
+            None => Ok(()),
+        }
+    }
+
+    /// Updates the guest's timers, and returns the remedy if its timeout has expired.
+    fn due_storage_remedy(&mut self, workload: &Workload) -> Option<StorageRemedy> {
         let id = workload.id;
         let now = self.now;
-        let remedy = self.remedy(id);
-        let is_lost = remedy.is_some() || self.storage_fault(id).is_some();
+        let remedy = self.storage_remedy(id);
+        let is_lost = remedy.is_some() || self.disruptive_storage_fault(id).is_some();
         let has_destination = self.has_destination(workload);
         let round_trip = self.timing().suspect_after;
 
         let loss = &mut self.guest_mut(id).storage_loss;
         if is_lost {
-            loss.last = Some(now);
+            loss.last_seen_at = Some(now);
         }
-        loss.began = if is_lost { loss.began.or(Some(now)) } else { None };
-        // A host that lacks only a CD of the guest offers itself when it has heard of the loss.
-        let is_known_to_all = loss.began.is_some_and(|began| now >= began.after(round_trip));
+        loss.began_at = if is_lost { loss.began_at.or(Some(now)) } else { None };
+        // A host that lacks only the guest's CD accepts the guest once it has heard of the loss. So the lack of
+        // a destination means nothing until the other hosts have had time to answer.
+        let is_known_to_all = loss.began_at.is_some_and(|began_at| now >= began_at.after(round_trip));
         loss.was_shared = is_known_to_all && (loss.was_shared || !has_destination);
-        loss.since = if is_lost && has_destination { loss.since.or(Some(now)) } else { None };
-        let extra_wait = if loss.was_shared { EXTRA_WAIT_AFTER_SHARED_OUTAGE } else { Duration(0) };
-        let due = loss.since?.after(self.cluster.fencing.storage_timeout?).after(extra_wait);
-        self.wake_at(due);
+        loss.movable_since = if is_lost && has_destination { loss.movable_since.or(Some(now)) } else { None };
 
-        let is_held_back =
+        let extra_wait = if loss.was_shared { EXTRA_WAIT_AFTER_SHARED_OUTAGE } else { Duration(0) };
+        let due_at = loss.movable_since?.after(self.cluster.fencing.storage_timeout?).after(extra_wait);
+        self.wake_at(due_at);
+
+        let is_suspended =
             self.is_unmanaged(id) || self.exit_state.has_begun() || self.is_network_disturbed();
-        if now < due || is_held_back || !self.is_quorate(now) {
+        if now < due_at || is_suspended || !self.is_quorate(now) {
             return None;
         }
         remedy
     }
 
-    fn remedy(&self, id: WorkloadId) -> Option<Remedy> {
-        let phase = *self.workloads.local_phases.get(&id)?;
-        let impact = self.fault(id)?.impact;
-        // An agent of version 0.4 does not read the disks, so it would take the guest even without them.
-        if self.workloads.desired_state.stopped.contains(id) || self.hears_older_agent(POWER_DEBT_VERSION) {
+    /// Returns the remedy that fits the guest's storage fault, regardless of how long the fault has lasted.
+    fn storage_remedy(&self, id: WorkloadId) -> Option<StorageRemedy> {
+        let phase = self.workloads.phase(id)?;
+        let impact = self.reported_storage_fault(id)?.impact;
+        // An older agent would accept the guest even if it cannot read the disks either.
+        if self.workloads.is_marked_stopped(id) || self.hears_older_agent(DISK_CHECK_VERSION) {
             return None;
         }
         if phase == UNKILLABLE {
-            return Some(Remedy::FenceHost);
+            return Some(StorageRemedy::FenceHost);
         }
-        // A guest that was paused on purpose needs no disk meanwhile.
+
+        // A guest that was paused on purpose does not need its disks meanwhile.
         let is_paused_on_purpose = matches!(
             self.guest(id)?.pause.as_ref().map(|pause| &pause.cause),
             Some(GuestCondition::PausedByHand | GuestCondition::SelfSuspended | GuestCondition::SavedToFile)
         );
-        // A guest that is being stopped can neither shut down nor migrate without its disks.
-        let has_process =
+        // A guest that is being stopped counts, because it can neither shut down nor migrate without its disks.
+        let needs_disks =
             matches!(phase, WorkloadPhase::Running | WorkloadPhase::Stopping { is_kill: false, .. });
-        if is_paused_on_purpose || !has_process {
+        if is_paused_on_purpose || !needs_disks {
             return None;
         }
         match impact {
-            StorageFaultImpact::IoFails => Some(Remedy::KillGuest),
-            StorageFaultImpact::IoHangs => Some(Remedy::FenceHost),
+            StorageFaultImpact::IoFails => Some(StorageRemedy::KillGuest),
+            StorageFaultImpact::IoHangs => Some(StorageRemedy::FenceHost),
             StorageFaultImpact::FileMissing
             | StorageFaultImpact::PreventsStart
             | StorageFaultImpact::IoStalled => None,
@@ -176,105 +219,140 @@ impl Engine {
     }
 
     fn kill_guest_without_storage(&mut self, workload: &Workload) {
-        let why = WorkloadChangeReason::Evacuated { reason: self.describe_loss(workload), drained: false };
-        self.record_workload_state(workload.id, WorkloadState::Stopping, why.to_string(), Some(why));
+        let reason = WorkloadChangeReason::Evacuated {
+            reason: self.describe_guest_storage_loss(workload),
+            drained: false,
+        };
+        self.record_workload_state(workload.id, WorkloadState::Stopping, reason.to_string(), Some(reason));
         self.kill_workload(workload.id);
-        // If the kill leaves writes behind, they get the whole timeout to fail before the host is fenced.
-        self.guest_mut(workload.id).storage_loss.since = None;
+        // The kill may get stuck on pending writes. Restarting the timer gives those writes the whole timeout to
+        // fail before this host is fenced.
+        self.guest_mut(workload.id).storage_loss.movable_since = None;
     }
 
-    /// The workloads on this host that the lost storage has not harmed.
+    /// Returns the workloads on this host that the lost storage has not harmed.
     fn working_workloads(&self) -> impl Iterator<Item = &Workload> {
-        // A host is also busy with a guest while it only checks whether the guest has arrived.
-        let here =
-            self.workloads.local_phases.iter().filter(|(_, phase)| **phase != WorkloadPhase::NotCheckedYet);
-        here.filter_map(|(id, _)| self.cluster.workload(*id)).filter(|workload| !self.is_hanging(workload))
+        self.workloads
+            .local_phases
+            .keys()
+            .filter(|id| self.workloads.is_held_locally(**id))
+            .filter_map(|id| self.cluster.workload(*id))
+            .filter(|workload| !self.is_workload_hanging(workload))
     }
 
-    fn is_hanging(&self, workload: &Workload) -> bool {
+    fn is_workload_hanging(&self, workload: &Workload) -> bool {
         let mut storages = self.cluster.storages.iter().zip(self.health.storages());
         let has_failed_storage = storages.any(|(storage, health)| {
             matches!(health, StorageHealth::Failed(_)) && workload.required_storages.contains(&storage.name)
         });
         has_failed_storage
-            || self.storage_fault(workload.id).is_some()
-            || self.workloads.local_phases.get(&workload.id) == Some(&UNKILLABLE)
+            || self.disruptive_storage_fault(workload.id).is_some()
+            || self.workloads.phase(workload.id) == Some(UNKILLABLE)
             || matches!(self.service_health(workload.id), Some(ServiceHealth::Unresponsive { .. }))
     }
 
-    /// Names something that still works on this host, and that a fence would end for good. `id` is the guest that needs the fence.
+    /// Names something that still works on this host, and that no other host would restart after a fence. `id`
+    /// is the guest that needs the fence.
     fn reason_to_spare_host(&self, id: WorkloadId) -> Option<String> {
-        if let Some(name) = self.fault(id).and_then(|fault| fault.unprotected_guest.as_ref()) {
+        if let Some(name) = self.reported_storage_fault(id).and_then(|fault| fault.unprotected_guest.as_ref())
+        {
             return Some(format!("that would end the unprotected guest {name}"));
         }
-        let stuck = self
+        let unmovable = self
             .working_workloads()
-            .find(|one| !self.has_sent_guest(one.id) && !self.has_destination(one))?;
-        Some(format!("no other host can run {}", stuck.name))
+            .find(|workload| !self.has_sent_guest(workload.id) && !self.has_destination(workload))?;
+        Some(format!("no other host can run {}", unmovable.name))
     }
 
-    fn evacuate_and_withdraw(&mut self, hanging: &Workload) {
-        let why = format!(
+    /// Moves the working workloads away. Once all are gone, withdraws from the cluster in order to be fenced.
+    fn evacuate_and_withdraw(&mut self, hanging_guest: &Workload) {
+        let reason = format!(
             "{}, and only a fence ends the writes that this host still holds",
-            self.describe_loss(hanging)
+            self.describe_guest_storage_loss(hanging_guest)
         );
         let working: Vec<WorkloadId> = self.working_workloads().map(|workload| workload.id).collect();
         if working.is_empty() {
-            return self.withdraw_for_storage_fence(&why);
+            self.withdraw_for_storage_fence(&reason);
+            return;
         }
         for id in working {
             self.evacuate_workload(
                 id,
-                WorkloadChangeReason::Evacuated { reason: why.clone(), drained: false },
+                WorkloadChangeReason::Evacuated { reason: reason.clone(), drained: false },
             );
         }
     }
+}
 
-    fn describe_loss(&self, workload: &Workload) -> String {
-        let fault = self.fault(workload.id).map(|fault| format!(" ({})", fault.reason)).unwrap_or_default();
-        format!("this host has lost the storage of {}{fault}", workload.name)
+// Messages.
+impl Engine {
+    fn describe_guest_storage_loss(&self, workload: &Workload) -> String {
+        let cause = self
+            .reported_storage_fault(workload.id)
+            .map(|fault| format!(" ({})", fault.reason))
+            .unwrap_or_default();
+        format!("this host has lost the storage of {}{cause}", workload.name)
     }
 
-    /// `fence_obstacle` is the reason why this host is not fenced although that is due.
+    /// Returns the text of the alarm about lost storage, or `None` if no storage is lost. `fence_obstacle` is
+    /// the reason why this host is not fenced although a fence is due.
     fn describe_lost_storages(&self, fence_obstacle: Option<String>) -> Option<String> {
-        let (host, mut storages) = (self.host_name(self.me.host), BTreeMap::<&str, Vec<_>>::new());
+        let mut faults_by_storage: BTreeMap<&str, Vec<(WorkloadId, &StorageFault)>> = BTreeMap::new();
         for id in self.workloads.guests.by_workload.keys().copied() {
             if let Some(fault) = self.shared_storage_fault(id) {
-                storages.entry(&fault.name).or_default().push((id, fault));
+                faults_by_storage.entry(&fault.name).or_default().push((id, fault));
             }
         }
-        let each = storages.iter().filter_map(|(name, guests)| {
-            let (_, worst) = guests.iter().max_by_key(|(_, fault)| fault.impact)?;
-            let (running, others): (Vec<_>, Vec<_>) =
-                guests.iter().map(|(id, _)| *id).partition(|id| self.storage_fault(*id).is_some());
-            let running = self.some_of(&running).map(|names| format!(". Without a disk there: {names}"));
-            let others = self.some_of(&others).map(|names| format!(". Cannot start there: {names}"));
-            let guests: String = running.into_iter().chain(others).collect();
-            Some(format!("{host} cannot read the storage {name}: {}{guests}", worst.reason))
-        });
-        let all = each.reduce(|all, one| format!("{all}. {one}"))?;
-        if let Some(why) = fence_obstacle {
+        let summary = faults_by_storage
+            .iter()
+            .filter_map(|(storage, faults)| self.describe_lost_storage(storage, faults))
+            .reduce(|summary, sentence| format!("{summary}. {sentence}"))?;
+
+        let host = self.host_name(self.me.host);
+        if let Some(obstacle) = fence_obstacle {
             return Some(format!(
-                "{all}. Another host can take over only after {host} is fenced, but {why}. Repair the storage, or run `palisade fence {host}` on another host"
+                "{summary}. Another host can take over only after {host} is fenced, but {obstacle}. Repair the storage, or run `palisade fence {host}` on another host"
             ));
         }
-        let outlook = match self.cluster.fencing.storage_timeout {
-            _ if !self.has_stranded_guests() => String::new(),
-            Some(timeout) => format!(
+        let outlook = if !self.has_stranded_guests() {
+            String::new()
+        } else if let Some(timeout) = self.cluster.fencing.storage_timeout {
+            format!(
                 ". The guests without a disk fail over if this lasts for {timeout} while another host can read the storage"
-            ),
-            None => ". The guests without a disk do not fail over, because `storage_timeout` is \"never\""
-                .to_owned(),
+            )
+        } else {
+            ". The guests without a disk do not fail over, because `storage_timeout` is \"never\"".to_owned()
         };
-        Some(format!("{all}. Check the storage, and its mount or its paths on {host}{outlook}"))
+        Some(format!("{summary}. Check the storage, and its mount or its paths on {host}{outlook}"))
     }
 
-    fn some_of(&self, guests: &[WorkloadId]) -> Option<String> {
-        let named = guests.iter().take(NAMED_MAX).map(|id| self.named_workload(*id).name);
-        let named = named.reduce(|all, one| format!("{all}, {one}"))?;
-        Some(match guests.len().saturating_sub(NAMED_MAX) {
-            0 => named,
-            more => format!("{named} and {more} more"),
+    /// Describes the worst fault of one storage, and lists the affected guests.
+    fn describe_lost_storage(&self, storage: &str, faults: &[(WorkloadId, &StorageFault)]) -> Option<String> {
+        let (_, worst_fault) = faults.iter().max_by_key(|(_, fault)| fault.impact)?;
+        let (disrupted, unstartable): (Vec<_>, Vec<_>) =
+            faults.iter().map(|(id, _)| *id).partition(|id| self.disruptive_storage_fault(*id).is_some());
+
+        let mut affected = String::new();
+        if let Some(names) = self.abbreviated_guest_list(&disrupted) {
+            affected += &format!(". Without a disk there: {names}");
+        }
+        if let Some(names) = self.abbreviated_guest_list(&unstartable) {
+            affected += &format!(". Cannot start there: {names}");
+        }
+        let host = self.host_name(self.me.host);
+        Some(format!("{host} cannot read the storage {storage}: {}{affected}", worst_fault.reason))
+    }
+
+    /// Returns a list such as "a, b, c and 2 more", or `None` if there are no guests.
+    fn abbreviated_guest_list(&self, guests: &[WorkloadId]) -> Option<String> {
+        let names = guests
+            .iter()
+            .take(MAX_GUESTS_NAMED_IN_ALARM)
+            .map(|id| self.named_workload(*id).name)
+            .reduce(|names, name| format!("{names}, {name}"))?;
+        Some(match guests.len().saturating_sub(MAX_GUESTS_NAMED_IN_ALARM) {
+            0 => names,
+            omitted => format!("{names} and {omitted} more"),
         })
     }
 }

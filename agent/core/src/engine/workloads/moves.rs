@@ -1,37 +1,54 @@
-//! Moves: an operator has this host give one workload to another host. "A move is stop, then start" (ARCHITECTURE, "Workloads"), each by its
-//! own rules: this host stops it and refuses it, and the coordinator places what nobody runs. No start is any less guarded for it.
+//! Moves a workload from this host to another at an operator's request.
 //!
-//! PROTOCOL has no word for where to: until somebody runs it, whoever gives it away names the host in the `placements` of its own
-//! heartbeats, which counts for an order from the coordinator alone, and which a coordinator takes for a request.
+//! A move needs no protocol of its own. This host stops the workload and refuses it for a while. The
+//! coordinator then sees a workload that runs nowhere, and places it on another host, which claims and starts
+//! it with the usual safety checks. A virtual machine is migrated live instead, if it can be.
+//!
+//! If the operator names a destination, this host lists it in the field `placements` of its heartbeats. Only
+//! the coordinator's placements are orders. The coordinator treats those of other hosts as requests.
 
 use palisade_proto::message::{MAX_PLACEMENTS, Placement};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
+use serde::{Deserialize, Serialize};
 
-use super::{PendingMove, WorkloadPhase};
+use super::WorkloadPhase;
 use crate::action::RequestRefusedError;
 use crate::engine::Engine;
 use crate::persisted::OutsideControlReason;
 use crate::record::WorkloadChangeReason;
 use palisade_config::Workload;
 
-/// How long a stop or a start is expected to take where only the unit says so: systemd's own default.
-const BY_ITS_UNIT: Duration = Duration::secs(90);
-/// Beside the stop and the start themselves: what it takes to hear that nobody runs it, and to claim it.
-const TAKEN_WITHIN: Duration = Duration::secs(10);
+/// The time assumed for the start or stop of a part without a configured timeout. This is systemd's default.
+const DEFAULT_PART_TIMEOUT: Duration = Duration::secs(90);
+/// The time for the coordinator to place a stopped workload, and for the new host to claim it.
+const PLACE_AND_CLAIM_TIME: Duration = Duration::secs(10);
 
-/// The time for the stop of a workload, and for its start on another host.
+/// A move that is in progress. This host refuses the workload until the move ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PendingMove {
+    /// The requested host, or `None` if the coordinator is free to choose.
+    pub(super) destination: Option<HostId>,
+    /// If no other host has taken the workload by this time, it may run here again.
+    pub(super) deadline: Time,
+}
+
+/// Returns the longest time that it should take to stop a workload and to start it on another host.
 pub(super) fn time_for_move(workload: &Workload) -> Duration {
-    let limits = workload.parts.iter().flat_map(|part| [part.stop_timeout, part.start_timeout]);
-    Duration(limits.map(|limit| limit.unwrap_or(BY_ITS_UNIT).0).fold(TAKEN_WITHIN.0, u64::saturating_add))
+    let timeouts = workload.parts.iter().flat_map(|part| [part.stop_timeout, part.start_timeout]);
+    let timeouts_ms = timeouts.map(|timeout| timeout.unwrap_or(DEFAULT_PART_TIMEOUT).0);
+    Duration(timeouts_ms.fold(PLACE_AND_CLAIM_TIME.0, u64::saturating_add))
 }
 
 impl Engine {
+    /// Begins to move a running workload, together with the local workloads that have the same `affinity`.
+    /// `may_restart` says whether a guest is restarted if its live migration fails. Returns the reply for the
+    /// operator.
     pub(in crate::engine) fn move_by_hand(
         &mut self,
         id: WorkloadId,
-        to: Option<HostId>,
+        requested_host: Option<HostId>,
         may_restart: bool,
-        by: &str,
+        operator: &str,
     ) -> Result<String, RequestRefusedError> {
         if !self.is_quorate(self.now) {
             return Err(RequestRefusedError::NotQuorate);
@@ -43,154 +60,230 @@ impl Engine {
                 reason: "the configuration no longer has it".to_owned(),
             });
         };
-        if self.workloads.local_phases.get(&id) != Some(&WorkloadPhase::Running) {
+        if !self.workloads.is_running_locally(id) {
             return Err(match self.other_host_running(id) {
                 Some(host) => RequestRefusedError::RunsOnOtherHost { host: self.host_name(host).to_owned() },
                 None => RequestRefusedError::NotRunning { reason: self.not_running_reason(workload) },
             });
         }
-        let runs_here =
-            |other: &&Workload| self.workloads.local_phases.get(&other.id) == Some(&WorkloadPhase::Running);
-        let companions = self
+
+        let companions: Vec<&Workload> = self
             .affinity_companions(workload)
-            .filter(runs_here)
-            .filter_map(|other| cluster.workload(other.id));
-        let group: Vec<&Workload> = [workload].into_iter().chain(companions).collect();
-        let others =
-            self.quorum.view().iter().filter(|who| **who != self.me && to.is_none_or(|to| who.host == to));
-        let refused = |on: &Incarnation| group.iter().copied().find(|one| !self.may_move(one, *on));
-        let able = others.clone().filter(|on| refused(on).is_none());
-        let Some(destination) = self.best_host(workload, able.copied()) else {
-            let stays =
-                others.filter(|on| self.may_move(workload, **on)).find_map(refused).unwrap_or(workload);
-            let why = to.map_or_else(
-                || self.describe_obstacles_elsewhere(stays),
-                |to| self.describe_obstacle(stays, to),
-            );
-            let together = (stays.id != id).then(|| format!("it moves together with {}, and ", stays.name));
-            return Err(RequestRefusedError::NoDestination { reason: together.unwrap_or_default() + &why });
-        };
+            .filter(|companion| self.workloads.is_running_locally(companion.id))
+            .filter_map(|companion| cluster.workload(companion.id))
+            .collect();
+        let group: Vec<&Workload> = std::iter::once(workload).chain(companions.iter().copied()).collect();
+        let best_host = self.choose_host_for_group(workload, &group, requested_host)?;
         self.check_start_elsewhere(&group)?;
-        let to = to.or((group.len() > 1).then_some(destination.host));
-        let named = to.map(|to| self.host_name(to).to_owned());
-        for one in &group {
-            self.workloads.moves.insert(
-                one.id,
-                PendingMove { destination: to, deadline: self.now.after(time_for_move(one)) },
-            );
-            self.migrate_or_stop(
-                one.id,
-                WorkloadChangeReason::Moved { ordered_by: by.to_owned(), target_host: named.clone() },
-                may_restart,
-            );
+
+        // A group needs a fixed destination, or the coordinator could place its workloads on different hosts.
+        let destination =
+            if companions.is_empty() { requested_host } else { requested_host.or(Some(best_host)) };
+        let target_host = destination.map(|host| self.host_name(host).to_owned());
+        for moving in &group {
+            let deadline = self.now.after(time_for_move(moving));
+            self.workloads.moves.insert(moving.id, PendingMove { destination, deadline });
+            let reason = WorkloadChangeReason::Moved {
+                ordered_by: operator.to_owned(),
+                target_host: target_host.clone(),
+            };
+            self.migrate_or_stop(moving.id, reason, may_restart);
         }
         self.has_unsent_changes = true;
-        let how = if self.guest(id).is_some_and(|guest| guest.migration.is_some()) {
-            "migrates live from"
-        } else {
-            "stops on"
-        };
-        let with =
-            group.iter().skip(1).map(|one| format!(". {} moves with it", one.name)).collect::<String>();
-        let (here, there) = (self.host_name(self.me.host), named.as_deref().unwrap_or("another host"));
-        Ok(format!("workload {} {how} {here}, and {there} takes it over{with}", workload.name))
+
+        Ok(self.describe_begun_move(workload, &companions, target_host.as_deref()))
     }
 
-    /// Refuses to stop workloads that a lost host would keep from starting again.
+    /// Returns the best other host that can take all of `group`, which consists of `workload` and its
+    /// companions. If there is a `requested_host`, no other host is considered.
+    fn choose_host_for_group(
+        &self,
+        workload: &Workload,
+        group: &[&Workload],
+        requested_host: Option<HostId>,
+    ) -> Result<HostId, RequestRefusedError> {
+        let candidates = self
+            .quorum
+            .view()
+            .iter()
+            .copied()
+            .filter(|member| *member != self.me && requested_host.is_none_or(|host| member.host == host));
+        let first_rejected_by =
+            |member: Incarnation| group.iter().copied().find(|moving| !self.may_move_to(moving, member));
+
+        let eligible = candidates.clone().filter(|member| first_rejected_by(*member).is_none());
+        if let Some(best) = self.best_host(workload, eligible) {
+            return Ok(best.host);
+        }
+
+        // Blame a companion only if some host would have accepted the workload itself.
+        let blocked = candidates
+            .filter(|member| self.may_move_to(workload, *member))
+            .find_map(first_rejected_by)
+            .unwrap_or(workload);
+        let mut reason = match requested_host {
+            Some(host) => self.describe_obstacle(blocked, host),
+            None => self.describe_obstacles_elsewhere(blocked),
+        };
+        if blocked.id != workload.id {
+            reason.insert_str(0, &format!("it moves together with {}, and ", blocked.name));
+        }
+        Err(RequestRefusedError::NoDestination { reason })
+    }
+
+    /// A guest that migrates live does not start again, so it does not depend on the workloads in `start_after`.
+    fn may_move_to(&self, workload: &Workload, member: Incarnation) -> bool {
+        if workload.can_migrate() {
+            self.may_take(workload, member)
+        } else {
+            self.may_place(workload, member)
+        }
+    }
+
+    /// Refuses to stop workloads that could not start again until a lost host has been fenced.
     fn check_start_elsewhere(&self, workloads: &[&Workload]) -> Result<(), RequestRefusedError> {
         for workload in workloads.iter().filter(|workload| !workload.can_migrate()) {
-            if let Some(lost) = self.lost_hosts_that_could_run(workload.id).first() {
-                let (name, lost) = (&workload.name, self.host_name(*lost));
-                let why = format!(
-                    "{lost} is lost, and no other host can start {name} until {lost} is back or confirmed off"
+            if let Some(lost_host) = self.lost_hosts_that_could_run(workload.id).first() {
+                let name = &workload.name;
+                let lost_host = self.host_name(*lost_host);
+                let reason = format!(
+                    "{lost_host} is lost, and no other host can start {name} until {lost_host} is back or confirmed off"
                 );
-                return Err(RequestRefusedError::NoDestination { reason: why });
+                return Err(RequestRefusedError::NoDestination { reason });
             }
         }
         Ok(())
     }
 
-    /// A guest that migrates does not start, so it waits for no other workload.
-    fn may_move(&self, workload: &Workload, on: Incarnation) -> bool {
-        if workload.can_migrate() { self.may_take(workload, on) } else { self.may_place(workload, on) }
+    fn describe_begun_move(
+        &self,
+        workload: &Workload,
+        companions: &[&Workload],
+        target_host: Option<&str>,
+    ) -> String {
+        let verb =
+            if self.outgoing_migration(workload.id).is_some() { "migrates live from" } else { "stops on" };
+        let source = self.host_name(self.me.host);
+        let target = target_host.unwrap_or("another host");
+        let companion_notes: String =
+            companions.iter().map(|companion| format!(". {} moves with it", companion.name)).collect();
+        format!("workload {} {verb} {source}, and {target} takes it over{companion_notes}", workload.name)
     }
 
-    /// The other host that runs it.
+    /// Returns the other host in the view that reports the workload as running.
     pub(in crate::engine) fn other_host_running(&self, id: WorkloadId) -> Option<HostId> {
-        let runs = |who: &&Incarnation| self.heartbeat_of(**who).is_some_and(|said| said.is_running(id));
-        self.quorum.view().iter().filter(|who| **who != self.me).find(runs).map(|who| who.host)
+        self.quorum
+            .view()
+            .iter()
+            .filter(|member| **member != self.me)
+            .find(|member| self.heartbeat_of(**member).is_some_and(|heartbeat| heartbeat.is_running(id)))
+            .map(|member| member.host)
     }
 
-    /// It is over once somebody else has it or nobody else can, once an operator stops it, or in time.
+    /// Ends the moves that have succeeded, have failed, or were overridden by an order to stop the workload.
     pub(in crate::engine) fn run_moves(&mut self) {
-        let moves: Vec<(WorkloadId, Time)> =
-            self.workloads.moves.iter().map(|(id, moving)| (*id, moving.deadline)).collect();
-        for (id, until) in moves {
-            // SAFE-1: a host that only looks whether a guest has arrived is busy with it too. If this host took the move for over then, it could
-            // start the guest again before the other host has seen it.
-            let taken = if self.may_arrive_by_migration(id) {
-                self.host_running_guest(id).is_some()
-            } else {
-                self.quorum.view().iter().any(|who| *who != self.me && self.is_busy_with_workload(*who, id))
-            };
-            // As long as it stops here nobody else can take it.
-            let gone = !self.workloads.local_phases.contains_key(&id);
-            let workload = self.cluster.workload(id);
-            let failed = !workload.is_some_and(|workload| self.has_destination(workload))
-                && !self.is_any_host_busy(id);
-            let late = gone && (failed || self.now >= until);
-            if taken || late || self.workloads.desired_state.stopped.contains(id) {
+        for (id, PendingMove { deadline, .. }) in self.workloads.moves.clone() {
+            if self.has_move_succeeded(id)
+                || self.has_move_failed(id, deadline)
+                || self.workloads.is_marked_stopped(id)
+            {
                 self.workloads.moves.remove(&id);
                 self.has_unsent_changes = true;
-            } else if self.now < until {
-                self.wake_at(until);
+            } else if self.now < deadline {
+                self.wake_at(deadline);
             }
         }
     }
 
-    /// Where whoever gives it away wants it.
-    pub(super) fn move_destination(&self, id: WorkloadId) -> Option<Incarnation> {
-        let in_view = |host: HostId| self.quorum.view().iter().copied().find(|who| who.host == host);
-        let own = self.workloads.moves.get(&id).and_then(|moving| in_view(moving.destination?));
-        own.or_else(|| {
-            let said = self.quorum.view().iter().filter_map(|who| self.heartbeat_of(*who));
-            // Of one who coordinated a moment ago `placements` may still be an order of then: such a host does not refuse it.
-            let refusing = said.filter(|said| said.refused_workloads.contains(id));
-            let mut requested =
-                refusing.flat_map(|said| said.placements.iter().filter(|place| place.target != said.from));
-            requested.find(|place| place.workload == id).map(|place| place.target)
-        })
+    fn has_move_succeeded(&self, id: WorkloadId) -> bool {
+        if self.may_arrive_by_migration(id) {
+            // SAFE-1: a host is also busy with a guest while it only polls whether the guest has arrived. If
+            // that ended the move, this host could start the guest again before the receiver has noticed it.
+            self.living_member_running(id).is_some()
+        } else {
+            self.quorum
+                .view()
+                .iter()
+                .any(|member| *member != self.me && self.is_busy_with_workload(*member, id))
+        }
     }
 
-    /// The placements for the heartbeat. Every host names the workloads with which it is busy and that do not run yet (see
-    /// [`palisade_proto::Heartbeat::is_running`]). A coordinator adds its orders, and every other host the targets of its moves.
-    pub(in crate::engine) fn advertised_placements(&self) -> heapless::Vec<Placement, MAX_PLACEMENTS> {
-        // Otherwise the other hosts of a guest would look for it, be busy meanwhile, and so keep its restart from being cleared.
-        let runs = |id: WorkloadId, here: &WorkloadPhase| {
-            *here == WorkloadPhase::Running
-                || (matches!(here, WorkloadPhase::PartRestartPending(_)) && self.is_restarting_in_place(id))
-        };
-        let here = self.workloads.local_phases.iter();
-        let idle = here.filter(|(id, here)| !runs(**id, here)).map(|(id, _)| (*id, self.me));
-        let migrated = self.outside_control_workloads().filter(|(id, why)| {
-            *why != OutsideControlReason::RemovedFromConfig && !self.workloads.local_phases.contains_key(id)
-        });
-        let idle = idle.chain(migrated.map(|(id, _)| (id, self.me)));
-        let orders = self
-            .workloads
-            .placements
+    fn has_move_failed(&self, id: WorkloadId, deadline: Time) -> bool {
+        // No other host can take the workload while it is still stopping here.
+        if self.workloads.local_phases.contains_key(&id) {
+            return false;
+        }
+        let has_destination =
+            self.cluster.workload(id).is_some_and(|workload| self.has_destination(workload));
+        (!has_destination && !self.is_any_host_busy(id)) || self.now >= deadline
+    }
+
+    /// Returns the destination that this host or another member has requested for a workload that it is moving.
+    pub(super) fn move_destination(&self, id: WorkloadId) -> Option<Incarnation> {
+        let own_request = self.workloads.moves.get(&id).and_then(|pending| self.requested_member(pending));
+        if own_request.is_some() {
+            return own_request;
+        }
+
+        // A member that was the coordinator a moment ago may still list its old orders in `placements`. A real
+        // request can be told apart, because a host refuses the workloads that it is moving away.
+        self.quorum
+            .view()
             .iter()
-            .filter(|(id, _)| !self.workloads.local_phases.contains_key(id))
-            .map(|(id, on)| (*id, *on));
-        let in_view = |host: HostId| self.quorum.view().iter().copied().find(|who| who.host == host);
-        let admin_orders =
-            self.workloads.moves.iter().filter_map(|(id, moving)| Some((*id, in_view(moving.destination?)?)));
-        // The coordinator knows its own requests.
-        let admin_orders = admin_orders.filter(|_| !self.is_coordinator(self.now));
-        idle.chain(orders)
-            .chain(admin_orders)
-            .map(|(workload, on)| Placement { workload, target: on })
-            .take(MAX_PLACEMENTS)
-            .collect()
+            .filter_map(|member| self.heartbeat_of(*member))
+            .filter(|heartbeat| heartbeat.refused_workloads.contains(id))
+            .flat_map(|heartbeat| {
+                heartbeat.placements.iter().filter(|placement| placement.target != heartbeat.from)
+            })
+            .find(|placement| placement.workload == id)
+            .map(|placement| placement.target)
+    }
+
+    fn requested_member(&self, pending_move: &PendingMove) -> Option<Incarnation> {
+        self.member_in_view_at(pending_move.destination?)
+    }
+
+    /// Returns the field `placements` for this host's heartbeats, which has three kinds of entries:
+    ///
+    /// 1. Every host names itself for the workloads that it is busy with, but does not run. This is how
+    ///    [`palisade_proto::Heartbeat::is_running`] tells the two apart.
+    /// 2. The coordinator adds the hosts that it has chosen for workloads.
+    /// 3. Every other host adds the requested destinations of its moves.
+    pub(in crate::engine) fn advertised_placements(&self) -> heapless::Vec<Placement, MAX_PLACEMENTS> {
+        let phases = &self.workloads.local_phases;
+        let mut placements = Vec::new();
+
+        for (&workload, &phase) in phases {
+            if !self.is_advertised_as_running(workload, phase) {
+                placements.push(Placement { workload, target: self.me });
+            }
+        }
+        for (workload, reason) in self.outside_control_workloads() {
+            if reason != OutsideControlReason::RemovedFromConfig && !phases.contains_key(&workload) {
+                placements.push(Placement { workload, target: self.me });
+            }
+        }
+
+        for (&workload, &target) in &self.workloads.placements {
+            if !phases.contains_key(&workload) {
+                placements.push(Placement { workload, target });
+            }
+        }
+
+        for (&workload, pending_move) in &self.workloads.moves {
+            if let Some(target) = self.requested_member(pending_move)
+                && !self.is_coordinator(self.now)
+            {
+                placements.push(Placement { workload, target });
+            }
+        }
+        placements.into_iter().take(MAX_PLACEMENTS).collect()
+    }
+
+    /// A workload that is about to restart on this host still counts as running. Otherwise, the other hosts of a
+    /// guest would poll whether it has migrated to them, and would block the restart by being busy meanwhile.
+    fn is_advertised_as_running(&self, id: WorkloadId, phase: WorkloadPhase) -> bool {
+        phase == WorkloadPhase::Running
+            || (matches!(phase, WorkloadPhase::PartRestartPending(_)) && self.is_restarting_in_place(id))
     }
 }

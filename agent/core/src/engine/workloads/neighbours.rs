@@ -1,97 +1,109 @@
-//! How the hosts look to other machines in the networks of workloads' addresses. A switch may answer for a host that is off, or that has given
-//! an address away. Which MAC addresses belong to hosts tells such an answer from that of a machine outside the cluster.
+//! Shares the MAC addresses of the cluster's hosts, so that a host can tell whether an IP address is in use.
 //!
-//! A start that was cleared proves that no other host runs the workload (SAFE-1). So an answer with another host's MAC address is an obstacle
-//! only if that host says that it has the address for another reason.
+//! Before a host takes over a workload's IP address, it asks the network whether another machine has it. A
+//! switch may answer from its cache, on behalf of a host that is off or has released the address. Knowing the
+//! MAC addresses of all hosts lets the driver tell such an answer from that of a machine outside the cluster.
+//!
+//! A cleared claim already proves that no other host runs the workload (SAFE-1). So an answer with another
+//! host's MAC address prevents the start only if that host reports a *conflicting address*, which means that it
+//! has the IP address although it does not run the workload.
 
 use std::collections::BTreeMap;
 
 use palisade_proto::message::NeighbourInfo;
-use palisade_proto::mutant::Mutant;
+use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::MACS_VERSION;
-use palisade_proto::{Heartbeat, HostId, Seq, Time, WorkloadSet, mutant};
+use palisade_proto::{Heartbeat, HostId, Seq, Time, WorkloadSet};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::Engine;
 use crate::engine::heartbeat::OCCASIONAL_FIELDS_PERIOD;
 use crate::persisted::PersistedState;
 
-/// So many heartbeats in a row tell what has changed: one may be lost.
-const SAID_AT_ONCE: Seq = 2;
+/// A change is sent in this many consecutive heartbeats, in case one of them is lost.
+const CHANGE_REPEATS: Seq = 2;
 
-/// The last word of each host, also of hosts that are off.
+/// The MAC addresses and conflicting addresses of all hosts.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct NeighbourTable {
     own: NeighbourInfo,
-    /// The first heartbeat that tells which addresses it holds.
-    own_from: Seq,
+    /// The first heartbeat after this host's conflicting addresses last changed.
+    #[serde(rename = "own_from")]
+    own_change_seq: Seq,
+    /// The last report of each other host, including hosts that are off.
     others: BTreeMap<HostId, NeighbourInfo>,
 }
 
 impl NeighbourTable {
     pub(super) fn restore(saved: &PersistedState) -> Self {
-        Self {
-            own: NeighbourInfo::default(),
-            own_from: 0,
-            others: saved.neighbours.iter().cloned().collect(),
-        }
+        Self { others: saved.neighbours.iter().cloned().collect(), ..Self::default() }
     }
 }
 
 impl Engine {
-    /// How this host looks to other machines now.
-    pub fn handle_own_neighbour_info(&mut self, own: NeighbourInfo, now: Time) {
+    /// Handles a new reading of this host's MAC addresses and conflicting addresses.
+    pub fn handle_own_neighbour_info(&mut self, info: NeighbourInfo, now: Time) {
         self.begin_input(now);
-        let known = &mut self.workloads.neighbours;
-        if own.conflicting_addresses != known.own.conflicting_addresses {
-            known.own_from = self.next_seq;
+        let table = &mut self.workloads.neighbours;
+        if info.conflicting_addresses != table.own.conflicting_addresses {
+            table.own_change_seq = self.next_seq;
             self.has_unsent_changes = true;
         }
-        known.own = own;
+        table.own = info;
         self.run_state_machines();
     }
 
-    /// Every other configured host that has said how it looks: its name, its MAC addresses, and the workloads whose address it has for
-    /// another reason than running them. Also whether it is off, and so has no address.
+    /// Returns the name and the last report of each other configured host, and whether that host is off.
     ///
-    /// SAFE-1: not a host that is silent and may be on, such as an isolated one. It may answer for the address itself.
+    /// SAFE-1: a host that is silent but may be on, such as an isolated one, is left out. That host may really
+    /// still have the address, so an answer from it has to count as a conflict.
     pub fn neighbours(&self) -> impl Iterator<Item = (&str, NeighbourInfo, bool)> {
-        self.workloads.neighbours.others.iter().filter_map(|(host, said)| {
-            let name = self.cluster.host(*host).map(|host| host.name.as_str())?;
-            // A host that is heard is on, also one that has booted and is not a member yet.
+        self.workloads.neighbours.others.iter().filter_map(|(host, info)| {
+            let name = self.cluster.host(*host)?.name.as_str();
+            // A host that is heard is on, even if it has just booted and is not a member yet.
             let is_heard = self.heard_peers().any(|accepted| accepted.heartbeat.from.host == *host);
-            let is_off = !is_heard && self.is_off(*host);
-            let may_answer = !is_off && !is_heard && !self.has_left(*host);
-            if may_answer && !mutant::is_active(Mutant::SilentHasNoAddress) {
+            let is_off = !is_heard && self.is_presumed_off(*host);
+            let may_still_have_address = !is_off && !is_heard && !self.has_left(*host);
+            if may_still_have_address && !mutant::is_active(Mutant::SilentHasNoAddress) {
                 return None;
             }
-            let holds = if is_off { WorkloadSet::EMPTY } else { said.conflicting_addresses };
-            Some((name, NeighbourInfo { conflicting_addresses: holds, ..said.clone() }, is_off))
+
+            let conflicting_addresses = if is_off { WorkloadSet::EMPTY } else { info.conflicting_addresses };
+            Some((name, NeighbourInfo { conflicting_addresses, ..info.clone() }, is_off))
         })
     }
 
-    /// A host that has left may still be on.
-    fn is_off(&self, host: HostId) -> bool {
+    /// Whether `host` is no longer a living member. A host that has left voluntarily does not count, because it
+    /// may still be on.
+    fn is_presumed_off(&self, host: HostId) -> bool {
         !self.has_left(host)
-            && !self.electorate.incarnations_of(host).any(|who| self.electorate.is_living_voter(who))
+            && !self.electorate.incarnations_of(host).any(|member| self.electorate.is_living_voter(member))
     }
 
-    pub(in crate::engine) fn learn_neighbour_info(&mut self, said: &Heartbeat) {
-        if !said.neighbour_info.macs.is_empty() {
-            self.workloads.neighbours.others.insert(said.from.host, said.neighbour_info.clone());
+    pub(in crate::engine) fn learn_neighbour_info(&mut self, heartbeat: &Heartbeat) {
+        // Most heartbeats leave this field empty.
+        if !heartbeat.neighbour_info.macs.is_empty() {
+            self.workloads.neighbours.others.insert(heartbeat.from.host, heartbeat.neighbour_info.clone());
         }
     }
 
-    /// At once when the addresses have changed that this host holds, since others may be about to take one of them. Otherwise now and then, so
-    /// that a host that cannot read it, and is not heard yet, misses one heartbeat of several.
+    /// Returns this host's report for the heartbeat `seq`, or an empty report if none is due.
+    ///
+    /// A change of the conflicting addresses is sent at once, because another host may be about to take one of
+    /// them. Otherwise, the report is sent only occasionally. An older agent cannot parse a heartbeat with this
+    /// field, and so misses only a few heartbeats until this host notices it and stops sending the field.
     pub(in crate::engine) fn advertised_neighbour_info(&self, seq: Seq) -> NeighbourInfo {
-        let NeighbourTable { own, own_from, .. } = &self.workloads.neighbours;
-        let is_due =
-            seq.is_multiple_of(OCCASIONAL_FIELDS_PERIOD) || seq < own_from.saturating_add(SAID_AT_ONCE);
-        if is_due && !self.hears_older_agent(MACS_VERSION) { own.clone() } else { NeighbourInfo::default() }
+        let table = &self.workloads.neighbours;
+        let has_just_changed = seq < table.own_change_seq.saturating_add(CHANGE_REPEATS);
+        let is_due = seq.is_multiple_of(OCCASIONAL_FIELDS_PERIOD) || has_just_changed;
+        if is_due && !self.hears_older_agent(MACS_VERSION) {
+            table.own.clone()
+        } else {
+            NeighbourInfo::default()
+        }
     }
 
     pub(in crate::engine) fn saved_neighbours(&self) -> Vec<(HostId, NeighbourInfo)> {
-        self.workloads.neighbours.others.iter().map(|(host, said)| (*host, said.clone())).collect()
+        self.workloads.neighbours.others.iter().map(|(host, info)| (*host, info.clone())).collect()
     }
 }

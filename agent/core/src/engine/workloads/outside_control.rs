@@ -1,161 +1,202 @@
-//! Workloads that go on running outside the agent's control: one that was removed from this host's configuration alone, and a guest that a
-//! person has migrated to an unknown place (PROTOCOL, "Workloads").
+//! Prevents a second start of workloads that may be running outside the control of any agent (SAFE-1).
 //!
-//! SAFE-1: this host keeps its claim for as long as a member could start such a workload. When the claim has to end, the workload is marked
-//! as stopped in the whole cluster, so that only an operator starts it.
+//! This can happen in two ways:
+//!
+//! - A running workload is removed from this host's configuration, while other members still have it in theirs.
+//! - A person migrates a virtual machine (a *guest*) away, possibly to a host outside the cluster.
+//!
+//! This host keeps reporting such a workload as *busy*, which prevents the other members from starting it. If
+//! that cannot continue, because this host leaves or no member finds the guest, the workload is marked as
+//! stopped in the whole cluster. Only an operator can then start it again.
 
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
-use palisade_proto::{Heartbeat, Incarnation, WorkloadId};
+use palisade_proto::{Heartbeat, Time, WorkloadId};
 
 use super::WorkloadPhase;
+use super::desired_state::DesiredRunState;
 use super::migration::ARRIVAL_TIMEOUT;
 use crate::engine::Engine;
 use crate::persisted::OutsideControlReason;
 use crate::record::AlarmCode;
+use palisade_config::Workload;
 
 impl Engine {
-    /// The workloads with which this host is busy although it has no process of them to look after.
+    /// Returns the workloads that this host reports as busy although it no longer manages them. Workloads that
+    /// have been marked as stopped instead are not included.
     pub(in crate::engine) fn outside_control_workloads(
         &self,
     ) -> impl Iterator<Item = (WorkloadId, OutsideControlReason)> {
-        let all = self.workloads.outside_control.iter().map(|(id, why)| (*id, *why));
-        all.filter(|(_, why)| {
-            matches!(why, OutsideControlReason::RemovedFromConfig | OutsideControlReason::MigratedByHand(_))
+        self.workloads.outside_control.iter().map(|(id, reason)| (*id, *reason)).filter(|(_, reason)| {
+            matches!(
+                reason,
+                OutsideControlReason::RemovedFromConfig | OutsideControlReason::MigratedByHand(_)
+            )
         })
     }
 
     pub(super) fn is_outside_control(&self, id: WorkloadId) -> bool {
-        self.outside_control_workloads().any(|(held, _)| held == id)
+        self.outside_control_workloads().any(|(other, _)| other == id)
     }
 
+    /// Keeps reporting a workload as busy after it was removed from the configuration while it was running.
     pub(super) fn hold_removed_workload(&mut self, id: WorkloadId) {
         if !mutant::is_active(Mutant::RemovedUnclaimed) {
             self.workloads.outside_control.insert(id, OutsideControlReason::RemovedFromConfig);
         }
     }
 
-    /// libvirt says that a guest which this host runs or stops was migrated away. The agent's own migrations have their own rules.
+    /// Keeps reporting a guest as busy after libvirt has said that it was migrated away. Migrations that the
+    /// agent has begun itself are handled by the module `migration` instead.
     pub(super) fn hold_migrated_guest(&mut self, id: WorkloadId) {
         use WorkloadPhase::{PartRestartPending, Running, Stopping};
-        // A life that has not joined kills even what it cannot see. libvirt then tells of a migration in an earlier life.
-        let was_here = self.membership.presence() != MemberPresence::Joining
-            && matches!(
-                self.workloads.local_phases.get(&id),
-                Some(Running | PartRestartPending(_) | Stopping { .. })
-            );
-        if was_here && !self.has_begun_migration(id) && !mutant::is_active(Mutant::MigratedRestarts) {
+        // A joining host also kills guests whose state it cannot read. libvirt may then report an old migration
+        // that is no longer relevant.
+        let was_running_here = self.membership.presence() != MemberPresence::Joining
+            && matches!(self.workloads.phase(id), Some(Running | PartRestartPending(_) | Stopping { .. }));
+        if was_running_here && !self.has_begun_migration(id) && !mutant::is_active(Mutant::MigratedRestarts) {
             self.workloads.outside_control.insert(id, OutsideControlReason::MigratedByHand(self.now));
         }
     }
 
-    /// Whether a member may be about to find a guest. A host that left now would have to mark the guest as stopped.
+    /// Whether a member may be about to find a guest that was migrated away from this host. If this host left
+    /// now, it would have to mark the guest as stopped unnecessarily.
     pub(in crate::engine) fn awaits_migrated_guest(&self) -> bool {
-        self.outside_control_workloads()
-            .any(|(_, why)| matches!(why, OutsideControlReason::MigratedByHand(since) if self.now < since.after(ARRIVAL_TIMEOUT)))
+        self.outside_control_workloads().any(|(_, reason)| {
+            let OutsideControlReason::MigratedByHand(migrated_at) = reason else { return false };
+            self.now < migrated_at.after(ARRIVAL_TIMEOUT)
+        })
     }
 
-    /// This host is about to say `left`.
+    /// Marks all workloads outside its control as stopped, just before this host leaves the cluster.
     pub(in crate::engine) fn stop_outside_workloads(&mut self) {
         if mutant::is_active(Mutant::OutsideLeftBehind) {
-            return self.workloads.outside_control.clear();
+            self.workloads.outside_control.clear();
+            return;
         }
-        // Its last heartbeats name all of them, so that the alarms go on at the other hosts.
-        for id in self.workloads.outside_control.keys().copied().collect::<Vec<_>>() {
+        let ids: Vec<WorkloadId> = self.workloads.outside_control.keys().copied().collect();
+        for id in ids {
+            // With this reason, the final heartbeats list the workload as busy, so that the remaining members
+            // take over the alarm about it.
             self.workloads.outside_control.insert(id, OutsideControlReason::RemovedFromConfig);
-            self.keep_stopped(id);
+            self.mark_uncontrolled_workload_stopped(id);
         }
     }
 
-    /// A member says `left`, and is still busy with these workloads. Its mark may lose against a newer change of this host.
-    pub(in crate::engine) fn note_workloads_left_behind(&mut self, said: &Heartbeat) {
-        let is_news = self.electorate.is_living_voter(said.from);
-        let known: Vec<WorkloadId> =
-            said.busy_workloads.iter().filter(|id| is_news && self.cluster.workload(*id).is_some()).collect();
-        for id in known {
-            self.keep_stopped(id);
-            self.workloads.outside_control.insert(id, OutsideControlReason::RanWhenHostLeft(said.from.host));
+    /// Handles the final heartbeat of a member that leaves while it is still busy with some workloads.
+    ///
+    /// That member has marked these workloads as stopped. This host marks them too, because the member's change
+    /// can be overwritten by a concurrent change of the desired state.
+    pub(in crate::engine) fn note_workloads_left_behind(&mut self, heartbeat: &Heartbeat) {
+        if !self.electorate.is_living_voter(heartbeat.from) {
+            return;
+        }
+        for id in heartbeat.busy_workloads.iter() {
+            if self.cluster.workload(id).is_some() {
+                self.mark_uncontrolled_workload_stopped(id);
+                self.workloads
+                    .outside_control
+                    .insert(id, OutsideControlReason::RanWhenHostLeft(heartbeat.from.host));
+            }
         }
     }
 
-    fn keep_stopped(&mut self, id: WorkloadId) {
-        self.set_desired_state(
-            id,
-            false,
-            "the agent, because the workload may run outside the cluster".to_owned(),
-        );
+    fn mark_uncontrolled_workload_stopped(&mut self, id: WorkloadId) {
+        let ordered_by = "the agent, because the workload may run outside the cluster".to_owned();
+        self.set_desired_state(id, DesiredRunState::Stopped, ordered_by);
     }
 
+    /// Updates the state of each workload that is outside the agent's control, and the alarms about them.
     pub(in crate::engine) fn run_outside_workloads(&mut self) {
         if self.membership.presence() == MemberPresence::Left {
             return;
         }
-        for (id, why) in self.workloads.outside_control.clone() {
-            let next = self.next_outside(id, why);
-            self.has_unsent_changes |= next.is_none();
-            self.workloads.outside_control.remove(&id);
-            self.workloads.outside_control.extend(next.map(|next| (id, next)));
+        for (id, reason) in self.workloads.outside_control.clone() {
+            if self.is_outside_control_resolved(id, reason) {
+                self.workloads.outside_control.remove(&id);
+                self.has_unsent_changes = true;
+            } else if let OutsideControlReason::MigratedByHand(migrated_at) = reason {
+                self.stop_guest_if_not_found(id, migrated_at);
+            }
         }
+
         let cluster = std::sync::Arc::clone(&self.cluster);
         for workload in &cluster.workloads {
-            let (id, name, here) = (workload.id, &workload.name, self.host_name(self.me.host));
-            let start = || {
-                format!(
-                    "To start it in the cluster, first shut it down where it runs, then run `palisade workload start {name}`"
-                )
-            };
-            let is_stray = self.guest(id).is_some_and(|guest| guest.has_arrived)
-                && !workload.hosts.contains(&self.me.host);
-            let what = match self.workloads.outside_control.get(&id) {
-                Some(OutsideControlReason::MissingAfterMigration) => Some(format!(
-                    "guest {name} was migrated from {here} to a host outside the cluster, so no host starts it. Migrate it back to one of its `hosts`. An agent that starts on that other host kills the guest. {}",
-                    start()
-                )),
-                Some(OutsideControlReason::RanWhenHostLeft(host)) => Some(format!(
-                    "workload {name} may still run on {}, which has left the cluster, or on a host to which it was migrated. So no host starts it. To leave it there, remove it from cluster.toml on all hosts. {}",
-                    self.host_name(*host),
-                    start()
-                )),
-                _ if is_stray && self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running) => {
-                    Some(format!(
-                        "guest {name} was migrated to {here}, which is not one of its `hosts`. Run `palisade workload move {name}`, or add {here} to `hosts`"
-                    ))
-                }
-                Some(OutsideControlReason::RemovedFromConfig | OutsideControlReason::MigratedByHand(_))
-                | None => None,
-            };
-            self.alarms.set(&mut self.actions, (id, AlarmCode::WorkloadOutsideItsHosts), what);
+            let message = self.outside_hosts_alarm(workload);
+            self.alarms.set(&mut self.actions, (workload.id, AlarmCode::WorkloadOutsideItsHosts), message);
         }
     }
 
-    /// `None`: the cluster knows again where the workload is, or no longer has it.
-    fn next_outside(&mut self, id: WorkloadId, why: OutsideControlReason) -> Option<OutsideControlReason> {
+    /// Whether the workload needs no further protection, because the cluster manages it again or no longer has it.
+    fn is_outside_control_resolved(&self, id: WorkloadId, reason: OutsideControlReason) -> bool {
         let is_configured = self.cluster.workload(id).is_some();
-        let others = || self.electorate.living_voters().filter(|who| *who != self.me);
-        match why {
+        match reason {
             OutsideControlReason::RemovedFromConfig => {
-                let agrees = |who: Incarnation| {
-                    self.heartbeat_of(who).is_some_and(|said| said.config_digest == self.config_digest)
-                };
-                (!is_configured && !others().all(agrees)).then_some(why)
-            }
-            _ if !is_configured || self.host_running_guest(id).is_some() => None,
-            OutsideControlReason::MigratedByHand(since) if self.now < since.after(ARRIVAL_TIMEOUT) => {
-                self.wake_at(since.after(ARRIVAL_TIMEOUT));
-                Some(why)
-            }
-            // A member may be about to find it.
-            OutsideControlReason::MigratedByHand(_)
-                if !self.is_quorate(self.now) || others().any(|who| self.is_busy_with_workload(who, id)) =>
-            {
-                Some(why)
+                is_configured || self.living_members_share_configuration()
             }
             OutsideControlReason::MigratedByHand(_) => {
-                self.keep_stopped(id);
-                Some(OutsideControlReason::MissingAfterMigration)
+                !is_configured || self.living_member_running(id).is_some()
             }
             OutsideControlReason::MissingAfterMigration | OutsideControlReason::RanWhenHostLeft(_) => {
-                self.workloads.desired_state.stopped.contains(id).then_some(why)
+                !is_configured
+                    || self.living_member_running(id).is_some()
+                    || !self.workloads.is_marked_stopped(id)
+            }
+        }
+    }
+
+    /// Marks a manually migrated guest as stopped if no member has found it within [`ARRIVAL_TIMEOUT`].
+    fn stop_guest_if_not_found(&mut self, id: WorkloadId, migrated_at: Time) {
+        let deadline = migrated_at.after(ARRIVAL_TIMEOUT);
+        if self.now < deadline {
+            self.wake_at(deadline);
+            return;
+        }
+        // A member that is busy with the guest is polling it, and may be about to find it.
+        let may_still_be_found = self
+            .electorate
+            .living_voters()
+            .any(|member| member != self.me && self.is_busy_with_workload(member, id));
+        if !self.is_quorate(self.now) || may_still_be_found {
+            return;
+        }
+
+        self.mark_uncontrolled_workload_stopped(id);
+        self.workloads.outside_control.insert(id, OutsideControlReason::MissingAfterMigration);
+    }
+
+    /// Returns the text of the alarm about a workload that runs, or may run, where it should not.
+    fn outside_hosts_alarm(&self, workload: &Workload) -> Option<String> {
+        let id = workload.id;
+        let name = &workload.name;
+        let local_host = self.host_name(self.me.host);
+        let start_hint = || {
+            format!(
+                "To start it in the cluster, first shut it down where it runs, then run `palisade workload start {name}`"
+            )
+        };
+
+        match self.workloads.outside_control.get(&id) {
+            Some(OutsideControlReason::MissingAfterMigration) => Some(format!(
+                "guest {name} was migrated from {local_host} to a host outside the cluster, so no host starts it. Migrate it back to one of its `hosts`. An agent that starts on that other host kills the guest. {}",
+                start_hint()
+            )),
+            Some(OutsideControlReason::RanWhenHostLeft(host)) => Some(format!(
+                "workload {name} may still run on {}, which has left the cluster, or on a host to which it was migrated. So no host starts it. To leave it there, remove it from cluster.toml on all hosts. {}",
+                self.host_name(*host),
+                start_hint()
+            )),
+            Some(OutsideControlReason::RemovedFromConfig | OutsideControlReason::MigratedByHand(_))
+            | None => {
+                let runs_on_wrong_host = self.has_guest_arrived(id)
+                    && !workload.hosts.contains(&self.me.host)
+                    && self.workloads.is_running_locally(id);
+                if !runs_on_wrong_host {
+                    return None;
+                }
+                Some(format!(
+                    "guest {name} was migrated to {local_host}, which is not one of its `hosts`. Run `palisade workload move {name}`, or add {local_host} to `hosts`"
+                ))
             }
         }
     }

@@ -1,4 +1,27 @@
-//! Which host is to run a workload: the coordinator's choice.
+//! Chooses the host on which each workload should start.
+//!
+//! Only the *coordinator* does this. It is the first member of the *view*, the set of members that currently
+//! reach each other, and it needs a quorum. For each workload that should run and that no host is busy with,
+//! the coordinator picks a member, and announces this *placement* in its heartbeats.
+//!
+//! A placement does not permit a start. The chosen host still has to claim the workload, and to wait for the
+//! other members (see `claims`). So a workload can be placed while its previous host is still being fenced.
+//!
+//! The coordinator takes the first of these candidates that is eligible:
+//!
+//! 1. The host on which the workload last ran, if no other host can start it without a fence (see `last_run`).
+//! 2. The host that the coordinator has already chosen, so that the choice is stable.
+//! 3. The host that an operator has requested for a move.
+//! 4. The best host according to [`PlacementRank`].
+//! 5. As a last resort, a drained or unhealthy host that still accepts the workload.
+//!
+//! Three checks define eligibility, each stricter than the one before:
+//!
+//! | check | requires |
+//! |---|---|
+//! | [`Engine::could_run`] | the configuration allows the workload there, and the member does not refuse it |
+//! | [`Engine::may_take`] | also, the member is healthy and is not drained |
+//! | [`Engine::may_place`] | also, the workloads in `start_after` are running |
 
 use std::cmp::Reverse;
 
@@ -6,197 +29,321 @@ use palisade_proto::message::HealthClass;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
 
-use super::WorkloadPhase;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode};
 use palisade_config::Workload;
 
+/// The sort key by which members are compared for a workload. The lowest key wins. Its elements are:
+///
+/// 1. Whether the member should be avoided, for example because that would violate an `affinity`.
+/// 2. Whether the member lacks the configured memory. This does not exclude the member, because an
+///    overcommitted host is better than no service.
+/// 3. Whether the member was not the last primary. After a restore, only that host has the new data.
+/// 4. The member's health.
+/// 5. The member's free memory, if the workload has the setting `spread`.
+/// 6. The member's position in the workload's `hosts`.
+type PlacementRank = (bool, bool, bool, HealthClass, Reverse<i128>, Option<usize>);
+
+/// The member that the coordinator has chosen for a workload.
+#[derive(Clone, Copy)]
+enum HostChoice {
+    Eligible(Incarnation),
+    /// A drained or unhealthy member that accepts the workload because no other host can run it.
+    LastResort(Incarnation),
+}
+
+/// Returns a sort key that puts workloads with a higher priority first.
+pub(super) fn priority_order(workload: &Workload) -> (Reverse<i32>, WorkloadId) {
+    (Reverse(workload.priority), workload.id)
+}
+
+// Placing workloads.
 impl Engine {
-    /// PROTOCOL, "Acting": "The coordinator names in `placements` who should run an orphan (nobody in V busy with it)."
+    /// If this host is the coordinator, chooses a host for each workload that needs one, and updates the alarms
+    /// about workloads that run nowhere.
     pub(in crate::engine) fn run_placement(&mut self) {
         self.track_last_runs();
         if !self.is_coordinator(self.now) {
             self.workloads.placements.clear();
             if self.alarms.has_any() && self.defers_coordinator_alarms() {
-                let ids: Vec<WorkloadId> =
-                    self.cluster.workloads.iter().map(|workload| workload.id).collect();
-                ids.into_iter()
-                    .for_each(|id| self.alarms.clear(&mut self.actions, (id, AlarmCode::RunsNowhere)));
+                for workload in &self.cluster.workloads {
+                    self.alarms.clear(&mut self.actions, (workload.id, AlarmCode::RunsNowhere));
+                }
             }
             return;
         }
-        self.forget_removed_stopped();
+        self.unmark_removed_workloads();
+
+        // The alarm about a lost site already says that workloads are waiting for its hosts.
+        let mut unfenced_hosts = self.hosts_not_proven_dead();
+        unfenced_hosts.retain(|(member, _)| !self.alarms.is_site_lost(member.host));
+
+        // Important workloads are placed first, because each placement uses up room on its host.
         let cluster = std::sync::Arc::clone(&self.cluster);
         let mut workloads: Vec<&Workload> = cluster.workloads.iter().collect();
-        workloads.sort_by_key(|workload| (Reverse(workload.priority), workload.id));
-        let mut unproven = self.hosts_not_proven_dead();
-        // The alarm about a lost site says that its workloads wait.
-        unproven.retain(|(who, _)| !self.alarms.is_site_lost(who.host));
+        workloads.sort_by_key(|workload| priority_order(workload));
         for workload in workloads {
-            let (id, alarm) = (workload.id, (workload.id, AlarmCode::RunsNowhere));
-            // No host starts an unmanaged workload, and its own alarm says so.
-            if self.is_unmanaged(id) {
-                self.workloads.placements.remove(&id);
-                self.alarms.clear(&mut self.actions, alarm);
-                continue;
-            }
-            let waits = self.waits_for_proof(workload, &unproven);
-            if self.workloads.desired_state.stopped.contains(id) || self.is_any_host_busy(id) {
-                self.workloads.placements.remove(&id);
-                self.tell_nowhere(workload, waits);
-                continue;
-            }
-            let placed = self.workloads.placements.get(&id).copied();
-            let restart_host = if mutant::is_active(Mutant::LastRunNotPreferred) {
-                None
-            } else {
-                self.sole_restart_host(workload)
-            };
-            let able = [restart_host, placed]
-                .into_iter()
-                .flatten()
-                .find(|on| self.may_place(workload, *on))
-                .or_else(|| self.choose(workload))
-                .map(|on| (on, "no member runs the workload"));
-            let keeper = || {
-                let on = self.keeper(workload)?;
-                Some((on, "the workload ran there before, and no other host can run it now"))
-            };
-            match able.or_else(keeper) {
-                Some((on, because)) if placed != Some(on) => {
-                    self.workloads.placements.insert(id, on);
-                    self.has_unsent_changes = true;
-                    let event = record::Placed {
-                        workload: self.named_workload(id),
-                        host: self.named_incarnation(on),
-                        reason: because.to_owned(),
-                    };
-                    self.record(event);
-                    self.tell_nowhere(workload, waits);
-                }
-                Some(_) => self.tell_nowhere(workload, waits),
-                None => {
-                    self.workloads.placements.remove(&id);
-                    // Right after a start nothing has been probed yet, so no alarm is raised.
-                    let settled = self
-                        .quorum
-                        .held_since()
-                        .is_some_and(|since| self.now >= since.after(self.timing().rejoin_hold))
-                        && !self.awaits_replica_keepers(id)
-                        && !self.is_powering_down();
-                    let waits_for = self.unmet_dependency(workload);
-                    // The workload before it may take its time to start.
-                    let starts = waits_for.is_some_and(|earlier| self.is_any_host_busy(earlier));
-                    let what = (settled && !starts).then(|| match waits_for {
-                        Some(earlier) => format!(
-                            "workload {} runs nowhere: it waits for workload {earlier}, which is not running. `palisade why {earlier}` shows the reason",
-                            workload.name,
-                            earlier = self.named_workload(earlier)
-                        ),
-                        None => format!(
-                            "workload {} runs nowhere: none of its hosts can run it now ({})",
-                            workload.name,
-                            self.why_nowhere(workload)
-                        ),
-                    });
-                    self.alarms.set(&mut self.actions, alarm, what);
-                }
-            }
+            self.place_workload(workload, &unfenced_hosts);
         }
     }
 
-    /// A host starts it now, or is to. An alarm that it runs nowhere ends once it runs: hosts on which it fails try it again and again.
-    fn tell_nowhere(&mut self, workload: &Workload, waits: Option<String>) {
-        let (id, alarm) = (workload.id, (workload.id, AlarmCode::RunsNowhere));
-        let starts = self.alarms.is_active(alarm)
-            && !self.workloads.desired_state.stopped.contains(id)
-            && !self.is_running_somewhere(id);
-        let starts = starts.then(|| format!("workload {} runs nowhere yet: a host starts it", workload.name));
-        self.alarms.set(&mut self.actions, alarm, waits.or(starts));
+    /// `unfenced_hosts` are the lost members that cannot be proven dead, each with the reason.
+    fn place_workload(&mut self, workload: &Workload, unfenced_hosts: &[(Incarnation, String)]) {
+        let id = workload.id;
+        let alarm = (id, AlarmCode::RunsNowhere);
+        // No host starts an unmanaged workload, and a separate alarm says so.
+        if self.is_unmanaged(id) {
+            self.workloads.placements.remove(&id);
+            self.alarms.clear(&mut self.actions, alarm);
+            return;
+        }
+
+        let wait_for_fence = self.describe_wait_for_fence(workload, unfenced_hosts);
+        if self.workloads.is_marked_stopped(id) || self.is_any_host_busy(id) {
+            self.workloads.placements.remove(&id);
+        } else if let Some(choice) = self.choose_host_for_start(workload) {
+            self.set_placement(id, choice);
+        } else {
+            self.workloads.placements.remove(&id);
+            self.update_unplaceable_alarm(workload);
+            return;
+        }
+
+        let message = wait_for_fence.or_else(|| self.describe_pending_start(workload));
+        self.alarms.set(&mut self.actions, alarm, message);
     }
 
-    /// The reason why each of its hosts cannot run it, as far as this host knows.
-    fn why_nowhere(&self, workload: &Workload) -> String {
-        let why = |host: &HostId| {
-            if let Some(kept) = self.describe_site_pinning(workload, *host) {
-                return kept;
-            }
-            if *host == self.me.host
-                && let Some(lacks) = self.describe_missing_writes(workload)
-            {
-                return lacks;
-            }
-            let (name, on) = (self.host_name(*host), self.quorum.view().iter().find(|who| who.host == *host));
-            match on {
-                _ if self.is_in_maintenance(*host) => format!("{name} is in maintenance"),
-                None => format!("{name} is not connected"),
-                Some(on) if self.electorate.is_isolated(*on) => format!("{name} is isolated"),
-                Some(on) if self.has_anti_affinity_conflict(workload, *on) => {
-                    format!("{name} runs another workload with the same `anti_affinity`")
-                }
-                Some(on) if *on != self.me => {
-                    format!("{name} cannot start it: see `palisade status` on {name}")
-                }
-                Some(_)
-                    if let Some(lacks) =
-                        self.describe_missing_requirement(workload, self.guest_memory_left_for(workload)) =>
-                {
-                    format!("on {name}, {lacks}")
-                }
-                Some(_) if self.lacks_data_to_read(workload) => {
-                    format!(
-                        "{name} has neither the primary nor a standby that is recent enough for `reads_from`"
-                    )
-                }
-                Some(_) if self.has_failed_too_often(workload.id) => {
-                    format!("it has failed too often on {name}")
-                }
-                Some(_) => format!("{name} cannot start it: see the other alarms of {name}"),
+    fn choose_host_for_start(&self, workload: &Workload) -> Option<HostChoice> {
+        let is_eligible = |member: &Incarnation| self.may_place(workload, *member);
+        let restart_host = if mutant::is_active(Mutant::LastRunNotPreferred) {
+            None
+        } else {
+            self.sole_restart_host(workload)
+        };
+        let current_placement = self.workloads.placements.get(&workload.id).copied();
+
+        let eligible_member = restart_host
+            .filter(is_eligible)
+            .or_else(|| current_placement.filter(is_eligible))
+            .or_else(|| self.move_destination(workload.id).filter(is_eligible))
+            .or_else(|| self.best_host(workload, self.quorum.view().iter().copied().filter(is_eligible)));
+        match eligible_member {
+            Some(member) => Some(HostChoice::Eligible(member)),
+            None => self.last_resort_host(workload).map(HostChoice::LastResort),
+        }
+    }
+
+    /// Returns the first of the workload's hosts that accepts it, even if that host is drained or unhealthy.
+    /// Such a host accepts only workloads that no other host can run (see [`Engine::run_health_evacuation`]).
+    fn last_resort_host(&self, workload: &Workload) -> Option<Incarnation> {
+        workload
+            .hosts
+            .iter()
+            .filter_map(|host| self.member_in_view_at(*host))
+            .find(|member| self.could_run(workload, *member) && self.unmet_dependency(workload).is_none())
+    }
+
+    fn set_placement(&mut self, id: WorkloadId, choice: HostChoice) {
+        let (member, reason) = match choice {
+            HostChoice::Eligible(member) => (member, "no member runs the workload"),
+            HostChoice::LastResort(member) => {
+                (member, "the workload ran there before, and no other host can run it now")
             }
         };
-        workload.hosts.iter().map(why).collect::<Vec<_>>().join("; ")
+        let previous = self.workloads.placements.insert(id, member);
+        if previous != Some(member) {
+            self.has_unsent_changes = true;
+            self.record(record::Placed {
+                workload: self.named_workload(id),
+                host: self.named_incarnation(member),
+                reason: reason.to_owned(),
+            });
+        }
     }
 
-    /// Why a workload that is to run does not start anywhere: a lost host may still run it. Without a reason its fence goes on, and the
-    /// start follows.
-    fn waits_for_proof(&self, workload: &Workload, unproven: &[(Incarnation, String)]) -> Option<String> {
-        let id = workload.id;
-        let (lost, why) = unproven.iter().find(|(who, _)| !self.is_isolated_from_workload(*who, id))?;
-        if self.can_restart_without_proof(id) {
-            return None;
-        }
-        let runs = self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running)
-            || self.another_says(id, Heartbeat::is_running);
-        (!runs && !self.workloads.desired_state.stopped.contains(id)).then(|| {
-            let (name, host) = (&workload.name, self.host_name(lost.host));
-            format!("workload {name} runs nowhere: no other host can start it until {host} is confirmed off. {why}")
+    /// Returns the best of `candidates` for a start, a move or a live migration of the workload.
+    pub(super) fn best_host(
+        &self,
+        workload: &Workload,
+        candidates: impl Iterator<Item = Incarnation>,
+    ) -> Option<Incarnation> {
+        candidates.min_by_key(|&member| {
+            let is_avoided = self.would_read_from_primary(workload, member)
+                || self.would_split_companions(workload, member);
+            self.placement_rank(workload, member, is_avoided, |id| self.is_headed_for_or_on(id, member))
         })
     }
 
-    /// The workloads that cannot start before this lost host is proven off.
-    pub(in crate::engine) fn workloads_waiting_for(&self, lost: Incarnation) -> Vec<&str> {
-        let waits = |workload: &&Workload| {
-            !self.workloads.desired_state().stopped.contains(workload.id)
-                && !self.is_running_somewhere(workload.id)
-                && !self.is_isolated_from_workload(lost, workload.id)
-                && !self.can_restart_without_proof(workload.id)
+    /// Ranks `member` as a host for `workload`, assuming that it has the workloads for which `runs_there` is
+    /// true. The caller sets `is_avoided` if the choice would violate an `affinity`, or would send read-only
+    /// clients to a database's primary.
+    pub(in crate::engine) fn placement_rank(
+        &self,
+        workload: &Workload,
+        member: Incarnation,
+        is_avoided: bool,
+        runs_there: impl Fn(WorkloadId) -> bool,
+    ) -> PlacementRank {
+        let is_other_workload_there = |id| id != workload.id && runs_there(id);
+        // A guest that was migrated by hand to a host outside its `hosts` ignores `spread`, so that it returns
+        // to the first host in that list.
+        let is_outside_its_hosts = |other: &Incarnation| {
+            !workload.hosts.contains(&other.host) && self.is_busy_with_workload(*other, workload.id)
         };
-        self.cluster.workloads.iter().filter(waits).map(|workload| workload.name.as_str()).collect()
+        let should_spread =
+            workload.prefers_free_memory && !self.quorum.view().iter().any(is_outside_its_hosts);
+
+        let should_avoid = is_avoided || self.may_have_been_rolled_back(workload, member);
+        let lacks_room = !self.has_room_beside(workload, member.host, is_other_workload_there);
+        let is_not_last_primary = self.last_primary(workload.id) != Some(member.host);
+        let health = self.health_for_placement(member);
+        let free_memory = if should_spread { self.free_memory(member, is_other_workload_there) } else { 0 };
+        let position = workload.hosts.iter().position(|host| *host == member.host);
+        (should_avoid, lacks_room, is_not_last_primary, health, Reverse(free_memory), position)
+    }
+}
+
+// Which members are eligible for a workload.
+impl Engine {
+    /// Whether the workload may start on `member` right now.
+    pub(in crate::engine) fn may_place(&self, workload: &Workload, member: Incarnation) -> bool {
+        self.may_take(workload, member) && self.unmet_dependency(workload).is_none()
     }
 
-    /// Whether a host of the view is busy with it, or a host that may be about to return has last said so.
+    /// Whether `member` is a regular candidate for the workload, ignoring the workloads in `start_after`.
+    pub(super) fn may_take(&self, workload: &Workload, member: Incarnation) -> bool {
+        self.accepts_new_workloads(member) && self.could_run(workload, member)
+    }
+
+    /// Whether the workload could run on `member`, ignoring drains, health and the workloads in `start_after`.
+    pub(in crate::engine) fn could_run(&self, workload: &Workload, member: Incarnation) -> bool {
+        self.is_allowed_on(workload, member) && !self.refuses_workload(member, workload.id)
+    }
+
+    fn accepts_new_workloads(&self, member: Incarnation) -> bool {
+        self.health_of(member) != HealthClass::Failed && !self.is_drained(member.host)
+    }
+
+    fn is_allowed_on(&self, workload: &Workload, member: Incarnation) -> bool {
+        self.quorum.view().contains(&member)
+            && workload.hosts.contains(&member.host)
+            && !self.electorate.is_isolated(member)
+            && !self.has_anti_affinity_conflict(workload, member)
+            && self.pinned_home_site(workload, member.host).is_none()
+    }
+
+    /// Whether `member` would not start the workload. A member without a heartbeat counts as refusing.
+    pub(in crate::engine) fn refuses_workload(&self, member: Incarnation, id: WorkloadId) -> bool {
+        if member == self.me {
+            self.cluster.workload(id).is_some_and(|workload| self.start_refusals(workload).next().is_some())
+        } else {
+            self.heartbeat_of(member).is_none_or(|heartbeat| heartbeat.refused_workloads.contains(id))
+        }
+    }
+
+    /// Returns the health that `member` reports. A member without a heartbeat counts as failed.
+    pub(in crate::engine) fn health_of(&self, member: Incarnation) -> HealthClass {
+        if member == self.me {
+            self.own_health()
+        } else {
+            self.heartbeat_of(member).map_or(HealthClass::Failed, |heartbeat| heartbeat.health)
+        }
+    }
+
+    /// Whether another workload with the same `anti_affinity` is on `member`, or has been placed there.
+    pub(in crate::engine) fn has_anti_affinity_conflict(
+        &self,
+        workload: &Workload,
+        member: Incarnation,
+    ) -> bool {
+        let Some(group) = workload.anti_affinity.as_deref() else { return false };
+        self.cluster
+            .workloads
+            .iter()
+            .filter(|other| other.id != workload.id && other.anti_affinity.as_deref() == Some(group))
+            .any(|other| {
+                self.is_busy_with_workload(member, other.id)
+                    || self.workloads.placements.get(&other.id) == Some(&member)
+            })
+    }
+
+    /// Returns a workload in `start_after` that is not running. A workload that is marked as stopped does not
+    /// hold up the workloads that depend on it.
+    pub(super) fn unmet_dependency(&self, workload: &Workload) -> Option<WorkloadId> {
+        workload
+            .start_after
+            .iter()
+            .copied()
+            .find(|id| !self.workloads.is_marked_stopped(*id) && !self.is_running_somewhere(*id))
+    }
+
+    /// Returns the hosts that could take the workload over now, in the order of its `hosts`. The caller passes
+    /// `is_refused_here` because it has already worked out this host's refusals.
+    pub(in crate::engine) fn move_candidates(
+        &self,
+        workload: &Workload,
+        is_refused_here: bool,
+    ) -> Vec<HostId> {
+        let refuses = |member: Incarnation| {
+            if member == self.me { is_refused_here } else { self.refuses_workload(member, workload.id) }
+        };
+        workload
+            .hosts
+            .iter()
+            .filter_map(|host| self.member_in_view_at(*host))
+            .filter(|&member| {
+                !self.is_busy_with_workload(member, workload.id)
+                    && self.accepts_new_workloads(member)
+                    && self.is_allowed_on(workload, member)
+                    && !refuses(member)
+            })
+            .map(|member| member.host)
+            .collect()
+    }
+
+    /// Returns the incarnation of `host` that is in the view, if there is one.
+    pub(super) fn member_in_view_at(&self, host: HostId) -> Option<Incarnation> {
+        self.quorum.view().iter().copied().find(|member| member.host == host)
+    }
+}
+
+// Where a workload is, or may be.
+impl Engine {
+    /// Whether a member of the view reports the workload as running.
+    pub(in crate::engine) fn is_running_somewhere(&self, id: WorkloadId) -> bool {
+        self.workloads.is_running_locally(id) || self.other_host_running(id).is_some()
+    }
+
+    /// Whether the workload is busy on a member of the view, or on a member that is expected back shortly.
     pub(in crate::engine) fn is_any_host_busy(&self, id: WorkloadId) -> bool {
         self.is_busy_with_workload(self.me, id)
-            || self.another_says(id, |said, id| said.busy_workloads.contains(id))
+            || self.heartbeats_of_present_members(id).any(|heartbeat| heartbeat.busy_workloads.contains(id))
     }
 
-    /// Whether the agent of this host restarts. Its workloads run on.
+    /// Returns the last heartbeat of each other member that is in the view or is expected back shortly. Members
+    /// that are isolated from the workload are left out.
+    fn heartbeats_of_present_members(&self, id: WorkloadId) -> impl Iterator<Item = &Heartbeat> {
+        let is_present = |member: Incarnation| {
+            self.quorum.view().contains(&member)
+                || self.is_agent_restarting(member.host)
+                || self.return_awaited_until(member).is_some()
+        };
+        self.electorate
+            .living_voters()
+            .filter(move |&member| {
+                member != self.me && is_present(member) && !self.is_isolated_from_workload(member, id)
+            })
+            .filter_map(|member| self.heartbeat_of(member))
+    }
+
+    /// Whether the agent on `host` has announced a restart and still has time to return. The host's workloads
+    /// keep running meanwhile.
     pub(in crate::engine) fn is_agent_restarting(&self, host: HostId) -> bool {
-        let away = self.peers.get(host).and_then(|peer| peer.away_since);
-        away.is_some_and(|since| self.now < since.after(self.timing().restart_hold))
+        let away_since = self.peers.get(host).and_then(|peer| peer.away_since);
+        away_since.is_some_and(|since| self.now < since.after(self.timing().restart_hold))
     }
 
-    /// The lost hosts on which it may still run.
+    /// Returns the lost hosts that have to be proven off or isolated before the workload can start anywhere.
     pub(in crate::engine) fn hosts_awaiting_proof(&self, id: WorkloadId) -> Vec<HostId> {
         if self.can_restart_without_proof(id) {
             return Vec::new();
@@ -204,174 +351,81 @@ impl Engine {
         self.lost_hosts_that_could_run(id)
     }
 
-    /// The lost hosts that have to be proven off or isolated before the workload starts on another host.
+    /// Returns the lost hosts that have to be proven off or isolated before the workload can change hosts.
     pub(super) fn lost_hosts_that_could_run(&self, id: WorkloadId) -> Vec<HostId> {
-        let lost = self.electorate.living_voters().filter(|who| self.needs_fencing(*who));
-        lost.filter(|who| !self.is_isolated_from_workload(*who, id)).map(|who| who.host).collect()
+        self.electorate
+            .living_voters()
+            .filter(|member| self.needs_fencing(*member) && !self.is_isolated_from_workload(*member, id))
+            .map(|member| member.host)
+            .collect()
     }
 
-    /// The members that could take it over now, the preferred one first. The caller knows whether it `is_refused_here`.
-    pub(in crate::engine) fn move_candidates(
-        &self,
-        workload: &Workload,
-        is_refused_here: bool,
-    ) -> Vec<HostId> {
-        let on = |host: &HostId| self.quorum.view().iter().copied().find(|who| who.host == *host);
-        let refuses =
-            |on| if on == self.me { is_refused_here } else { self.refuses_workload(on, workload.id) };
-        let able = |&on: &Incarnation| {
-            !self.is_busy_with_workload(on, workload.id)
-                && self.takes_work(on)
-                && self.is_allowed_on(workload, on)
-                && !refuses(on)
+    /// Returns the names of the workloads that cannot start until `lost_member` is proven off.
+    pub(in crate::engine) fn workloads_waiting_for(&self, lost_member: Incarnation) -> Vec<&str> {
+        let is_waiting = |workload: &&Workload| {
+            !self.workloads.is_marked_stopped(workload.id)
+                && !self.is_running_somewhere(workload.id)
+                && !self.is_isolated_from_workload(lost_member, workload.id)
+                && !self.can_restart_without_proof(workload.id)
         };
-        workload.hosts.iter().filter_map(on).filter(able).map(|on| on.host).collect()
+        self.cluster.workloads.iter().filter(is_waiting).map(|workload| workload.name.as_str()).collect()
+    }
+}
+
+// The alarm about a workload that runs nowhere.
+impl Engine {
+    /// Raises the alarm for a workload that no host can run, unless that is probably temporary.
+    fn update_unplaceable_alarm(&mut self, workload: &Workload) {
+        // Right after the cluster has formed, hosts refuse workloads until their first checks have finished.
+        let has_cluster_settled =
+            self.quorum.held_since().is_some_and(|since| self.now >= since.after(self.timing().rejoin_hold));
+        let is_dependency_starting =
+            self.unmet_dependency(workload).is_some_and(|dependency| self.is_any_host_busy(dependency));
+        let is_expected = !has_cluster_settled
+            || self.awaits_replica_keepers(workload.id)
+            || self.is_powering_down()
+            || is_dependency_starting;
+
+        let message = if is_expected { None } else { Some(self.describe_unplaceable_workload(workload)) };
+        self.alarms.set(&mut self.actions, (workload.id, AlarmCode::RunsNowhere), message);
     }
 
-    fn another_says(&self, id: WorkloadId, says: fn(&Heartbeat, WorkloadId) -> bool) -> bool {
-        self.electorate.living_voters().filter(|who| *who != self.me).any(|who| {
-            (self.quorum.view().contains(&who)
-                || self.is_agent_restarting(who.host)
-                || self.return_awaited_until(who).is_some())
-                && !self.is_isolated_from_workload(who, id)
-                && self.heartbeat_of(who).is_some_and(|heartbeat| says(heartbeat, id))
-        })
-    }
-
-    pub(in crate::engine) fn refuses_workload(&self, who: Incarnation, id: WorkloadId) -> bool {
-        if who == self.me {
-            self.cluster.workload(id).is_some_and(|workload| self.start_refusals(workload).next().is_some())
-        } else {
-            self.heartbeat_of(who).is_none_or(|heartbeat| heartbeat.refused_workloads.contains(id))
+    /// Returns the new text for an existing alarm while a host is trying to start the workload. The alarm is
+    /// kept until the workload runs, or it would flap with every failed attempt.
+    fn describe_pending_start(&self, workload: &Workload) -> Option<String> {
+        let id = workload.id;
+        let is_still_down = self.alarms.is_active((id, AlarmCode::RunsNowhere))
+            && !self.workloads.is_marked_stopped(id)
+            && !self.is_running_somewhere(id);
+        if !is_still_down {
+            return None;
         }
+        Some(format!("workload {} runs nowhere yet: a host starts it", workload.name))
     }
 
-    pub(in crate::engine) fn may_place(&self, workload: &Workload, on: Incarnation) -> bool {
-        self.may_take(workload, on) && self.unmet_dependency(workload).is_none()
-    }
-
-    /// Whether a member could take the workload, whatever has to start before it.
-    pub(super) fn may_take(&self, workload: &Workload, on: Incarnation) -> bool {
-        self.takes_work(on) && self.could_run(workload, on)
-    }
-
-    fn takes_work(&self, on: Incarnation) -> bool {
-        self.health_of(on) != HealthClass::Failed && !self.is_drained(on.host)
-    }
-
-    /// The health that a member reports.
-    pub(in crate::engine) fn health_of(&self, on: Incarnation) -> HealthClass {
-        if on == self.me {
-            self.own_health()
-        } else {
-            self.heartbeat_of(on).map_or(HealthClass::Failed, |heartbeat| heartbeat.health)
-        }
-    }
-
-    /// A host that is drained or fails gives away what others can run, and refuses it. What it does not refuse has stayed there
-    /// (see [`Engine::run_health_evacuation`]), and ended by itself: it is started again where it was.
-    fn keeper(&self, workload: &Workload) -> Option<Incarnation> {
-        let hosts = workload.hosts.iter();
-        let mut members =
-            hosts.filter_map(|host| self.quorum.view().iter().copied().find(|who| who.host == *host));
-        members.find(|on| self.may_run(workload, *on))
-    }
-
-    fn may_run(&self, workload: &Workload, on: Incarnation) -> bool {
-        self.could_run(workload, on) && self.unmet_dependency(workload).is_none()
-    }
-
-    /// Whether it could start there as soon as nothing else has to start before it.
-    pub(in crate::engine) fn could_run(&self, workload: &Workload, on: Incarnation) -> bool {
-        self.is_allowed_on(workload, on) && !self.refuses_workload(on, workload.id)
-    }
-
-    fn is_allowed_on(&self, workload: &Workload, on: Incarnation) -> bool {
-        self.quorum.view().contains(&on)
-            && workload.hosts.contains(&on.host)
-            && !self.electorate.is_isolated(on)
-            && !self.has_anti_affinity_conflict(workload, on)
-            && self.pinned_home_site(workload, on.host).is_none()
-    }
-
-    /// The workload that is to run before this one, and does not. What an operator has stopped keeps nothing else from starting.
-    pub(super) fn unmet_dependency(&self, workload: &Workload) -> Option<WorkloadId> {
-        let earlier = workload.start_after.iter().copied();
-        earlier
-            .filter(|id| !self.workloads.desired_state.stopped.contains(*id))
-            .find(|id| !self.is_running_somewhere(*id))
-    }
-
-    /// Whether a host of the view says that it runs it.
-    pub(in crate::engine) fn is_running_somewhere(&self, id: WorkloadId) -> bool {
-        let mut others = self.quorum.view().iter().filter(|who| **who != self.me);
-        self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running)
-            || others.any(|who| self.heartbeat_of(*who).is_some_and(|said| said.is_running(id)))
-    }
-
-    /// Anti-affinity: another workload of the same group runs or is placed there.
-    pub(in crate::engine) fn has_anti_affinity_conflict(&self, workload: &Workload, on: Incarnation) -> bool {
-        let Some(group) = workload.anti_affinity.as_deref() else { return false };
-        self.cluster
-            .workloads
-            .iter()
-            .filter(|other| other.id != workload.id && other.anti_affinity.as_deref() == Some(group))
-            .any(|other| {
-                self.is_busy_with_workload(on, other.id)
-                    || self.workloads.placements.get(&other.id) == Some(&on)
-            })
-    }
-
-    /// The host that an operator wants, or the best of the hosts that may run it.
-    fn choose(&self, workload: &Workload) -> Option<Incarnation> {
-        if let Some(wanted) = self.move_destination(workload.id).filter(|on| self.may_place(workload, *on)) {
-            return Some(wanted);
-        }
-        self.best_host(
-            workload,
-            self.quorum.view().iter().copied().filter(|on| self.may_place(workload, *on)),
-        )
-    }
-
-    /// The best of these members, for a start, a live migration or a move.
-    pub(super) fn best_host(
+    /// Returns the text of the alarm if the workload cannot start because one of `unfenced_hosts` may still be
+    /// running it. A fence that is making normal progress causes no alarm.
+    fn describe_wait_for_fence(
         &self,
         workload: &Workload,
-        able: impl Iterator<Item = Incarnation>,
-    ) -> Option<Incarnation> {
-        able.min_by_key(|on| {
-            let is_avoided =
-                self.would_read_from_primary(workload, *on) || self.would_split_companions(workload, *on);
-            self.placement_rank(workload, *on, is_avoided, |id| self.is_headed_for_or_on(id, *on))
-        })
-    }
+        unfenced_hosts: &[(Incarnation, String)],
+    ) -> Option<String> {
+        let id = workload.id;
+        let (lost_member, reason) =
+            unfenced_hosts.iter().find(|(member, _)| !self.is_isolated_from_workload(*member, id))?;
+        if self.can_restart_without_proof(id) {
+            return None;
+        }
+        let is_running = self.workloads.is_running_locally(id)
+            || self.heartbeats_of_present_members(id).any(|heartbeat| heartbeat.is_running(id));
+        if is_running || self.workloads.is_marked_stopped(id) {
+            return None;
+        }
 
-    /// The lowest value wins. Hosts with room come first, but too little memory is better than no service. Among them the last primary
-    /// wins, because only its replica has the data after a restore. Then the healthiest host wins, with `spread` the one with the most free
-    /// memory, and then the one named first. Before all else, a host `is_avoided` where a reader would use the primary, or where the
-    /// workload would be apart from its `affinity`. `runs` tells which other workloads the host has.
-    pub(in crate::engine) fn placement_rank(
-        &self,
-        workload: &Workload,
-        on: Incarnation,
-        is_avoided: bool,
-        runs: impl Fn(WorkloadId) -> bool,
-    ) -> (bool, bool, bool, HealthClass, Reverse<i128>, Option<usize>) {
-        let rank = workload.hosts.iter().position(|host| *host == on.host);
-        let is_avoided = is_avoided || self.may_have_been_rolled_back(workload, on);
-        let others = |id| id != workload.id && runs(id);
-        // A guest that was migrated by hand to a host outside its `hosts` goes back to its first one.
-        let has_strayed = |who: &Incarnation| {
-            !workload.hosts.contains(&who.host) && self.is_busy_with_workload(*who, workload.id)
-        };
-        let spreads = workload.prefers_free_memory && !self.quorum.view().iter().any(has_strayed);
-        (
-            is_avoided,
-            !self.has_room_beside(workload, on.host, others),
-            self.last_primary(workload.id) != Some(on.host),
-            self.health_for_placement(on),
-            Reverse(if spreads { self.free_memory(on, others) } else { 0 }),
-            rank,
-        )
+        let name = &workload.name;
+        let host = self.host_name(lost_member.host);
+        Some(format!(
+            "workload {name} runs nowhere: no other host can start it until {host} is confirmed off. {reason}"
+        ))
     }
 }

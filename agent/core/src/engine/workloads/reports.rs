@@ -1,8 +1,15 @@
-//! The reports of the drivers about workloads, and their consequences: a failure, a start outside the agent, a state that cannot be told.
+//! Updates the phase of a workload on this host from the reports of its driver.
+//!
+//! The *driver* is the part of the daemon that starts, stops and polls a workload. It reports the outcome of
+//! each action, and the state that it observes at each poll. Comparing that state with the expected phase
+//! reveals workloads that have failed, and workloads that were started without the agent and have to be killed.
+//!
+//! This host releases a workload only when the driver has confirmed that nothing of it is running. Until then,
+//! the host reports the workload as busy, which keeps all other hosts from starting it.
 
 use palisade_proto::message::MemberPresence;
-use palisade_proto::mutant::Mutant;
-use palisade_proto::{Time, WorkloadId, mutant};
+use palisade_proto::mutant::{self, Mutant};
+use palisade_proto::{Time, WorkloadId};
 
 use super::WorkloadPhase;
 use crate::action::{WorkloadReport, WorkloadRunState};
@@ -10,93 +17,104 @@ use crate::engine::Engine;
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 
 impl Engine {
-    /// A workload's driver reports.
+    /// Handles a report from the driver of a workload.
     pub fn handle_workload_report(&mut self, id: WorkloadId, report: WorkloadReport, now: Time) {
         self.begin_input(now);
-        let state = self.workloads.local_phases.get(&id).copied();
-        if !matches!(
+
+        // These reports come from background checks, and say nothing about the progress of a start.
+        let is_background_report = matches!(
             report,
             WorkloadReport::ServiceHealthChanged(_)
                 | WorkloadReport::Guest(_)
                 | WorkloadReport::PartNotInstalled(_)
                 | WorkloadReport::PeerChecks(_)
                 | WorkloadReport::AutostartReason(_)
-        ) {
+        );
+        if !is_background_report {
             self.workloads.starting_parts.remove(&id);
         }
-        match report {
-            WorkloadReport::Started => {
-                self.clear_added_part_failure(id);
-                self.take_started(id, state);
-            }
-            WorkloadReport::AddedPartsNotRunning { first_part: from } => {
-                self.take_seen(id, state, WorkloadRunState::Running);
-                self.start_added_parts(id, from);
-            }
-            WorkloadReport::AddedPartsFailed(why) => {
-                if state == Some(WorkloadPhase::Starting) {
-                    self.report_added_part_failure(id, &why);
-                    self.take_started(id, state);
-                }
-            }
-            WorkloadReport::StartFailed(why) => self.take_ended(id, state, &why),
-            WorkloadReport::Stopped if self.apply_migration_success(id, state) => {}
-            WorkloadReport::Stopped => self.apply_stopped(id, state, String::new()),
-            WorkloadReport::KilledAfterFailedStop(why) => {
-                let detail = format!("the agent killed the workload, because it could not be stopped: {why}");
-                // A failed stop is remembered for as long as a failure, but moves the workload to no other host.
-                self.workloads.failures.entry(id).or_insert((0, self.now)).1 = self.now;
-                self.workloads.last_failures.insert(id, detail.clone());
-                self.apply_stopped(id, state, detail);
-            }
-            WorkloadReport::StopFailed(why) => self.take_stop_failed(id, state, why),
-            WorkloadReport::StateObserved(seen) => {
-                if !self.apply_guest_arrival(id, state, &seen) {
-                    self.take_seen(id, state, seen);
-                }
-            }
-            WorkloadReport::MigrationFailed(why) => self.apply_migration_failure(id, state, &why),
-            WorkloadReport::MayHaveMigrated(why) => self.apply_uncertain_migration(id, state, &why),
-            WorkloadReport::ServiceHealthChanged(answering) => {
-                self.apply_service_health(id, state, answering)
-            }
-            WorkloadReport::PeerChecks(results) => self.apply_peer_checks(id, &results),
-            WorkloadReport::PartNotInstalled(part) => {
-                self.workloads.missing_parts.remove(&id);
-                self.workloads.missing_parts.extend(part.map(|part| (id, part)));
-                self.has_unsent_changes = true;
-            }
-            WorkloadReport::AutostartReason(reason) => self.set_autostart_reason(id, reason),
-            WorkloadReport::Guest(report) => self.apply_guest_report(id, report),
-            WorkloadReport::PartStarting(part) => {
-                if state == Some(WorkloadPhase::Starting) {
-                    self.workloads.starting_parts.insert(id, part.clone());
-                    self.record_workload_state(id, WorkloadState::Starting, part, None);
-                }
-            }
-        }
-        if !matches!(self.workloads.local_phases.get(&id), Some(WorkloadPhase::Stopping { .. })) {
+
+        self.apply_workload_report(id, report);
+        if !matches!(self.workloads.phase(id), Some(WorkloadPhase::Stopping { .. })) {
             self.alarms.clear(&mut self.actions, (id, AlarmCode::WorkloadNotKilled));
         }
         self.run_state_machines();
     }
 
-    fn take_started(&mut self, id: WorkloadId, state: Option<WorkloadPhase>) {
-        match state {
-            Some(WorkloadPhase::Starting) => {
-                self.workloads.local_phases.insert(id, WorkloadPhase::Running);
-                self.has_unsent_changes = true;
-                self.note_restarted(id);
-                let is_checked = self.cluster.workload(id).is_some_and(|one| one.checks().next().is_some());
-                let reason = is_checked.then_some(WorkloadChangeReason::ChecksPending);
-                let detail = reason.as_ref().map(ToString::to_string).unwrap_or_default();
-                self.record_workload_state(id, WorkloadState::Running, detail, reason);
-                self.alarms.clear(&mut self.actions, (id, AlarmCode::StartedOutsideAgent));
-                if self.exit_state.has_begun() {
-                    self.stop_workload(id, WorkloadChangeReason::HostLeaves);
+    fn apply_workload_report(&mut self, id: WorkloadId, report: WorkloadReport) {
+        let is_starting = self.workloads.phase(id) == Some(WorkloadPhase::Starting);
+        match report {
+            WorkloadReport::Started => {
+                self.clear_added_part_failure(id);
+                self.apply_started(id);
+            }
+            WorkloadReport::AddedPartsNotRunning { first_part } => {
+                self.apply_observed_state(id, WorkloadRunState::Running);
+                self.start_added_parts(id, first_part);
+            }
+            WorkloadReport::AddedPartsFailed(error) => {
+                if is_starting {
+                    self.report_added_part_failure(id, &error);
+                    self.apply_started(id);
                 }
             }
-            // It came up while it was to go: once more.
+            WorkloadReport::StartFailed(error) => self.apply_ended(id, &error),
+            WorkloadReport::Stopped => {
+                let has_migrated = self.apply_migration_success(id);
+                if !has_migrated {
+                    self.apply_stopped(id, String::new());
+                }
+            }
+            WorkloadReport::KilledAfterFailedStop(error) => {
+                let detail =
+                    format!("the agent killed the workload, because it could not be stopped: {error}");
+                // The status shows a failed stop for as long as a failure, but it does not count as one.
+                self.workloads.note_failure_time(id, self.now);
+                self.workloads.last_failures.insert(id, detail.clone());
+                self.apply_stopped(id, detail);
+            }
+            WorkloadReport::StopFailed(error) => self.apply_stop_failure(id, &error),
+            WorkloadReport::StateObserved(observed) => {
+                let is_arrival = self.apply_guest_arrival(id, &observed);
+                if !is_arrival {
+                    self.apply_observed_state(id, observed);
+                }
+            }
+            WorkloadReport::MigrationFailed(error) => self.apply_migration_failure(id, &error),
+            WorkloadReport::MayHaveMigrated(error) => self.apply_uncertain_migration(id, &error),
+            WorkloadReport::ServiceHealthChanged(health) => self.apply_service_health(id, health),
+            WorkloadReport::PeerChecks(results) => self.apply_peer_checks(id, &results),
+            WorkloadReport::PartNotInstalled(missing_part) => {
+                match missing_part {
+                    Some(part) => self.workloads.missing_parts.insert(id, part),
+                    None => self.workloads.missing_parts.remove(&id),
+                };
+                self.has_unsent_changes = true;
+            }
+            WorkloadReport::AutostartReason(reason) => self.set_autostart_reason(id, reason),
+            WorkloadReport::Guest(report) => self.apply_guest_report(id, report),
+            WorkloadReport::PartStarting(part) => {
+                if is_starting {
+                    self.workloads.starting_parts.insert(id, part.clone());
+                    self.record_workload_state(id, WorkloadState::Starting, part, None);
+                }
+            }
+        }
+    }
+
+    /// Removes the workload's phase, which allows other hosts to start it.
+    fn release_workload(&mut self, id: WorkloadId) {
+        self.workloads.local_phases.remove(&id);
+        self.has_unsent_changes = true;
+    }
+}
+
+// The outcomes of starts and stops.
+impl Engine {
+    fn apply_started(&mut self, id: WorkloadId) {
+        match self.workloads.phase(id) {
+            Some(WorkloadPhase::Starting) => self.complete_workload_start(id),
+            // The start has finished although it was cancelled, so the workload has to be ended again.
             Some(WorkloadPhase::Stopping { .. }) | None => self.kill_workload(id),
             Some(
                 WorkloadPhase::NotCheckedYet
@@ -108,48 +126,60 @@ impl Engine {
         }
     }
 
-    pub(super) fn apply_stopped(&mut self, id: WorkloadId, state: Option<WorkloadPhase>, detail: String) {
-        if matches!(state, Some(WorkloadPhase::Stopping { .. })) {
-            self.workloads.local_phases.remove(&id);
+    fn complete_workload_start(&mut self, id: WorkloadId) {
+        self.workloads.local_phases.insert(id, WorkloadPhase::Running);
+        self.has_unsent_changes = true;
+        self.end_in_place_restart(id);
+
+        let has_checks = self.cluster.workload(id).is_some_and(|workload| workload.checks().next().is_some());
+        if has_checks {
+            let reason = WorkloadChangeReason::ChecksPending;
+            self.record_workload_state(id, WorkloadState::Running, reason.to_string(), Some(reason));
+        } else {
+            self.record_workload_state(id, WorkloadState::Running, String::new(), None);
+        }
+        self.alarms.clear(&mut self.actions, (id, AlarmCode::StartedOutsideAgent));
+
+        if self.exit_state.has_begun() {
+            self.stop_workload(id, WorkloadChangeReason::HostLeaves);
+        }
+    }
+
+    /// Completes a stop or a kill. `detail` is added to the journal record.
+    pub(super) fn apply_stopped(&mut self, id: WorkloadId, detail: String) {
+        if matches!(self.workloads.phase(id), Some(WorkloadPhase::Stopping { .. })) {
+            self.release_workload(id);
             self.workloads.not_checked_yet.remove(id);
             self.clear_added_part_failure(id);
-            self.has_unsent_changes = true;
             self.record_workload_state(id, WorkloadState::Stopped, detail, None);
         }
     }
 
-    fn take_ended(&mut self, id: WorkloadId, state: Option<WorkloadPhase>, why: &str) {
-        match state {
+    /// Handles a workload that has failed to start, or that a poll has found stopped.
+    fn apply_ended(&mut self, id: WorkloadId, error: &str) {
+        let is_disk_locked = self.guest(id).is_some_and(|guest| guest.reading.is_disk_locked_elsewhere);
+        match self.workloads.phase(id) {
             Some(WorkloadPhase::Running) if self.is_outside_control(id) => {
-                self.workloads.local_phases.remove(&id);
-                self.has_unsent_changes = true;
-                self.record_workload_state(
-                    id,
-                    WorkloadState::Stopped,
-                    "the guest was migrated by hand".to_owned(),
-                    None,
-                );
+                self.release_workload(id);
+                let detail = "the guest was migrated by hand".to_owned();
+                self.record_workload_state(id, WorkloadState::Stopped, detail, None);
             }
-            // This host refuses the guest until the lock has ended.
-            Some(WorkloadPhase::Starting)
-                if self.guest(id).is_some_and(|guest| guest.reading.is_disk_locked_elsewhere) =>
-            {
-                self.workloads.local_phases.remove(&id);
-                self.has_unsent_changes = true;
+            // This is not counted as a failure. The host refuses the guest anyway until the lock is released.
+            Some(WorkloadPhase::Starting) if is_disk_locked => {
+                self.release_workload(id);
                 self.record_workload_state(
                     id,
                     WorkloadState::Stopped,
-                    format!("the guest waits: {why}"),
+                    format!("the guest waits: {error}"),
                     None,
                 );
             }
             Some(WorkloadPhase::Starting | WorkloadPhase::Running) => {
-                self.workloads.local_phases.remove(&id);
-                self.has_unsent_changes = true;
-                self.apply_failed_restart(id, why);
+                self.release_workload(id);
+                self.count_unexpected_exit(id, error);
             }
-            Some(WorkloadPhase::Stopping { .. }) => self.apply_stopped(id, state, String::new()),
-            // Its driver does nothing now.
+            Some(WorkloadPhase::Stopping { .. }) => self.apply_stopped(id, String::new()),
+            // The driver has no action in progress in these phases, so the report is outdated.
             Some(
                 WorkloadPhase::NotCheckedYet
                 | WorkloadPhase::Claimed(_)
@@ -160,120 +190,160 @@ impl Engine {
         }
     }
 
-    fn take_stop_failed(&mut self, id: WorkloadId, state: Option<WorkloadPhase>, why: String) {
-        if let Some(WorkloadPhase::Stopping { is_kill: kill, .. }) = state {
-            if mutant::is_active(Mutant::HalfStopCounts) {
-                self.take_ended(id, state, &why);
-            } else if kill {
-                self.workloads
-                    .local_phases
-                    .insert(id, WorkloadPhase::Stopping { is_kill: kill, has_kill_failed: true });
-                let (workload, host) = (self.named_workload(id), self.host_name(self.me.host));
-                let what = format!(
-                    "workload {workload} cannot be killed on {host}: {why}. The agent keeps trying, and the workload starts again as soon as it has stopped. If it does not stop, reboot {host}"
-                );
-                self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadNotKilled), what);
-            } else {
-                self.kill_workload(id);
-            }
+    /// Escalates a failed stop to a kill, and raises an alarm about a failed kill.
+    fn apply_stop_failure(&mut self, id: WorkloadId, error: &str) {
+        let Some(WorkloadPhase::Stopping { is_kill, .. }) = self.workloads.phase(id) else { return };
+        if mutant::is_active(Mutant::HalfStopCounts) {
+            self.apply_ended(id, error);
+            return;
         }
-    }
+        if !is_kill {
+            self.kill_workload(id);
+            return;
+        }
 
-    fn take_seen(&mut self, id: WorkloadId, state: Option<WorkloadPhase>, seen: WorkloadRunState) {
-        // A guest that has migrated away is given up, or it would seem to run twice.
-        if state == Some(WorkloadPhase::Running)
+        self.workloads.local_phases.insert(id, WorkloadPhase::Stopping { is_kill, has_kill_failed: true });
+        let workload = self.named_workload(id);
+        let host = self.host_name(self.me.host);
+        let message = format!(
+            "workload {workload} cannot be killed on {host}: {error}. The agent keeps trying, and the workload starts again as soon as it has stopped. If it does not stop, reboot {host}"
+        );
+        self.alarms.raise(&mut self.actions, (id, AlarmCode::WorkloadNotKilled), message);
+    }
+}
+
+// The results of polls.
+impl Engine {
+    fn apply_observed_state(&mut self, id: WorkloadId, observed: WorkloadRunState) {
+        // An operator may do anything to an unmanaged workload, so its state is ignored. The exception is a
+        // guest that has migrated away, which would otherwise seem to run on two hosts.
+        if self.workloads.is_running_locally(id)
             && self.is_unmanaged(id)
             && !self.is_outside_control(id)
             && !mutant::is_active(Mutant::UnmanagedRestarts)
         {
             return;
         }
-        let first_look = self.now < self.started_at.after(self.timing().suspect_after);
-        let mine = self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&self.me.host));
-        let unknown = match &seen {
-            // SAFE-1: no host starts it while one host cannot tell its state, so that host reports why, even if the workload may not run there.
-            WorkloadRunState::Unknown(why) if mine || state == Some(WorkloadPhase::NotCheckedYet) => {
-                let (workload, host) = (self.named_workload(id), self.host_name(self.me.host));
-                Some(format!(
-                    "the state of workload {workload} on {host} is unknown: {why}. {host} cannot start it until the cause is repaired"
-                ))
-            }
-            WorkloadRunState::Running
-            | WorkloadRunState::Paused
-            | WorkloadRunState::Stopped
-            | WorkloadRunState::PartlyRunning(_)
-            | WorkloadRunState::Unknown(_) => None,
-        };
-        // Also what made it unknown before may be over: then it may be placed here again.
-        self.has_unsent_changes |= unknown.is_some() != self.is_run_state_unknown(id);
-        self.alarms.set(&mut self.actions, (id, AlarmCode::WorkloadStateUnknown), unknown);
-        if self.adopt_started_by_hand(id, &seen) {
+        self.update_unknown_state_alarm(id, &observed);
+        if self.adopt_started_by_hand(id, &observed) {
             return;
         }
-        match (state, seen) {
-            // SAFE-9: "an un-admitted life that finds one running kills it before its first heartbeat"; what cannot be told is
-            // taken for running.
-            (None, WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) | WorkloadRunState::Unknown(_))
-                if self.membership.presence() == MemberPresence::Joining && self.workloads.not_checked_yet.contains(id) =>
-            {
-                let why = WorkloadChangeReason::RanBeforeAdmission;
-                self.record_workload_state(id, WorkloadState::Stopping, why.to_string(), Some(why));
-                self.kill_workload(id);
+
+        match self.workloads.phase(id) {
+            None => self.apply_poll_of_unclaimed(id, &observed),
+            Some(WorkloadPhase::NotCheckedYet) => match observed {
+                WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) => {
+                    self.kill_stray_workload(id);
+                }
+                WorkloadRunState::Stopped => self.release_workload(id),
+                WorkloadRunState::Unknown(_) => {}
+            },
+            Some(WorkloadPhase::Running) => match observed {
+                WorkloadRunState::PartlyRunning(error) => self.apply_partial_failure(id, &error),
+                WorkloadRunState::Stopped => self.apply_ended(id, "the workload stopped by itself"),
+                WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::Unknown(_) => {}
+            },
+            // A failed kill is repeated after each poll until the workload is gone.
+            Some(WorkloadPhase::Stopping { has_kill_failed: true, .. }) => {
+                if observed == WorkloadRunState::Stopped {
+                    self.apply_ended(id, "");
+                } else {
+                    self.kill_workload(id);
+                }
             }
-            // "A running workload found by a new agent process is busy from the start." SAFE-9: not one that the boot may have started.
-            (None, WorkloadRunState::Running | WorkloadRunState::Paused) if self.is_admitted() && first_look && !self.may_start_by_itself(id) => {
-                self.workloads.local_phases.insert(id, WorkloadPhase::Running);
-                self.has_unsent_changes = true;
-                let why = WorkloadChangeReason::AlreadyRunning;
-                self.record_workload_state(id, WorkloadState::Running, why.to_string(), Some(why));
-            }
-            // SAFE-9: guarded workloads start through the agent alone.
-            (None | Some(WorkloadPhase::NotCheckedYet), WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_)) => {
-                let what = format!(
-                    "workload {} is killed on {}, because the agent did not start it. Look for an autostart setting or a timer that starts the workload",
-                    self.named_workload(id),
-                    self.host_name(self.me.host)
-                );
-                self.alarms.raise(&mut self.actions, (id, AlarmCode::StartedOutsideAgent), what);
-                self.kill_workload(id);
-            }
-            (None, WorkloadRunState::Stopped) => {
-                self.workloads.not_checked_yet.remove(id);
-                self.alarms.clear(&mut self.actions, (id, AlarmCode::StartedOutsideAgent));
-            }
-            (Some(WorkloadPhase::NotCheckedYet), WorkloadRunState::Stopped) => {
-                self.workloads.local_phases.remove(&id);
-                self.has_unsent_changes = true;
-            }
-            // Its guest runs elsewhere.
-            (Some(WorkloadPhase::Running), WorkloadRunState::PartlyRunning(_)) if self.is_outside_control(id) => self.kill_workload(id),
-            // An address may go with its link. Without a quorum it cannot start again, which must not cost the other parts.
-            (Some(WorkloadPhase::Running), WorkloadRunState::PartlyRunning(_)) if !self.is_quorate(self.now) && self.expects_quorum_to_return() => {}
-            (Some(WorkloadPhase::Running), WorkloadRunState::PartlyRunning(why)) => self.recover_broken_part(id, &why),
-            (Some(WorkloadPhase::Running), WorkloadRunState::Stopped) => self.take_ended(id, state, "the workload stopped by itself"),
-            (Some(WorkloadPhase::Stopping { has_kill_failed: true, .. }), WorkloadRunState::Stopped) => self.take_ended(id, state, ""),
-            // A kill that failed is tried again at each look.
-            (Some(WorkloadPhase::Stopping { has_kill_failed: true, .. }), WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) | WorkloadRunState::Unknown(_)) => {
-                self.kill_workload(id);
-            }
-            (None | Some(WorkloadPhase::NotCheckedYet), WorkloadRunState::Unknown(_))
-            | (Some(WorkloadPhase::Running), WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::Unknown(_))
-            // The driver's own report ends a stop: a look may have begun before it.
-            | (
-                Some(
-                    WorkloadPhase::Stopping { has_kill_failed: false, .. }
-                    | WorkloadPhase::Claimed(_)
-                    | WorkloadPhase::AwaitingJournal(..)
-                    | WorkloadPhase::Starting
-                    | WorkloadPhase::PartRestartPending(_),
-                ),
-                WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) | WorkloadRunState::Stopped | WorkloadRunState::Unknown(_),
+            // The poll may have begun before the current action, so only that action's own report counts.
+            Some(
+                WorkloadPhase::Stopping { has_kill_failed: false, .. }
+                | WorkloadPhase::Claimed(_)
+                | WorkloadPhase::AwaitingJournal(..)
+                | WorkloadPhase::Starting
+                | WorkloadPhase::PartRestartPending(_),
             ) => {}
         }
     }
 
-    /// Whether it runs here cannot be told. It is not started here then: what may run must not be started beside itself, and a host that
-    /// lacks the status program may lack the rest as well.
+    /// Handles the poll of a workload that this host believes to be stopped.
+    fn apply_poll_of_unclaimed(&mut self, id: WorkloadId, observed: &WorkloadRunState) {
+        // SAFE-9: a joining host has to kill every workload that may be running before it sends its first
+        // heartbeat. This includes a workload whose state is unknown.
+        let is_first_poll_while_joining = self.membership.presence() == MemberPresence::Joining
+            && self.workloads.not_checked_yet.contains(id);
+        if is_first_poll_while_joining && *observed != WorkloadRunState::Stopped {
+            let reason = WorkloadChangeReason::RanBeforeAdmission;
+            self.record_workload_state(id, WorkloadState::Stopping, reason.to_string(), Some(reason));
+            self.kill_workload(id);
+            return;
+        }
+
+        // A member whose agent has just restarted takes over what it finds running. SAFE-9: this excludes a
+        // workload that the host may have started by itself.
+        let has_agent_just_started = self.now < self.started_at.after(self.timing().suspect_after);
+        let may_take_over = self.is_admitted() && has_agent_just_started && !self.may_start_by_itself(id);
+        match observed {
+            WorkloadRunState::Running | WorkloadRunState::Paused if may_take_over => {
+                self.workloads.local_phases.insert(id, WorkloadPhase::Running);
+                self.has_unsent_changes = true;
+                let reason = WorkloadChangeReason::AlreadyRunning;
+                self.record_workload_state(id, WorkloadState::Running, reason.to_string(), Some(reason));
+            }
+            WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) => {
+                self.kill_stray_workload(id);
+            }
+            WorkloadRunState::Stopped => {
+                self.workloads.not_checked_yet.remove(id);
+                self.alarms.clear(&mut self.actions, (id, AlarmCode::StartedOutsideAgent));
+            }
+            WorkloadRunState::Unknown(_) => {}
+        }
+    }
+
+    /// SAFE-9: only the agent may start a workload, because only the agent checks that it runs nowhere else.
+    fn kill_stray_workload(&mut self, id: WorkloadId) {
+        let message = format!(
+            "workload {} is killed on {}, because the agent did not start it. Look for an autostart setting or a timer that starts the workload",
+            self.named_workload(id),
+            self.host_name(self.me.host)
+        );
+        self.alarms.raise(&mut self.actions, (id, AlarmCode::StartedOutsideAgent), message);
+        self.kill_workload(id);
+    }
+
+    /// Handles a running workload of which some parts have ended.
+    fn apply_partial_failure(&mut self, id: WorkloadId, error: &str) {
+        if self.is_outside_control(id) {
+            // The workload's guest was migrated away by hand, and has left its other parts behind.
+            self.kill_workload(id);
+            return;
+        }
+        // A link failure can remove an IP address and the quorum at the same time. The address cannot be added
+        // again without a quorum, and trying to would stop the remaining parts.
+        let is_waiting_for_quorum = !self.is_quorate(self.now) && self.expects_quorum_to_return();
+        if !is_waiting_for_quorum {
+            self.recover_broken_part(id, error);
+        }
+    }
+
+    fn update_unknown_state_alarm(&mut self, id: WorkloadId, observed: &WorkloadRunState) {
+        // SAFE-1: a host that has not been able to check a workload blocks its start on all hosts. So that host
+        // raises the alarm even if it is not one of the workload's `hosts`.
+        let is_relevant = self.workloads.phase(id) == Some(WorkloadPhase::NotCheckedYet)
+            || self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&self.me.host));
+        let mut message = None;
+        if is_relevant && let WorkloadRunState::Unknown(error) = observed {
+            let workload = self.named_workload(id);
+            let host = self.host_name(self.me.host);
+            message = Some(format!(
+                "the state of workload {workload} on {host} is unknown: {error}. {host} cannot start it until the cause is repaired"
+            ));
+        }
+
+        // This host refuses the workload while the alarm is active, so the peers have to learn of any change.
+        self.has_unsent_changes |= message.is_some() != self.is_run_state_unknown(id);
+        self.alarms.set(&mut self.actions, (id, AlarmCode::WorkloadStateUnknown), message);
+    }
+
+    /// Whether the driver cannot tell if the workload runs here. This host then refuses to start the workload,
+    /// because it may already be running, or may not be installed properly.
     pub(in crate::engine) fn is_run_state_unknown(&self, id: WorkloadId) -> bool {
         self.alarms.is_active((id, AlarmCode::WorkloadStateUnknown))
     }

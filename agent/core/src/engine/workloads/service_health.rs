@@ -1,14 +1,19 @@
-//! Workloads that run here and do not answer their checks: started again in place, given to another host, or left as they are.
+//! Recovers *hung* workloads, which are running on this host but fail their health checks.
 //!
-//! A restart in place is the first remedy. A host where the service does not come to answer gives it away, also back to a drained host. If no host has made it answer, it
-//! is the service's own fault, and another move would only end it once more: it stays, an alarm tells, and it is tried again from time to time.
-//! Never: anything to a workload that can still answer in time, or on a host that has no quorum (SAFE-3).
+//! There are three remedies:
+//!
+//! - A workload that has passed its checks since it started is restarted *in place*, that is, on this host.
+//! - A workload that hangs repeatedly, or that has never passed its checks here, moves to another host.
+//! - If it has never passed its checks and no other host is left to try, the fault probably lies in the service
+//!   itself. The workload keeps running with an alarm, and is restarted at growing intervals.
+//!
+//! A host without a quorum applies no remedy, because it must not start anything (SAFE-3).
 
 use std::collections::BTreeSet;
 
-use palisade_proto::mutant::Mutant;
+use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::POWER_DEBT_VERSION;
-use palisade_proto::{Duration, Incarnation, Time, WorkloadId, mutant};
+use palisade_proto::{Duration, Incarnation, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use super::WorkloadPhase;
@@ -19,96 +24,124 @@ use crate::engine::Engine;
 use crate::record::{self, AlarmCode, WorkloadChangeReason, WorkloadState};
 use palisade_config::Workload;
 
-/// After so long a service that no host has made to answer is tried again; each time after twice as long.
-const TRIED_AGAIN: Duration = Duration::secs(600);
-/// So often the time doubles: to somewhat less than a day.
-const DOUBLED_MAX: u32 = 7;
+/// The first delay before a service that has worked on no host is restarted. Each restart doubles the delay.
+const INITIAL_RETRY_DELAY: Duration = Duration::secs(600);
+/// How often the delay doubles. The longest delay is about 21 hours.
+const MAX_DOUBLINGS: u32 = 7;
+/// The first heartbeat version whose agents return a workload to a drained host.
+const RETURN_TO_DRAINED_VERSION: u8 = POWER_DEBT_VERSION;
 
-/// The state of a workload that has checks and runs here.
+/// The health of a workload that runs on this host.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ServiceState {
-    /// The last result of its checks since its start.
-    says: Option<ServiceHealth>,
-    /// It starts again in place from this part on, since it hung or an operator wants it.
-    restarts: Option<u8>,
-    stays: Option<Stays>,
+    /// The latest result of the workload's checks since it started.
+    #[serde(rename = "says")]
+    health: Option<ServiceHealth>,
+    /// While a restart in place is pending or in progress, the index of the first part that restarts.
+    #[serde(rename = "restarts")]
+    restart_from_part: Option<u8>,
+    #[serde(rename = "stays")]
+    backoff: Option<HangBackoff>,
     #[serde(default)]
     pub(super) reachability: PeerReachability,
 }
 
-/// No host has made it answer.
+/// The schedule for restarting a service that has not passed its checks on any host.
 #[derive(Debug, Serialize, Deserialize)]
-struct Stays {
-    /// How often it was tried again since.
+#[serde(rename = "Stays")]
+struct HangBackoff {
+    /// The number of restarts so far, up to [`MAX_DOUBLINGS`].
     tries: u32,
-    next: Time,
-    /// The hosts that were there: each has tried, or could not.
-    tried: BTreeSet<Incarnation>,
+    #[serde(rename = "next")]
+    next_restart_at: Time,
+    /// The members of the view when the backoff began. Each had tried the workload, or was unable to run it.
+    #[serde(rename = "tried")]
+    tried_members: BTreeSet<Incarnation>,
 }
 
-/// The remedy for a service that hangs.
+/// A workload that fails its checks, as reported by its driver.
+struct HungService {
+    id: WorkloadId,
+    first_part_to_restart: u8,
+    error: String,
+    has_answered: bool,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Remedy {
-    /// A start in place.
-    Restart,
-    /// Another host.
-    Move,
-    /// Nothing now.
+enum HangRemedy {
+    RestartInPlace,
+    MoveToOtherHost,
     Wait,
 }
 
-/// `failures`: those of the last ten minutes on this host; `answered`: since its last start; `due`: it has waited long enough.
-fn remedy(answered: bool, failures: u32, elsewhere: bool, due: bool) -> Remedy {
-    match (answered, elsewhere) {
-        (true, _) if failures.saturating_add(1) < MAX_FAILURES => Remedy::Restart,
-        (_, true) => Remedy::Move,
-        // A restart has helped before.
-        (true, false) => Remedy::Restart,
-        (false, false) if due => Remedy::Restart,
-        (false, false) => Remedy::Wait,
+/// The facts that decide the remedy for a hung service.
+#[derive(Clone, Copy, Debug)]
+struct HangFacts {
+    /// Whether the service has passed its checks since it last started.
+    has_answered: bool,
+    /// The number of recent failures on this host, not including this one.
+    earlier_failures: u32,
+    /// Whether a host that has not been tried yet could take the workload.
+    can_move: bool,
+    /// Whether the service's backoff has ended.
+    is_retry_due: bool,
+}
+
+impl HangFacts {
+    fn remedy(self) -> HangRemedy {
+        let has_restarts_left = self.earlier_failures.saturating_add(1) < MAX_FAILURES;
+        if self.has_answered && has_restarts_left {
+            HangRemedy::RestartInPlace
+        } else if self.can_move {
+            HangRemedy::MoveToOtherHost
+        } else if self.has_answered || self.is_retry_due {
+            HangRemedy::RestartInPlace
+        } else {
+            HangRemedy::Wait
+        }
     }
 }
 
+// The results of health checks.
 impl Engine {
-    /// The result of the checks of a workload that runs here.
+    /// Returns the latest result of the checks of a workload that runs here.
     pub(in crate::engine) fn service_health(&self, id: WorkloadId) -> Option<&ServiceHealth> {
-        self.workloads.services.get(&id)?.says.as_ref()
+        self.workloads.services.get(&id)?.health.as_ref()
     }
 
-    pub(super) fn apply_service_health(
-        &mut self,
-        id: WorkloadId,
-        state: Option<WorkloadPhase>,
-        answering: ServiceHealth,
-    ) {
-        // An order since then has made this result obsolete.
-        if !matches!(state, Some(WorkloadPhase::Running | WorkloadPhase::PartRestartPending(_)))
-            || self.is_unmanaged(id)
-        {
+    pub(super) fn apply_service_health(&mut self, id: WorkloadId, health: ServiceHealth) {
+        // In any other phase, the workload has been started or stopped since the check, so the result is outdated.
+        let is_running = matches!(
+            self.workloads.phase(id),
+            Some(WorkloadPhase::Running | WorkloadPhase::PartRestartPending(_))
+        );
+        if !is_running || self.is_unmanaged(id) {
             return;
         }
         let service = self.workloads.services.entry(id).or_default();
-        let before = service.says.replace(answering.clone());
-        if answering != ServiceHealth::Healthy {
+        let previous = service.health.replace(health.clone());
+        if health != ServiceHealth::Healthy {
             service.reachability.forget_pending_failure();
         }
+
         let alarm = (id, AlarmCode::CheckFailed);
-        match answering {
+        match health {
             ServiceHealth::Healthy => {
-                service.stays = None;
+                service.backoff = None;
                 self.alarms.clear(&mut self.actions, alarm);
-                // The journal does not record an answer after a single failed check.
-                if !matches!(before, Some(ServiceHealth::Healthy | ServiceHealth::LastCheckFailed(_))) {
+                // Recovering from a single failed check is not worth a journal record.
+                if !matches!(previous, Some(ServiceHealth::Healthy | ServiceHealth::LastCheckFailed(_))) {
                     let reason = WorkloadChangeReason::ChecksPass;
                     self.record_workload_state(id, WorkloadState::Running, reason.to_string(), Some(reason));
                 }
             }
-            ServiceHealth::Unknown(why) => {
-                let (workload, host) = (self.named_workload(id), self.host_name(self.me.host));
-                let what = format!(
-                    "cannot check whether workload {workload} answers on {host}: {why}. Correct `check` in the configuration, or what it needs on {host}"
+            ServiceHealth::Unknown(error) => {
+                let workload = self.named_workload(id);
+                let host = self.host_name(self.me.host);
+                let message = format!(
+                    "cannot check whether workload {workload} answers on {host}: {error}. Correct `check` in the configuration, or what it needs on {host}"
                 );
-                self.alarms.raise(&mut self.actions, alarm, what);
+                self.alarms.raise(&mut self.actions, alarm, message);
             }
             ServiceHealth::AwaitingFirstAnswer
             | ServiceHealth::LastCheckFailed(_)
@@ -116,176 +149,21 @@ impl Engine {
         }
     }
 
-    /// Does what helps against each workload that hangs here.
-    pub(in crate::engine) fn recover_hung_services(&mut self) {
-        let hung = self.workloads.services.iter().filter_map(|(id, service)| match &service.says {
-            Some(ServiceHealth::Unresponsive {
-                first_part_to_restart: from,
-                reason: why,
-                has_answered: answered,
-            }) => Some((*id, *from, why.clone(), *answered)),
-            Some(
-                ServiceHealth::AwaitingFirstAnswer
-                | ServiceHealth::Healthy
-                | ServiceHealth::LastCheckFailed(_)
-                | ServiceHealth::Unknown(_),
-            )
-            | None => None,
-        });
-        let hung: Vec<_> = hung.collect();
-        for (id, from, why, answered) in hung {
-            let runs = self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running);
-            let wanted = !self.workloads.desired_state.stopped.contains(id)
-                && !self.exit_state.has_begun()
-                && !self.is_recovering_from_storage_loss(id)
-                && !self.is_network_disturbed();
-            // SAFE-3: without a quorum nothing is started here, and no other host can be asked.
-            if runs && wanted && (self.is_quorate(self.now) || mutant::is_active(Mutant::HungStartsAlone)) {
-                self.help(id, from, &why, answered);
-            }
-        }
-    }
-
-    fn help(&mut self, id: WorkloadId, from: u8, why: &str, answered: bool) {
-        let cluster = std::sync::Arc::clone(&self.cluster);
-        let Some(workload) = cluster.workload(id) else { return };
-        let stays = self.workloads.services.get(&id).and_then(|service| service.stays.as_ref());
-        let due = stays.is_some_and(|stays| self.now >= stays.next);
-        let untried = |who: &Incarnation| stays.is_none_or(|stays| !stays.tried.contains(who));
-        let failures = self.workloads.failures.get(&id).map_or(0, |(count, _)| *count);
-        // Only once, because the heartbeat of a drained host does not say whether it could take the workload back.
-        let goes_back = !answered
-            && failures < MAX_FAILURES
-            && self.quorum.view().iter().any(|who| untried(who) && self.may_take_back(workload, *who));
-        let elsewhere = goes_back || self.destinations(workload).any(|who| untried(&who));
-        match remedy(answered, failures, elsewhere, due) {
-            Remedy::Restart => self.restart(workload, from, why, elsewhere),
-            Remedy::Move => {
-                self.give_up_workload(id, why);
-                // No live migration: it would hang there, too.
-                self.stop_workload(
-                    id,
-                    WorkloadChangeReason::Evacuated { reason: why.to_owned(), drained: false },
-                );
-            }
-            Remedy::Wait => self.leave_as_it_is(id, why),
-        }
-    }
-
-    /// Whether this is a drained member that may have given the workload away. It takes back what no other host can run.
-    pub(super) fn may_take_back(&self, workload: &Workload, who: Incarnation) -> bool {
-        who != self.me
-            && self.is_drained(who.host)
-            && !self.is_in_maintenance(who.host)
-            && workload.hosts.contains(&who.host)
-            && self.pinned_home_site(workload, who.host).is_none()
-            && self.replication_status(workload).is_none_or(|all| all.replica_on(self.host_name(who.host)).is_some_and(|it| it.is_in_sync))
-            // The recordings of earlier releases replay alike.
-            && !self.knows_older_agent(POWER_DEBT_VERSION)
-    }
-
-    /// SAFE-5: after the intent is on the disk.
-    fn restart(&mut self, workload: &Workload, from: u8, why: &str, elsewhere: bool) {
-        let id = workload.id;
-        // Also a storage that fails can be why it hangs: then it would not start again here.
-        let Some(cleared_by) = self.restart_clearance(workload) else {
-            if elsewhere && self.is_unable_to_start(workload) {
-                self.stop_workload(
-                    id,
-                    WorkloadChangeReason::Evacuated { reason: why.to_owned(), drained: false },
-                );
-            }
-            return;
-        };
-        self.count_failure(id, why);
-        let ticket = self.record_restart_intent(id, from, cleared_by);
-        let service = self.workloads.services.entry(id).or_default();
-        if let Some(stays) = &mut service.stays {
-            stays.tries = stays.tries.saturating_add(1).min(DOUBLED_MAX);
-            stays.next = self.now.after(Duration(TRIED_AGAIN.0 << stays.tries));
-        }
-        if mutant::is_active(Mutant::HungStartsUnintended) {
-            self.on_part_start_durable(ticket);
-        }
-    }
-
-    /// SAFE-5: the parts from this position on stop and start again when the intent is on the disk.
-    pub(in crate::engine) fn record_restart_intent(
-        &mut self,
-        id: WorkloadId,
-        from: u8,
-        cleared_by: String,
-    ) -> JournalTicket {
-        let ticket = self.record_intent(record::StartIntended {
-            workload: self.named_workload(id),
-            safety_evidence: cleared_by,
-        });
-        self.workloads.local_phases.insert(id, WorkloadPhase::PartRestartPending(ticket));
-        self.has_unsent_changes = true;
-        self.workloads.services.entry(id).or_default().restarts = Some(from);
-        ticket
-    }
-
-    /// SAFE-1: what clears a start here, as for a part that has ended. Past failures of the service do not count: it runs here.
-    pub(in crate::engine) fn restart_clearance(&self, workload: &Workload) -> Option<String> {
-        if mutant::is_active(Mutant::HungStartsAlone) {
-            return Some(String::new());
-        }
-        let wanted =
-            !self.exit_state.has_begun() && !self.workloads.desired_state.stopped.contains(workload.id);
-        self.clearance_from_members(workload.id).filter(|_| wanted && !self.is_unable_to_start(workload))
-    }
-
-    /// The intent of a restart in place is durable: recheck, then stop and start. False: this workload does not restart for that.
-    pub(super) fn on_in_place_restart_durable(&mut self, id: WorkloadId) -> bool {
-        let cluster = std::sync::Arc::clone(&self.cluster);
-        let from = self.workloads.services.get(&id).and_then(|service| service.restarts);
-        let Some((from, workload)) = from.zip(cluster.workload(id)) else { return false };
-        if self.restart_clearance(workload).is_some() {
-            self.start_with_action(id, WorkloadAction::Restart { first_part: from });
-        } else {
-            self.stay_hung(id);
-        }
-        true
-    }
-
-    /// A restart in place whose intent is on its way became impossible. Nothing was done to the workload yet. False: this workload does not
-    /// restart in place.
-    pub(super) fn withdraw_restart(&mut self, id: WorkloadId) -> bool {
-        let cluster = std::sync::Arc::clone(&self.cluster);
-        let restarts = self.is_restarting_in_place(id);
-        if restarts && cluster.workload(id).is_some_and(|workload| self.is_unable_to_start(workload)) {
-            self.stay_hung(id);
-        }
-        restarts
-    }
-
-    /// Whether a restart in place is intended or under way, because a part hangs or was added.
-    pub(super) fn is_restarting_in_place(&self, id: WorkloadId) -> bool {
-        self.workloads.services.get(&id).is_some_and(|service| service.restarts.is_some())
-    }
-
-    fn stay_hung(&mut self, id: WorkloadId) {
-        self.workloads.local_phases.insert(id, WorkloadPhase::Running);
-        self.has_unsent_changes = true;
-        if let Some(service) = self.workloads.services.get_mut(&id) {
-            service.restarts = None;
-        }
-    }
-
-    /// The agent does something with a workload: what its checks said before is old.
-    pub(super) fn forget_check_results(&mut self, id: WorkloadId, act: WorkloadAction) {
-        match act {
+    /// Forgets the results of earlier checks if `action` invalidates them.
+    pub(super) fn forget_check_results(&mut self, id: WorkloadId, action: WorkloadAction) {
+        match action {
             WorkloadAction::PollState | WorkloadAction::Resume => {}
             WorkloadAction::Restart { .. } => {
                 if let Some(service) = self.workloads.services.get_mut(&id) {
-                    service.says = None;
+                    service.health = None;
                 }
             }
             WorkloadAction::Start
             | WorkloadAction::Stop
             | WorkloadAction::Kill
-            | WorkloadAction::Migrate { .. } => self.forget_service(id),
+            | WorkloadAction::Migrate { .. } => {
+                self.forget_service(id);
+            }
         }
     }
 
@@ -295,37 +173,238 @@ impl Engine {
             self.alarms.clear(&mut self.actions, (id, AlarmCode::UnreachableFromPeer));
         }
     }
+}
 
-    pub(super) fn note_restarted(&mut self, id: WorkloadId) {
-        if let Some(service) = self.workloads.services.get_mut(&id) {
-            service.restarts = None;
+// Remedies for hung services.
+impl Engine {
+    /// Applies a remedy to each workload that hangs on this host.
+    pub(in crate::engine) fn recover_hung_services(&mut self) {
+        for hung in self.hung_services() {
+            if self.may_recover_hung_service(hung.id) {
+                self.recover_hung_service(&hung);
+            }
         }
     }
 
-    /// A start has failed. If it was one in place, another host is next.
-    pub(super) fn apply_failed_restart(&mut self, id: WorkloadId, why: &str) {
+    fn hung_services(&self) -> Vec<HungService> {
+        let mut hung = Vec::new();
+        for (id, service) in &self.workloads.services {
+            if let Some(ServiceHealth::Unresponsive { first_part_to_restart, reason, has_answered }) =
+                &service.health
+            {
+                hung.push(HungService {
+                    id: *id,
+                    first_part_to_restart: *first_part_to_restart,
+                    error: reason.clone(),
+                    has_answered: *has_answered,
+                });
+            }
+        }
+        hung
+    }
+
+    fn may_recover_hung_service(&self, id: WorkloadId) -> bool {
+        let should_keep_running = !self.workloads.is_marked_stopped(id) && !self.exit_state.has_begun();
+        let may_have_external_cause = self.is_recovering_from_storage_loss(id) || self.is_network_disturbed();
+        // SAFE-3: without a quorum, this host can neither restart the workload nor hand it to another host.
+        self.workloads.is_running_locally(id)
+            && should_keep_running
+            && !may_have_external_cause
+            && (self.is_quorate(self.now) || mutant::is_active(Mutant::HungStartsAlone))
+    }
+
+    fn recover_hung_service(&mut self, hung: &HungService) {
         let cluster = std::sync::Arc::clone(&self.cluster);
-        let restarts = self.is_restarting_in_place(id);
-        self.forget_service(id);
-        let workload = cluster.workload(id).filter(|_| restarts);
-        if workload.is_some_and(|workload| self.destinations(workload).next().is_some()) {
-            self.give_up_workload(id, why);
-        } else {
-            self.count_failure(id, why);
+        let Some(workload) = cluster.workload(hung.id) else { return };
+        let facts = self.hang_facts(workload, hung.has_answered);
+        match facts.remedy() {
+            HangRemedy::RestartInPlace => {
+                if let Some(evidence) = self.restart_clearance(workload) {
+                    self.restart_hung_service(hung, evidence);
+                } else if facts.can_move && self.is_unable_to_start(workload) {
+                    // The fault that prevents the restart, such as a failed storage, may also cause the hang.
+                    self.stop_hung_service(hung);
+                }
+            }
+            HangRemedy::MoveToOtherHost => {
+                self.give_up_workload(hung.id, &hung.error);
+                self.stop_hung_service(hung);
+            }
+            HangRemedy::Wait => self.leave_hung_service_running(hung),
         }
     }
 
-    fn leave_as_it_is(&mut self, id: WorkloadId, why: &str) {
-        let tried = self.quorum.view().clone();
-        let next = self.now.after(TRIED_AGAIN);
-        let service = self.workloads.services.entry(id).or_default();
-        let next = service.stays.get_or_insert(Stays { tries: 0, next, tried }).next;
-        self.wake_at(next);
-        let (workload, host) = (self.named_workload(id), self.host_name(self.me.host));
-        let what = format!(
-            "workload {workload} runs on {host}, but does not answer, and no other host can take it over: {why}. Look for the cause in the service, or correct `check` in the configuration"
+    fn hang_facts(&self, workload: &Workload, has_answered: bool) -> HangFacts {
+        let backoff = self.workloads.services.get(&workload.id).and_then(|service| service.backoff.as_ref());
+        let is_untried =
+            |member: Incarnation| backoff.is_none_or(|backoff| !backoff.tried_members.contains(&member));
+        let earlier_failures = self.workloads.failure_count(workload.id);
+
+        // A drained host refuses all workloads, so its heartbeat does not show whether it could take this one
+        // back. Therefore, this is tried only once: giving up raises the failure count to the maximum.
+        let can_return_to_drained_host = !has_answered
+            && earlier_failures < MAX_FAILURES
+            && self
+                .quorum
+                .view()
+                .iter()
+                .any(|member| is_untried(*member) && self.may_take_back(workload, *member));
+        HangFacts {
+            has_answered,
+            earlier_failures,
+            can_move: can_return_to_drained_host || self.destinations(workload).any(is_untried),
+            is_retry_due: backoff.is_some_and(|backoff| self.now >= backoff.next_restart_at),
+        }
+    }
+
+    /// Whether `member` is a drained host that may have handed the workload over. Such a host takes a workload
+    /// back if no other host can run it.
+    pub(super) fn may_take_back(&self, workload: &Workload, member: Incarnation) -> bool {
+        let has_all_data = || {
+            self.replication_status(workload).is_none_or(|status| {
+                status.replica_on(self.host_name(member.host)).is_some_and(|replica| replica.is_in_sync)
+            })
+        };
+        member != self.me
+            && self.is_drained(member.host)
+            && !self.is_in_maintenance(member.host)
+            && workload.hosts.contains(&member.host)
+            && self.pinned_home_site(workload, member.host).is_none()
+            && has_all_data()
+            // This condition also ensures that recordings of earlier releases replay with the same decisions.
+            && !self.knows_older_agent(RETURN_TO_DRAINED_VERSION)
+    }
+
+    /// SAFE-5: this only writes the intent to the journal. The restart begins when that record is on the disk.
+    fn restart_hung_service(&mut self, hung: &HungService, safety_evidence: String) {
+        self.count_failure(hung.id, &hung.error);
+        let ticket = self.record_restart_intent(hung.id, hung.first_part_to_restart, safety_evidence);
+
+        let service = self.workloads.services.entry(hung.id).or_default();
+        if let Some(backoff) = &mut service.backoff {
+            backoff.tries = backoff.tries.saturating_add(1).min(MAX_DOUBLINGS);
+            backoff.next_restart_at = self.now.after(Duration(INITIAL_RETRY_DELAY.0 << backoff.tries));
+        }
+        if mutant::is_active(Mutant::HungStartsUnintended) {
+            self.on_part_start_durable(ticket);
+        }
+    }
+
+    /// Stops the workload so that it starts on another host. A live migration would only move the hang along.
+    fn stop_hung_service(&mut self, hung: &HungService) {
+        self.stop_workload(
+            hung.id,
+            WorkloadChangeReason::Evacuated { reason: hung.error.clone(), drained: false },
         );
-        self.alarms.raise(&mut self.actions, (id, AlarmCode::CheckFailed), what);
+    }
+
+    fn leave_hung_service_running(&mut self, hung: &HungService) {
+        let initial_backoff = HangBackoff {
+            tries: 0,
+            next_restart_at: self.now.after(INITIAL_RETRY_DELAY),
+            tried_members: self.quorum.view().clone(),
+        };
+        let service = self.workloads.services.entry(hung.id).or_default();
+        let next_restart_at = service.backoff.get_or_insert(initial_backoff).next_restart_at;
+        self.wake_at(next_restart_at);
+
+        let workload = self.named_workload(hung.id);
+        let host = self.host_name(self.me.host);
+        let message = format!(
+            "workload {workload} runs on {host}, but does not answer, and no other host can take it over: {}. Look for the cause in the service, or correct `check` in the configuration",
+            hung.error
+        );
+        self.alarms.raise(&mut self.actions, (hung.id, AlarmCode::CheckFailed), message);
+    }
+}
+
+// Restarts in place. These also start newly added parts, and restart a database at an operator's request.
+impl Engine {
+    /// Returns the evidence that a restart in place is safe, or `None` if the workload may not restart now.
+    ///
+    /// SAFE-1: as for any start, no other host may be busy with the workload. Earlier failures of the workload
+    /// do not prevent the restart.
+    pub(in crate::engine) fn restart_clearance(&self, workload: &Workload) -> Option<String> {
+        if mutant::is_active(Mutant::HungStartsAlone) {
+            return Some(String::new());
+        }
+        if self.exit_state.has_begun()
+            || self.workloads.is_marked_stopped(workload.id)
+            || self.is_unable_to_start(workload)
+        {
+            return None;
+        }
+        self.clearance_for_held_claim(workload.id)
+    }
+
+    /// Writes the intent to restart the parts from the index `first_part` on. SAFE-5: the parts are not touched
+    /// until the record with the returned ticket is on the disk.
+    pub(in crate::engine) fn record_restart_intent(
+        &mut self,
+        id: WorkloadId,
+        first_part: u8,
+        safety_evidence: String,
+    ) -> JournalTicket {
+        let ticket =
+            self.record_intent(record::StartIntended { workload: self.named_workload(id), safety_evidence });
+        self.workloads.local_phases.insert(id, WorkloadPhase::PartRestartPending(ticket));
+        self.has_unsent_changes = true;
+        self.workloads.services.entry(id).or_default().restart_from_part = Some(first_part);
+        ticket
+    }
+
+    /// Carries out a restart in place whose intent has reached the disk, if it is still safe. Returns `false` if
+    /// no restart in place is pending for the workload.
+    pub(super) fn on_in_place_restart_durable(&mut self, id: WorkloadId) -> bool {
+        let Some(first_part) = self.workloads.services.get(&id).and_then(|service| service.restart_from_part)
+        else {
+            return false;
+        };
+        let Some(workload) = self.cluster.workload(id) else { return false };
+
+        if self.restart_clearance(workload).is_some() {
+            self.start_with_action(id, WorkloadAction::Restart { first_part });
+        } else {
+            self.cancel_in_place_restart(id);
+        }
+        true
+    }
+
+    /// Whether a restart in place is pending or in progress.
+    pub(super) fn is_restarting_in_place(&self, id: WorkloadId) -> bool {
+        self.workloads.services.get(&id).is_some_and(|service| service.restart_from_part.is_some())
+    }
+
+    pub(super) fn cancel_restart_if_impossible(&mut self, id: WorkloadId) {
+        if self.cluster.workload(id).is_some_and(|workload| self.is_unable_to_start(workload)) {
+            self.cancel_in_place_restart(id);
+        }
+    }
+
+    /// Cancels a pending restart. The workload has not been touched yet, so it simply keeps running.
+    fn cancel_in_place_restart(&mut self, id: WorkloadId) {
+        self.workloads.local_phases.insert(id, WorkloadPhase::Running);
+        self.has_unsent_changes = true;
+        self.end_in_place_restart(id);
+    }
+
+    pub(super) fn end_in_place_restart(&mut self, id: WorkloadId) {
+        if let Some(service) = self.workloads.services.get_mut(&id) {
+            service.restart_from_part = None;
+        }
+    }
+
+    /// Counts the failure of a workload that did not start, or that stopped by itself. After a failed restart in
+    /// place, this host gives the workload up at once if another host can take it.
+    pub(super) fn count_unexpected_exit(&mut self, id: WorkloadId, error: &str) {
+        let was_restarting = self.is_restarting_in_place(id);
+        self.forget_service(id);
+        if was_restarting && self.cluster.workload(id).is_some_and(|workload| self.has_destination(workload))
+        {
+            self.give_up_workload(id, error);
+        } else {
+            self.count_failure(id, error);
+        }
     }
 }
 
@@ -334,20 +413,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_helps_a_service_that_hangs() {
-        for (answered, failures, elsewhere, due, wanted) in [
-            (true, 0, true, false, Remedy::Restart),
-            (true, 1, true, false, Remedy::Restart),
-            (true, 2, true, false, Remedy::Move),
-            (true, 9, false, false, Remedy::Restart),
-            (false, 0, true, false, Remedy::Move),
-            (false, 0, false, false, Remedy::Wait),
-            (false, 0, false, true, Remedy::Restart),
+    fn the_remedy_depends_on_earlier_answers_failures_and_other_hosts() {
+        for (has_answered, earlier_failures, can_move, is_retry_due, expected) in [
+            // A service that has worked is restarted twice, and then moves if it can.
+            (true, 0, true, false, HangRemedy::RestartInPlace),
+            (true, 1, true, false, HangRemedy::RestartInPlace),
+            (true, 2, true, false, HangRemedy::MoveToOtherHost),
+            (true, 9, false, false, HangRemedy::RestartInPlace),
+            // A service that has never worked moves at once, or else waits for the end of its backoff.
+            (false, 0, true, false, HangRemedy::MoveToOtherHost),
+            (false, 0, false, false, HangRemedy::Wait),
+            (false, 0, false, true, HangRemedy::RestartInPlace),
         ] {
+            let facts = HangFacts { has_answered, earlier_failures, can_move, is_retry_due };
             assert_eq!(
-                remedy(answered, failures, elsewhere, due),
-                wanted,
-                "{answered} {failures} {elsewhere} {due}"
+                facts.remedy(),
+                expected,
+                "{has_answered} {earlier_failures} {can_move} {is_retry_due}"
             );
         }
     }
