@@ -34,7 +34,7 @@ impl Engine {
 
     fn update_not_admitted_alarm(&mut self) {
         let is_overdue = !self.is_admitted()
-            && !self.is_out_for_maintenance()
+            && !self.has_left_with_process_running()
             && self.now >= self.started_at.after(NOT_ADMITTED_ALARM_DELAY);
         if is_overdue {
             let message = self.explain_missing_admission();

@@ -101,7 +101,7 @@ impl Engine {
     fn communicate(&mut self) {
         self.run_leave();
         if self.has_exited || self.is_announcing_exit() {
-            if self.is_out_for_maintenance() {
+            if self.has_left_with_process_running() {
                 self.update_peer_alarms();
             }
             return;

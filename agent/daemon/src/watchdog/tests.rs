@@ -282,7 +282,7 @@ mod in_a_guest {
 
     #[test]
     #[ignore = "needs a guest: cargo lab guests"]
-    fn fed_it_holds_and_stopped_it_leaves_the_host_alone() {
+    fn the_host_is_not_reset_while_the_device_is_fed_or_after_it_is_disarmed() {
         crate::testing::assert_disposable_machine();
         assert_eq!(read_attribute("state"), "inactive");
         let watchdog = OpenWatchdog::open(Path::new(DEVICE), TIMEOUT).unwrap();
@@ -307,7 +307,7 @@ mod in_a_guest {
 
     #[test]
     #[ignore = "needs a guest: cargo lab guests"]
-    fn a_timeout_that_it_cannot_do_is_refused_and_it_is_stopped() {
+    fn an_unsupported_timeout_is_refused_and_the_device_is_stopped() {
         crate::testing::assert_disposable_machine();
         let error = OpenWatchdog::open(Path::new(DEVICE), Duration::from_secs(100_000)).unwrap_err();
         assert!(

@@ -28,8 +28,8 @@ pub(super) fn check_control(rack: &Rack) -> Result<()> {
     for driver in DRIVERS {
         let mut guest = boot(rack, driver, driver, &tests)?;
         for test in [
-            "fed_it_holds_and_stopped_it_leaves_the_host_alone",
-            "a_timeout_that_it_cannot_do_is_refused_and_it_is_stopped",
+            "the_host_is_not_reset_while_the_device_is_fed_or_after_it_is_disarmed",
+            "an_unsupported_timeout_is_refused_and_the_device_is_stopped",
             "the_pretimeout_of_the_kernel_is_switched_off",
             "nowayout_is_refused_before_it_is_opened",
         ] {

@@ -40,7 +40,7 @@ impl Engine {
         }
         if self.membership.presence() != MemberPresence::Joining
             || self.exit_state.has_begun()
-            || self.must_not_be_armed()
+            || self.must_not_join()
         {
             return;
         }

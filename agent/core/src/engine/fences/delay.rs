@@ -271,7 +271,8 @@ impl Engine {
 
     fn begin_absence(&mut self, member: Incarnation) {
         let was_in_view = self.quorum.outside_since(member).is_some();
-        let is_restarting = self.peers.get(member.host).is_some_and(|peer| peer.away_since.is_some());
+        let is_restarting =
+            self.peers.get(member.host).is_some_and(|peer| peer.restart_announced_at.is_some());
         let used_delay = match self.lost_hosts.fence_delays.used.get(&member) {
             Some((used, returned_at)) => {
                 let refilled_ms = self.now.since(*returned_at).0 / DELAY_REFILL_DIVISOR;

@@ -103,7 +103,7 @@ impl Engine {
     pub(in crate::engine) fn restart_hold_end(&self, member: Incarnation) -> Option<Time> {
         let mut hold_start = None;
         if self.heartbeat_of(member).is_some() && !mutant::is_active(Mutant::HoldIgnored) {
-            hold_start = self.peers.get(member.host).and_then(|peer| peer.away_since);
+            hold_start = self.peers.get(member.host).and_then(|peer| peer.restart_announced_at);
         }
         let may_have_missed_announcement = self.quorum.outside_since(member).is_none()
             && !self.is_heard_joining(member)

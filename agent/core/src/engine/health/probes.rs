@@ -184,7 +184,7 @@ impl Engine {
 impl Engine {
     /// Returns the health that this host reports. A host that must not join, or that must give all its workloads away, counts as failed.
     pub(in crate::engine) fn own_health(&self) -> HealthClass {
-        if self.must_not_be_armed() || self.has_host_wide_failure() {
+        if self.must_not_join() || self.has_host_wide_failure() {
             return HealthClass::Failed;
         }
 

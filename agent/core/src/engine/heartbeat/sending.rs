@@ -293,7 +293,7 @@ impl Engine {
             fences_before_boot: self.lost_hosts.fences_before_boot(),
             watchdog_outdated: self.watchdog.has_outdated_settings(),
             disarm_end: self.quorum.disarm_end(),
-            lost_without_foreign_order: self.lost_without_foreign_order(),
+            lost_members_not_fenced_by_peers: self.lost_members_not_fenced_by_peers(),
             standby_promises: self.standby_promises(),
         };
         if saved != self.heartbeat_sender.saved_state {

@@ -147,7 +147,7 @@ impl Engine {
 
         if self.exit_state.has_begun()
             || heartbeat.config_digest != self.config_digest
-            || self.must_not_be_armed()
+            || self.must_not_join()
         {
             return;
         }
@@ -232,7 +232,7 @@ impl Engine {
         }
         if !self.electorate.is_living_voter(self.me)
             || !self.workloads.not_checked_yet().is_empty()
-            || self.must_not_be_armed()
+            || self.must_not_join()
             || !self.is_host_idle()
         {
             return false;
@@ -260,7 +260,7 @@ impl Engine {
     pub(in crate::engine) fn admit(&mut self) {
         self.membership.presence = MemberPresence::Admitted;
         self.membership.cold_start_seq = self.next_seq;
-        self.drop_inherited_power_ons();
+        self.update_power_debts_on_admission();
         self.note_local_hosts_off();
         self.cold_start.clear();
 

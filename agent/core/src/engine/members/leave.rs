@@ -165,7 +165,7 @@ impl Engine {
     }
 
     /// Whether this host has left while its process keeps running, as it does during maintenance.
-    pub(in crate::engine) fn is_out_for_maintenance(&self) -> bool {
+    pub(in crate::engine) fn has_left_with_process_running(&self) -> bool {
         self.membership.presence == MemberPresence::Left
             && self.exit_state.pending_exit.as_ref().is_some_and(|exit| exit.process_keeps_running)
     }

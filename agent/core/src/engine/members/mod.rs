@@ -42,7 +42,8 @@ pub(crate) struct Peer {
     /// The lowest seq of this host that an unknown incarnation of the peer must echo to be accepted.
     min_fresh_seq: Seq,
     /// When the peer announced a restart of its agent. The time is cleared once the peer is connected again.
-    pub(crate) away_since: Option<Time>,
+    #[serde(rename = "away_since")]
+    pub(crate) restart_announced_at: Option<Time>,
     /// Since when the peer has reported that it is admitted and that its watchdog is armed.
     pub(crate) armed_since: Option<Time>,
     /// The last vote that this host has given to the peer.
@@ -150,7 +151,7 @@ impl Peers {
     /// Ends the protection from fencing that `host` has gained by announcing a restart of its agent.
     pub(crate) fn end_restart_hold(&mut self, host: HostId) {
         if let Some(peer) = self.by_host.get_mut(&host) {
-            peer.away_since = None;
+            peer.restart_announced_at = None;
         }
     }
 

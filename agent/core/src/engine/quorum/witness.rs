@@ -95,7 +95,7 @@ impl Engine {
         }
         if self.is_quorate(self.now) && self.now >= self.witness.next_beacon_at {
             self.witness.next_beacon_at = self.now.after(BEACON_INTERVAL);
-            self.ask(WitnessRequestKind::Beacon, IncarnationSet::new());
+            self.send_witness_request(WitnessRequestKind::Beacon, IncarnationSet::new());
         }
     }
 
@@ -103,15 +103,18 @@ impl Engine {
     fn request_witness_vote_or_consent(&mut self) {
         if self.is_admitted() && self.should_request_witness_vote() {
             if self.wants_witness_votes() {
-                self.ask(WitnessRequestKind::VoteHistoryQuery, IncarnationSet::new());
+                self.send_witness_request(WitnessRequestKind::VoteHistoryQuery, IncarnationSet::new());
             }
             let view = self.quorum.view.iter().copied().collect();
             let kind =
                 WitnessRequestKind::QuorumVote { is_incumbent: self.view_support.is_incumbent(self.now) };
-            let seq = self.ask(kind, view);
+            let seq = self.send_witness_request(kind, view);
             self.view_support.note_witness_request(seq, self.now);
         } else if let Some(present_hosts) = self.cold_start.next_consent_request().cloned() {
-            let seq = self.ask(WitnessRequestKind::ColdStartConsent, present_hosts.into_iter().collect());
+            let seq = self.send_witness_request(
+                WitnessRequestKind::ColdStartConsent,
+                present_hosts.into_iter().collect(),
+            );
             let valid_until = self.now.after(self.timing().lease);
             self.cold_start.note_consent_request(seq, valid_until);
         } else {
@@ -122,7 +125,11 @@ impl Engine {
     }
 
     /// Sends one request to the witness, and returns its sequence number.
-    pub(in crate::engine) fn ask(&mut self, kind: WitnessRequestKind, view: IncarnationSet) -> Seq {
+    pub(in crate::engine) fn send_witness_request(
+        &mut self,
+        kind: WitnessRequestKind,
+        view: IncarnationSet,
+    ) -> Seq {
         let seq = self.allocate_seq();
         while self.witness.pending_requests.len() >= MAX_PENDING_REQUESTS {
             self.witness.pending_requests.pop_first();
@@ -157,8 +164,9 @@ impl Engine {
         // Hosts whose agents are restarting do not compete for the vote, so there is no reason to wait for them.
         let absent_voters: Vec<Incarnation> =
             self.electorate.living_voters().filter(|voter| !self.quorum.view.contains(voter)).collect();
-        let is_restarting =
-            |voter: &Incarnation| self.peers.get(voter.host).is_some_and(|peer| peer.away_since.is_some());
+        let is_restarting = |voter: &Incarnation| {
+            self.peers.get(voter.host).is_some_and(|peer| peer.restart_announced_at.is_some())
+        };
         if absent_voters.iter().all(is_restarting) {
             return true;
         }

@@ -339,8 +339,8 @@ impl Engine {
     /// Whether the agent on `host` has announced a restart and still has time to return. The host's workloads
     /// keep running meanwhile.
     pub(in crate::engine) fn is_agent_restarting(&self, host: HostId) -> bool {
-        let away_since = self.peers.get(host).and_then(|peer| peer.away_since);
-        away_since.is_some_and(|since| self.now < since.after(self.timing().restart_hold))
+        let restart_announced_at = self.peers.get(host).and_then(|peer| peer.restart_announced_at);
+        restart_announced_at.is_some_and(|since| self.now < since.after(self.timing().restart_hold))
     }
 
     /// Returns the lost hosts that have to be proven off or isolated before the workload can start anywhere.

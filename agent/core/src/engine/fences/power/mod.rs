@@ -50,7 +50,7 @@ impl PowerStates {
     /// Reads the state that the previous agent process has saved.
     pub(super) fn restore(saved: &PersistedState) -> Self {
         let mut power =
-            Self { lost_before_restart: saved.lost_without_foreign_order.clone(), ..Self::default() };
+            Self { lost_before_restart: saved.lost_members_not_fenced_by_peers.clone(), ..Self::default() };
         if !mutant::is_active(Mutant::OffUnwritten) {
             power.restore_orders(&saved.power_offs);
         }

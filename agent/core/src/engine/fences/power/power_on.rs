@@ -364,7 +364,7 @@ impl Engine {
     /// Decides which debts this host keeps when it is admitted. A cluster that kept running has taken over
     /// the debts of our earlier incarnations, so we keep only those that it may not have heard of. A newly
     /// formed cluster has heard of none.
-    pub(in crate::engine) fn drop_inherited_power_ons(&mut self) {
+    pub(in crate::engine) fn update_power_debts_on_admission(&mut self) {
         let took_part_in_cold_start = self.cold_start.lock() == self.membership.cold_start_id();
         if took_part_in_cold_start {
             return;
@@ -455,7 +455,7 @@ impl Engine {
 
     /// Returns the silent members that no other host can have powered off. This is saved for the next agent
     /// process.
-    pub(in crate::engine) fn lost_without_foreign_order(&self) -> BTreeSet<Incarnation> {
+    pub(in crate::engine) fn lost_members_not_fenced_by_peers(&self) -> BTreeSet<Incarnation> {
         self.electorate
             .living_voters()
             .filter(|member| *member != self.me && self.recent_heartbeat_of(*member).is_none())
