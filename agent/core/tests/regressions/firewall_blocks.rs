@@ -270,7 +270,7 @@ fn a_joining_host_follows_only_the_blocks_of_the_coordinator() {
     assert_eq!(
         bench.last_firewall_order().unwrap().command,
         DeviceCommand::Read,
-        "a host without a quorum only reads the firewall"
+        "the block of a peer without a quorum is not followed"
     );
     receive_from_b(&mut bench, true, &[c], &[b, c]);
     bench.complete_firewall_order(DeviceCommand::Off, DeviceReading::Off);

@@ -220,21 +220,21 @@ impl Shop {
     }
 
     pub(crate) fn accept_loss(&mut self) -> Result<String, RequestRefusedError> {
-        self.submit(|reason, writer| OrderRequest::AcceptLoss {
+        self.submit(|reason, ordered_by| OrderRequest::AcceptLoss {
             workload: SHOP,
             generation_nonce: 7,
             reason,
-            ordered_by: writer,
+            ordered_by,
         })
     }
 
     pub(crate) fn rebuild(&mut self, host: Option<u8>) -> Result<String, RequestRefusedError> {
         let host = host.and_then(HostId::new);
-        self.submit(|reason, writer| OrderRequest::RebuildReplica {
+        self.submit(|reason, ordered_by| OrderRequest::RebuildReplica {
             workload: SHOP,
             host,
             reason,
-            ordered_by: writer,
+            ordered_by,
         })
     }
 }

@@ -227,7 +227,7 @@ fn a_workload_with_an_unknown_state_is_not_started_here() {
     assert_eq!(
         bench.last_heartbeat().placements.first().map(|placement| placement.target),
         Some(b),
-        "b may be running the workload as well"
+        "b is also allowed to run the workload"
     );
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     bench.run_with_peers(500, &[b, c]);

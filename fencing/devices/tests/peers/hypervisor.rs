@@ -29,7 +29,7 @@ async fn run(device: &mut HypervisorDriver, command: DeviceCommand) -> Result<De
 async fn read_state(device: &mut HypervisorDriver) -> DeviceReading {
     match run(device, DeviceCommand::Read).await {
         Ok(DeviceResponse::Reading(reading)) => reading,
-        other_client => panic!("{other_client:?}"),
+        other => panic!("{other:?}"),
     }
 }
 

@@ -339,7 +339,7 @@ async fn lost_command_is_resent_but_one_with_a_lost_response_is_not() {
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
     assert!(is_enabled("sw1"));
     let on_requests: Vec<(Instant, Vec<u8>)> = set_requests.try_iter().collect();
-    assert_eq!(on_requests.len(), 1, "the acknowledged request must not be repeated");
+    assert_eq!(on_requests.len(), 1, "a request that has taken effect must not be repeated");
     let waited = on_requests[0].0 - off_requests[1].0;
     assert!(
         waited > Duration::from_millis(1900),

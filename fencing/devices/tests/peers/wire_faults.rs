@@ -324,7 +324,7 @@ async fn redfish_driver_handles_network_faults() {
 }
 
 #[tokio::test]
-#[ignore = "needs openssl and mosquitto"]
+#[ignore = "needs openssl and sushy-tools"]
 async fn redfish_driver_handles_network_faults_over_tls() {
     let sushy = Sushy::start();
     let expected = ExpectedErrors { garbage: &["garbage"], truncated: &["garbage", "unreachable"] };

@@ -72,7 +72,7 @@ impl Endpoint {
     pub fn address(&self) -> SocketAddr {
         match self {
             Self::Address(address) => *address,
-            Self::Socket(path) => panic!("{} is not a valid address", path.display()),
+            Self::Socket(path) => panic!("{} is not a network address", path.display()),
         }
     }
 
