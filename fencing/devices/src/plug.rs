@@ -270,8 +270,8 @@ impl PlugConfig {
         let mut random = [0; 8];
         SystemRandom::new().fill(&mut random).ok()?;
         let cnonce = hex::encode(random);
-        let credentials =
-            [USER.as_bytes(), b":", realm.as_bytes(), b":", self.password.as_ref()?.expose()].concat();
+        let password = self.password.as_ref()?.expose();
+        let credentials = Zeroizing::new([USER.as_bytes(), b":", realm.as_bytes(), b":", password].concat());
         let credentials_hash = sha256_hex(&credentials);
         let request_hash = sha256_hex(format!("GET:{path}").as_bytes());
         let response = sha256_hex(

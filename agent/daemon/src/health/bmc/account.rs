@@ -102,8 +102,11 @@ struct CommandError {
 
 /// Builds the data of a request from `header` and a zero-padded user name or password.
 fn with_padded_text(header: &[u8], text: &str) -> Zeroizing<Vec<u8>> {
-    let padded: Vec<u8> = text.bytes().chain(std::iter::repeat(0)).take(PASSWORD_BYTES).collect();
-    Zeroizing::new([header, padded.as_slice()].concat())
+    // The buffer never grows, so it leaves no copy of the password in freed memory.
+    let mut data = Zeroizing::new(Vec::with_capacity(header.len() + PASSWORD_BYTES));
+    data.extend_from_slice(header);
+    data.extend(text.bytes().chain(std::iter::repeat(0)).take(PASSWORD_BYTES));
+    data
 }
 
 /// Returns the id of Palisade's account if it exists, and otherwise the first free id.
