@@ -82,6 +82,7 @@ fn check_fence_paths(status: &Status) -> ProbeFinding {
         .map(|path| path.fenced_host.as_str())
         .filter(|host| !has_verified_path(host))
         .collect();
+    unfenceable_hosts.sort_unstable();
     unfenceable_hosts.dedup();
     let devices: Vec<&str> = unverified.iter().map(|path| path.device.as_str()).collect();
     let message = format!("fence devices without a successful test within 15 min: {}", devices.join(", "));
@@ -158,6 +159,20 @@ mod tests {
             journal: JournalStatus { is_writable: true, error: None },
             ..Status::default()
         }
+    }
+
+    #[test]
+    fn a_host_that_cannot_be_fenced_is_named_once() {
+        let mut status = healthy_status();
+        status.fence_paths =
+            vec![path("bmc-b", "b"), path("bmc-c", "c"), path("pdu-b", "b"), path("pdu-c", "c")];
+        for path in &mut status.fence_paths {
+            path.verified_ago_ms = None;
+        }
+
+        let reason = check_fence_paths(&status).reason;
+
+        assert!(reason.ends_with("no way to fence b, c is left"), "{reason}");
     }
 
     #[test]
