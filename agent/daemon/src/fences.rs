@@ -13,6 +13,7 @@ pub(crate) mod remote_reading;
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use palisade_config::{Cluster, Device, IpmiIdentity, SecretRef};
@@ -25,6 +26,7 @@ use palisade_ladder::{
     DeviceCommand, DeviceError, DeviceId, DeviceIdentity, DeviceResponse, FenceEffect, VerifiedFencePath,
 };
 use palisade_os::secret;
+use palisade_os::sync::lock;
 use palisade_proto::HostId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -161,17 +163,41 @@ pub fn read_local_bmc_mac() -> Option<DeviceIdentity> {
     parse_mac_address(&device.query_lun(&mac_address_request(channel), 0).ok()?)
 }
 
+/// The last successful reading of one identity of this host's own BMC.
+///
+/// SAFE-4: a BMC that answers too late during a reload must not make the agent accept a device that it has
+/// recognised as its own BMC before.
+struct LastKnownIdentity(Mutex<Option<DeviceIdentity>>);
+
+impl LastKnownIdentity {
+    const fn new() -> Self {
+        Self(Mutex::new(None))
+    }
+
+    /// Stores `reading` if it has succeeded, and returns the newest identity.
+    fn update(&self, reading: Option<DeviceIdentity>) -> Option<DeviceIdentity> {
+        let mut identity = lock(&self.0);
+        if reading.is_some() {
+            *identity = reading;
+        }
+        identity.clone()
+    }
+}
+
 /// Reads the GUID and the MAC address of this host's own BMC. Each is read only if the configuration
 /// identifies another host's BMC in that way.
 fn local_bmc_identities(cluster: &Cluster, me: HostId) -> Vec<DeviceIdentity> {
+    static GUID: LastKnownIdentity = LastKnownIdentity::new();
+    static MAC_ADDRESS: LastKnownIdentity = LastKnownIdentity::new();
+
     let devices_of_other_hosts = cluster.devices.iter().filter(|device| device.target_host != me);
     let identities: Vec<_> = devices_of_other_hosts.filter_map(|device| device.kind.bmc_identity()).collect();
     let mut local_identities = Vec::new();
     if identities.iter().any(|identity| matches!(identity, IpmiIdentity::Guid(_))) {
-        local_identities.extend(bmc::read_guid());
+        local_identities.extend(GUID.update(bmc::read_guid()));
     }
     if identities.iter().any(|identity| matches!(identity, IpmiIdentity::Mac(_))) {
-        local_identities.extend(read_local_bmc_mac());
+        local_identities.extend(MAC_ADDRESS.update(read_local_bmc_mac()));
     }
     local_identities
 }

@@ -256,3 +256,14 @@ fn the_local_bmc_is_refused_as_the_fence_device_of_another_host() {
         "the BMC of host a has a different GUID"
     );
 }
+
+#[test]
+fn safe_4_the_identity_of_the_local_bmc_survives_a_failed_reading() {
+    let identity = |text: &str| Some(DeviceIdentity(text.to_owned()));
+    let last_known = LastKnownIdentity::new();
+
+    assert_eq!(last_known.update(None), None);
+    assert_eq!(last_known.update(identity("first")), identity("first"));
+    assert_eq!(last_known.update(None), identity("first"));
+    assert_eq!(last_known.update(identity("replacement")), identity("replacement"));
+}
