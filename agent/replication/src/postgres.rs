@@ -1,6 +1,11 @@
-//! PostgreSQL clusters as Debian installs them. Only an order of the agent lets the server accept writes.
+//! Manages a replica of a PostgreSQL cluster that is installed in Debian's layout.
 //!
-//! `role` decides. `standby`, `promotion` and `primary` take the readings for its states, and `steps` carries out what it returns.
+//! This code runs in the *keeper*, the process that manages this host's replica on behalf of Palisade's
+//! agent. The server accepts writes only after the agent has ordered it to.
+//!
+//! The decisions are made by the state machine in `role`. The modules `standby`, `promotion` and `primary`
+//! take the readings for its states, and `steps` runs the steps that it returns. The *replica file* is
+//! Palisade's metadata file in the data directory, which records whether the data is usable.
 
 mod archive_gap;
 mod client;
@@ -57,6 +62,7 @@ use problems::ReplicaProblems;
 use role::{KeeperRole, LocalReplicaState, ReplicaMachine, ServerProcess};
 use server::LocalServer;
 use standby::StandbyWatch;
+use stop::ArchiverPolicy;
 use upkeep::{LocalCluster, UpkeepThread};
 use wal_positions::PositionsFile;
 
@@ -68,19 +74,20 @@ use crate::replica_file::ReplicaFile;
 /// One PostgreSQL cluster.
 pub(crate) struct PostgresReplica {
     server: LocalServer,
-    /// From the agent's first settings on. `palisade keep-copy stop` and `status` have none.
+    /// `None` until the agent has sent its settings, which never happens for `palisade keep-copy stop` and
+    /// `status`.
     keeper: Option<PostgresKeeper>,
 }
 
-/// A replica with the connections and threads that read it.
+/// The state machine of a replica, together with the connections and threads that watch its server.
 struct PostgresKeeper {
     server: LocalServer,
     state_machine: ReplicaMachine,
     standby: StandbyWatch,
-    /// It exists while the role is that of the primary.
+    /// Present while the server is the primary.
     primary: Option<PrimaryWatch>,
     wal_positions: PositionsFile,
-    /// The file beside the data as it was last read or written, with the process of the server at that time.
+    /// The replica file as it was last read or written, and the server's process ID at that time.
     cached_replica_file: Option<(Pid, ReplicaFile)>,
     upkeep: Option<UpkeepThread>,
     monitor: ServerMonitor,
@@ -105,9 +112,10 @@ impl PostgresKeeper {
     fn new(server: LocalServer, settings: ReplicaSettings) -> Self {
         let mut positions = PositionsFile::new(&server.data_folder);
         let seen = positions.read(settings.local_host);
-        // A stopped server gets this before its start, when an administrator has finished with its files.
+        // For a stopped server, this is done just before its start, because an administrator may still be
+        // working on the files.
         if server.pid().is_some() {
-            server.remove_stale_recovery_signal().unwrap_or_else(|why| eprintln!("{why}"));
+            server.remove_stale_recovery_signal().unwrap_or_else(|error| eprintln!("{error}"));
         }
         Self {
             state_machine: ReplicaMachine::new(settings, seen, Instant::now()),
@@ -124,7 +132,7 @@ impl PostgresKeeper {
         }
     }
 
-    /// The name of a host, for people.
+    /// Returns the name of a host for use in messages.
     fn host_name(&self, host: HostId) -> String {
         self.state_machine
             .settings
@@ -133,7 +141,7 @@ impl PostgresKeeper {
             .map_or_else(|| format!("host {host}"), |host| host.name.clone())
     }
 
-    /// The reading that goes with an order.
+    /// Reads the local state that the state machine needs to handle an order.
     fn read_local_state(&mut self) -> Result<LocalReplicaState, String> {
         let settings = &self.state_machine.settings;
         let server = match self.server.postmaster()?.pid() {
@@ -150,16 +158,16 @@ impl PostgresKeeper {
     }
 
     fn demote(&mut self) -> Result<(), String> {
-        // A clean stop would wait for a disk that hangs, and so would the failover.
-        let patience = self.primary.is_some().then(|| primary::hang_timeout(&self.state_machine.settings));
-        if patience
-            .is_some_and(|patience| self.server.detect_hung_disk(SyncSet::default(), patience).is_some())
+        // A clean stop would wait for a hung disk, and would hold up the failover.
+        let hang_timeout = primary::hang_timeout(&self.state_machine.settings);
+        if self.primary.is_some() && self.server.detect_hung_disk(SyncSet::default(), hang_timeout).is_some()
         {
             self.kill_primary("its disk does not answer");
             if self.hung_disk.is_some() {
                 return Ok(());
             }
         }
+
         if let Some(upkeep) = self.upkeep.take() {
             upkeep.wait_for_standbys();
         }
@@ -196,9 +204,9 @@ impl ReplicaStore for PostgresReplica {
         if let Some(primary) = &mut keeper.primary {
             primary.renew_login();
         }
-        let found = keeper.read_local_state();
-        let steps = keeper.state_machine.configure(settings, found.as_ref().ok());
-        keeper.run_steps(steps, agent).and(found.map(drop))
+        let local_state = keeper.read_local_state();
+        let steps = keeper.state_machine.configure(settings, local_state.as_ref().ok());
+        keeper.run_steps(steps, agent).and(local_state.map(drop))
     }
 
     fn handle_order(&mut self, order: ReplicaOrder, agent: &AgentLink) -> Result<(), String> {
@@ -209,8 +217,8 @@ impl ReplicaStore for PostgresReplica {
         if let ReplicaOrder::FollowPrimary(_) | ReplicaOrder::Rebuild = order {
             keeper.standby.schedule_immediate_poll();
         }
-        let found = keeper.read_local_state()?;
-        let steps = keeper.state_machine.handle_order(order, found, Instant::now());
+        let local_state = keeper.read_local_state()?;
+        let steps = keeper.state_machine.handle_order(order, local_state, Instant::now());
         keeper.run_steps(steps, agent)
     }
 
@@ -219,7 +227,10 @@ impl ReplicaStore for PostgresReplica {
     }
 
     fn demote(&mut self) -> Result<(), String> {
-        self.keeper.as_mut().map_or_else(|| stop_for_good(&self.server), PostgresKeeper::demote)
+        match &mut self.keeper {
+            Some(keeper) => keeper.demote(),
+            None => stop_and_remove_slots(&self.server),
+        }
     }
 
     fn shut_down(&mut self) -> Result<(), String> {
@@ -227,15 +238,15 @@ impl ReplicaStore for PostgresReplica {
             keeper.upkeep = None;
             keeper.wal_positions.save(&keeper.state_machine.positions, wal_positions::SaveUrgency::AtOnce);
         }
-        stop_for_good(&self.server)
+        stop_and_remove_slots(&self.server)
     }
 
     fn time_to_next_poll(&self) -> Duration {
-        let is_awaited = self
+        let are_clients_waiting = self
             .keeper
             .as_ref()
             .is_some_and(|keeper| keeper.state_machine.are_clients_waiting(Instant::now()));
-        if is_awaited { FAST_POLL_INTERVAL } else { POLL_INTERVAL }
+        if are_clients_waiting { FAST_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
     fn poll(&mut self, agent: &AgentLink) -> Result<(), String> {
@@ -263,6 +274,8 @@ impl ReplicaStore for PostgresReplica {
     }
 }
 
-fn stop_for_good(server: &LocalServer) -> Result<(), String> {
-    server.stop_primary(false).inspect(|()| slots::remove_managed(&LocalCluster::from_server(server)))
+fn stop_and_remove_slots(server: &LocalServer) -> Result<(), String> {
+    server.stop_primary(ArchiverPolicy::Wait)?;
+    slots::remove_managed(&LocalCluster::from_server(server));
+    Ok(())
 }

@@ -1,4 +1,7 @@
-//! The one way to connect to PostgreSQL. Each login and each query has a deadline here, because a frozen server keeps no time limit of its own.
+//! A blocking PostgreSQL client, through which all of this crate's connections are made.
+//!
+//! Every login and every query has a client-side deadline, because a frozen server cannot enforce its own
+//! timeouts.
 
 use std::error::Error as _;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -15,40 +18,45 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Config, Error, NoTls};
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// A query and a login together take less than the 10 s in which the agent expects a keeper to begin with a command.
+/// The agent expects its keeper (the process that runs this code) to start on a command within 10 s, so a
+/// login and a query together must take less than that.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The server gets so much longer to cancel a slow query itself, which keeps the connection.
+/// Extra time in which the server can cancel a slow query itself, so that the connection stays usable.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
-/// For the message by which a client leaves.
+/// How long to wait for the `Terminate` message to be sent when a connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
-/// Whatever an administrator has set for other sessions.
+/// Overrides the session defaults that an administrator may have changed.
 pub(super) const SESSION_OPTIONS: &str = "-c synchronous_commit=local -c lock_timeout=0 -c jit=off -c search_path=pg_catalog -c local_preload_libraries= \
                        -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed";
-/// Only a superuser can set the last ones.
-const OPTIONS_HERE: &str = "-c idle_session_timeout=0 -c session_preload_libraries= -c log_statement=none -c log_min_duration_statement=-1";
-/// The primary ends the session of a standby whose host has died.
-const OPTIONS_THERE: &str = "-c idle_session_timeout=10s";
-/// PostgreSQL has this setting from version 17 on.
+/// Additional options for local sessions. The preload and logging options need a superuser.
+const LOCAL_OPTIONS: &str = "-c idle_session_timeout=0 -c session_preload_libraries= -c log_statement=none -c log_min_duration_statement=-1";
+/// Additional options for remote sessions. The timeout lets the primary close the session of a standby whose
+/// host has died.
+const REMOTE_OPTIONS: &str = "-c idle_session_timeout=10s";
+/// Disables `transaction_timeout`, which only exists in PostgreSQL 17 and later.
 const NO_TRANSACTION_TIMEOUT: &str = "select set_config('transaction_timeout', '0', false) where current_setting('transaction_timeout', true) is not null";
 /// `SSLRequest` (PostgreSQL's manual, "Message Formats").
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+/// The SQLSTATE classes for insufficient resources, operator intervention (a timeout or a shutdown), system
+/// errors and internal errors such as corrupt data (PostgreSQL's manual, "Error Codes").
+const BROKEN_SERVER_CLASSES: [&str; 4] = ["53", "57", "58", "XX"];
 
 /// A server, and how to log in there.
 pub(super) enum ConnectTarget {
     /// The server in this data directory, as its superuser.
     Local { data: PathBuf, database: String },
-    /// The server on another host, with the role of the copies.
+    /// The server on another host, as Palisade's replication role.
     Remote { address: IpAddr, port: u16, password: String },
 }
 
-/// Why a login or a query has failed, with PostgreSQL's words.
+/// Why a login or a query failed. Each variant contains the error message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PostgresClientError {
-    /// The server works, and rejects this client.
+    /// The server is working, but rejects this client.
     Refused(String),
-    /// The server works, and other clients use all of its connections.
+    /// The server is working, but all of its connections are in use.
     TooManyConnections(String),
-    /// The server starts, stops, or recovers from a crash.
+    /// The server is starting, stopping, or recovering from a crash.
     NotReady(String),
     /// The server does not answer, or cannot write.
     Broken(String),
@@ -56,10 +64,10 @@ pub(crate) enum PostgresClientError {
 
 /// An open connection.
 pub(super) struct PostgresClient {
-    /// `None`: the server has missed a deadline.
-    open: Option<tokio_postgres::Client>,
-    socket: JoinHandle<Result<(), Error>>,
-    limit: Duration,
+    /// `None` once the server has missed a deadline.
+    client: Option<tokio_postgres::Client>,
+    connection_task: JoinHandle<Result<(), Error>>,
+    query_timeout: Duration,
     runtime: Runtime,
 }
 
@@ -67,8 +75,9 @@ impl PostgresClient {
     pub(super) fn log_in(target: &ConnectTarget, application: &str) -> Result<Self, PostgresClientError> {
         let mut config = Config::new();
         config.application_name(application);
-        let options =
-            |own| format!("{SESSION_OPTIONS} {own} -c statement_timeout={}", QUERY_TIMEOUT.as_millis());
+        let options = |extra_options| {
+            format!("{SESSION_OPTIONS} {extra_options} -c statement_timeout={}", QUERY_TIMEOUT.as_millis())
+        };
         match target {
             ConnectTarget::Remote { address, port, password } => {
                 config
@@ -79,19 +88,15 @@ impl PostgresClient {
                     .dbname("postgres");
                 // That host may die during a long query.
                 config.keepalives_idle(LOGIN_TIMEOUT).keepalives_interval(LOGIN_TIMEOUT);
-                Self::connect(config.tcp_user_timeout(LOGIN_TIMEOUT * 3).options(options(OPTIONS_THERE)))
+                Self::connect(config.tcp_user_timeout(LOGIN_TIMEOUT * 3).options(options(REMOTE_OPTIONS)))
             }
             ConnectTarget::Local { data, database } => {
                 let running = RunningServer::from_data_dir(data);
                 let running = running
                     .ok_or_else(|| PostgresClientError::NotReady("PostgreSQL is not running".to_owned()))?;
                 config.host_path(&running.socket_dir).port(running.port).user(OWNER_USER).dbname(database);
-                Self::connect(config.options(options(OPTIONS_HERE))).map_err(|failure| match failure {
-                    _ if !running.is_ready => PostgresClientError::NotReady(failure.into()),
-                    PostgresClientError::Refused(_)
-                    | PostgresClientError::TooManyConnections(_)
-                    | PostgresClientError::NotReady(_)
-                    | PostgresClientError::Broken(_) => failure,
+                Self::connect(config.options(options(LOCAL_OPTIONS))).map_err(|error| {
+                    if running.is_ready { error } else { PostgresClientError::NotReady(error.into()) }
                 })
             }
         }
@@ -102,10 +107,15 @@ impl PostgresClient {
         let runtime = runtime
             .map_err(|error| PostgresClientError::Refused(format!("cannot open a connection: {error}")))?;
         let connected = runtime.block_on(async { timeout(LOGIN_TIMEOUT, config.connect(NoTls)).await });
-        let (client, socket) = connected.map_err(|_| {
+        let (client, connection) = connected.map_err(|_| {
             PostgresClientError::Broken("PostgreSQL does not answer a new connection".to_owned())
         })??;
-        Ok(Self { open: Some(client), socket: runtime.spawn(socket), limit: QUERY_TIMEOUT, runtime })
+        Ok(Self {
+            client: Some(client),
+            connection_task: runtime.spawn(connection),
+            query_timeout: QUERY_TIMEOUT,
+            runtime,
+        })
     }
 
     /// Runs a request. If the server misses the deadline, all later requests fail at once.
@@ -113,23 +123,23 @@ impl PostgresClient {
         &mut self,
         request: impl AsyncFnOnce(&tokio_postgres::Client) -> Result<T, Error>,
     ) -> Result<T, PostgresClientError> {
-        let limit = self.limit;
-        let silent =
+        let limit = self.query_timeout;
+        let timeout_error =
             || PostgresClientError::Broken(format!("PostgreSQL has not answered for {} s", limit.as_secs()));
-        let client = self.open.take().ok_or_else(silent)?;
+        let client = self.client.take().ok_or_else(timeout_error)?;
         let answer = self.runtime.block_on(async { timeout(limit + CANCEL_TIMEOUT, request(&client)).await });
-        let answer = answer.map_err(|_| silent())?;
-        self.open = Some(client);
+        let answer = answer.map_err(|_| timeout_error())?;
+        self.client = Some(client);
         Ok(answer?)
     }
 
-    /// Runs a request that may take longer than others.
+    /// Runs a request with `limit` in place of the default timeout.
     pub(super) fn run_within<T>(
         &mut self,
         limit: Duration,
         request: impl AsyncFnOnce(&tokio_postgres::Client) -> Result<T, Error>,
     ) -> Result<T, PostgresClientError> {
-        self.limit = limit;
+        self.query_timeout = limit;
         let answer = self.run(async |client| {
             client
                 .batch_execute(&format!(
@@ -138,71 +148,71 @@ impl PostgresClient {
                 ))
                 .await?;
             let answer = request(client).await;
-            // If this fails, the connection is lost.
+            // A failure here means that the connection is lost, which the next request will report.
             drop(client.batch_execute("reset statement_timeout").await);
             answer
         });
-        self.limit = QUERY_TIMEOUT;
+        self.query_timeout = QUERY_TIMEOUT;
         answer
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.open.as_ref().is_some_and(|client| !client.is_closed())
+        self.client.as_ref().is_some_and(|client| !client.is_closed())
     }
 }
 
-/// Without a last message, PostgreSQL would count the session as abandoned.
+/// Closes the connection cleanly, so that PostgreSQL does not count the session as abandoned.
 impl Drop for PostgresClient {
     fn drop(&mut self) {
-        self.open = None;
-        drop(self.runtime.block_on(async { timeout(CLOSE_TIMEOUT, &mut self.socket).await }));
+        self.client = None;
+        drop(self.runtime.block_on(async { timeout(CLOSE_TIMEOUT, &mut self.connection_task).await }));
     }
 }
 
-/// Whether the server starts a process for a new client. That process answers before it asks who the client is.
+/// Whether the server still starts a backend for a new client. The backend answers an `SSLRequest` before any
+/// authentication, so this also works while logins are refused.
 pub(super) fn accepts_connections(running: &RunningServer) -> bool {
-    let greet = || {
+    let send_ssl_request = || {
         let mut stream = UnixStream::connect(running.socket_dir.join(format!(".s.PGSQL.{}", running.port)))?;
         stream.set_read_timeout(Some(LOGIN_TIMEOUT))?;
         stream.write_all(&SSL_REQUEST)?;
         stream.read_exact(&mut [0])
     };
-    greet().is_ok()
+    send_ssl_request().is_ok()
 }
 
 impl From<Error> for PostgresClientError {
     fn from(error: Error) -> Self {
-        let why = match (error.as_db_error(), error.source()) {
+        let message = match (error.as_db_error(), error.source()) {
             (Some(error), _) => format!("PostgreSQL: {}", error.message()),
             (None, Some(cause)) => format!("PostgreSQL: {error}: {cause}"),
             (None, None) => format!("PostgreSQL: {error}"),
         };
-        let io = error.source().and_then(|source| source.downcast_ref::<io::Error>()).map(io::Error::kind);
-        match (error.code(), io) {
-            (Some(&SqlState::CANNOT_CONNECT_NOW), _) => Self::NotReady(why),
-            (Some(&SqlState::TOO_MANY_CONNECTIONS), _) => Self::TooManyConnections(why),
-            // Lack of resources, a time limit or a stop, errors of the disk, and damaged data (PostgreSQL's manual, "Error Codes").
-            (Some(state), _)
-                if ["53", "57", "58", "XX"].iter().any(|class| state.code().starts_with(class)) =>
-            {
-                Self::Broken(why)
+
+        let io_error_kind =
+            error.source().and_then(|source| source.downcast_ref::<io::Error>()).map(io::Error::kind);
+        match (error.code(), io_error_kind) {
+            (Some(&SqlState::CANNOT_CONNECT_NOW), _) => Self::NotReady(message),
+            (Some(&SqlState::TOO_MANY_CONNECTIONS), _) => Self::TooManyConnections(message),
+            (Some(state), _) if BROKEN_SERVER_CLASSES.iter().any(|class| state.code().starts_with(class)) => {
+                Self::Broken(message)
             }
             (Some(_), _) | (None, Some(ErrorKind::NotFound | ErrorKind::PermissionDenied)) => {
-                Self::Refused(why)
+                Self::Refused(message)
             }
-            // The server asks for a password.
-            (None, None) if !error.is_closed() => Self::Refused(why),
-            (None, _) => Self::Broken(why),
+            // This is how the client library reports that the server wants a password.
+            (None, None) if !error.is_closed() => Self::Refused(message),
+            (None, _) => Self::Broken(message),
         }
     }
 }
 
 impl From<PostgresClientError> for String {
-    fn from(failure: PostgresClientError) -> Self {
-        let (PostgresClientError::Refused(why)
-        | PostgresClientError::TooManyConnections(why)
-        | PostgresClientError::NotReady(why)
-        | PostgresClientError::Broken(why)) = failure;
-        why
+    fn from(error: PostgresClientError) -> Self {
+        let (PostgresClientError::Refused(message)
+        | PostgresClientError::TooManyConnections(message)
+        | PostgresClientError::NotReady(message)
+        | PostgresClientError::Broken(message)) = error;
+        message
     }
 }

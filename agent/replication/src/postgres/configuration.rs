@@ -1,5 +1,9 @@
-//! One configuration: the files of the primary follow it to each standby. The primary offers only files with which it would start, and a
-//! standby keeps only those with which it would start. Palisade's own files and lines, and those of a single host, never travel.
+//! Copies the primary's configuration files to its standbys, so that a failover does not change the
+//! configuration.
+//!
+//! The *offer* is the set of configuration files that the primary publishes for its standbys. The primary
+//! offers only files with which it could start, and a standby keeps only files with which it could start.
+//! Files and lines that belong to Palisade or to a single host are never copied.
 
 mod collect;
 mod follower;
@@ -26,18 +30,22 @@ pub(super) use publisher::ConfigPublisher;
 pub(super) use replace::describe_replaced_files;
 pub(super) use sealed_offer::OFFER_PATH as OFFER_FILE;
 
-/// A standby shows the version that it has dealt with as the name of its session on the primary, after these words.
+/// A standby confirms an offer by setting the `application_name` of its session on the primary to this
+/// prefix, followed by the offer's version.
 const CONFIRMATION_NAME_PREFIX: &str = "palisade upkeep ";
 
-/// What the primary offers. Another release may read it, so a new field needs a default.
+/// The configuration that the primary publishes. Other releases of Palisade read it too, so a new field needs
+/// a default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ConfigOffer {
-    /// Settings, certificates, and the other files beside `postgresql.conf`. `None`: they are broken on the primary.
+    /// The settings, the certificates, and the other files next to `postgresql.conf`, or `None` if the
+    /// primary has no valid ones.
     settings: Option<ConfigFileGroup>,
-    /// `pg_hba.conf` and `pg_ident.conf`. `None`: they are broken on the primary.
+    /// `pg_hba.conf` and `pg_ident.conf`, or `None` if the primary has no valid ones.
     #[serde(rename = "access")]
     access_rules: Option<ConfigFileGroup>,
-    /// The names of the replication slots, so that a standby also confirms a new slot.
+    /// The names of the replication slots. They are included so that a new slot creates a new version, which
+    /// the standbys have to confirm.
     slots: BTreeSet<String>,
     /// The logical slots that the primary reports as lost, so that the next primary reports them too.
     #[serde(default)]
@@ -50,12 +58,13 @@ impl ConfigOffer {
     }
 }
 
-/// Files that work only together.
+/// Files that are validated and applied together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ConfigFileGroup {
-    /// A relative path begins in the data directory.
+    /// The files by path. Relative paths are relative to the data directory.
     files: BTreeMap<PathBuf, OfferedFile>,
-    /// The folders below that of `postgresql.conf`. PostgreSQL does not start without one that it includes, even an empty one.
+    /// The subfolders of the configuration folder. PostgreSQL does not start if an included folder is
+    /// missing, even an empty one.
     folders: BTreeSet<PathBuf>,
     preloads: PreloadLibraries,
 }
@@ -63,7 +72,7 @@ struct ConfigFileGroup {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct OfferedFile {
     kind: ConfigFileKind,
-    /// Without the lines that do not travel.
+    /// The content without the lines that are specific to the primary's host.
     #[serde(with = "sealed_offer::as_base64")]
     content: Vec<u8>,
     mode: u32,
@@ -79,19 +88,20 @@ enum ConfigFileKind {
     AutoConf,
     /// `pg_hba.conf`.
     Hba,
-    /// A certificate or a key. A standby that cannot write it may have one of its own.
+    /// A certificate or a key. A standby that cannot overwrite the file may use its own.
     Certificate,
-    /// A certificate that belongs to another user, outside PostgreSQL's folders. It is only compared.
+    /// A certificate that belongs to another user and is outside PostgreSQL's folders. A standby compares it,
+    /// but never replaces it.
     ForeignCertificate,
-    /// A key that belongs to another user, outside PostgreSQL's folders. Its content is left out.
+    /// A key that belongs to another user and is outside PostgreSQL's folders. The offer omits its content.
     ForeignKey,
     Other,
 }
 
 /// Whether this file or folder belongs to Palisade or to a single host.
 fn is_host_specific(cluster: &LocalCluster, path: &Path) -> bool {
-    let folder = cluster.cluster.config_folder();
-    let inside = path.strip_prefix(&folder).or_else(|_| path.strip_prefix(&cluster.data_folder));
-    let names = inside.unwrap_or_else(|_| Path::new(path.file_name().unwrap_or_default()));
-    ConfigFileOwnership::from_path(names) != ConfigFileOwnership::Shared
+    let folder = cluster.config_folder();
+    let relative_path = path.strip_prefix(&folder).or_else(|_| path.strip_prefix(&cluster.data_folder));
+    let relative_path = relative_path.unwrap_or_else(|_| Path::new(path.file_name().unwrap_or_default()));
+    ConfigFileOwnership::from_path(relative_path) != ConfigFileOwnership::Shared
 }

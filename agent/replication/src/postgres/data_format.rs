@@ -1,9 +1,11 @@
 //! Compares the properties of the control file that can differ between replicas of one database.
 //!
-//! `pg_rewind` copies only the changed blocks, but it replaces the whole control file with the primary's. It compares only the system
-//! identifier and the format versions (`sanityChecks` in PostgreSQL's `pg_rewind.c`). An administrator can change two other properties on
-//! a single host, and the WAL carries neither to the standbys: data checksums with `pg_checksums`, and the size of WAL segments with
-//! `pg_resetwal`. The remaining sizes in the control file are fixed when PostgreSQL is compiled, and a server refuses data with other ones.
+//! `pg_rewind` copies only the changed blocks, but it replaces the whole control file with the primary's. It
+//! compares only the system identifier and the format versions (`sanityChecks` in PostgreSQL's
+//! `pg_rewind.c`). An administrator can change two other properties on a single host, and the WAL carries
+//! neither to the standbys: data checksums with `pg_checksums`, and the size of WAL segments with
+//! `pg_resetwal`. The remaining sizes in the control file are fixed when PostgreSQL is compiled, and a server
+//! refuses data with other ones.
 
 use palisade_postgres::ControlData;
 use serde::Deserialize;
@@ -59,14 +61,26 @@ mod tests {
 
     #[test]
     fn each_difference_is_named_with_both_values() {
-        let plain = DataFormat { has_checksums: false, segment_bytes: 16 << 20 };
-        let checked = DataFormat { has_checksums: true, ..plain };
-        let large = DataFormat { segment_bytes: 64 << 20, ..plain };
-        assert_eq!(checked.difference_from(checked), None);
+        let default_format = DataFormat { has_checksums: false, segment_bytes: 16 << 20 };
+        let with_checksums = DataFormat { has_checksums: true, ..default_format };
+        let large_segments = DataFormat { segment_bytes: 64 << 20, ..default_format };
+        assert_eq!(with_checksums.difference_from(with_checksums), None);
         for (replica, primary, expected) in [
-            (plain, checked, "data checksums are enabled on the primary and disabled on this replica"),
-            (checked, plain, "data checksums are disabled on the primary and enabled on this replica"),
-            (plain, large, "WAL segments have 64 MiB on the primary and 16 MiB on this replica"),
+            (
+                default_format,
+                with_checksums,
+                "data checksums are enabled on the primary and disabled on this replica",
+            ),
+            (
+                with_checksums,
+                default_format,
+                "data checksums are disabled on the primary and enabled on this replica",
+            ),
+            (
+                default_format,
+                large_segments,
+                "WAL segments have 64 MiB on the primary and 16 MiB on this replica",
+            ),
         ] {
             assert_eq!(replica.difference_from(primary).as_deref(), Some(expected));
         }

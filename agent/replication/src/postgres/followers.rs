@@ -1,5 +1,8 @@
-//! Decides whether a standby follows the primary, from what the primary has read about it. A standby that makes progress stays, however far
-//! it is behind: the primary's commits wait for it.
+//! Decides whether a standby is following the primary, based on what `pg_stat_replication` shows about it.
+//!
+//! A *synchronous* standby is one that commits wait for. It counts as following for as long as it makes
+//! progress, however far behind it is. Any other standby has to come close to the end of the WAL first. A
+//! standby that does not follow is reported to Palisade's agent as lagging.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -11,29 +14,30 @@ use palisade_proto::HostId;
 use super::server::{REPLICATION_ROLE, standby_name};
 use super::session::LocalSession;
 
-/// A standby that is gone for so long lags.
-const GONE: Duration = Duration::from_millis(700);
+/// A standby that has not been following for this long is reported as lagging.
+const ABSENCE_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long a standby may take to start, and to find a new primary.
 pub(super) const STANDBY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// A standby that is behind, and gets no further for so long, hangs. A slow disk takes some seconds for a file of the WAL.
+/// A standby that is behind and makes no progress for this long is considered hung. A slow disk can need a
+/// few seconds for one WAL segment.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
-/// A standby that does not count may begin to count when it is no further behind than this.
+/// A standby may become synchronous once it is less than this far behind.
 pub(super) const MAX_JOIN_LAG_BYTES: u64 = 16 << 20;
 
 /// A row of `pg_stat_replication`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StandbyProgress {
     pub(super) host: HostId,
-    /// Whether it has had the whole log, and now receives new writes.
+    /// Whether the standby has caught up once and is now receiving new writes.
     pub(super) is_streaming: bool,
-    /// The end of what it has received, of what is on its disk, and of what it has applied.
+    /// The WAL positions up to which the standby has received, flushed and replayed.
     pub(super) written: Lsn,
     pub(super) flushed: Lsn,
     pub(super) replayed: Lsn,
 }
 
-/// A client of the replication with the slot of a standby, or with a name for which commits may wait. PostgreSQL compares only the name, and
-/// ignores its case.
+/// A replication client that uses the slot of a standby, or a name for which commits may wait. PostgreSQL
+/// identifies synchronous standbys only by name, ignoring case.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
 pub(super) struct WalSender {
     pub(super) pid: i32,
@@ -41,20 +45,22 @@ pub(super) struct WalSender {
     pub(super) role: Option<String>,
     pub(super) address: Option<IpAddr>,
     pub(super) is_streaming: bool,
-    /// Whether commits wait for it now. `None`: it has not reported a position yet.
+    /// Whether commits currently wait for this client, or `None` if it has not reported a position yet.
     pub(super) is_synchronous: Option<bool>,
-    /// Whether its name is missing in the settings that its process has read.
+    /// Whether the client's name is missing from `synchronous_standby_names`, as its sender process last read
+    /// it.
     #[serde(rename = "is_ignored")]
     pub(super) is_unlisted_in_settings: bool,
     pub(super) written: u64,
     pub(super) flushed: u64,
-    /// A program that only stores the WAL reports none.
+    /// `None` for a program that only stores WAL, such as `pg_receivewal`.
     pub(super) replayed: Option<u64>,
 }
 
-/// After a broken connection, a host's old row may stay for a minute, so the newest row comes first.
+/// Returns the senders, newest first. After a broken connection, a host's old row can remain for a minute.
 ///
-/// SAFE-13: a standby first reports the end of its own WAL, even if that has left the primary's history. Only what was sent to it counts.
+/// SAFE-13: a standby must not be credited with writes that it lacks. It first reports the end of its own
+/// WAL, even if that has diverged from the primary's, so the positions are capped at what was sent to it.
 pub(super) fn read_senders(session: &mut LocalSession) -> Result<Vec<WalSender>, String> {
     session.typed_rows(
         "select pid, lower(application_name) as name, usename as role, host(client_addr) as address, state = 'streaming' as is_streaming, \
@@ -69,47 +75,55 @@ pub(super) fn read_senders(session: &mut LocalSession) -> Result<Vec<WalSender>,
 }
 
 impl WalSender {
-    /// The standby that it is. SAFE-13: `None` for any other client with such a name.
+    /// Returns the progress of the standby behind this connection.
+    ///
+    /// SAFE-13: returns `None` for any other client that merely uses a standby's name.
     pub(super) fn as_standby(&self, settings: &ReplicaSettings) -> Option<StandbyProgress> {
         let host = (0..).map_while(HostId::new).find(|host| self.name == standby_name(*host))?;
-        // A host that the configuration has just lost is still waited for.
-        let is_from_host = settings.hosts.get(&host).is_none_or(|there| Some(there.address) == self.address);
+        // Commits still wait for a host that was just removed from the configuration, so it is accepted.
+        let is_from_host =
+            settings.hosts.get(&host).is_none_or(|configured| Some(configured.address) == self.address);
         let is_server = self.replayed.is_some() || self.is_synchronous.is_none();
-        (self.role.as_deref() == Some(REPLICATION_ROLE) && is_from_host && is_server).then(|| {
-            StandbyProgress {
-                host,
-                is_streaming: self.is_streaming,
-                written: Lsn(self.written),
-                flushed: Lsn(self.flushed),
-                replayed: Lsn(self.replayed.unwrap_or_default()),
-            }
+        if self.role.as_deref() != Some(REPLICATION_ROLE) || !is_from_host || !is_server {
+            return None;
+        }
+        Some(StandbyProgress {
+            host,
+            is_streaming: self.is_streaming,
+            written: Lsn(self.written),
+            flushed: Lsn(self.flushed),
+            replayed: Lsn(self.replayed.unwrap_or_default()),
         })
     }
 }
 
-/// What the primary has seen of one other host.
+/// Tracks the progress of the standby on one other host.
 pub(super) struct FollowerTracker {
-    followed: Instant,
-    /// The furthest that it has written and flushed, and when it last got further or had everything.
-    furthest: (Lsn, Lsn),
-    progressed: Instant,
-    /// It has hung, or did not count. It follows only after it has flushed this.
+    last_followed_at: Instant,
+    max_written: Lsn,
+    max_flushed: Lsn,
+    /// When the standby last made progress or was fully caught up.
+    last_progress_at: Instant,
+    /// A standby that has hung or was not synchronous counts as following only after it has flushed this
+    /// position.
     pub(super) must_flush_lsn: Lsn,
-    /// SAFE-13: commits may have ended without it. It lags until the primary no longer waits for it, and then has to catch up as a new one.
+    /// SAFE-13: commits may have completed without this standby. It is reported as lagging until the primary
+    /// stops waiting for it, and must then catch up like a new standby.
     pub(super) may_have_missed_commits: bool,
     pub(super) last_progress: Option<StandbyProgress>,
-    /// What the agent was told.
+    /// The state that was last reported to the agent.
     pub(super) reported_as_following: Option<bool>,
 }
 
 impl FollowerTracker {
-    pub(super) fn new(now: Instant, must_reach: Lsn) -> Self {
-        let arrived = now + STANDBY_ARRIVAL_TIMEOUT;
+    pub(super) fn new(now: Instant, must_flush_lsn: Lsn) -> Self {
+        let arrival_deadline = now + STANDBY_ARRIVAL_TIMEOUT;
         Self {
-            followed: arrived,
-            furthest: Default::default(),
-            progressed: arrived,
-            must_flush_lsn: must_reach,
+            last_followed_at: arrival_deadline,
+            max_written: Lsn::default(),
+            max_flushed: Lsn::default(),
+            last_progress_at: arrival_deadline,
+            must_flush_lsn,
             may_have_missed_commits: false,
             last_progress: None,
             reported_as_following: None,
@@ -117,41 +131,54 @@ impl FollowerTracker {
     }
 
     pub(super) fn is_progressing(&self, now: Instant) -> bool {
-        now <= self.progressed + NO_PROGRESS_TIMEOUT
+        now <= self.last_progress_at + NO_PROGRESS_TIMEOUT
     }
 
-    /// Whether it follows a primary whose WAL ends at `end`. `None`: it is too early to say.
+    /// Records a reading, and returns whether the standby is following. Returns `None` if it is too early to
+    /// tell.
     pub(super) fn check_following(
         &mut self,
         standby: Option<StandbyProgress>,
-        end: Lsn,
+        wal_end: Lsn,
         is_waited_for: bool,
         now: Instant,
     ) -> Option<bool> {
         self.last_progress = standby;
         self.may_have_missed_commits &= is_waited_for;
-        let (written, flushed) = standby.map_or(self.furthest, |standby| (standby.written, standby.flushed));
-        if written > self.furthest.0 || flushed > self.furthest.1 || flushed >= end {
-            self.progressed = now;
+
+        let written = standby.map_or(self.max_written, |standby| standby.written);
+        let flushed = standby.map_or(self.max_flushed, |standby| standby.flushed);
+        if written > self.max_written || flushed > self.max_flushed || flushed >= wal_end {
+            self.last_progress_at = now;
         }
-        // A copy that was made anew begins further back.
-        let before = if is_waited_for { self.furthest } else { Default::default() };
-        self.furthest = (written.max(before.0), flushed.max(before.1));
-        let hangs = standby.is_some() && !self.is_progressing(now);
-        if hangs {
-            self.must_flush_lsn = end;
+        if is_waited_for {
+            self.max_written = self.max_written.max(written);
+            self.max_flushed = self.max_flushed.max(flushed);
+        } else {
+            // A replica that was rebuilt starts from an earlier position.
+            self.max_written = written;
+            self.max_flushed = flushed;
         }
+
+        let is_hung = standby.is_some() && !self.is_progressing(now);
+        if is_hung {
+            self.must_flush_lsn = wal_end;
+        }
+
         let is_near = standby
-            .is_some_and(|standby| standby.is_streaming && end.bytes_since(flushed) < MAX_JOIN_LAG_BYTES);
+            .is_some_and(|standby| standby.is_streaming && wal_end.bytes_since(flushed) < MAX_JOIN_LAG_BYTES);
         if standby.is_some()
             && !self.may_have_missed_commits
             && flushed >= self.must_flush_lsn
             && (is_waited_for || is_near)
         {
-            self.followed = now;
+            self.last_followed_at = now;
             return Some(true);
         }
-        (hangs || self.may_have_missed_commits || now > self.followed + GONE).then_some(false)
+        if is_hung || self.may_have_missed_commits || now > self.last_followed_at + ABSENCE_TIMEOUT {
+            return Some(false);
+        }
+        None
     }
 }
 
@@ -159,35 +186,36 @@ impl FollowerTracker {
 mod tests {
     use super::*;
 
-    /// What is said each second about a standby that has flushed so many MiB of a WAL of 1,000 MiB.
+    /// Feeds the tracker one reading per second of a standby that has flushed the given part of a 1,000 MiB
+    /// WAL. Returns one character per reading: `+` for following, `-` for lagging and `?` for undecided.
     fn verdicts(is_waited_for: bool, flushed_mib: &[Option<u64>]) -> String {
-        let begun = Instant::now();
-        let mut follower = FollowerTracker::new(begun, Lsn(0));
-        let look = |(second, mib): (u64, &Option<u64>)| {
-            let standby = mib.map(|mib| Lsn(mib << 20)).map(|at| StandbyProgress {
+        let start = Instant::now();
+        let mut follower = FollowerTracker::new(start, Lsn(0));
+        let verdict = |(second, mib): (u64, &Option<u64>)| {
+            let standby = mib.map(|mib| Lsn(mib << 20)).map(|lsn| StandbyProgress {
                 host: HostId::new(1).unwrap(),
                 is_streaming: true,
-                written: at,
-                flushed: at,
-                replayed: at,
+                written: lsn,
+                flushed: lsn,
+                replayed: lsn,
             });
             let follows = follower.check_following(
                 standby,
                 Lsn(1000 << 20),
                 is_waited_for,
-                begun + Duration::from_secs(second),
+                start + Duration::from_secs(second),
             );
             follows.map_or('?', |follows| if follows { '+' } else { '-' })
         };
-        (0..).zip(flushed_mib).map(look).collect()
+        (0..).zip(flushed_mib).map(verdict).collect()
     }
 
     #[test]
-    fn safe_13_a_name_does_not_make_a_standby() {
+    fn safe_13_a_client_that_only_uses_the_name_of_a_standby_is_rejected() {
         let settings = r#"{"me":0,"hosts":{"1":{"name":"b","address":"10.0.0.2"}},"password":""}"#;
         let row = r#"{"pid":7,"name":"palisade_1","role":"palisade","address":"10.0.0.2","is_streaming":true,
             "is_synchronous":true,"is_ignored":false,"written":9,"flushed":9,"replayed":8}"#;
-        for (own, other, is_standby) in [
+        for (original, replacement, is_standby) in [
             ("", "", true),
             (r#""palisade""#, r#""barman""#, false),
             ("10.0.0.2", "10.0.0.9", false),
@@ -195,17 +223,17 @@ mod tests {
             (":8", ":null", false),
             ("palisade_1", "palisade_strict", false),
         ] {
-            let sender: WalSender = serde_json::from_str(&row.replace(own, other)).unwrap();
+            let sender: WalSender = serde_json::from_str(&row.replace(original, replacement)).unwrap();
             assert_eq!(
                 sender.as_standby(&serde_json::from_str(settings).unwrap()).is_some(),
                 is_standby,
-                "{other}"
+                "{replacement}"
             );
         }
     }
 
     #[test]
-    fn a_standby_stays_while_it_makes_progress() {
+    fn a_standby_counts_as_following_while_it_makes_progress() {
         assert_eq!(verdicts(true, &[1, 2, 2, 2, 3, 4, 5].map(Some)), "+++++++");
         assert_eq!(verdicts(true, &[1000; 6].map(Some)), "++++++", "idle");
         assert_eq!(verdicts(true, &[999, 999, 999, 999, 999, 1000].map(Some)), "++++-+");

@@ -1,4 +1,7 @@
-//! What `palisade replica remove` has each host do, so that Debian runs the database again. No data is deleted.
+//! Hands a database back to Debian's own service management when `palisade replica remove` is run. No data is
+//! deleted.
+//!
+//! The *keeper* is the process that manages this host's replica on behalf of Palisade's agent.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -20,10 +23,10 @@ use super::{required_settings, settings_guard, slots};
 use crate::files::{with_path, write_if_changed};
 use crate::replica_file::ReplicaFile;
 
-const LISTENS: &str = "\nlisten_addresses = '*' # as under Palisade\n";
+const LISTEN_ADDRESSES_LINE: &str = "\nlisten_addresses = '*' # as under Palisade\n";
 const KEEPER_FILES: [&str; 2] = [WAL_POSITIONS_FILE, OFFER_FILE];
 
-/// Owns the files with these names in a folder of data.
+/// Permits the deletion of the [`KEEPER_FILES`] in a data directory.
 struct KeeperFiles;
 
 impl OwnershipCheck for KeeperFiles {
@@ -32,10 +35,11 @@ impl OwnershipCheck for KeeperFiles {
     }
 }
 
-/// Takes Palisade's files and lines out of a cluster whose keeper has ended. Only the data of the primary will accept writes.
+/// Removes Palisade's files and settings from a cluster whose keeper has exited. Only the former primary will
+/// accept writes afterwards.
 ///
 /// # Errors
-/// A text for people.
+/// Returns a message for the operator if PostgreSQL is still running, or if a file cannot be changed.
 pub fn remove_settings(cluster: &PgCluster, is_primary: bool) -> Result<(), String> {
     crate::upgrade::wait_until_stopped(cluster)?;
     let server = LocalServer::find(cluster.clone())?;
@@ -44,18 +48,20 @@ pub fn remove_settings(cluster: &PgCluster, is_primary: bool) -> Result<(), Stri
             "PostgreSQL {cluster} is still running as process {pid}. Stop it, and try again"
         ));
     }
+
     slots::remove_managed(&LocalCluster::from_server(&server));
     for path in
         [file::list(&server.config_folder)?, file::list(&server.config_folder.join("conf.d"))?].concat()
     {
         let name = path.strip_prefix(&server.config_folder).unwrap_or(&path);
-        // That folder has files of the administrator.
+        // The folder of replaced files stays, because it contains backups of the administrator's files.
         if ConfigFileOwnership::from_path(name) == ConfigFileOwnership::Generated
             && name != REPLACED_CONFIG_FOLDER
         {
             server.remove_generated_file(&name.to_string_lossy())?;
         }
     }
+
     let hba = server.config_folder.join("pg_hba.conf");
     write_if_changed(&hba, &without_login_rules(&fs::read_to_string(&hba).map_err(with_path(&hba))?), 0o640)?;
     for path in KEEPER_FILES.map(|name| server.data_folder.join(name)) {
@@ -63,24 +69,28 @@ pub fn remove_settings(cluster: &PgCluster, is_primary: bool) -> Result<(), Stri
     }
     ReplicaFile::remove(&server.data_folder)?;
     server.remove_stale_recovery_signal()?;
-    settings_guard::set_cluster_name_enabled(&server, true)?;
+    settings_guard::set_cluster_name_line(&server, settings_guard::ClusterNameLine::Enabled)?;
     if !is_primary {
         return server.make_standby();
     }
-    // Clients on other hosts have reached it until now.
+
+    // Under Palisade, clients on other hosts could connect. That has to remain possible.
     if required_settings::is_forbidden_setting("listen_addresses", &cluster.read_setting("listen_addresses")?)
     {
-        let main = cluster.config_file();
-        let appended = File::options().append(true).open(&main);
-        appended.and_then(|mut file| file.write_all(LISTENS.as_bytes())).map_err(with_path(&main))?;
+        let config_path = cluster.config_file();
+        let opened = File::options().append(true).open(&config_path);
+        opened
+            .and_then(|mut file| file.write_all(LISTEN_ADDRESSES_LINE.as_bytes()))
+            .map_err(with_path(&config_path))?;
     }
     ServerMarkerFiles.remove(&server.standby_signal_path()).map_err(with_path(&server.standby_signal_path()))
 }
 
-/// Proves that the running server commits a write, and drops the role of the replicas. Returns why that role has stayed, if it has.
+/// Checks that the running server can commit a write, and drops the replication role. If the role cannot be
+/// dropped, the reason is returned as `Ok(Some(_))`.
 ///
 /// # Errors
-/// A text for people.
+/// Returns a message for the operator if the login or the write fails.
 pub fn verify_writes(cluster: &PgCluster) -> Result<Option<String>, String> {
     crate::become_user(palisade_postgres::OWNER_USER)?;
     let mut session = LocalSession::open(&LocalServer::find(cluster.clone())?, REPLICATION_ROLE)?;

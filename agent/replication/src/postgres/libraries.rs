@@ -1,5 +1,9 @@
-//! The locales, libraries, extensions and dictionaries that a standby would need as the primary. PostgreSQL misses most of them only when a client first uses them.
-//! Nothing is loaded here: the files are looked for as PostgreSQL does ("Dynamic Loading" in its manual).
+//! Finds the locales, libraries, extensions and dictionaries that a standby would lack if it became the
+//! primary.
+//!
+//! PostgreSQL notices most of them only when a client first uses them, which would be after the failover.
+//! This module loads nothing. It looks for the files in the same way as PostgreSQL ("Dynamic Loading" in its
+//! manual).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,12 +20,12 @@ use crate::setup::has_locale;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the locales of this host are listed while none is missing.
 const LOCALES_INTERVAL: Duration = Duration::from_secs(60);
-/// So many databases are examined at a time, because each costs PostgreSQL a new process.
+/// The maximum number of databases per poll, because each one costs PostgreSQL a new process.
 const DATABASES_MAX: usize = 8;
-/// So many missing things are named in the alarm.
+/// The maximum number of missing items that an alarm names.
 const NAMED_MAX: usize = 5;
 /// The settings that name libraries.
-const SETTINGS: [&str; 4] =
+const LIBRARY_SETTINGS: [&str; 4] =
     ["shared_preload_libraries", "session_preload_libraries", "local_preload_libraries", "archive_library"];
 
 /// The libraries that the settings of the primary name.
@@ -35,15 +39,18 @@ pub(super) struct PreloadLibraries {
 
 impl PreloadLibraries {
     pub(super) fn new<'a>(value: impl Fn(&str) -> Option<&'a str>) -> Self {
-        let settings = SETTINGS.iter().filter_map(|name| Some(((*name).to_owned(), value(name)?.to_owned())));
+        let settings =
+            LIBRARY_SETTINGS.iter().filter_map(|name| Some(((*name).to_owned(), value(name)?.to_owned())));
         Self { settings: settings.collect(), search_path: value("dynamic_library_path").map(str::to_owned) }
     }
 
-    /// An error names the libraries that this host lacks.
+    /// Fails with the names of the libraries that this host lacks.
     pub(super) fn check(&self, cluster: &LocalCluster) -> Result<(), String> {
-        let path = self.search_path.as_deref().unwrap_or("$libdir");
-        let missing =
-            self.settings.iter().flat_map(|(setting, value)| missing_of(cluster, path, setting, value));
+        let search_path = self.search_path.as_deref().unwrap_or("$libdir");
+        let missing = self
+            .settings
+            .iter()
+            .flat_map(|(setting, value)| missing_libraries(cluster, search_path, setting, value));
         let missing: Vec<String> = missing.take(NAMED_MAX).collect();
         if missing.is_empty() { Ok(()) } else { Err(format!("{} is not installed", missing.join(", and "))) }
     }
@@ -52,196 +59,236 @@ impl PreloadLibraries {
 /// What the databases of a standby use, and what its host lacks.
 #[derive(Default)]
 pub(super) struct LibraryInventory {
-    polled: Option<Instant>,
-    /// The database that was examined last.
-    last: String,
-    of_databases: BTreeMap<String, Vec<String>>,
-    of_cluster: Vec<String>,
-    locales: Locales,
-    /// The locales without which a database rejects every login.
-    of_logins: Vec<String>,
+    last_poll: Option<Instant>,
+    /// The database that was examined most recently. The next poll continues after it.
+    last_database: String,
+    missing_by_database: BTreeMap<String, Vec<String>>,
+    /// The missing items that roles, database settings and replication slots need.
+    missing_cluster_wide: Vec<String>,
+    locales: LocaleCache,
+    /// The missing locales without which a database rejects every login.
+    missing_for_login: Vec<String>,
 }
 
-/// The locales of this host, with the time of their listing.
+/// The locales installed on this host, and when they were listed.
 #[derive(Default)]
-struct Locales(Option<(Instant, Vec<String>)>);
+struct LocaleCache(Option<(Instant, Vec<String>)>);
 
-impl Locales {
-    /// The needs whose values are locales that this host lacks, in words.
-    fn missing(&mut self, needs: &[Need]) -> Result<Vec<String>, String> {
-        let has_all = |installed: &[String]| needs.iter().all(|need| has_locale(installed, &need.value));
-        let known =
-            self.0.take().filter(|(at, installed)| at.elapsed() < LOCALES_INTERVAL && has_all(installed));
-        let list = || {
-            let listed = program::stdout(&mut program::command("locale", &["-a"]), TimeLimit::QUICK_QUERY)?;
-            Ok::<_, String>((Instant::now(), listed.lines().map(str::to_owned).collect()))
+impl LocaleCache {
+    /// Describes each requirement whose value is a locale that this host lacks.
+    fn missing(&mut self, requirements: &[Requirement]) -> Result<Vec<String>, String> {
+        let has_all = |installed: &[String]| {
+            requirements.iter().all(|requirement| has_locale(installed, &requirement.value))
         };
-        let (_, installed) = self.0.insert(known.map_or_else(list, Ok)?);
-        let missing = needs.iter().filter(|need| !has_locale(installed, &need.value));
-        Ok(missing.map(|need| format!("the locale {} of {}", need.value, need.name)).collect())
+        let cached =
+            self.0.take().filter(|(time, installed)| time.elapsed() < LOCALES_INTERVAL && has_all(installed));
+        let listing = match cached {
+            Some(listing) => listing,
+            None => {
+                let output =
+                    program::stdout(&mut program::command("locale", &["-a"]), TimeLimit::QUICK_QUERY)?;
+                (Instant::now(), output.lines().map(str::to_owned).collect())
+            }
+        };
+        let (_, installed) = self.0.insert(listing);
+        let missing = requirements.iter().filter(|requirement| !has_locale(installed, &requirement.value));
+        Ok(missing
+            .map(|requirement| format!("the locale {} of {}", requirement.value, requirement.name))
+            .collect())
     }
 }
 
-/// Something that a database or a role needs.
+/// Something that a database or a role needs. The meaning of the two columns depends on the query.
 #[derive(Deserialize)]
-struct Need {
+struct Requirement {
     name: String,
     value: String,
 }
 
 impl LibraryInventory {
-    /// Examines some databases when the time has come. What is known stays while the server does not answer.
+    /// Examines the next few databases if that is due. Earlier results are kept while the server does not
+    /// answer.
     pub(super) fn poll(
         &mut self,
         cluster: &LocalCluster,
-        here: &mut LazyConnection,
+        local: &mut LazyConnection,
         slots: &[ReplicationSlot],
     ) {
-        if self.polled.is_none_or(|at| at.elapsed() > POLL_INTERVAL)
-            && self.examine(cluster, here, slots).is_ok()
+        if self.last_poll.is_none_or(|time| time.elapsed() > POLL_INTERVAL)
+            && self.examine(cluster, local, slots).is_ok()
         {
-            self.polled = Some(Instant::now());
+            self.last_poll = Some(Instant::now());
         }
     }
 
     /// Why a takeover would leave a whole database unusable.
     pub(super) fn takeover_obstacle(&self) -> Option<String> {
-        self.of_logins.first().map(|missing| format!("this host lacks {missing}"))
+        self.missing_for_login.first().map(|missing| format!("this host lacks {missing}"))
     }
 
     pub(super) fn problem(&self, cluster: &LocalCluster) -> Option<String> {
-        let missing =
-            self.of_logins.iter().chain(&self.of_cluster).chain(self.of_databases.values().flatten());
+        let missing = self
+            .missing_for_login
+            .iter()
+            .chain(&self.missing_cluster_wide)
+            .chain(self.missing_by_database.values().flatten());
         let missing: Vec<&str> = missing.map(String::as_str).collect();
-        let more = missing.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
-        (!missing.is_empty()).then(|| {
-            format!(
-                "after a failover, PostgreSQL would lack on this host: {}{}. Install the same packages for PostgreSQL {} as on the primary, and the same locales",
-                missing.iter().copied().take(NAMED_MAX).collect::<Vec<_>>().join(", "),
-                more.map(|more| format!(", and {more} more")).unwrap_or_default(),
-                cluster.cluster.version
-            )
-        })
+        if missing.is_empty() {
+            return None;
+        }
+        let unnamed_count = missing.len().saturating_sub(NAMED_MAX);
+        let suffix = if unnamed_count > 0 { format!(", and {unnamed_count} more") } else { String::new() };
+        Some(format!(
+            "after a failover, PostgreSQL would lack on this host: {}{}. Install the same packages for PostgreSQL {} as on the primary, and the same locales",
+            missing.iter().copied().take(NAMED_MAX).collect::<Vec<_>>().join(", "),
+            suffix,
+            cluster.pg_cluster.version
+        ))
     }
 
     fn examine(
         &mut self,
         cluster: &LocalCluster,
-        here: &mut LazyConnection,
+        local: &mut LazyConnection,
         slots: &[ReplicationSlot],
     ) -> Result<(), String> {
-        let path = here.query_first_column("select current_setting('dynamic_library_path')", &[])?.concat();
+        let search_path =
+            local.query_first_column("select current_setting('dynamic_library_path')", &[])?.concat();
         let query = "select distinct split_part(one, '=', 1) as name, substr(one, strpos(one, '=') + 1) as value \
                      from pg_db_role_setting, unnest(setconfig) one where one ~ '^(session|local)_preload_libraries=' order by 1, 2";
-        let of_roles: Vec<Need> = here.rows(query, &[])?;
-        let of_roles = of_roles.iter().flat_map(|need| missing_of(cluster, &path, &need.name, &need.value));
+        let role_libraries: Vec<Requirement> = local.rows(query, &[])?;
+        let role_libraries = role_libraries.iter().flat_map(|requirement| {
+            missing_libraries(cluster, &search_path, &requirement.name, &requirement.value)
+        });
         let plugins = slots.iter().filter_map(|slot| Some((slot.plugin.as_ref()?, &slot.slot_name)));
-        let plugins = plugins.filter(|(plugin, _)| !is_installed(cluster, &path, plugin));
-        self.of_cluster =
-            of_roles
+        let plugins = plugins.filter(|(plugin, _)| !is_installed(cluster, &search_path, plugin));
+        self.missing_cluster_wide =
+            role_libraries
                 .map(|missing| format!("{missing} for a role or a database"))
                 .chain(plugins.map(|(plugin, slot)| {
                     format!("the output plugin {plugin} of the replication slot {slot}")
                 }))
                 .collect();
+
         let query = "select distinct 'database ' || datname as name, value from pg_database, unnest(array[datcollate, datctype]) value \
                      where datallowconn order by 1, 2";
-        self.of_logins = self.locales.missing(&here.rows(query, &[])?)?;
+        self.missing_for_login = self.locales.missing(&local.rows(query, &[])?)?;
         let query = "select distinct 'a role or a database' as name, substr(one, strpos(one, '=') + 1) as value \
                      from pg_db_role_setting, unnest(setconfig) one where one ~ '^lc_[a-z]+=.' order by 2";
-        self.of_cluster.extend(self.locales.missing(&here.rows(query, &[])?)?);
+        self.missing_cluster_wide.extend(self.locales.missing(&local.rows(query, &[])?)?);
+
         let query = "select datname::text from pg_database where datallowconn and datconnlimit <> -2";
-        let databases: BTreeSet<String> = here.query_first_column(query, &[])?.into_iter().collect();
-        self.of_databases.retain(|name, _| databases.contains(name));
-        let (before, after): (Vec<_>, Vec<_>) = databases.into_iter().partition(|name| *name <= self.last);
-        for name in after.into_iter().chain(before).take(DATABASES_MAX) {
-            // A database may be dropped meanwhile, and `pg_hba.conf` may close it.
-            if let Ok(missing) = missing_in(cluster, &path, &name, &mut self.locales) {
-                self.of_databases.insert(name.clone(), missing);
+        let databases: BTreeSet<String> = local.query_first_column(query, &[])?.into_iter().collect();
+        self.missing_by_database.retain(|name, _| databases.contains(name));
+        let (already_examined, not_yet_examined): (Vec<_>, Vec<_>) =
+            databases.into_iter().partition(|name| *name <= self.last_database);
+        for name in not_yet_examined.into_iter().chain(already_examined).take(DATABASES_MAX) {
+            // An error is ignored, because the database may have been dropped, or `pg_hba.conf` may deny
+            // access to it.
+            if let Ok(missing) = missing_in_database(cluster, &search_path, &name, &mut self.locales) {
+                self.missing_by_database.insert(name.clone(), missing);
             }
-            self.last = name;
+            self.last_database = name;
         }
         Ok(())
     }
 }
 
-fn missing_in(
+/// Describes the extensions, libraries, collations and dictionaries that a database uses and this host lacks.
+fn missing_in_database(
     cluster: &LocalCluster,
-    path: &str,
+    search_path: &str,
     database: &str,
-    locales: &mut Locales,
+    locales: &mut LocaleCache,
 ) -> Result<Vec<String>, String> {
     let mut session = LazyConnection::local(cluster, database);
-    // A package knows a version that it cannot install any more by the script that updates it. `case` keeps the cheap questions first.
+    // An extension version also counts as available if the package has an update script for it. The `case`
+    // runs the cheap tests first.
     let query = "select extname as name, extversion as value from pg_extension where case \
                  when extname = 'plpgsql' then false \
                  when (extname, extversion) in (select name, default_version from pg_available_extensions) then false \
                  when extname not in (select name from pg_available_extensions) then true \
                  when (extname, extversion) in (select name, version from pg_available_extension_versions) then false \
                  else not exists (select from pg_extension_update_paths(extname) where source = extversion) end order by 1";
-    let extensions: Vec<Need> = session.rows(query, &[])?;
+    let extensions: Vec<Requirement> = session.rows(query, &[])?;
+
     let query = "select distinct probin from pg_proc where probin is not null \
                  and prolang = (select oid from pg_language where lanname = 'c') order by 1";
-    let libraries =
-        session.query_first_column(query, &[])?.into_iter().filter(|name| !is_installed(cluster, path, name));
-    let extensions =
-        extensions.iter().map(|one| format!("version {} of the extension {}", one.value, one.name));
+    let libraries = session
+        .query_first_column(query, &[])?
+        .into_iter()
+        .filter(|name| !is_installed(cluster, search_path, name));
+    let extensions = extensions
+        .iter()
+        .map(|extension| format!("version {} of the extension {}", extension.value, extension.name));
+
     let query = "select distinct 'the collation ' || collname as name, value from pg_collation, unnest(array[collcollate, collctype]) value \
                  where collprovider = 'c' and value <> '' \
                  and oid in (select refobjid from pg_depend where refclassid = 'pg_collation'::regclass) order by 1, 2";
     let collations = locales.missing(&session.rows(query, &[])?)?;
-    // The endings are those of "Dictionaries" in PostgreSQL's manual. The objects of `initdb` have numbers below 16384.
+
+    // The file extensions are from "Dictionaries" in PostgreSQL's manual. OIDs below 16384 belong to built-in
+    // objects.
     let query = "select distinct one[2] || case one[1] when 'afffile' then '.affix' when 'stopwords' then '.stop' when 'synonyms' then '.syn' \
                  when 'rules' then '.rules' else case when dictinitoption ~ 'dictionary = ' then '.ths' else '.dict' end end from pg_ts_dict, \
                  regexp_matches(dictinitoption, '(dictfile|afffile|stopwords|synonyms|rules) = .([a-z0-9_]+)', 'g') one where oid >= 16384 order by 1";
-    let folder = PathBuf::from(format!("/usr/share/postgresql/{}/tsearch_data", cluster.cluster.version));
+    let folder = PathBuf::from(format!("/usr/share/postgresql/{}/tsearch_data", cluster.pg_cluster.version));
     let dictionaries = session
         .query_first_column(query, &[])?
         .into_iter()
         .map(|name| folder.join(name))
         .filter(|file| !file.exists());
+
     let missing = extensions.chain(libraries.map(|name| format!("the library {name}"))).chain(collations);
     let missing =
         missing.chain(dictionaries.map(|file| format!("the file {} of a dictionary", file.display())));
     Ok(missing.map(|missing| format!("{missing} in database {database}")).collect())
 }
 
-fn missing_of(cluster: &LocalCluster, path: &str, setting: &str, value: &str) -> Vec<String> {
-    let is_there = |name: &str| match setting {
+/// Describes the libraries in the value of a setting that this host lacks.
+fn missing_libraries(cluster: &LocalCluster, search_path: &str, setting: &str, value: &str) -> Vec<String> {
+    let is_available = |name: &str| match setting {
         "local_preload_libraries" if !name.contains('/') => {
-            is_installed(cluster, path, &format!("$libdir/plugins/{name}"))
+            is_installed(cluster, search_path, &format!("$libdir/plugins/{name}"))
         }
-        _ => is_installed(cluster, path, name),
+        _ => is_installed(cluster, search_path, name),
     };
     split_setting_list(value)
-        .filter(|name| !is_there(name))
+        .filter(|name| !is_available(name))
         .map(|name| format!("the library {name} of `{setting}`"))
         .collect()
 }
 
-/// The names in the value of a setting that is a list.
+/// Splits a comma-separated setting into its entries, which may be quoted.
 pub(super) fn split_setting_list(list: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
-    let names = list.split(move |one| {
-        is_quoted ^= one == '"';
-        one == ',' && !is_quoted
+    let names = list.split(move |character| {
+        is_quoted ^= character == '"';
+        character == ',' && !is_quoted
     });
     names.map(|name| name.trim().trim_matches('"')).filter(|name| !name.is_empty())
 }
 
 fn is_installed(cluster: &LocalCluster, search_path: &str, name: &str) -> bool {
-    let program = cluster.cluster.program_path("postgres");
+    let program = cluster.pg_cluster.program_path("postgres");
     let libdir = program.parent().unwrap_or(&program).with_file_name("lib");
     let expand = |name: &str| -> PathBuf {
         Path::new(name)
             .strip_prefix("$libdir")
             .map_or_else(|_| cluster.data_folder.join(name), |rest| libdir.join(rest))
     };
-    // From PostgreSQL 18 on, such a name is also looked for on the search path.
-    let searched = name.strip_prefix("$libdir/").filter(|_| cluster.cluster.version >= 18).unwrap_or(name);
-    let folders = search_path.split(':').filter(|_| !searched.contains('/'));
-    let mut places = folders.map(|folder| expand(folder).join(searched)).chain([expand(name)]);
-    places.any(|place| place.is_file() || place.with_added_extension("so").is_file())
+    // From PostgreSQL 18 on, a name that starts with `$libdir/` is also looked up on the search path.
+    let search_name = match name.strip_prefix("$libdir/") {
+        Some(rest) if cluster.pg_cluster.version >= 18 => rest,
+        Some(_) | None => name,
+    };
+
+    let mut candidates = Vec::new();
+    if !search_name.contains('/') {
+        candidates.extend(search_path.split(':').map(|folder| expand(folder).join(search_name)));
+    }
+    candidates.push(expand(name));
+    candidates.iter().any(|path| path.is_file() || path.with_added_extension("so").is_file())
 }
 
 #[cfg(test)]
@@ -249,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_has_names_with_and_without_quotes() {
+    fn a_list_is_split_into_quoted_and_unquoted_entries() {
         let names: Vec<&str> = split_setting_list(r#" a,"$libdir/b, c" , "","#).collect();
         assert_eq!(names, ["a", "$libdir/b, c"]);
     }

@@ -1,5 +1,11 @@
-//! Decides whether a standby can still follow a primary. It cannot if the WAL that it needs is gone, if its WAL differs from the primary's,
-//! or if `stall` has found it stuck. A standby that receives nothing for any other reason keeps its data.
+//! Decides whether a standby can still follow a primary, by comparing their WAL.
+//!
+//! The standby cannot follow if the WAL that it needs is gone, if its WAL has diverged from the primary's, or
+//! if `stall` has found it stuck. A standby that receives nothing for any other reason keeps its data.
+//!
+//! Before a standby's data is discarded, this module also checks whether the primary has lost acknowledged
+//! writes, for example because its disk was restored from a snapshot. A new *generation* of the data begins
+//! whenever an operator deliberately gives up writes, for example by restoring a backup.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -20,12 +26,19 @@ use super::wal_positions::SeenPositions;
 use crate::files::with_path;
 use crate::replica_file::ReplicaFile;
 
-/// So much of the last WAL is compared. Each record has a checksum, and names the record before it.
+/// The amount of trailing WAL that is compared. This is enough, because each record has a checksum and refers
+/// to the previous record.
 const COMPARED_BYTES: usize = 16 << 10;
-/// The header of the next record begins within so many bytes after the last one that is not zero.
-const COMPARED_ZEROS: u64 = 16 << 10;
-/// A `pg_switch_wal()` leaves zeros up to the end of the file. They are skipped in such steps.
-const STEP_BYTES: u64 = 64 << 10;
+/// The number of zeros after the last non-zero byte that are compared too. The header of a following record
+/// would start within them.
+const COMPARED_ZERO_BYTES: u64 = 16 << 10;
+/// The chunk size for reading a segment backwards. `pg_switch_wal()` fills the rest of a segment with zeros,
+/// which have to be skipped.
+const CHUNK_BYTES: u64 = 64 << 10;
+
+/// The name of a WAL file starts with its timeline, in this many hexadecimal digits.
+const TIMELINE_DIGITS: usize = 8;
+const SEGMENT_NAME_DIGITS: usize = 24;
 
 const HAS_OWN_WRITES: &str = "it has writes that the primary lacks";
 const IS_STUCK: &str = "it cannot get or apply the primary's next WAL record, even after a restart";
@@ -33,51 +46,61 @@ const IS_STUCK: &str = "it cannot get or apply the primary's next WAL record, ev
 /// Whether a standby can follow a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lineage {
-    /// Nothing shows that it cannot. The primary writes this timeline.
+    /// Nothing prevents the standby from following. The value is the primary's current timeline.
     CanFollow(u32),
-    /// It has to be made anew, for this reason.
+    /// The standby has to be rebuilt, for the given reason.
     NeedsRebuild(&'static str),
-    /// SAFE-13: it has writes that the primary has had and lost. Only an operator may discard them.
+    /// SAFE-13: the standby has writes that the primary once had and has lost. Only an operator may discard
+    /// them.
     AheadOfPrimary,
-    /// It has such writes, but the primary's data is of a newer generation. So an operator has given them up, and they are set aside.
+    /// The standby has such writes, but the primary's data is of a newer generation. An operator has
+    /// therefore given them up, and the standby's data is set aside.
     OlderGeneration,
 }
 
-/// Compares a standby that has applied the WAL up to `end` with its primary. An error if the primary has not answered.
+/// Compares a standby that has replayed the WAL up to `wal_end` with its primary. Fails if the primary does
+/// not answer.
 ///
-/// SAFE-13: a standby that `is_stuck` goes through the same test for lost writes as one whose WAL differs.
+/// SAFE-13: acknowledged writes must not be discarded, so a stuck standby goes through the same check for
+/// lost writes as one whose WAL has diverged.
 pub(super) fn compare_with_primary(
     server: &LocalServer,
     primary: &mut RemoteServer<'_>,
-    end: Lsn,
-    own: &SeenPositions,
+    wal_end: Lsn,
+    positions: &SeenPositions,
     is_stuck: bool,
 ) -> Result<Lineage, String> {
-    let listed = primary.query_value(
+    let listing = primary.query_value(
         "select coalesce(string_agg(name, ' ' order by name), '') from pg_ls_dir('pg_wal', false, false) name where not pg_is_in_recovery()",
     )?;
-    // The names go into queries.
-    let theirs: Vec<&str> =
-        listed.split(' ').filter(|name| is_history(name) || is_wal_segment(name)).collect();
-    if theirs.is_empty() {
+    // Only well-formed names are kept, because they are interpolated into queries.
+    let primary_files: Vec<&str> =
+        listing.split(' ').filter(|name| is_history(name) || is_wal_segment(name)).collect();
+    if primary_files.is_empty() {
         return Err("it is not promoted yet".to_owned());
     }
-    let (folder, segment_bytes) = (
-        server.data_folder.join("pg_wal"),
-        server.cluster.read_control_data(&server.data_folder)?.segment_bytes,
-    );
-    let difference = compare(&folder, segment_bytes, end, &theirs, has_the_same(primary))?;
-    let Some(why) = difference.or(is_stuck.then_some(IS_STUCK)) else {
+
+    let folder = server.data_folder.join("pg_wal");
+    let segment_bytes = server.cluster.read_control_data(&server.data_folder)?.segment_bytes;
+    let mut rebuild_reason =
+        compare_wal(&folder, segment_bytes, wal_end, &primary_files, remote_comparer(primary))?;
+    if rebuild_reason.is_none() && is_stuck {
+        rebuild_reason = Some(IS_STUCK);
+    }
+    let Some(reason) = rebuild_reason else {
         let timeline = primary
             .query_value("select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint")?;
         return Ok(Lineage::CanFollow(
             timeline.parse().map_err(|error| format!("timeline {timeline}: {error}"))?,
         ));
     };
-    let system = primary.system_identifier()?;
-    let Some(seen) = own.expected_position_of(primary.host).filter(|seen| seen.system_identifier == system)
+    // The standby cannot follow. Find out whether the primary still has the WAL that was last seen on it.
+    let system_identifier = primary.system_identifier()?;
+    let Some(seen) = positions
+        .expected_position_of(primary.host)
+        .filter(|seen| seen.system_identifier == system_identifier)
     else {
-        return Ok(Lineage::NeedsRebuild(why));
+        return Ok(Lineage::NeedsRebuild(reason));
     };
     let history = primary.query_value(
         "select coalesce(encode(pg_read_binary_file('pg_wal/' || timeline || '.history', 0, 16777216, true), 'escape'), '') \
@@ -87,24 +110,35 @@ pub(super) fn compare_with_primary(
     let is_lost = match position_fate(&history, seen) {
         PositionFate::DiscardedByRestore => false,
         PositionFate::Lost => true,
-        PositionFate::InHistory if own.is_ahead_of_primary => true,
+        PositionFate::InHistory if positions.is_ahead_of_primary => true,
         PositionFate::InHistory => {
-            match compare_records(&folder, segment_bytes, Lsn(seen.lsn), &theirs, has_the_same(primary))? {
-                Some(why) if why == HAS_OWN_WRITES => true,
-                // The primary has recycled that WAL.
+            match compare_records(
+                &folder,
+                segment_bytes,
+                Lsn(seen.lsn),
+                &primary_files,
+                remote_comparer(primary),
+            )? {
+                Some(reason) if reason == HAS_OWN_WRITES => true,
+                // The primary has recycled that WAL, so only its record of restarts can reveal a rollback.
                 Some(_) => {
                     let file = primary.query_value(&format!(
                         "select encode(pg_read_binary_file('{WAL_POSITIONS_FILE}', 0, 1048576, true), 'escape')"
                     ))?;
-                    let there = serde_json::from_str::<SeenPositions>(&file).ok();
-                    there.zip(own.newest_write_ms).is_some_and(|(there, ms)| there.was_rolled_back(seen, ms))
+                    match (serde_json::from_str::<SeenPositions>(&file), positions.newest_write_ms) {
+                        (Ok(primary_positions), Some(seen_ms)) => {
+                            primary_positions.was_rolled_back(seen, seen_ms)
+                        }
+                        _ => false,
+                    }
                 }
                 None => false,
             }
         }
     };
+
     if !is_lost {
-        return Ok(Lineage::NeedsRebuild(why));
+        return Ok(Lineage::NeedsRebuild(reason));
     }
     Ok(if has_newer_generation(server, primary)? {
         Lineage::OlderGeneration
@@ -119,78 +153,95 @@ fn has_newer_generation(server: &LocalServer, primary: &mut RemoteServer<'_>) ->
     ))?;
     // A file that cannot be read shows no generation, so the standby keeps its data.
     let files = serde_json::from_str::<ReplicaFile>(&text).ok().zip(ReplicaFile::find(&server.data_folder)?);
-    Ok(files.is_some_and(|(theirs, own)| theirs.sync_set.supersedes(&own.sync_set)))
+    Ok(files.is_some_and(|(primary_file, local_file)| primary_file.sync_set.supersedes(&local_file.sync_set)))
 }
 
 /// What a primary's history says about a position that it once had.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PositionFate {
-    /// Its WAL passes the position, though maybe with other records.
+    /// The primary's WAL extends past the position, although its records may differ.
     InHistory,
     /// An operator has restored a backup since.
     DiscardedByRestore,
+    /// The primary's WAL ends before the position, or has branched off before it.
     Lost,
 }
 
-/// Each line of `history` has a timeline, its end, and the reason for the next one. The last line is about the present timeline.
-pub(super) fn position_fate(history: &str, seen: &WalPosition) -> PositionFate {
-    let read = |line: &str| {
+/// One line of a timeline history.
+struct TimelineEnd {
+    timeline: u32,
+    end: Lsn,
+    is_ended_by_restore: bool,
+}
+
+impl TimelineEnd {
+    fn parse(line: &str) -> Option<Self> {
         let mut words = line.split_whitespace();
-        Some((
-            words.next()?.parse::<u32>().ok()?,
-            words.next()?.parse::<Lsn>().ok()?,
-            line.contains(RESTORED_AT_MARKER),
-        ))
-    };
-    let ends: Vec<_> = history.lines().filter_map(read).collect();
-    if ends
+        Some(Self {
+            timeline: words.next()?.parse().ok()?,
+            end: words.next()?.parse().ok()?,
+            is_ended_by_restore: line.contains(RESTORED_AT_MARKER),
+        })
+    }
+}
+
+/// Looks up `seen` in a timeline history. Each line of `history` has a timeline, its end, and the reason why
+/// the next one began. The last line describes the current timeline.
+pub(super) fn position_fate(history: &str, seen: &WalPosition) -> PositionFate {
+    let entries: Vec<_> = history.lines().filter_map(TimelineEnd::parse).collect();
+    let was_restored_since = entries
         .iter()
-        .zip(ends.iter().skip(1))
-        .any(|((.., is_restore), (next, ..))| *is_restore && *next > seen.timeline)
-    {
+        .zip(entries.iter().skip(1))
+        .any(|(entry, next)| entry.is_ended_by_restore && next.timeline > seen.timeline);
+    let reaches_position =
+        entries.iter().any(|entry| entry.timeline == seen.timeline && entry.end.0 >= seen.lsn);
+    // This happens if the history file with the earlier timelines was deleted.
+    let starts_after_position = entries.first().is_some_and(|oldest| oldest.timeline > seen.timeline);
+
+    if was_restored_since {
         PositionFate::DiscardedByRestore
-    } else if ends.iter().any(|(timeline, end, _)| *timeline == seen.timeline && end.0 >= seen.lsn)
-        // The file with the earlier timelines was deleted.
-        || ends.first().is_some_and(|(oldest, ..)| *oldest > seen.timeline)
-    {
+    } else if reaches_position || starts_after_position {
         PositionFate::InHistory
     } else {
         PositionFate::Lost
     }
 }
 
-fn has_the_same(primary: &mut RemoteServer<'_>) -> impl FnMut(&str, u64, &[u8]) -> Result<bool, String> {
-    |name, offset, own| {
-        let theirs = format!("pg_read_binary_file('pg_wal/{name}', {offset}, {}, false)", own.len());
+/// Returns a function that checks whether a WAL file on the primary has the given bytes at the given offset.
+fn remote_comparer(primary: &mut RemoteServer<'_>) -> impl FnMut(&str, u64, &[u8]) -> Result<bool, String> {
+    |name, offset, bytes| {
+        let read_expression =
+            format!("pg_read_binary_file('pg_wal/{name}', {offset}, {}, false)", bytes.len());
         primary.query_bool(&format!(
-            "select sha256({theirs}) = decode('{}', 'base64')",
-            STANDARD.encode(digest(&SHA256, own))
+            "select sha256({read_expression}) = decode('{}', 'base64')",
+            STANDARD.encode(digest(&SHA256, bytes))
         ))
     }
 }
 
 /// The newest timeline of which this data directory has WAL.
-pub(super) fn newest_timeline(data: &Path) -> Result<u32, String> {
-    let names = names_in(&data.join("pg_wal"))?;
+pub(super) fn newest_timeline(data_folder: &Path) -> Result<u32, String> {
+    let names = names_in(&data_folder.join("pg_wal"))?;
     let newest = names.iter().filter(|name| is_wal_segment(name)).max();
-    let timeline = newest.and_then(|name| u32::from_str_radix(name.get(..8)?, 16).ok());
-    timeline.ok_or_else(|| format!("{} has no WAL", data.display()))
+    let timeline = newest.and_then(|name| u32::from_str_radix(name.get(..TIMELINE_DIGITS)?, 16).ok());
+    timeline.ok_or_else(|| format!("{} has no WAL", data_folder.display()))
 }
 
-/// The history files of timelines of which this data directory has no WAL. A standby has fetched them from another server.
-pub(super) fn foreign_history_files(data: &Path) -> Result<Vec<PathBuf>, String> {
-    let folder = data.join("pg_wal");
+/// Returns the history files of timelines that are newer than all WAL in this data directory. A standby has
+/// fetched them from another server.
+pub(super) fn foreign_history_files(data_folder: &Path) -> Result<Vec<PathBuf>, String> {
+    let folder = data_folder.join("pg_wal");
     let names = names_in(&folder)?;
     let Some(newest) = names.iter().filter(|name| is_wal_segment(name)).max() else { return Ok(Vec::new()) };
-    // Both kinds of names begin with the timeline, in eight hexadecimal digits.
-    let is_foreign = |name: &&String| is_history(name) && name.get(..8) > newest.get(..8);
+    let is_foreign =
+        |name: &&String| is_history(name) && name.get(..TIMELINE_DIGITS) > newest.get(..TIMELINE_DIGITS);
     Ok(names.iter().filter(is_foreign).map(|name| folder.join(name)).collect())
 }
 
 /// Whether `palisade restore` has made this data, and no promotion has begun a timeline since.
-pub(super) fn is_restored(data: &Path) -> bool {
-    let folder = data.join("pg_wal");
-    // Data whose WAL cannot be read does not start.
+pub(super) fn is_restored(data_folder: &Path) -> bool {
+    let folder = data_folder.join("pg_wal");
+    // A read error can be ignored, because PostgreSQL does not start with unreadable WAL anyway.
     let newest = names_in(&folder).unwrap_or_default().into_iter().filter(|name| is_history(name)).max();
     let history = newest.and_then(|name| fs::read(folder.join(name)).ok()).unwrap_or_default();
     String::from_utf8_lossy(&history)
@@ -200,78 +251,89 @@ pub(super) fn is_restored(data: &Path) -> bool {
         .is_some_and(|last| last.contains(RESTORED_AT_MARKER))
 }
 
-/// A missing folder is an error too, because no WAL would compare as equal to the primary's.
+/// Lists a WAL folder. A missing folder is an error, because an empty list would show no difference from the
+/// primary.
 fn names_in(folder: &Path) -> Result<Vec<String>, String> {
     file::entries(folder).map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Compares this host's WAL in `folder` with the primary's, which has the files `theirs`, in the order of their names. `has_the_same` says
-/// whether one of them has these bytes at this offset.
-fn compare(
+/// Compares the local WAL in `folder` with the primary's, and returns the reason if the standby cannot
+/// follow.
+///
+/// `primary_files` are the primary's WAL files, sorted by name. `primary_has_bytes` checks whether one of
+/// them has the given bytes at the given offset.
+fn compare_wal(
     folder: &Path,
     segment_bytes: u64,
-    end: Lsn,
-    theirs: &[&str],
-    mut has_the_same: impl FnMut(&str, u64, &[u8]) -> Result<bool, String>,
+    wal_end: Lsn,
+    primary_files: &[&str],
+    mut primary_has_bytes: impl FnMut(&str, u64, &[u8]) -> Result<bool, String>,
 ) -> Result<Option<&'static str>, String> {
     if let Some(history) = names_in(folder)?.iter().filter(|name| is_history(name)).max() {
         let text = fs::read(folder.join(history)).map_err(with_path(folder))?;
-        if !theirs.contains(&history.as_str()) || !has_the_same(history, 0, &text)? {
+        if !primary_files.contains(&history.as_str()) || !primary_has_bytes(history, 0, &text)? {
             return Ok(Some("it is on a timeline that the primary does not have"));
         }
     }
-    compare_records(folder, segment_bytes, end, theirs, has_the_same)
+    compare_records(folder, segment_bytes, wal_end, primary_files, primary_has_bytes)
 }
 
-/// As [`compare`], only for the records before `end`.
+/// Like [`compare_wal`], but compares only the records before `wal_end`, and not the timeline history.
 fn compare_records(
     folder: &Path,
     segment_bytes: u64,
-    end: Lsn,
-    theirs: &[&str],
-    mut has_the_same: impl FnMut(&str, u64, &[u8]) -> Result<bool, String>,
+    wal_end: Lsn,
+    primary_files: &[&str],
+    mut primary_has_bytes: impl FnMut(&str, u64, &[u8]) -> Result<bool, String>,
 ) -> Result<Option<&'static str>, String> {
-    let last = Lsn(end.0.saturating_sub(1));
-    let holds = |name: &str, position: Lsn| {
+    let last = Lsn(wal_end.0.saturating_sub(1));
+    let contains_position = |name: &str, position: Lsn| {
         is_wal_segment(name) && name.ends_with(&position.segment_name(segment_bytes))
     };
-    // The primary's own timeline has the highest number.
-    let Some(their_file) = theirs.iter().rfind(|name| holds(name, last)) else {
-        return Ok((!theirs.iter().any(|name| holds(name, end)))
-            .then_some("the primary does not have the WAL that it needs"));
+    // Search from the end, because the primary's current timeline has the highest number.
+    let Some(primary_file) = primary_files.iter().rfind(|name| contains_position(name, last)) else {
+        if primary_files.iter().any(|name| contains_position(name, wal_end)) {
+            return Ok(None);
+        }
+        return Ok(Some("the primary does not have the WAL that it needs"));
     };
+
     let mut differs = false;
-    // The file of a new timeline may be only half there.
-    for name in names_in(folder)?.iter().filter(|name| holds(name, last)) {
+    // Several timelines can have a segment for this position, and the newest may be incomplete. One match is
+    // enough.
+    for name in names_in(folder)?.iter().filter(|name| contains_position(name, last)) {
         let file = File::open(folder.join(name)).map_err(with_path(folder))?;
         let Some((offset, bytes)) =
             last_records(&file, last.0 % segment_bytes + 1).map_err(with_path(folder))?
         else {
             continue;
         };
-        if has_the_same(their_file, offset, &bytes)? {
+        if primary_has_bytes(primary_file, offset, &bytes)? {
             return Ok(None);
         }
         differs = true;
     }
-    Ok(differs.then_some(HAS_OWN_WRITES))
+    Ok(if differs { Some(HAS_OWN_WRITES) } else { None })
 }
 
-/// The last bytes before `end` that are not just zeros, with their offset. Some of the zeros after them belong to them: the file of an
-/// earlier timeline agrees with the primary's up to its last record, and says nothing about the WAL after it.
+/// Returns the offset and the content of the last WAL data before `end`, skipping a long run of trailing
+/// zeros.
+///
+/// Some of the zeros are included. Otherwise the segment of an earlier timeline would match the primary's,
+/// although it says nothing about the WAL after its last record.
 fn last_records(file: &File, mut end: u64) -> std::io::Result<Option<(u64, Vec<u8>)>> {
-    let applied = end;
+    let replayed_end = end;
     while end > 0 {
-        let begin = end.saturating_sub(STEP_BYTES);
-        let mut bytes = vec![0; usize::try_from(end - begin).unwrap_or_default()];
-        file.read_exact_at(&mut bytes, begin)?;
-        if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
-            let first = last.saturating_sub(COMPARED_BYTES);
-            let zeros = (applied - begin - last as u64 - 1).min(COMPARED_ZEROS);
-            let records = bytes.drain(first..=last).chain((0..zeros).map(|_| 0)).collect();
-            return Ok(Some((begin + first as u64, records)));
+        let chunk_start = end.saturating_sub(CHUNK_BYTES);
+        let mut bytes = vec![0; usize::try_from(end - chunk_start).unwrap_or_default()];
+        file.read_exact_at(&mut bytes, chunk_start)?;
+        if let Some(last_nonzero) = bytes.iter().rposition(|byte| *byte != 0) {
+            let first = last_nonzero.saturating_sub(COMPARED_BYTES);
+            let zeros = (replayed_end - chunk_start - last_nonzero as u64 - 1).min(COMPARED_ZERO_BYTES);
+            let records = bytes.drain(first..=last_nonzero).chain((0..zeros).map(|_| 0)).collect();
+            return Ok(Some((chunk_start + first as u64, records)));
         }
-        end = begin;
+        end = chunk_start;
     }
     Ok(None)
 }
@@ -281,11 +343,11 @@ fn is_hex(text: &str, length: usize) -> bool {
 }
 
 pub(super) fn is_wal_segment(name: &str) -> bool {
-    is_hex(name, 24)
+    is_hex(name, SEGMENT_NAME_DIGITS)
 }
 
 fn is_history(name: &str) -> bool {
-    name.strip_suffix(".history").is_some_and(|timeline| is_hex(timeline, 8))
+    name.strip_suffix(".history").is_some_and(|timeline| is_hex(timeline, TIMELINE_DIGITS))
 }
 
 #[cfg(test)]
@@ -293,16 +355,16 @@ mod tests {
     use super::*;
 
     const SEGMENT_BYTES: u64 = 1 << 20;
-    const FIRST: &str = "000000010000000000000003";
-    const PROMOTED: &str = "000000020000000000000003";
-    const HISTORY: &str = "00000002.history";
-    /// As PostgreSQL writes it at a promotion.
-    const FORK: &str = "1\t0/300008\tno recovery target specified\n";
+    const TIMELINE_1_SEGMENT: &str = "000000010000000000000003";
+    const TIMELINE_2_SEGMENT: &str = "000000020000000000000003";
+    const HISTORY_FILE: &str = "00000002.history";
+    /// The content of a history file, as PostgreSQL writes it at a promotion.
+    const HISTORY_TEXT: &str = "1\t0/300008\tno recovery target specified\n";
 
     #[test]
-    fn safe_13_only_a_restore_gives_up_what_a_primary_has_had() {
-        let (promoted, restored) =
-            ("no recovery target specified", format!("before 2026-12-30{RESTORED_AT_MARKER}noon"));
+    fn safe_13_a_missing_position_is_lost_unless_a_restore_has_discarded_it() {
+        let promoted = "no recovery target specified";
+        let restored = format!("before 2026-12-30{RESTORED_AT_MARKER}noon");
         for (history, expected) in [
             (format!("1\t0/10\t{promoted}\n\n2\t0/80"), PositionFate::InHistory),
             (format!("1\t0/10\t{promoted}\n\n2\t0/80\t{promoted}\n\n3\t0/90"), PositionFate::InHistory),
@@ -320,90 +382,119 @@ mod tests {
 
     #[test]
     fn only_a_history_beyond_the_newest_wal_is_foreign() {
-        let data = tempfile::tempdir().unwrap();
-        let wal = data.path().join("pg_wal");
+        let data_folder = tempfile::tempdir().unwrap();
+        let wal = data_folder.path().join("pg_wal");
         fs::create_dir(&wal).unwrap();
         for name in ["00000002.history", "0000000A.history"] {
             fs::write(wal.join(name), "").unwrap();
         }
         assert_eq!(
-            foreign_history_files(data.path()),
+            foreign_history_files(data_folder.path()),
             Ok(Vec::new()),
             "without WAL, the timeline is unknown"
         );
         fs::write(wal.join("000000020000000000000007"), "").unwrap();
-        assert_eq!(foreign_history_files(data.path()), Ok(vec![wal.join("0000000A.history")]));
+        assert_eq!(foreign_history_files(data_folder.path()), Ok(vec![wal.join("0000000A.history")]));
     }
 
     #[test]
     fn data_is_restored_only_until_its_first_promotion() {
-        let data = tempfile::tempdir().unwrap();
-        let write = |name, text: &str| fs::write(data.path().join("pg_wal").join(name), text).unwrap();
-        fs::create_dir(data.path().join("pg_wal")).unwrap();
-        assert!(!is_restored(data.path()));
+        let data_folder = tempfile::tempdir().unwrap();
+        let write = |name, text: &str| fs::write(data_folder.path().join("pg_wal").join(name), text).unwrap();
+        fs::create_dir(data_folder.path().join("pg_wal")).unwrap();
+        assert!(!is_restored(data_folder.path()));
         let restored = format!("1\t0/8\tbefore 2026-12-30{RESTORED_AT_MARKER}noon\n");
-        write(HISTORY, &restored);
-        assert!(is_restored(data.path()));
+        write(HISTORY_FILE, &restored);
+        assert!(is_restored(data_folder.path()));
         write("00000003.history", &format!("{restored}\n2\t0/9\tno recovery target specified\n"));
-        assert!(!is_restored(data.path()));
+        assert!(!is_restored(data_folder.path()));
     }
 
     #[test]
-    fn safe_14_only_the_files_of_the_primary_condemn_a_copy() {
+    fn safe_14_a_rebuild_needs_evidence_from_the_files_of_the_primary() {
         type Files<'a> = &'a [(&'a str, &'a str)];
-        let (diverged, lacks, other_timeline) =
-            (Some("it has writes"), Some("does not have the WAL"), Some("timeline"));
+        let diverged = Some("it has writes");
+        let lacks_wal = Some("does not have the WAL");
+        let other_timeline = Some("timeline");
+        // Each case has the local files, the replayed bytes, the primary's files, and the expected reason.
         let cases: [(Files<'_>, u64, Files<'_>, Option<&str>); 8] = [
-            (&[(FIRST, "shared--")], 8, &[(FIRST, "shared--more")], None),
+            (&[(TIMELINE_1_SEGMENT, "shared--")], 8, &[(TIMELINE_1_SEGMENT, "shared--more")], None),
             (
-                &[(FIRST, "shared--")],
+                &[(TIMELINE_1_SEGMENT, "shared--")],
                 8,
-                &[(FIRST, "shared--"), (HISTORY, FORK), (PROMOTED, "shared--more")],
+                &[
+                    (TIMELINE_1_SEGMENT, "shared--"),
+                    (HISTORY_FILE, HISTORY_TEXT),
+                    (TIMELINE_2_SEGMENT, "shared--more"),
+                ],
                 None,
             ),
             (
-                &[(FIRST, "shared--mine")],
+                &[(TIMELINE_1_SEGMENT, "shared--mine")],
                 12,
-                &[(FIRST, "shared--mine"), (HISTORY, FORK), (PROMOTED, "shared--more")],
+                &[
+                    (TIMELINE_1_SEGMENT, "shared--mine"),
+                    (HISTORY_FILE, HISTORY_TEXT),
+                    (TIMELINE_2_SEGMENT, "shared--more"),
+                ],
                 diverged,
             ),
             // The file of the earlier timeline ends before the position, and the other one differs.
-            (&[(FIRST, "shared--"), (PROMOTED, "shared--mine")], 12, &[(PROMOTED, "shared--more")], diverged),
-            (&[(FIRST, "shared--")], 8, &[("000000010000000000000009", "later")], lacks),
-            // It has applied a whole segment, which the primary has recycled.
-            (&[(FIRST, "shared--")], SEGMENT_BYTES, &[("000000010000000000000004", "next")], None),
-            (&[(HISTORY, FORK), (PROMOTED, "shared--")], 8, &[(FIRST, "shared--")], other_timeline),
             (
-                &[(HISTORY, FORK), (PROMOTED, "shared--")],
+                &[(TIMELINE_1_SEGMENT, "shared--"), (TIMELINE_2_SEGMENT, "shared--mine")],
+                12,
+                &[(TIMELINE_2_SEGMENT, "shared--more")],
+                diverged,
+            ),
+            (&[(TIMELINE_1_SEGMENT, "shared--")], 8, &[("000000010000000000000009", "later")], lacks_wal),
+            // The standby has replayed a whole segment, which the primary has recycled.
+            (
+                &[(TIMELINE_1_SEGMENT, "shared--")],
+                SEGMENT_BYTES,
+                &[("000000010000000000000004", "next")],
+                None,
+            ),
+            (
+                &[(HISTORY_FILE, HISTORY_TEXT), (TIMELINE_2_SEGMENT, "shared--")],
                 8,
-                &[(HISTORY, "1\t0/300004\n"), (PROMOTED, "shared--")],
+                &[(TIMELINE_1_SEGMENT, "shared--")],
+                other_timeline,
+            ),
+            (
+                &[(HISTORY_FILE, HISTORY_TEXT), (TIMELINE_2_SEGMENT, "shared--")],
+                8,
+                &[(HISTORY_FILE, "1\t0/300004\n"), (TIMELINE_2_SEGMENT, "shared--")],
                 other_timeline,
             ),
         ];
         let padded = |text: &str| [text.as_bytes(), &vec![0; SEGMENT_BYTES as usize - text.len()]].concat();
-        for (own, applied, theirs, expected) in cases {
+        for (local_files, replayed_bytes, primary_files, expected) in cases {
             let folder = tempfile::tempdir().unwrap();
-            for (name, text) in own {
+            for (name, text) in local_files {
                 fs::write(
                     folder.path().join(name),
                     if is_wal_segment(name) { padded(text) } else { text.as_bytes().into() },
                 )
                 .unwrap();
             }
-            let has_the_same = |name: &str, offset: u64, bytes: &[u8]| {
-                let (_, text) = theirs.iter().find(|(one, _)| *one == name).unwrap();
+            let primary_has_bytes = |name: &str, offset: u64, bytes: &[u8]| {
+                let (_, text) = primary_files.iter().find(|(file_name, _)| *file_name == name).unwrap();
                 Ok(padded(text)[offset as usize..].starts_with(bytes))
             };
-            let (names, end): (Vec<_>, _) =
-                (theirs.iter().map(|(name, _)| *name).collect(), Lsn(3 * SEGMENT_BYTES + applied));
-            let found = compare(folder.path(), SEGMENT_BYTES, end, &names, has_the_same).unwrap();
+            let names: Vec<_> = primary_files.iter().map(|(name, _)| *name).collect();
+            let wal_end = Lsn(3 * SEGMENT_BYTES + replayed_bytes);
+            let reason =
+                compare_wal(folder.path(), SEGMENT_BYTES, wal_end, &names, primary_has_bytes).unwrap();
             assert!(
-                found.zip(expected).map_or(found == expected, |(found, words)| found.contains(words)),
-                "{own:?} {theirs:?}: {found:?}"
+                reason
+                    .zip(expected)
+                    .map_or(reason == expected, |(reason, expected_text)| reason.contains(expected_text)),
+                "{local_files:?} {primary_files:?}: {reason:?}"
             );
-            // A primary that does not answer condemns nothing that has to be compared.
-            let silent = compare(folder.path(), SEGMENT_BYTES, end, &names, |_, _, _| Err(String::new()));
-            assert!(silent.is_err() || silent == Ok(found));
+            // If the primary does not answer, the comparison fails instead of reporting a difference.
+            let without_answer =
+                compare_wal(folder.path(), SEGMENT_BYTES, wal_end, &names, |_, _, _| Err(String::new()));
+            assert!(without_answer.is_err() || without_answer == Ok(reason));
         }
     }
 }

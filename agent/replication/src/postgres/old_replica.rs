@@ -1,7 +1,10 @@
-//! The files of the old copy while a new one takes its place.
+//! Deletes or moves the files of an old replica, and moves a new replica into its place.
 //!
-//! No folder of the cluster is renamed or deleted, only its content: each may be a mount point, lie behind a link, or have a parent in which
-//! PostgreSQL's user cannot write. Files that PostgreSQL has not made stay where they are.
+//! The cluster's folders (the data directory, the WAL folder and the tablespaces) are never renamed or
+//! deleted, only their content. Each of them may be a mount point, be reached through a link, or have a
+//! parent that PostgreSQL's user cannot write to.
+//!
+//! *Foreign files* are files in these folders that PostgreSQL did not create. They are never deleted.
 
 use std::ffi::OsStr;
 use std::fs::DirBuilder;
@@ -22,15 +25,17 @@ use super::tablespaces::{LINK_FOLDER, relink};
 use super::write_probe::MIN_FREE_BYTES;
 use crate::files::{free_bytes, sync_folder, with_path};
 
-/// The folder in each place of the cluster that gets the new files.
+/// The subfolder in each of the cluster's folders that receives the new files.
 pub(super) const STAGING_FOLDER: &str = NEW_REPLICA_FOLDER;
 pub(super) const WAL: &str = "pg_wal";
-/// The folder with the control file. Without that file, no program takes the rest for a copy.
+/// The folder with the control file. Without that file, no program mistakes an incomplete directory for valid
+/// data.
 const GLOBAL: &str = "global";
-/// The folder in a kept copy that has its tablespaces.
-const ENCLOSED: &str = "palisade-tablespaces";
-/// The names in a data directory (PostgreSQL's manual, "Database File Layout").
-const OF_POSTGRES: [&str; 34] = [
+/// The subfolder that holds the tablespaces of a replica that was moved aside.
+const MOVED_TABLESPACES: &str = "palisade-tablespaces";
+/// The entries that PostgreSQL and Palisade create in a data directory (PostgreSQL's manual, "Database File
+/// Layout").
+const POSTGRES_ENTRIES: [&str; 34] = [
     "PG_VERSION",
     "backup_label",
     "backup_label.old",
@@ -64,40 +69,45 @@ const OF_POSTGRES: [&str; 34] = [
     "tablespace_map.old",
     REPLICA_FILE,
     WAL_POSITIONS_FILE,
-    ENCLOSED,
+    MOVED_TABLESPACES,
 ];
-/// The letters in the name of a file of the WAL.
-const SEGMENT_NAME: usize = 24;
+/// The lengths of the hexadecimal names of WAL segments and timeline history files.
+const SEGMENT_NAME_DIGITS: usize = 24;
+const TIMELINE_DIGITS: usize = 8;
 
 pub(super) struct OldReplica<'a> {
     cluster: &'a PgCluster,
-    places: DataFolders,
-    /// The name in the data directory below which the server writes its log.
-    log: Option<PathBuf>,
+    folders: DataFolders,
+    /// The server's log folder, relative to the data directory if it is inside it.
+    log_folder: Option<PathBuf>,
 }
 
-/// SAFE-14: `pg_rewind` would change only PostgreSQL's own files in the old copy.
+/// SAFE-14: foreign files must not be destroyed. This type proves that `pg_rewind` would change only
+/// PostgreSQL's own files.
 pub(super) struct RewindableReplica(());
 
-/// Owns the files of PostgreSQL in an old copy that is outdated.
+/// Permits the deletion of PostgreSQL's own files in an outdated replica.
 struct OutdatedFiles<'a>(&'a OldReplica<'a>);
 
 impl OwnershipCheck for OutdatedFiles<'_> {
     fn owns(&self, path: &Path) -> bool {
-        let OldReplica { cluster, places, .. } = self.0;
-        let top = path.strip_prefix(&places.data).ok().and_then(|inside| inside.iter().next());
-        top.is_some_and(|top| self.0.is_of_postgres(Path::new(top)))
-            || places.tablespaces.values().any(|location| {
-                cluster.tablespace_folders(location).is_ok_and(|own| own.iter().any(|own| own == path))
+        let OldReplica { cluster, folders, .. } = self.0;
+        let top_entry = path.strip_prefix(&folders.data).ok().and_then(|relative| relative.iter().next());
+        top_entry.is_some_and(|top_entry| self.0.belongs_to_postgres(Path::new(top_entry)))
+            || folders.tablespaces.values().any(|location| {
+                cluster
+                    .tablespace_folders(location)
+                    .is_ok_and(|folders| folders.iter().any(|folder| folder == path))
             })
     }
 }
 
 impl<'a> OldReplica<'a> {
-    /// Creates the data directory and the folder of the WAL if they are missing, as on a new disk.
+    /// Locates the replica's folders. Creates the data directory and the WAL folder if they are missing, as
+    /// they are on a new disk.
     pub(super) fn find(cluster: &'a PgCluster, data: &Path) -> Result<Self, String> {
-        let places = DataFolders::read(data)?;
-        for folder in [&places.data].into_iter().chain(&places.wal).filter(|folder| !folder.is_dir()) {
+        let folders = DataFolders::read(data)?;
+        for folder in [&folders.data].into_iter().chain(&folders.wal).filter(|folder| !folder.is_dir()) {
             DirBuilder::new().mode(0o700).create(folder).map_err(|error| {
                 format!(
                     "{0} does not exist, and cannot be created: {error}. Mount its disk, or run `install -d -o postgres -g postgres -m 0700 {0}`",
@@ -105,7 +115,8 @@ impl<'a> OldReplica<'a> {
                 )
             })?;
         }
-        for folder in [&places.data].into_iter().chain(&places.wal).chain(places.tablespaces.values()) {
+
+        for folder in [&folders.data].into_iter().chain(&folders.wal).chain(folders.tablespaces.values()) {
             if let Some(other) = cluster.other_cluster_in(folder)? {
                 return Err(format!(
                     "PostgreSQL cluster {other} also has files in {}. Give one of the clusters another folder",
@@ -113,167 +124,197 @@ impl<'a> OldReplica<'a> {
                 ));
             }
         }
-        let collects = cluster.read_setting("logging_collector").is_ok_and(|collects| collects == "on");
-        let log = cluster.read_setting("log_directory").ok().filter(|_| collects).map(PathBuf::from);
-        let log = log.map(|log| log.strip_prefix(data).unwrap_or(&log).to_owned());
-        Ok(Self { cluster, places, log })
+
+        let has_log_collector = cluster.read_setting("logging_collector").is_ok_and(|value| value == "on");
+        let log_folder = match cluster.read_setting("log_directory").map(PathBuf::from) {
+            Ok(path) if has_log_collector => Some(path.strip_prefix(data).unwrap_or(&path).to_owned()),
+            Ok(_) | Err(_) => None,
+        };
+        Ok(Self { cluster, folders, log_folder })
     }
 
     pub(super) fn data_folders(&self) -> &DataFolders {
-        &self.places
+        &self.folders
     }
 
-    /// The folder of the WAL, if it is a link or a disk.
+    /// Returns the WAL folder if it is a link or a mount point.
     pub(super) fn separate_wal_folder(&self) -> Option<PathBuf> {
-        let wal = self.places.data.join(WAL);
-        (self.places.wal.is_some() || is_mount_point(&wal)).then_some(wal)
+        let wal = self.folders.data.join(WAL);
+        if self.folders.wal.is_some() || is_mount_point(&wal) { Some(wal) } else { None }
     }
 
-    fn is_of_postgres(&self, file: &Path) -> bool {
-        let name = name(file);
-        OF_POSTGRES.contains(&name)
-            || self.log.as_deref() == Some(Path::new(name))
+    fn belongs_to_postgres(&self, file: &Path) -> bool {
+        let name = file_name(file);
+        POSTGRES_ENTRIES.contains(&name)
+            || self.log_folder.as_deref() == Some(Path::new(name))
             || ConfigFileOwnership::from_path(Path::new(name)) == ConfigFileOwnership::Generated
     }
 
-    /// The files in the data directory that are not PostgreSQL's, by their paths in it. A link or an unreadable folder counts as a file.
-    fn other_files(&self) -> Result<Vec<PathBuf>, ReadError> {
-        let (mut open, mut files) = (self.files(|file| !self.is_of_postgres(file))?, Vec::new());
-        while let Some(file) = open.pop() {
-            if self.places.tablespaces.values().any(|location| *location == file) {
+    /// Returns the foreign files in the data directory, as relative paths. A link or an unreadable folder
+    /// counts as a file.
+    fn foreign_files_in_data(&self) -> Result<Vec<PathBuf>, ReadError> {
+        let mut pending = self.movable_entries(|file| !self.belongs_to_postgres(file))?;
+        let mut files = Vec::new();
+        while let Some(file) = pending.pop() {
+            if self.folders.tablespaces.values().any(|location| *location == file) {
                 continue;
             }
             if !file.is_symlink()
-                && let Ok(inside) = list(&file)
+                && let Ok(children) = list(&file)
             {
-                open.extend(inside);
+                pending.extend(children);
             } else {
-                files.extend(file.strip_prefix(&self.places.data).map(Path::to_owned));
+                files.extend(file.strip_prefix(&self.folders.data).map(Path::to_owned));
             }
         }
         Ok(files)
     }
 
-    fn other_files_in_wal(&self) -> Result<Vec<PathBuf>, ReadError> {
-        let mut files = list(&self.places.data.join(WAL))?;
-        files.retain(|file| !is_of_wal(name(file)) && name(file) != STAGING_FOLDER);
+    fn foreign_files_in_wal(&self) -> Result<Vec<PathBuf>, ReadError> {
+        let mut files = list(&self.folders.data.join(WAL))?;
+        files.retain(|file| !is_wal_entry(file_name(file)) && file_name(file) != STAGING_FOLDER);
         Ok(files)
     }
 
-    /// The files in the data directory and in the folder of the WAL that are not PostgreSQL's, by their paths in the data directory.
+    /// Returns the foreign files in the data directory and in the WAL folder, relative to the data directory.
     pub(super) fn foreign_files(&self) -> Result<Vec<PathBuf>, ReadError> {
-        let in_wal = self.other_files_in_wal()?.into_iter().filter(|file| name(file) != LOST_AND_FOUND);
-        let mut files = self.other_files()?;
+        let in_wal =
+            self.foreign_files_in_wal()?.into_iter().filter(|file| file_name(file) != LOST_AND_FOUND);
+        let mut files = self.foreign_files_in_data()?;
         files.extend(in_wal.map(|file| Path::new(WAL).join(file.file_name().unwrap_or_default())));
-        // `pg_rewind` would bring what the primary's link leads to.
-        files.retain(|file| !self.places.data.join(file).is_symlink());
+        // Links are left out, because `pg_rewind` would replace a missing link with the content behind the
+        // primary's link.
+        files.retain(|file| !self.folders.data.join(file).is_symlink());
         Ok(files)
     }
 
-    /// The inner error is a file that `pg_rewind` would destroy although it is not PostgreSQL's: that program makes every file as it is on
-    /// the primary.
+    /// Checks that `pg_rewind`, which makes every file match the primary, would not destroy a foreign file.
+    /// The inner error is the first such file.
     pub(super) fn check_rewindable(&self) -> Result<Result<RewindableReplica, PathBuf>, ReadError> {
-        let data = &self.places.data;
-        let lost = exists(&data.join(LOST_AND_FOUND))?.then(|| data.join(LOST_AND_FOUND));
-        let in_data = lost.into_iter().chain(self.other_files()?.into_iter().map(|file| data.join(file)));
-        let mut elsewhere = self.other_files_in_wal()?;
-        for location in self.places.tablespaces.values() {
-            let own = self.cluster.tablespace_folders(location)?;
-            elsewhere.extend(list(location)?.into_iter().filter(|file| !own.contains(file)));
+        let data = &self.folders.data;
+        let lost_and_found = data.join(LOST_AND_FOUND);
+        let mut in_data = Vec::new();
+        if exists(&lost_and_found)? {
+            in_data.push(lost_and_found);
         }
-        Ok(in_data
-            .chain(elsewhere)
-            .find(|file| name(file) != STAGING_FOLDER)
-            .map_or(Ok(RewindableReplica(())), Err))
+        in_data.extend(self.foreign_files_in_data()?.into_iter().map(|file| data.join(file)));
+
+        let mut elsewhere = self.foreign_files_in_wal()?;
+        for location in self.folders.tablespaces.values() {
+            let cluster_folders = self.cluster.tablespace_folders(location)?;
+            elsewhere.extend(list(location)?.into_iter().filter(|file| !cluster_folders.contains(file)));
+        }
+        match in_data.into_iter().chain(elsewhere).find(|file| file_name(file) != STAGING_FOLDER) {
+            Some(foreign_file) => Ok(Err(foreign_file)),
+            None => Ok(Ok(RewindableReplica(()))),
+        }
     }
 
-    /// Takes out of the `new` copy whatever would replace a file of this host that is not PostgreSQL's.
-    pub(super) fn protect_foreign_files(&self, new: &Path) -> Result<(), String> {
-        for file in self.other_files()? {
-            let is_in_the_way = |path: &&Path| *path == file || new.join(path).is_file();
-            if let Some(path) = file.ancestors().filter(is_in_the_way).last().map(|path| new.join(path)) {
+    /// Removes everything from the staging folder that would overwrite a foreign file on this host.
+    pub(super) fn protect_foreign_files(&self, staging: &Path) -> Result<(), String> {
+        for file in self.foreign_files_in_data()? {
+            let is_in_the_way = |path: &&Path| *path == file || staging.join(path).is_file();
+            if let Some(path) = file.ancestors().filter(is_in_the_way).last().map(|path| staging.join(path)) {
                 PrivateFiles.remove_all(&path).map_err(with_path(&path))?;
             }
         }
         Ok(())
     }
 
-    /// SAFE-14: deletes the files of PostgreSQL. Its log stays unless the `new` copy brings one.
-    pub(super) fn remove(&self, _: &OutdatedReplica, new: &Path) -> Result<(), String> {
-        let data = &self.places.data;
+    /// SAFE-14: deletes only PostgreSQL's own files, and only with proof that they are outdated. The server's
+    /// log is kept, unless the staging folder contains a replacement.
+    pub(super) fn remove(&self, _: &OutdatedReplica, staging: &Path) -> Result<(), String> {
+        let data = &self.folders.data;
         let remove = |path: &Path| OutdatedFiles(self).remove_all(path).map_err(with_path(path));
+        // Invalidate the data first, so that no server starts on it after an interruption.
         remove(&data.join(GLOBAL).join("pg_control"))?;
         remove(&data.join("PG_VERSION"))?;
         sync_folder(data)?;
-        // Before their links, which prove whose they are.
-        for location in self.places.tablespaces.values() {
+        // Delete the tablespaces before their links, which are the proof that they belong to this cluster.
+        for location in self.folders.tablespaces.values() {
             self.cluster.tablespace_folders(location)?.iter().try_for_each(|folder| remove(folder))?;
         }
+
         let is_replaced = |file: &Path| {
-            OF_POSTGRES.contains(&name(file)) || (self.is_of_postgres(file) && new.join(name(file)).exists())
+            POSTGRES_ENTRIES.contains(&file_name(file))
+                || (self.belongs_to_postgres(file) && staging.join(file_name(file)).exists())
         };
         let locations: Vec<PathBuf> = DataFolders::read(data)?
             .tablespaces
             .into_values()
-            .chain(DataFolders::read(new)?.tablespaces.into_values())
+            .chain(DataFolders::read(staging)?.tablespaces.into_values())
             .collect();
         let holds_tablespace = |file: &Path| locations.iter().any(|location| location.starts_with(file));
-        let own = self.files(|file| is_replaced(file) && !holds_tablespace(file))?;
-        own.iter().try_for_each(|file| remove(file))
+        let replaced = self.movable_entries(|file| is_replaced(file) && !holds_tablespace(file))?;
+        replaced.iter().try_for_each(|file| remove(file))
     }
 
-    /// Moves the old copy into a folder, where it is a data directory of its own. After an interruption, it moves the rest.
-    pub(super) fn move_to(&self, kept: &Path) -> Result<(), String> {
-        let data = &self.places.data;
+    /// Moves the old replica into `destination`, which becomes a self-contained data directory. Calling this
+    /// again after an interruption moves the rest.
+    pub(super) fn move_to(&self, destination: &Path) -> Result<(), String> {
+        let data = &self.folders.data;
         let mut moves = Vec::new();
-        for (oid, location) in &self.places.tablespaces {
+        for (oid, location) in &self.folders.tablespaces {
             let folders = self.cluster.tablespace_folders(location)?.into_iter();
-            moves.extend(folders.map(|folder| (kept.join(ENCLOSED).join(oid).join(name(&folder)), folder)));
+            moves.extend(folders.map(|folder| {
+                (destination.join(MOVED_TABLESPACES).join(oid).join(file_name(&folder)), folder)
+            }));
         }
         let holds_tablespace =
-            |file: &Path| self.places.tablespaces.values().any(|location| location.starts_with(file));
-        // The file that says that the copy is partial belongs to the place.
-        let files = self.files(|file| !holds_tablespace(file) && name(file) != REPLICA_FILE)?.into_iter();
-        moves.extend(files.filter_map(|file| Some((kept.join(file.strip_prefix(data).ok()?), file))));
-        let disk = |path: &Path| path.symlink_metadata().ok().map(|found| found.dev());
+            |file: &Path| self.folders.tablespaces.values().any(|location| location.starts_with(file));
+        // Palisade's replica file stays, because it marks this data directory as incomplete.
+        let files = self
+            .movable_entries(|file| !holds_tablespace(file) && file_name(file) != REPLICA_FILE)?
+            .into_iter();
+        moves.extend(files.filter_map(|file| Some((destination.join(file.strip_prefix(data).ok()?), file))));
+
+        let disk = |path: &Path| path.symlink_metadata().ok().map(|metadata| metadata.dev());
         let needed: u64 = moves
             .iter()
-            .filter(|(_, from)| disk(from) != disk(kept))
+            .filter(|(_, from)| disk(from) != disk(destination))
             .map(|(_, from)| folder_size(from))
             .sum();
-        let free = free_bytes(kept)?;
+        let free = free_bytes(destination)?;
         if needed > 0 && free < needed + MIN_FREE_BYTES {
             return Err(format!(
                 "the old replica has to be kept, and needs {} MiB in {}, which has {} MiB free. Free some space there",
                 (needed + MIN_FREE_BYTES).div_ceil(1 << 20),
-                kept.display(),
+                destination.display(),
                 free >> 20
             ));
         }
+
         moves.iter().try_for_each(|(to, from)| move_file(from, to))?;
-        // Not within the location, where the next `pg_rewind` would delete them.
-        for oid in list(&kept.join(ENCLOSED))? {
-            relink(kept, name(&oid), &Path::new("..").join(ENCLOSED).join(name(&oid)))?;
+        // The links must point to the moved tablespaces. These cannot stay in their original locations, where
+        // the next `pg_rewind` would delete them.
+        for oid in list(&destination.join(MOVED_TABLESPACES))? {
+            relink(
+                destination,
+                file_name(&oid),
+                &Path::new("..").join(MOVED_TABLESPACES).join(file_name(&oid)),
+            )?;
         }
-        sync_folder(kept)?;
+        sync_folder(destination)?;
         sync_folder(data)
     }
 
-    /// The wanted files and folders of the data directory. A folder that has to stay is replaced by its content.
-    fn files(&self, is_wanted: impl Fn(&Path) -> bool) -> Result<Vec<PathBuf>, ReadError> {
-        let is_own = |file: &PathBuf| ![STAGING_FOLDER, LOST_AND_FOUND].contains(&name(file));
+    /// Returns the entries of the data directory that `is_wanted` selects. A folder that has to stay in place
+    /// is represented by its content.
+    fn movable_entries(&self, is_wanted: impl Fn(&Path) -> bool) -> Result<Vec<PathBuf>, ReadError> {
+        let is_movable = |file: &PathBuf| ![STAGING_FOLDER, LOST_AND_FOUND].contains(&file_name(file));
         let mut files = Vec::new();
-        for file in list(&self.places.data)?.into_iter().filter(is_own).filter(|file| is_wanted(file)) {
-            if name(&file) == WAL
-                && (self.separate_wal_folder().is_some() || !self.other_files_in_wal()?.is_empty())
+        for file in list(&self.folders.data)?.into_iter().filter(is_movable).filter(|file| is_wanted(file)) {
+            if file_name(&file) == WAL
+                && (self.separate_wal_folder().is_some() || !self.foreign_files_in_wal()?.is_empty())
             {
-                files.extend(list(&file)?.into_iter().filter(|file| is_of_wal(name(file))));
+                files.extend(list(&file)?.into_iter().filter(|file| is_wal_entry(file_name(file))));
             } else if is_mount_point(&file) {
-                // An administrator's disk may belong to root, and is then out of reach of PostgreSQL's programs too.
-                let inside = list(&file).or_else(|error| {
-                    if self.is_of_postgres(&file) { Err(error) } else { error.default_if_denied() }
+                // A disk that an administrator has mounted may belong to root. PostgreSQL's programs cannot
+                // touch it then either, so it counts as empty.
+                let children = list(&file).or_else(|error| {
+                    if self.belongs_to_postgres(&file) { Err(error) } else { error.default_if_denied() }
                 })?;
-                files.extend(inside.into_iter().filter(is_own));
+                files.extend(children.into_iter().filter(is_movable));
             } else {
                 files.push(file);
             }
@@ -282,39 +323,46 @@ impl<'a> OldReplica<'a> {
     }
 }
 
-/// Moves a new copy into the data directory. `before_last` puts the tablespaces in place, whose links are there by then.
+/// Moves a new replica from the staging folder into the data directory. The control file is moved last, so
+/// that an incomplete replica cannot start.
+///
+/// `move_tablespaces` is called just before that, when the links to the tablespaces are in place.
 pub(super) fn move_new_replica_in(
-    new: &Path,
+    staging: &Path,
     data: &Path,
-    before_last: impl FnOnce() -> Result<(), String>,
+    move_tablespaces: impl FnOnce() -> Result<(), String>,
 ) -> Result<(), String> {
-    // The first is about the primary's copy, and the second belongs to its disk.
+    // The replica file describes the primary's replica, and `lost+found` belongs to the primary's disk.
     let is_wanted =
-        |file: &PathBuf| ![REPLICA_FILE, LOST_AND_FOUND, STAGING_FOLDER, GLOBAL].contains(&name(file));
-    let one = |from: &Path| {
-        let to = data.join(name(from));
+        |file: &PathBuf| ![REPLICA_FILE, LOST_AND_FOUND, STAGING_FOLDER, GLOBAL].contains(&file_name(file));
+    let move_entry = |from: &Path| {
+        let to = data.join(file_name(from));
         if !to.is_dir() {
             return move_file(from, &to);
         }
-        list(from)?.iter().try_for_each(|file| move_file(file, &to.join(name(file))))?;
+        list(from)?.iter().try_for_each(|file| move_file(file, &to.join(file_name(file))))?;
         sync_folder(&to)
     };
-    for file in list(new)?.into_iter().filter(is_wanted) {
-        match one(&file) {
-            // An administrator's folder may belong to root. PostgreSQL does without its files, which the primary still has.
-            Err(why) if !OF_POSTGRES.contains(&name(&file)) => {
-                eprintln!("the new replica lacks a file of the primary: {why}")
+
+    for file in list(staging)?.into_iter().filter(is_wanted) {
+        match move_entry(&file) {
+            // An administrator's folder may belong to root. PostgreSQL does not need the files in it, and the
+            // primary still has them.
+            Err(error) if !POSTGRES_ENTRIES.contains(&file_name(&file)) => {
+                eprintln!("the new replica lacks a file of the primary: {error}")
             }
             moved => moved?,
         }
     }
+
     sync_folder(data)?;
-    before_last()?;
-    one(&new.join(GLOBAL))?;
+    move_tablespaces()?;
+    move_entry(&staging.join(GLOBAL))?;
     sync_folder(data)
 }
 
-/// Between two disks, the original is deleted only when its copy survives a power failure.
+/// Moves a file or folder. Between two disks, the original is deleted only after the copy has been flushed to
+/// disk.
 pub(super) fn move_file(from: &Path, to: &Path) -> Result<(), String> {
     let folder = to.parent().unwrap_or(to);
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(with_path(folder))?;
@@ -333,20 +381,21 @@ pub(super) fn move_file(from: &Path, to: &Path) -> Result<(), String> {
     }
 }
 
-/// Whether PostgreSQL makes a file with this name in the folder of its WAL.
-fn is_of_wal(name: &str) -> bool {
-    let (stem, ending) = name.split_once('.').unwrap_or((name, ""));
-    let is_number = |length| stem.len() == length && stem.chars().all(|one| one.is_ascii_hexdigit());
-    let is_segment =
-        is_number(SEGMENT_NAME) && (["", "partial"].contains(&ending) || ending.ends_with(".backup"));
+/// Whether PostgreSQL creates an entry with this name in the WAL folder.
+fn is_wal_entry(name: &str) -> bool {
+    let (stem, extension) = name.split_once('.').unwrap_or((name, ""));
+    let is_number = |length| stem.len() == length && stem.chars().all(|digit| digit.is_ascii_hexdigit());
+    let is_segment = is_number(SEGMENT_NAME_DIGITS)
+        && (["", "partial"].contains(&extension) || extension.ends_with(".backup"));
     is_segment
-        || (is_number(8) && ending == "history")
+        || (is_number(TIMELINE_DIGITS) && extension == "history")
         || stem == "xlogtemp"
         || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"].contains(&name)
 }
 
-/// A name that is not UTF-8 is not PostgreSQL's, so it is left alone as that of the file system's own folder is.
-fn name(file: &Path) -> &str {
+/// Returns the last component of a path. A name that is not UTF-8 cannot be PostgreSQL's, so it is mapped to
+/// `lost+found`, which is always left alone.
+fn file_name(file: &Path) -> &str {
     file.file_name().and_then(OsStr::to_str).unwrap_or(LOST_AND_FOUND)
 }
 
@@ -366,8 +415,8 @@ mod tests {
         }
     }
 
-    /// An old copy with its WAL and a tablespace elsewhere, among files of others.
-    fn disks() -> (tempfile::TempDir, PgCluster) {
+    /// Creates an old replica whose WAL and tablespace are outside the data directory, next to foreign files.
+    fn create_old_replica() -> (tempfile::TempDir, PgCluster) {
         let disks = tempfile::tempdir().unwrap();
         let root = disks.path();
         write(
@@ -376,41 +425,43 @@ mod tests {
             &["data/PG_VERSION", "data/global/pg_control", "data/base/1/2", "fast/PG_15_1/1/3"],
         );
         write(root, "old", &[&format!("wal/{SEGMENT}"), "wal/00000002.history"]);
-        write(root, "other", &OF_OTHERS);
+        write(root, "other", &FOREIGN_FILES);
         fs::create_dir(root.join("data/pg_tblspc")).unwrap();
         symlink(root.join("fast"), root.join("data/pg_tblspc/7")).unwrap();
         symlink(root.join("wal"), root.join("data/pg_wal")).unwrap();
         (disks, "15/test".parse().unwrap())
     }
 
-    const OF_OTHERS: [&str; 4] =
+    const FOREIGN_FILES: [&str; 4] =
         ["data/lost+found/#12", "wal/notes.txt", "wal/lost+found/#13", "fast/PG_14_1/1/3"];
 
     #[test]
-    fn a_new_copy_replaces_only_the_files_of_postgres() {
-        let (disks, cluster) = disks();
-        let (root, data) = (disks.path(), disks.path().join("data"));
-        let (new, read) =
-            (data.join(STAGING_FOLDER), |file: &str| fs::read_to_string(root.join(file)).unwrap_or_default());
+    fn a_new_replica_replaces_only_the_files_of_postgres() {
+        let (disks, cluster) = create_old_replica();
+        let root = disks.path();
+        let data = root.join("data");
+        let staging = data.join(STAGING_FOLDER);
+        let read = |file: &str| fs::read_to_string(root.join(file)).unwrap_or_default();
         write(&data, "other", &["dump.sql", "dumps/own.sql", "dumps/nightly.sql"]);
         write(
-            &new,
+            &staging,
             "new",
             &["PG_VERSION", "global/pg_control", "base/1/5", "lost+found/#12", "dumps/nightly.sql"],
         );
-        write(&new, "new", &["dumps/weekly.sql"]);
+        write(&staging, "new", &["dumps/weekly.sql"]);
         write(&root.join("wal").join(STAGING_FOLDER), "new", &[SEGMENT]);
-        symlink(root.join("wal").join(STAGING_FOLDER), new.join(WAL)).unwrap();
-        let old = OldReplica::find(&cluster, &data).unwrap();
-        assert!(old.check_rewindable().unwrap().is_err());
-        old.protect_foreign_files(&new).unwrap();
-        old.remove(&OutdatedReplica::for_tests(), &new).unwrap();
+        symlink(root.join("wal").join(STAGING_FOLDER), staging.join(WAL)).unwrap();
+
+        let old_replica = OldReplica::find(&cluster, &data).unwrap();
+        assert!(old_replica.check_rewindable().unwrap().is_err());
+        old_replica.protect_foreign_files(&staging).unwrap();
+        old_replica.remove(&OutdatedReplica::for_tests(), &staging).unwrap();
         // A crash before the last step leaves no control file.
         assert!(
-            move_new_replica_in(&new, &data, || Err("crash".to_owned())).is_err()
+            move_new_replica_in(&staging, &data, || Err("crash".to_owned())).is_err()
                 && !data.join(GLOBAL).exists()
         );
-        move_new_replica_in(&new, &data, || Ok(())).unwrap();
+        move_new_replica_in(&staging, &data, || Ok(())).unwrap();
         assert!(data.join(WAL).is_symlink());
         assert_eq!(
             ["data/global/pg_control", "data/base/1/5", "data/dumps/weekly.sql", &format!("wal/{SEGMENT}")]
@@ -420,7 +471,7 @@ mod tests {
         assert_eq!(["data/base/1/2", "fast/PG_15_1/1/3", "wal/00000002.history"].map(read), [""; 3]);
         assert_eq!(
             (
-                OF_OTHERS.map(read),
+                FOREIGN_FILES.map(read),
                 ["data/dump.sql", "data/dumps/own.sql", "data/dumps/nightly.sql"].map(read)
             ),
             (["other"; 4].map(str::to_owned), ["other"; 3].map(str::to_owned))
@@ -428,8 +479,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_of_postgres_has_to_leave_before_a_rewind() {
-        let (data, cluster) = (tempfile::tempdir().unwrap(), "15/test".parse().unwrap());
+    fn a_foreign_file_prevents_a_rewind() {
+        let data = tempfile::tempdir().unwrap();
+        let cluster = "15/test".parse().unwrap();
         write(
             data.path(),
             "",
@@ -442,32 +494,33 @@ mod tests {
                 "palisade-new/base",
             ],
         );
-        let old = OldReplica::find(&cluster, data.path()).unwrap();
-        assert!(old.check_rewindable().unwrap().is_ok());
+        let old_replica = OldReplica::find(&cluster, data.path()).unwrap();
+        assert!(old_replica.check_rewindable().unwrap().is_ok());
         for file in ["dumps/own.sql", "autoprewarm.blocks", "log/audit.csv", "pg_wal/notes"] {
             write(data.path(), "", &[file]);
-            assert_eq!(old.check_rewindable().unwrap().err(), Some(data.path().join(file)));
-            assert_eq!(old.foreign_files().unwrap(), [Path::new(file)]);
+            assert_eq!(old_replica.check_rewindable().unwrap().err(), Some(data.path().join(file)));
+            assert_eq!(old_replica.foreign_files().unwrap(), [Path::new(file)]);
             palisade_testing::remove_file(data.path().join(file)).unwrap();
         }
     }
 
     #[test]
-    fn a_kept_copy_has_its_wal_and_its_tablespaces() {
-        let (disks, cluster) = disks();
-        let (root, kept) = (disks.path(), disks.path().join("kept"));
-        fs::create_dir(&kept).unwrap();
+    fn a_replica_that_is_moved_aside_keeps_its_wal_and_tablespaces() {
+        let (disks, cluster) = create_old_replica();
+        let root = disks.path();
+        let destination = root.join("kept");
+        fs::create_dir(&destination).unwrap();
         for _ in 0..2 {
-            OldReplica::find(&cluster, &root.join("data")).unwrap().move_to(&kept).unwrap();
+            OldReplica::find(&cluster, &root.join("data")).unwrap().move_to(&destination).unwrap();
         }
         let read = |file: &str| fs::read_to_string(root.join(file)).unwrap_or_default();
         let files = ["kept/base/1/2", "kept/pg_tblspc/7/PG_15_1/1/3", &format!("kept/pg_wal/{SEGMENT}")];
         assert_eq!(files.map(read), ["old"; 3]);
-        assert_eq!(OF_OTHERS.map(read), ["other"; 4]);
+        assert_eq!(FOREIGN_FILES.map(read), ["other"; 4]);
         assert!(root.join("data/pg_wal").is_symlink() && !root.join("wal").join(SEGMENT).exists());
     }
 
-    /// Not even root can list a link that leads to itself.
+    /// Replaces a folder with a link to itself, which not even root can list.
     fn make_unreadable(folder: &Path) {
         drop(palisade_testing::remove_dir_all(folder));
         symlink(folder, folder).unwrap();
@@ -476,27 +529,30 @@ mod tests {
     #[test]
     fn a_folder_that_cannot_be_read_does_not_count_as_empty() {
         for folder in ["data/pg_tblspc", "fast", "wal"] {
-            let (disks, cluster) = disks();
-            let (data, kept) = (disks.path().join("data"), disks.path().join("kept"));
-            fs::create_dir(&kept).unwrap();
+            let (disks, cluster) = create_old_replica();
+            let data = disks.path().join("data");
+            let destination = disks.path().join("kept");
+            fs::create_dir(&destination).unwrap();
             make_unreadable(&disks.path().join(folder));
-            let moved = OldReplica::find(&cluster, &data).and_then(|old| old.move_to(&kept));
+            let moved =
+                OldReplica::find(&cluster, &data).and_then(|old_replica| old_replica.move_to(&destination));
             assert!(moved.is_err() && data.join("base/1/2").exists(), "{folder}");
         }
-        let (disks, _) = disks();
+        let (disks, _) = create_old_replica();
         make_unreadable(&disks.path().join("data/base/1"));
         assert!(palisade_postgres::has_user_data(&disks.path().join("data")).is_err());
     }
 
     #[test]
-    fn a_new_copy_that_cannot_be_read_gets_no_control_file() {
+    fn an_unreadable_new_replica_gets_no_control_file() {
         let data = tempfile::tempdir().unwrap();
-        let new = data.path().join(STAGING_FOLDER);
-        write(&new, "new", &["global/pg_control"]);
+        let staging = data.path().join(STAGING_FOLDER);
+        write(&staging, "new", &["global/pg_control"]);
         fs::create_dir(data.path().join(WAL)).unwrap();
-        make_unreadable(&new.join(WAL));
+        make_unreadable(&staging.join(WAL));
         assert!(
-            move_new_replica_in(&new, data.path(), || Ok(())).is_err() && !data.path().join(GLOBAL).exists()
+            move_new_replica_in(&staging, data.path(), || Ok(())).is_err()
+                && !data.path().join(GLOBAL).exists()
         );
     }
 }

@@ -1,4 +1,8 @@
-//! Takes the readings of a server that accepts writes, and raises its alarms.
+//! Polls a server that is running as the primary, passes the readings to the state machine in `role`, and
+//! raises the primary's alarms.
+//!
+//! The *keeper* is the process that manages this host's replica on behalf of Palisade's agent. The *sync
+//! gate* is the test that proves that commits wait for a set of standbys (see `sync_gate.rs`).
 
 use std::time::{Duration, Instant};
 
@@ -19,48 +23,61 @@ use super::write_probe::{WriteHealth, WriteProbe, describe_refusal};
 use super::{PostgresKeeper, archive_gap, connection_limit, wal_retention};
 use crate::agent_link::AgentLink;
 
-/// How often the work is done that can wait.
-const CHORES_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the periodic maintenance runs.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between two attempts to log in.
 const LOGIN_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the other hosts are asked while their word is needed. An answer holds for the second time.
-const OTHERS_INTERVAL: Duration = Duration::from_millis(400);
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// A standby that restarts is back sooner than the alarm about waiting writes.
-const STRICT_ALARM: Duration = Duration::from_secs(3);
-/// SAFE-13: the answer changes with each commit, each reload of the settings, and each change of a standby.
-const SUMMARY: &str = "select pg_current_wal_flush_lsn()::text, concat(pg_conf_load_time(), \
+/// How often the other hosts are asked for their status while it is needed.
+const PEER_QUERY_INTERVAL: Duration = Duration::from_millis(400);
+/// How long their answer remains valid.
+const PEER_ANSWER_MAX_AGE: Duration = Duration::from_secs(2);
+/// The delay before the alarm that writes are waiting for a standby. A standby that merely restarts is back
+/// sooner.
+const STRICT_ALARM_DELAY: Duration = Duration::from_secs(3);
+/// A cheap query that returns the end of the WAL and a fingerprint of the replication state.
+///
+/// SAFE-13: a cached reading must not hide a commit that bypassed a standby. The result therefore changes
+/// with every commit, every reload, and every change of a standby.
+const SUMMARY_QUERY: &str = "select pg_current_wal_flush_lsn()::text, concat(pg_conf_load_time(), \
     (select string_agg((pid, state, sync_state, write_lsn, flush_lsn, replay_lsn)::text, '') from pg_stat_get_wal_senders()))";
-/// While that answer stays the same, the other questions are asked, and the files are read, only so often.
+/// While that result stays the same, the full reading is repeated only at this interval.
 const IDLE_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// The connections to a primary, and its readings over time.
 pub(super) struct PrimaryWatch {
-    /// The keeper's own connection, which it keeps while the server accepts no new one.
+    /// The keeper's own connection. It stays open, because the server may stop accepting new ones.
     session: Option<LocalSession>,
     next_login: Instant,
     pub(super) settings_guard: SettingsGuard,
     probe: WriteProbe,
     gate: Option<SyncGate>,
-    /// The last full reading, with its time and its [`SUMMARY`].
-    last: Option<(Instant, [String; 2], ReplicationReading)>,
-    /// Whether that reading has left nothing to wait for.
+    last_reading: Option<CachedReading>,
+    /// Whether the last reading showed nothing in progress, so that it may be reused.
     is_settled: bool,
-    others: Others,
-    next_chores: Instant,
-    /// The role by which the other replicas log in, as this program has left it.
-    login_role: Option<String>,
+    peers: PeerStatusCache,
+    next_maintenance: Instant,
+    /// The fingerprint of the replication role when the keeper last set it up. `None` if it has to be set up
+    /// again.
+    role_fingerprint: Option<String>,
     /// When a client that posed as a standby was last disconnected, and the alarm about it.
-    namesake: Option<(Instant, String)>,
-    /// A subscription whose commits wait for no standby.
-    subscription: Option<String>,
+    name_collision: Option<(Instant, String)>,
+    /// The name of a subscription whose commits do not wait for a standby.
+    weak_subscription: Option<String>,
 }
 
-/// What the other hosts say about their replicas.
+/// The last full reading of the replication state.
+struct CachedReading {
+    taken_at: Instant,
+    /// The result of [`SUMMARY_QUERY`] at that time.
+    summary: [String; 2],
+    reading: ReplicationReading,
+}
+
+/// The status of the replicas on the other hosts.
 #[derive(Default)]
-struct Others {
-    asked: Option<Instant>,
-    /// With the time of its question.
+struct PeerStatusCache {
+    requested_at: Option<Instant>,
+    /// The latest answer, with the time when it was requested.
     answer: Option<(Instant, Vec<ReplicaStatus>)>,
 }
 
@@ -70,16 +87,18 @@ pub(super) fn hang_timeout(settings: &ReplicaSettings) -> Duration {
     )
 }
 
-impl Others {
+impl PeerStatusCache {
     /// Asks again when that is due, and returns a recent answer.
     fn poll(&mut self, agent: &AgentLink) -> Vec<ReplicaStatus> {
-        self.answer = self.asked.zip(agent.take_peer_statuses()).or(self.answer.take());
-        if self.asked.is_none_or(|at| at.elapsed() > OTHERS_INTERVAL) {
-            self.asked = Some(Instant::now());
+        if let (Some(requested_at), Some(statuses)) = (self.requested_at, agent.take_peer_statuses()) {
+            self.answer = Some((requested_at, statuses));
+        }
+        if self.requested_at.is_none_or(|time| time.elapsed() > PEER_QUERY_INTERVAL) {
+            self.requested_at = Some(Instant::now());
             agent.request_peer_statuses();
         }
-        self.answer.take_if(|(asked, _)| asked.elapsed() > OTHERS_TIMEOUT);
-        self.answer.as_ref().map(|(_, others)| others.clone()).unwrap_or_default()
+        self.answer.take_if(|(requested_at, _)| requested_at.elapsed() > PEER_ANSWER_MAX_AGE);
+        self.answer.as_ref().map(|(_, peer_statuses)| peer_statuses.clone()).unwrap_or_default()
     }
 }
 
@@ -92,30 +111,34 @@ impl PrimaryWatch {
     ) -> Self {
         let now = Instant::now();
         Self {
-            // The standbys log in as soon as the agent reports the start. After a failure, the next reading tries again.
-            login_role: session.as_mut().and_then(|session| session.ensure_replication_role(settings).ok()),
+            // The role is needed right away, because the standbys log in as soon as the agent reports the
+            // start. After a failure, the next poll tries again.
+            role_fingerprint: session
+                .as_mut()
+                .and_then(|session| session.ensure_replication_role(settings).ok()),
             session,
             next_login: now,
             settings_guard: guard,
             probe: WriteProbe::new(server.clone()),
             gate: None,
-            last: None,
+            last_reading: None,
             is_settled: false,
-            others: Others::default(),
-            next_chores: now,
-            namesake: None,
-            subscription: None,
+            peers: PeerStatusCache::default(),
+            next_maintenance: now,
+            name_collision: None,
+            weak_subscription: None,
         }
     }
 
-    /// The key of the cluster may have changed.
+    /// Makes the next poll set the replication password again, because the cluster's key may have changed.
     pub(super) fn renew_login(&mut self) {
-        self.login_role = None;
+        self.role_fingerprint = None;
     }
 
     pub(super) fn record_new_settings(&mut self) {
         self.is_settled = false;
-        // An idle server notices only with the next write that nothing keeps its sessions waiting. The probe writes soon, too.
+        // An idle server releases waiting sessions only at the next write. A failure is harmless, because the
+        // write probe also writes soon.
         drop(self.session.as_mut().map(LocalSession::test_write));
     }
 
@@ -126,26 +149,28 @@ impl PrimaryWatch {
         hosts: &[HostId],
     ) -> Result<(), String> {
         let writer = LocalSession::open(server, TEST_STANDBY_NAME)
-            .or_else(|why| self.probe.take_spare_session().ok_or(why))?;
+            .or_else(|error| self.probe.take_spare_session().ok_or(error))?;
         server.configure(settings, None, &SyncStandbys::HostsAndTestStandby(hosts.to_vec()))?;
         self.gate = Some(SyncGate::begin(writer)?);
         Ok(())
     }
 
     pub(super) fn record_name_collision(&mut self, WalSender { name, address, .. }: &WalSender) {
-        let place = address.map_or_else(|| "this host".to_owned(), |address| address.to_string());
-        let what = match name.starts_with("palisade_") {
-            true => format!(
-                "a replication client on {place} uses the name {name}, so it could confirm commits in place of a standby. Palisade has disconnected it. Give it another `application_name`"
-            ),
-            false => format!(
-                "a replication client on {place} uses the slot of a standby. Palisade has disconnected it. Remove its `primary_slot_name`"
-            ),
+        let location = address.map_or_else(|| "this host".to_owned(), |address| address.to_string());
+        let message = if name.starts_with("palisade_") {
+            format!(
+                "a replication client on {location} uses the name {name}, so it could confirm commits in place of a standby. Palisade has disconnected it. Give it another `application_name`"
+            )
+        } else {
+            format!(
+                "a replication client on {location} uses the slot of a standby. Palisade has disconnected it. Remove its `primary_slot_name`"
+            )
         };
-        self.namesake = Some((Instant::now(), what));
+        self.name_collision = Some((Instant::now(), message));
     }
 
-    /// The reading, and whether it is the last one again.
+    /// Returns the replication state, and whether it came from the cache. Returns `None` if there is no
+    /// session.
     fn read(
         &mut self,
         server: &LocalServer,
@@ -158,83 +183,93 @@ impl PrimaryWatch {
             self.next_login = Instant::now() + LOGIN_INTERVAL;
         }
         let Some(session) = &mut self.session else { return Ok(None) };
+
         let was_settled = std::mem::take(&mut self.is_settled) && primary.is_idle();
-        let summary: [String; 2] = session.prepared_row(SUMMARY)?;
-        if let Some((at, before, last)) = &self.last
+        let summary: [String; 2] = session.prepared_row(SUMMARY_QUERY)?;
+        if let Some(cached) = &self.last_reading
             && was_settled
-            && *before == summary
-            && at.elapsed() < IDLE_INTERVAL
+            && cached.summary == summary
+            && cached.taken_at.elapsed() < IDLE_INTERVAL
         {
             self.is_settled = true;
-            return Ok(Some((last.clone(), true)));
+            return Ok(Some((cached.reading.clone(), true)));
         }
-        let end: Lsn = summary[0].parse()?;
-        let first = self
-            .last
-            .as_ref()
-            .map_or_else(|| position(session, end), |(.., last)| Ok(last.first_wal_end.clone()))?;
+
+        let wal_end: Lsn = summary[0].parse()?;
+        let first_wal_end = match &self.last_reading {
+            Some(cached) => cached.reading.first_wal_end.clone(),
+            None => read_wal_position(session, wal_end)?,
+        };
         let senders = followers::read_senders(session)?;
-        let found = self.settings_guard.enforce(server, session)?;
-        self.gate.take_if(|_| primary.gate_test.is_none());
-        let gate = self.gate.as_mut().zip(primary.gate_test.as_ref()).map_or(
-            SyncGateProgress::Waiting,
-            |(gate, test)| {
+        let settings_status = self.settings_guard.enforce(server, session)?;
+
+        if primary.gate_test.is_none() {
+            self.gate = None;
+        }
+        let gate_progress = match (&mut self.gate, &primary.gate_test) {
+            (Some(gate), Some(test)) => {
                 let standbys: Vec<_> =
                     senders.iter().filter_map(|sender| sender.as_standby(settings)).collect();
-                // SAFE-13: the reading of the settings must not get lost with it.
-                gate.poll(session, test, &standbys, end)
-                    .unwrap_or_else(|_| SyncGateProgress::StandbysLate(Vec::new(), end))
-            },
-        );
-        self.is_settled = found == SettingsStatus::InEffect && primary.is_idle() && !senders.is_empty();
-        let reading = ReplicationReading {
-            wal_end: end,
-            first_wal_end: first,
-            senders,
-            settings: found,
-            gate_progress: gate,
+                // SAFE-13: an error must not discard the whole reading, because `settings_status` may show
+                // that commits have bypassed the standbys.
+                gate.poll(session, test, &standbys, wal_end)
+                    .unwrap_or_else(|_| SyncGateProgress::StandbysLate(Vec::new(), wal_end))
+            }
+            _ => SyncGateProgress::Waiting,
         };
-        self.last = Some((Instant::now(), summary, reading.clone()));
+
+        self.is_settled =
+            settings_status == SettingsStatus::InEffect && primary.is_idle() && !senders.is_empty();
+        let reading =
+            ReplicationReading { wal_end, first_wal_end, senders, settings: settings_status, gate_progress };
+        self.last_reading =
+            Some(CachedReading { taken_at: Instant::now(), summary, reading: reading.clone() });
         Ok(Some((reading, false)))
     }
 
-    /// What can wait for some seconds. Returns whether the settings have to be written again.
-    fn do_chores(
+    /// Runs the periodic maintenance. Returns whether the settings have to be written again.
+    fn run_maintenance(
         &mut self,
         server: &LocalServer,
         settings: &ReplicaSettings,
         primary: &PrimaryRole,
     ) -> Result<bool, String> {
         let Some(session) = &mut self.session else { return Ok(false) };
-        let is_due = Instant::now() >= self.next_chores;
+        let is_due = Instant::now() >= self.next_maintenance;
         if is_due {
-            self.next_chores = Instant::now() + CHORES_INTERVAL;
-            // An administrator may have changed its password, or dropped it.
-            let role = session.role_fingerprint()?;
-            self.login_role.take_if(|left| *left != role);
-            self.subscription = session.weak_subscription()?.filter(|_| !settings.reports_data_age);
+            self.next_maintenance = Instant::now() + MAINTENANCE_INTERVAL;
+            // An administrator may have changed the role's password, or dropped the role.
+            let fingerprint = session.role_fingerprint()?;
+            self.role_fingerprint.take_if(|expected| *expected != fingerprint);
+            let weak_subscription = session.weak_subscription()?;
+            // Asynchronous replication accepts the loss of recent commits anyway.
+            self.weak_subscription = if settings.reports_data_age { None } else { weak_subscription };
         }
-        if self.login_role.is_none() {
-            self.login_role = Some(session.ensure_replication_role(settings)?);
+        if self.role_fingerprint.is_none() {
+            self.role_fingerprint = Some(session.ensure_replication_role(settings)?);
         }
-        let is_needed = primary.needs_old_wal();
-        let is_urgent = is_needed && server.kept_wal_mib() == wal_retention::DEFAULT_KEEP_MIB;
-        Ok((is_due || is_urgent) && wal_retention::adjust_keep_size(server, session, is_needed)?)
+
+        let needs_old_wal = primary.needs_old_wal();
+        let is_urgent = needs_old_wal && server.kept_wal_mib() == wal_retention::DEFAULT_KEEP_MIB;
+        Ok((is_due || is_urgent) && wal_retention::adjust_keep_size(server, session, needs_old_wal)?)
     }
 }
 
 impl PostgresKeeper {
     pub(super) fn poll_primary(&mut self, agent: &AgentLink) -> Result<(), String> {
         let Some((reading, is_idle)) = self.read_primary(agent) else { return Ok(()) };
-        // A smart shutdown by hand would reject new clients, and wait for the keeper's sessions without end.
+        // If someone has started a smart shutdown, the server rejects new clients and waits forever for the
+        // keeper's sessions. Turn it into a fast shutdown.
         if reading.liveness == ServerLiveness::Stopping {
             // After a failure, the next reading tries again.
             drop(self.server.begin_stop());
         }
+
         let steps = self.state_machine.handle_primary_reading(&reading, Instant::now());
-        let stepped = self.run_steps(steps, agent);
+        let step_result = self.run_steps(steps, agent);
         self.raise_alarms(&reading.health);
-        stepped?;
+        step_result?;
+
         let (Some(watch), KeeperRole::Primary(primary)) = (&mut self.primary, &self.state_machine.role)
         else {
             return Ok(());
@@ -244,7 +279,7 @@ impl PostgresKeeper {
         }
         self.details.bytes_behind_by_host = primary.lag_bytes();
         if reading.replication.is_some()
-            && watch.do_chores(&self.server, &self.state_machine.settings, primary)?
+            && watch.run_maintenance(&self.server, &self.state_machine.settings, primary)?
         {
             self.run_steps(Vec::from_iter(self.state_machine.configure_step()), agent)?;
         }
@@ -252,40 +287,50 @@ impl PostgresKeeper {
         self.read_replica_file().map(drop)
     }
 
-    /// The reading, and whether nothing has changed since the last one.
+    /// Returns a reading, and whether nothing has changed since the previous one.
     fn read_primary(&mut self, agent: &AgentLink) -> Option<(PrimaryReading, bool)> {
         let (Some(watch), KeeperRole::Primary(primary)) = (&mut self.primary, &self.state_machine.role)
         else {
             return None;
         };
         let settings = &self.state_machine.settings;
-        let before = watch.last.as_ref().map(|(.., last)| last.wal_end);
-        let read = watch.read(&self.server, settings, primary).unwrap_or_else(|why| {
-            eprintln!("{why}");
-            // PostgreSQL ends all connections when one of its processes crashes, and goes on.
+        let previous_wal_end = watch.last_reading.as_ref().map(|cached| cached.reading.wal_end);
+        let replication_reading = watch.read(&self.server, settings, primary).unwrap_or_else(|error| {
+            eprintln!("{error}");
+            // When one of its processes crashes, PostgreSQL closes all connections but keeps running.
             watch.session.take_if(|session| session.wal_position().is_err());
             None
         });
-        let has_advanced = read.as_ref().is_some_and(|(now, _)| Some(now.wal_end) > before);
+
+        let has_advanced =
+            replication_reading.as_ref().is_some_and(|(reading, _)| Some(reading.wal_end) > previous_wal_end);
         let health = watch.probe.poll(has_advanced, hang_timeout(settings));
-        let is_idle = health == WriteHealth::Healthy && read.as_ref().is_some_and(|(_, is_same)| *is_same);
-        let replication = read.map(|(replication, _)| replication);
-        let waits_alone =
-            settings.is_synchronous_strict && replication.as_ref().is_some_and(|now| now.senders.is_empty());
-        let needs_others = waits_alone
+        let is_idle = health == WriteHealth::Healthy
+            && replication_reading.as_ref().is_some_and(|(_, is_cached)| *is_cached);
+        let replication = replication_reading.map(|(replication, _)| replication);
+
+        let waits_without_standby = settings.is_synchronous_strict
+            && replication.as_ref().is_some_and(|reading| reading.senders.is_empty());
+        let needs_peer_statuses = waits_without_standby
             || matches!(health, WriteHealth::DiskFull(_))
             || primary.is_missing_standby(Instant::now());
-        let others =
-            if needs_others && settings.supports_ask_others { watch.others.poll(agent) } else { Vec::new() };
-        let is_turned_away =
-            |other: &ReplicaStatus| other.server.as_ref().is_some_and(|server| server.lacks_connection_slot);
-        if let Some(session) =
-            watch.session.as_mut().filter(|_| waits_alone && others.iter().any(is_turned_away))
+        let peer_statuses = if needs_peer_statuses && settings.supports_ask_others {
+            watch.peers.poll(agent)
+        } else {
+            Vec::new()
+        };
+
+        let lacks_connection =
+            |peer: &ReplicaStatus| peer.server.as_ref().is_some_and(|server| server.lacks_connection_slot);
+        if waits_without_standby
+            && peer_statuses.iter().any(lacks_connection)
+            && let Some(session) = &mut watch.session
         {
-            connection_limit::free_up_connections(session).unwrap_or_else(|why| eprintln!("{why}"));
+            connection_limit::free_up_connections(session).unwrap_or_else(|error| eprintln!("{error}"));
         }
-        let life = if is_idle { ServerLiveness::Running } else { life(&self.server) };
-        Some((PrimaryReading { liveness: life, health, replication, peer_statuses: others }, is_idle))
+
+        let liveness = if is_idle { ServerLiveness::Running } else { read_liveness(&self.server) };
+        Some((PrimaryReading { liveness, health, replication, peer_statuses }, is_idle))
     }
 
     fn raise_alarms(&mut self, health: &WriteHealth) {
@@ -293,45 +338,55 @@ impl PostgresKeeper {
         else {
             return;
         };
-        watch.namesake.take_if(|(at, _)| at.elapsed() > ALARM_DURATION);
-        let refusal = if let WriteHealth::RefusesConnections(why) = health {
-            Some(describe_refusal(why))
+        watch.name_collision.take_if(|(time, _)| time.elapsed() > ALARM_DURATION);
+        let refusal = if let WriteHealth::RefusesConnections(error) = health {
+            Some(describe_refusal(error))
         } else {
             None
         };
         let full_disk = if let WriteHealth::DiskFull(disk) = health { Some(disk) } else { None };
-        let stays = |disk| {
+        let describe_full_disk = |disk| {
             format!(
                 "{disk}, and no other host could do better. PostgreSQL stops when it cannot write its WAL. Free some space"
             )
         };
-        let may_lose = |name: &String| {
+        let describe_weak_subscription = |name: &String| {
             format!(
                 "a failover can lose rows of the subscription {name}, whose commits wait for no standby. In its database, run `alter subscription {name} set (synchronous_commit = on)`"
             )
         };
-        let is_alone = watch.session.is_some() && primary.time_without_standby(Instant::now()) > STRICT_ALARM;
-        let waits = "writes wait, because `synchronous_strict` is set and no standby follows. Repair the standby, or remove this setting and run `palisade push`";
-        for (kind, what) in [
+        let lacks_standby =
+            watch.session.is_some() && primary.time_without_standby(Instant::now()) > STRICT_ALARM_DELAY;
+        let strict_alarm = if self.state_machine.settings.is_synchronous_strict && lacks_standby {
+            Some("writes wait, because `synchronous_strict` is set and no standby follows. Repair the standby, or remove this setting and run `palisade push`".to_owned())
+        } else {
+            None
+        };
+
+        for (kind, message) in [
             (ReplicaProblemKind::LoginRefused, refusal),
-            (ReplicaProblemKind::DiskSpace, full_disk.map(stays)),
+            (ReplicaProblemKind::DiskSpace, full_disk.map(describe_full_disk)),
             (ReplicaProblemKind::Settings, watch.settings_guard.problem()),
-            (ReplicaProblemKind::StandbyNameCollision, watch.namesake.as_ref().map(|(_, what)| what.clone())),
-            (ReplicaProblemKind::WeakSubscription, watch.subscription.as_ref().map(may_lose)),
             (
-                ReplicaProblemKind::StrictWithoutStandby,
-                (self.state_machine.settings.is_synchronous_strict && is_alone).then(|| waits.to_owned()),
+                ReplicaProblemKind::StandbyNameCollision,
+                watch.name_collision.as_ref().map(|(_, message)| message.clone()),
             ),
+            (
+                ReplicaProblemKind::WeakSubscription,
+                watch.weak_subscription.as_ref().map(describe_weak_subscription),
+            ),
+            (ReplicaProblemKind::StrictWithoutStandby, strict_alarm),
         ] {
-            self.problems.set(kind, what);
+            self.problems.set(kind, message);
         }
     }
 }
 
-fn life(server: &LocalServer) -> ServerLiveness {
+fn read_liveness(server: &LocalServer) -> ServerLiveness {
     match server.postmaster() {
         Ok(PostmasterState::Running(running)) if running.is_stopping => ServerLiveness::Stopping,
-        // SAFE-1: a failed reading does not prove that the server has exited.
+        // SAFE-1: two primaries must never run at once, and a failed reading does not prove that this one has
+        // exited.
         Ok(PostmasterState::Running(_) | PostmasterState::WithoutPidFile(_)) | Err(_) => {
             ServerLiveness::Running
         }
@@ -342,9 +397,9 @@ fn life(server: &LocalServer) -> ServerLiveness {
     }
 }
 
-fn position(session: &mut LocalSession, end: Lsn) -> Result<WalPosition, String> {
+fn read_wal_position(session: &mut LocalSession, wal_end: Lsn) -> Result<WalPosition, String> {
     let timeline = session.query_value("select left(pg_walfile_name(pg_current_wal_lsn()), 8)")?;
     let timeline =
         u32::from_str_radix(&timeline, 16).map_err(|error| format!("timeline {timeline}: {error}"))?;
-    Ok(WalPosition { system_identifier: session.system_identifier()?, timeline, lsn: end.0 })
+    Ok(WalPosition { system_identifier: session.system_identifier()?, timeline, lsn: wal_end.0 })
 }

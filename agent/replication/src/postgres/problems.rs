@@ -1,8 +1,11 @@
-//! What needs a person. Each part of the keeper sets and clears its own kind, and the agent gets all of them as one alarm.
+//! The problems of a replica that need an operator's attention.
+//!
+//! Each check sets and clears its own kind of problem. All current problems are reported to Palisade's agent
+//! as a single alarm.
 
 use std::collections::BTreeMap;
 
-/// The kinds, in the order in which people read them.
+/// The kinds of problems, in the order in which they appear in the alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ReplicaProblemKind {
     UnreadableReplicaFile,
@@ -27,14 +30,17 @@ pub(super) enum ReplicaProblemKind {
 pub(super) struct ReplicaProblems(BTreeMap<ReplicaProblemKind, String>);
 
 impl ReplicaProblems {
-    pub(super) fn set(&mut self, kind: ReplicaProblemKind, what: Option<String>) {
-        match what {
-            Some(what) => self.0.insert(kind, what),
+    pub(super) fn set(&mut self, kind: ReplicaProblemKind, message: Option<String>) {
+        match message {
+            Some(message) => self.0.insert(kind, message),
             None => self.0.remove(&kind),
         };
     }
 
     pub(super) fn describe(&self) -> Option<String> {
-        (!self.0.is_empty()).then(|| self.0.values().map(String::as_str).collect::<Vec<_>>().join(". Also, "))
+        if self.0.is_empty() {
+            return None;
+        }
+        Some(self.0.values().map(String::as_str).collect::<Vec<_>>().join(". Also, "))
     }
 }

@@ -1,4 +1,8 @@
-//! Takes the readings for each phase of a promotion, until the server accepts writes. The keeper does nothing else meanwhile.
+//! Drives a promotion until the server accepts writes.
+//!
+//! This module takes the reading that the current phase needs, passes it to the state machine in `role`, and
+//! runs the resulting steps. The keeper (the process that manages this host's replica) does nothing else in
+//! the meantime.
 
 use std::time::{Duration, Instant};
 
@@ -17,34 +21,40 @@ use crate::pause;
 impl PostgresKeeper {
     pub(super) fn promote(&mut self, agent: &AgentLink) -> Result<(), String> {
         self.upkeep = None;
-        let found = self.read_local_state()?;
+        let local_state = self.read_local_state()?;
         let steps = self.state_machine.promote(
-            found,
+            local_state,
             write_probe::check_free_space(&self.server).err(),
             Instant::now(),
         );
         self.run_steps(steps, agent)?;
-        while let Some(phase) = self.phase() {
-            let stepped = self.read_phase(&phase, agent).and_then(|reading| {
+
+        while let Some(phase) = self.promotion_phase() {
+            let step_result = self.read_phase(&phase, agent).and_then(|reading| {
                 let steps = self.state_machine.handle_promotion_reading(reading, Instant::now());
                 self.run_steps(steps, agent)
             });
-            // After the end of the server, or only of this connection, the next reading shows how to go on.
-            if let Err(why) = stepped
-                && (self.phase().is_none()
-                    || self.standby.session.take_if(|one| one.query_rows("select").is_err()).is_none())
+            // If the error came from a lost session, the next reading shows how to continue. Any other error
+            // ends the promotion.
+            if let Err(error) = step_result
+                && (self.promotion_phase().is_none() || !self.drop_session_if_lost())
             {
                 self.state_machine.abort_promotion(Instant::now());
-                return Err(why);
+                return Err(error);
             }
-            if self.phase().as_ref() == Some(&phase) {
-                pause(interval(&phase));
+            if self.promotion_phase().as_ref() == Some(&phase) {
+                pause(poll_interval(&phase));
             }
         }
         Ok(())
     }
 
-    fn phase(&self) -> Option<PromotionPhase> {
+    /// Returns whether there was a session that no longer answers.
+    fn drop_session_if_lost(&mut self) -> bool {
+        self.standby.session.take_if(|session| session.query_rows("select").is_err()).is_some()
+    }
+
+    fn promotion_phase(&self) -> Option<PromotionPhase> {
         if let KeeperRole::Promoting(promotion) = &self.state_machine.role {
             Some(promotion.phase.clone())
         } else {
@@ -59,7 +69,8 @@ impl PostgresKeeper {
                 agent, generation,
             )));
         }
-        // The keeper's session may be the only connection that the server allows.
+
+        // Reuse the existing session, because the server may not accept another connection.
         let session = match &mut self.standby.session {
             Some(session) => session,
             None => match self.log_in() {
@@ -72,6 +83,7 @@ impl PostgresKeeper {
                 self.standby.settings_guard.enforce(&self.server, session)?,
             ));
         }
+
         let is_in_recovery = session.query_bool("select pg_is_in_recovery()")?;
         Ok(match phase {
             PromotionPhase::ReplayingToExpected { .. } if is_in_recovery => {
@@ -94,13 +106,13 @@ impl PostgresKeeper {
             | PromotionPhase::ReplayingToExpected { .. }
             | PromotionPhase::Configuring
             | PromotionPhase::PromotingWithoutLogin => {
-                let other_collation = standby_fitness::collation_mismatch(&self.server, session)?;
-                PromotionReading::Responding { is_in_recovery, collation_mismatch: other_collation }
+                let collation_mismatch = standby_fitness::collation_mismatch(&self.server, session)?;
+                PromotionReading::Responding { is_in_recovery, collation_mismatch }
             }
         })
     }
 
-    /// The error is the reading of a server that gives no session.
+    /// Opens a session. If that fails, the error is the reading that describes the server's state.
     fn log_in(&self) -> Result<LocalSession, PromotionReading> {
         let Some(running) = self.server.running_server() else {
             let now_ms = now_ms();
@@ -109,7 +121,7 @@ impl PostgresKeeper {
         if running.is_stopping && self.server.is_only_archiving() {
             return Err(PromotionReading::OnlyArchiving);
         }
-        LocalSession::log_in(&self.server, "palisade").map_err(|failure| match failure {
+        LocalSession::log_in(&self.server, "palisade").map_err(|error| match error {
             PostgresClientError::Refused(_) | PostgresClientError::TooManyConnections(_) => {
                 PromotionReading::RefusesLogin {
                     accepts_writes: self.server.control_state() == Some(ControlState::Primary),
@@ -122,8 +134,9 @@ impl PostgresKeeper {
     }
 }
 
-/// The pause between two readings in one phase. Clients wait, so it is as short as the cost of the reading allows.
-fn interval(phase: &PromotionPhase) -> Duration {
+/// Returns the pause between two readings in a phase. Clients are waiting, so it is as short as the cost of
+/// the reading allows.
+fn poll_interval(phase: &PromotionPhase) -> Duration {
     Duration::from_millis(match phase {
         PromotionPhase::Configuring => 2,
         PromotionPhase::Promoting => 5,

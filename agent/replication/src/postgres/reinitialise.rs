@@ -1,4 +1,10 @@
-//! Makes the copy on this host anew from the primary. What only this host has is listed, and kept if clients were told that it is safe.
+//! Rebuilds this host's replica from the primary, with `pg_rewind` if possible and with a full copy
+//! otherwise.
+//!
+//! Before a rewind, the transactions that only this host has are listed and their WAL is saved. If clients
+//! may have been told that such transactions are durable, the caller asks for the whole old replica to be
+//! kept. The *replica file* is Palisade's metadata file in the data directory, which records whether the data
+//! is usable.
 
 use std::fs;
 use std::process::Stdio;
@@ -15,36 +21,40 @@ use palisade_proto::replication::{ReplicaState, SyncSet};
 use super::data_format::DataFormat;
 use super::foreign_files;
 use super::full_copy::{self, copy_all, create_set_aside_folder};
+use super::lineage::is_wal_segment;
 use super::old_replica::{OldReplica, RewindableReplica};
 use super::remote::RemoteServer;
 use super::server::LocalServer;
 use crate::files::with_path;
 use crate::replica_file::ReplicaFile;
 
-/// How a copy is made anew.
+/// What happens to the existing data in a rebuild.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OldDataPolicy {
-    /// Change the old copy back to where it had left the primary's data. If that is not possible, copy all data, and remove the old copy
-    /// afterwards.
+    /// Rewind the old replica to the point where it diverged from the primary. If that is impossible, copy
+    /// all data and then remove the old replica.
     Rewind,
-    /// Copy all data, and keep the old copy: it may have acknowledged writes that the primary lacks.
+    /// Copy all data and keep the old replica, which may have acknowledged writes that the primary lacks.
     Keep,
-    /// Remove the old copy first, as an operator has asked.
+    /// Remove the old replica first, as an operator has requested.
     Remove,
 }
 
-/// The longest `checkpoint_timeout` of PostgreSQL.
-const CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
-/// So long `pg_rewind` is repeated while clients use all connections. In strict mode, the primary's keeper frees some meanwhile (`connection_limit.rs`).
-const CROWDED_TIMEOUT: Duration = Duration::from_secs(10);
-const CROWDED_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long to wait for a checkpoint on the primary. This is the largest `checkpoint_timeout` that PostgreSQL
+/// allows.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// How long `pg_rewind` is retried while it cannot log in, usually because clients use all connections. With
+/// `synchronous_strict`, the primary frees some in the meantime (see `connection_limit.rs`).
+const LOGIN_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The reason that follows these words of `pg_rewind` is in the server's language.
-const NO_LOGIN: &str = "connection to server at";
+/// The start of `pg_rewind`'s message about a failed login. The rest is in the server's language, so it
+/// cannot be matched.
+const LOGIN_ERROR_PREFIX: &str = "connection to server at";
 
-/// A copy was made anew.
+/// The result of a successful rebuild.
 pub(super) struct RebuildOutcome {
-    /// For people.
+    /// A message for the log.
     pub(super) description: String,
     /// A folder with data that only this host had.
     pub(super) set_aside_folder: Option<String>,
@@ -54,98 +64,110 @@ pub(super) struct RebuildOutcome {
 #[derive(Default)]
 struct NotRewound {
     /// Empty if no rewind was attempted.
-    why: String,
+    reason: String,
     /// The folder in which the attempt has saved the writes that only this host had.
-    kept_aside: Option<String>,
+    set_aside_folder: Option<String>,
 }
 
 impl From<String> for NotRewound {
-    fn from(why: String) -> Self {
-        Self { why, kept_aside: None }
+    fn from(reason: String) -> Self {
+        Self { reason, set_aside_folder: None }
     }
 }
 
-/// The primary from which a copy was made. The copy is whole only when it has read this primary's log.
+/// The primary from which a replica was rebuilt. The replica becomes consistent only after it has replayed
+/// this primary's WAL.
 pub(super) struct RebuildSource {
-    start: String,
-    /// The copy was rewound, so a copy of all data may still help if it does not start.
+    primary_start: String,
+    /// Whether the replica was rewound. If so, a full copy may still help should it fail to start.
     pub(super) was_rewound: bool,
 }
 
 impl RebuildSource {
-    /// Whether this host runs another primary, whose log may not lead on from the copy, such as after a restore.
+    /// Whether the primary has restarted since the rebuild. Its WAL may then not continue from the copied
+    /// data, for example after a restore.
     pub(super) fn has_primary_changed(
         &self,
         server: &LocalServer,
         settings: &ReplicaSettings,
         primary: HostId,
     ) -> bool {
-        let start = RemoteServer::new(server, settings, primary)
+        let primary_start = RemoteServer::new(server, settings, primary)
             .and_then(|primary| Ok(primary.start_time_quickly()?));
-        start.is_ok_and(|start| start != self.start)
+        primary_start.is_ok_and(|primary_start| primary_start != self.primary_start)
     }
 }
 
-/// Makes the copy anew. The server is stopped at the end.
+/// Rebuilds the replica, and leaves its server stopped.
 pub(super) fn reinitialise(
     server: &LocalServer,
     settings: &ReplicaSettings,
     primary: HostId,
-    old: OldDataPolicy,
+    old_data: OldDataPolicy,
 ) -> Result<(RebuildOutcome, RebuildSource), String> {
-    let file = ReplicaFile::new(settings.local_host, ReplicaState::Partial, SyncSet::default());
-    let control = server.data_folder.join("global/pg_control");
-    let before = ReplicaFile::read(&server.data_folder, settings.local_host, file::exists(&control)?)?;
+    let partial_file = ReplicaFile::new(settings.local_host, ReplicaState::Partial, SyncSet::default());
+    let control_path = server.data_folder.join("global/pg_control");
+    let previous_file =
+        ReplicaFile::read(&server.data_folder, settings.local_host, file::exists(&control_path)?)?;
     full_copy::check_marker_formats(server)?;
-    if old == OldDataPolicy::Rewind && before.state == ReplicaState::Partial && before.has_complete_files {
-        // The last copy has never become whole: it has changes that its log lacks, which `pg_rewind` would not take back.
+
+    if old_data == OldDataPolicy::Rewind
+        && previous_file.state == ReplicaState::Partial
+        && previous_file.has_complete_files
+    {
+        // The previous rebuild never became consistent. Its files contain changes that are missing from its
+        // WAL, which `pg_rewind` would not undo.
         full_copy::mark_mixed_files(server)?;
     }
-    if old == OldDataPolicy::Keep {
+    if old_data == OldDataPolicy::Keep {
         full_copy::mark_old_replica_as_kept(server)?;
     }
-    if file::exists(&control)? {
-        // A power failure from now on leaves a copy that nobody starts.
-        // On a full disk, only the other way is possible: data without the file is partial, too.
-        file.write(&server.data_folder).or_else(|_| ReplicaFile::remove(&server.data_folder))?;
+
+    if file::exists(&control_path)? {
+        // Mark the replica as partial, so that it is not started after a power failure. If the disk is full,
+        // removing the replica file has the same effect.
+        partial_file.write(&server.data_folder).or_else(|_| ReplicaFile::remove(&server.data_folder))?;
     }
+
     server.stop()?;
     foreign_files::put_back(server)?;
     let primary = &mut RemoteServer::new(server, settings, primary)?;
     server.write_password(settings)?;
-    let start = primary.start_time()?;
-    let rewound = match old {
-        OldDataPolicy::Rewind if file::exists(&control)? && !full_copy::is_needed(server) => {
+    let primary_start = primary.start_time()?;
+
+    let rewound = match old_data {
+        OldDataPolicy::Rewind if file::exists(&control_path)? && !full_copy::is_needed(server) => {
             try_to_rewind(server, primary)?
         }
         OldDataPolicy::Rewind | OldDataPolicy::Keep | OldDataPolicy::Remove => Err(NotRewound::default()),
     };
-    let source = RebuildSource { start, was_rewound: rewound.is_ok() };
-    let done = match rewound {
-        Ok(done) => done,
-        Err(NotRewound { why, kept_aside }) => {
-            if !why.is_empty() {
-                eprintln!("PostgreSQL copies all data from the primary, because {why}");
+    let source = RebuildSource { primary_start, was_rewound: rewound.is_ok() };
+    let outcome = match rewound {
+        Ok(outcome) => outcome,
+        Err(NotRewound { reason, set_aside_folder }) => {
+            if !reason.is_empty() {
+                eprintln!("PostgreSQL copies all data from the primary, because {reason}");
             }
-            let failed = |error| {
-                if why.is_empty() {
+            let add_reason = |error| {
+                if reason.is_empty() {
                     error
                 } else {
-                    format!("{error}. All data has to be copied, because {why}")
+                    format!("{error}. All data has to be copied, because {reason}")
                 }
             };
-            let copied = copy_all(server, primary, old).map_err(failed)?;
+            let copied = copy_all(server, primary, old_data).map_err(add_reason)?;
             RebuildOutcome {
                 description: copied.description,
-                set_aside_folder: copied.set_aside_folder.or(kept_aside),
+                set_aside_folder: copied.set_aside_folder.or(set_aside_folder),
             }
         }
     };
-    // A primary that release 0.4 has restored has this file.
+
+    // The data of a primary that was restored by Palisade 0.4 contains this file.
     DatalessFile.remove(&server.recovery_signal_path()).map_err(with_path(&server.data_folder))?;
-    ReplicaFile { has_complete_files: true, ..file }.write(&server.data_folder)?;
+    ReplicaFile { has_complete_files: true, ..partial_file }.write(&server.data_folder)?;
     full_copy::finish(server)?;
-    Ok((done, source))
+    Ok((outcome, source))
 }
 
 /// The inner error says why all data has to be copied instead.
@@ -153,35 +175,40 @@ fn try_to_rewind(
     server: &LocalServer,
     primary: &mut RemoteServer<'_>,
 ) -> Result<Result<RebuildOutcome, NotRewound>, String> {
-    let old_copy = OldReplica::find(&server.cluster, &server.data_folder)?;
-    // `pg_rewind` would notice that only after it has changed the data.
-    full_copy::plan_tablespaces(server, &old_copy, &full_copy::read_primary_sizes(primary)?)?;
+    let old_replica = OldReplica::find(&server.cluster, &server.data_folder)?;
+    // Check for unusable tablespace locations now, because `pg_rewind` would notice them only after changing
+    // the data.
+    full_copy::plan_tablespaces(server, &old_replica, &full_copy::read_primary_sizes(primary)?)?;
     await_checkpoint(primary)?;
     let primary_format = DataFormat::read(primary)?;
-    let checked = foreign_files::set_aside(server, &old_copy).and_then(|()| {
-        old_copy
+
+    let checked = foreign_files::set_aside(server, &old_replica).and_then(|()| {
+        old_replica
             .check_rewindable()?
             .map_err(|file| format!("pg_rewind would delete or change {}", file.display()))
     });
     let rewound = match checked {
         Ok(checked) => rewind(server, &primary.connection_string(), primary_format, checked),
-        Err(why) => Err(why.into()),
+        Err(error) => Err(error.into()),
     };
     foreign_files::put_back(server)?;
     Ok(rewound)
 }
 
-/// Until the first checkpoint after a promotion, `pg_rewind` takes the primary's previous timeline for its present one, and leaves a copy that
-/// never starts. By default, PostgreSQL spreads that checkpoint over 4.5 minutes.
+/// Waits for the primary's first checkpoint after its promotion.
+///
+/// Until then, `pg_rewind` mistakes the primary's previous timeline for its current one, and produces a
+/// replica that never starts. By default, PostgreSQL spreads that checkpoint over 4.5 minutes.
 fn await_checkpoint(primary: &mut RemoteServer<'_>) -> Result<(), String> {
-    let has_it = "select left(redo_wal_file, 8) = left(pg_walfile_name(pg_current_wal_lsn()), 8) from pg_control_checkpoint()";
-    let end = Instant::now() + CHECKPOINT;
-    if !primary.query_bool(has_it)? {
-        // A primary of release 0.3 does not permit it.
+    let has_checkpoint_query = "select left(redo_wal_file, 8) = left(pg_walfile_name(pg_current_wal_lsn()), 8) from pg_control_checkpoint()";
+    let deadline = Instant::now() + CHECKPOINT_TIMEOUT;
+    if !primary.query_bool(has_checkpoint_query)? {
+        // A primary with Palisade 0.3 does not grant the right to request a checkpoint. The loop below then
+        // waits for the regular one.
         drop(primary.checkpoint());
     }
-    while !primary.query_bool(has_it)? {
-        if Instant::now() > end {
+    while !primary.query_bool(has_checkpoint_query)? {
+        if Instant::now() > deadline {
             return Err("the primary has not completed a checkpoint since its promotion".to_owned());
         }
         crate::pause(Duration::from_millis(500));
@@ -189,113 +216,130 @@ fn await_checkpoint(primary: &mut RemoteServer<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Takes back the writes that the primary lacks, which is quick.
+/// Runs `pg_rewind`, which undoes the writes that the primary lacks.
 fn rewind(
     server: &LocalServer,
-    login: &str,
+    connection_string: &str,
     primary_format: DataFormat,
     _: RewindableReplica,
 ) -> Result<RebuildOutcome, NotRewound> {
-    let rewind = |options: &[&str]| {
+    let run_pg_rewind = |options: &[&str]| {
         let mut command = server.program("pg_rewind");
-        command.arg("--target-pgdata").arg(&server.data_folder).arg("--source-server").arg(login);
+        command.arg("--target-pgdata").arg(&server.data_folder).arg("--source-server").arg(connection_string);
         command.arg("--config-file").arg(server.config_folder.join("postgresql.conf")).args(options);
-        let end = Instant::now() + CROWDED_TIMEOUT;
+        let deadline = Instant::now() + LOGIN_RETRY_TIMEOUT;
         loop {
-            let ended = program::output(&mut command, TimeLimit::Unlimited)?;
-            // It logs in before it changes anything.
-            if !ended.stderr.contains(NO_LOGIN) || Instant::now() > end {
-                return Ok::<_, String>(ended);
+            let output = program::output(&mut command, TimeLimit::Unlimited)?;
+            // Retrying is safe, because `pg_rewind` logs in before it changes anything.
+            if !output.stderr.contains(LOGIN_ERROR_PREFIX) || Instant::now() > deadline {
+                return Ok::<_, String>(output);
             }
             server.note_connection_refused();
-            crate::pause(CROWDED_RETRY_DELAY);
+            crate::pause(LOGIN_RETRY_DELAY);
         }
     };
-    let tried = rewind(&["--dry-run"])?;
-    if tried.stderr.contains(NO_LOGIN) {
-        return Err(format!("pg_rewind cannot log in: {}", tried.stderr.trim().replace('\n', "; ")).into());
+
+    let dry_run = run_pg_rewind(&["--dry-run"])?;
+    if dry_run.stderr.contains(LOGIN_ERROR_PREFIX) {
+        return Err(format!("pg_rewind cannot log in: {}", dry_run.stderr.trim().replace('\n', "; ")).into());
     }
-    // The program writes its progress as errors.
-    let words = tried.stderr + &tried.stdout;
-    if words.contains("no rewind required") {
+    // `pg_rewind` prints its progress to stderr.
+    let messages = dry_run.stderr + &dry_run.stdout;
+    if messages.contains("no rewind required") {
         return Err("the replica cannot follow the primary, although it has no writes of its own"
             .to_owned()
             .into());
     }
-    let kept_aside = match fork(&words) {
-        Some((position, timeline)) => keep_own_writes(server, &position, &timeline)?,
+
+    let set_aside_folder = match parse_divergence(&messages) {
+        Some((position, timeline)) => save_diverged_writes(server, &position, &timeline)?,
         None => None,
     };
     let own_format = DataFormat::from_control(&server.cluster.read_control_data(&server.data_folder)?);
     full_copy::mark_mixed_files(server)?;
     // This check comes after the dry run, so that the replica's own writes are saved before a full copy too.
-    if let Some(why) = own_format.difference_from(primary_format) {
-        return Err(NotRewound { why, kept_aside });
+    if let Some(reason) = own_format.difference_from(primary_format) {
+        return Err(NotRewound { reason, set_aside_folder });
     }
-    let rewound = rewind(&[])?;
+    let rewound = run_pg_rewind(&[])?;
     if !rewound.status.success() {
-        let why = format!("pg_rewind has failed: {}", rewound.stderr.trim().replace('\n', "; "));
-        return Err(NotRewound { why, kept_aside });
+        let reason = format!("pg_rewind has failed: {}", rewound.stderr.trim().replace('\n', "; "));
+        return Err(NotRewound { reason, set_aside_folder });
     }
     Ok(RebuildOutcome {
         description: "the replica was changed back to where it had left the primary's data".to_owned(),
-        set_aside_folder: kept_aside,
+        set_aside_folder,
     })
 }
 
-/// `servers diverged at WAL location 0/3000060 on timeline 1`
-fn fork(words: &str) -> Option<(String, String)> {
-    let (_, place) = words.split_once("diverged at WAL location ")?;
-    let (position, rest) = place.split_once(" on timeline ")?;
+/// Extracts the position and the timeline from a message such as `servers diverged at WAL location 0/3000060
+/// on timeline 1`.
+fn parse_divergence(messages: &str) -> Option<(String, String)> {
+    let (_, location) = messages.split_once("diverged at WAL location ")?;
+    let (position, rest) = location.split_once(" on timeline ")?;
     Some((position.to_owned(), rest.split_whitespace().next()?.to_owned()))
 }
 
-/// Lists the transactions that only this copy has, and keeps their part of the log. No client was told that they are safe.
-fn keep_own_writes(server: &LocalServer, position: &str, timeline: &str) -> Result<Option<String>, String> {
-    let log = server.data_folder.join("pg_wal");
+/// Saves a list of the transactions that only this replica has, together with their WAL. No client was told
+/// that these transactions are durable. Returns the folder, or `None` if there are no such transactions.
+fn save_diverged_writes(
+    server: &LocalServer,
+    position: &str,
+    timeline: &str,
+) -> Result<Option<String>, String> {
+    let wal_folder = server.data_folder.join("pg_wal");
     let mut dump = server.program("pg_waldump");
-    dump.arg("--path").arg(&log).args(["--timeline", timeline, "--start", position, "--rmgr", "Transaction"]);
+    dump.arg("--path").arg(&wal_folder).args([
+        "--timeline",
+        timeline,
+        "--start",
+        position,
+        "--rmgr",
+        "Transaction",
+    ]);
     let mut commits = String::new();
-    let mut keep = |stream: OutputStream, line: &str| {
+    let mut collect_commit = |stream: OutputStream, line: &str| {
         if stream == OutputStream::Stdout && line.contains("COMMIT") && commits.len() < program::OUTPUT_MAX {
             commits.extend([line, "\n"]);
         }
     };
-    // It ends with an error at the end of the log.
+    // The exit status is ignored, because `pg_waldump` always fails when it reaches the end of the WAL.
     program::stream_lines::<String>(
         &mut dump,
         Stdio::null(),
         ProcessGroup::Shared,
         TimeLimit::Unlimited,
         &mut || Ok(()),
-        &mut keep,
+        &mut collect_commit,
     )?;
     if commits.is_empty() {
         return Ok(None);
     }
-    let kept = create_set_aside_folder(server, "own-writes")?;
+
+    let folder = create_set_aside_folder(server, "own-writes")?;
     let segment_bytes = server.cluster.read_control_data(&server.data_folder)?.segment_bytes;
     let write = || -> std::io::Result<()> {
-        fs::write(kept.join("transactions.txt"), &commits)?;
-        let first = segment(position, timeline, segment_bytes);
-        for entry in file::entries(&log) {
+        fs::write(folder.join("transactions.txt"), &commits)?;
+        let first_segment = segment_name(position, timeline, segment_bytes);
+        for entry in file::entries(&wal_folder) {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let is_segment = name.len() == 24 && name.chars().all(|one| one.is_ascii_hexdigit());
-            if is_segment
-                && first.as_ref().is_none_or(|first| name.get(..8) == first.get(..8) && name >= *first)
+            if is_wal_segment(&name)
+                // The first eight digits are the timeline. If the first segment is unknown, all segments are
+                // saved.
+                && first_segment.as_ref().is_none_or(|first_segment| name.get(..8) == first_segment.get(..8) && name >= *first_segment)
             {
-                fs::copy(entry.path(), kept.join(&name))?;
+                fs::copy(entry.path(), folder.join(&name))?;
             }
         }
         Ok(())
     };
-    write().map_err(with_path(&kept))?;
-    Ok(Some(kept.display().to_string()))
+    write().map_err(with_path(&folder))?;
+    Ok(Some(folder.display().to_string()))
 }
 
-/// The file of the log that holds a position. `None`: keep all files.
-fn segment(position: &str, timeline: &str, segment_bytes: u64) -> Option<String> {
+/// Returns the name of the WAL segment that contains a position, or `None` if the arguments cannot be parsed.
+fn segment_name(position: &str, timeline: &str, segment_bytes: u64) -> Option<String> {
     Some(format!(
         "{:08X}{}",
         timeline.parse::<u32>().ok()?,
@@ -308,11 +352,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_place_where_two_copies_parted_is_read_from_pg_rewind() {
-        let words =
+    fn the_point_of_divergence_is_parsed_from_the_output_of_pg_rewind() {
+        let messages =
             "pg_rewind: servers diverged at WAL location 0/3000060 on timeline 1\npg_rewind: rewinding";
-        assert_eq!(fork(words), Some(("0/3000060".to_owned(), "1".to_owned())));
-        assert_eq!(fork("pg_rewind: no rewind required"), None);
-        assert_eq!(segment("16/B374D848", "2", 16 << 20).as_deref(), Some("0000000200000016000000B3"));
+        assert_eq!(parse_divergence(messages), Some(("0/3000060".to_owned(), "1".to_owned())));
+        assert_eq!(parse_divergence("pg_rewind: no rewind required"), None);
+        assert_eq!(segment_name("16/B374D848", "2", 16 << 20).as_deref(), Some("0000000200000016000000B3"));
     }
 }

@@ -1,4 +1,4 @@
-//! What a copy asks the server on another host while it joins that server.
+//! Queries the primary on another host, for a replica that is about to follow it or be rebuilt from it.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -13,45 +13,47 @@ use super::client::{self, ConnectTarget, PostgresClient, PostgresClientError};
 use super::server::{LocalServer, REPLICATION_ROLE};
 use super::session::{LONG_TIMEOUT, SYSTEM_IDENTIFIER_QUERY};
 
-/// For the size of many files, or the checksum of a piece of one.
+/// The query timeout. It is long enough to sum the sizes of many files, or to hash a part of one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The other server ends a session that is idle for twice this time.
+/// A connection is not reused after being idle for this long, because the remote server closes it after twice
+/// this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Each start of a primary may begin another history.
-const START: &str = "select extract(epoch from pg_postmaster_start_time())::text";
+/// Identifies one run of the server. After a restart, its WAL may have a different history.
+const START_TIME_QUERY: &str = "select extract(epoch from pg_postmaster_start_time())::text";
 
-/// The server on another host. The connection is opened at the first question.
+/// The server on another host. The connection is opened by the first query.
 pub(super) struct RemoteServer<'a> {
-    own: &'a LocalServer,
+    local_server: &'a LocalServer,
     pub(super) host: HostId,
     address: IpAddr,
     target: ConnectTarget,
-    /// With the time of its last use.
+    /// The open connection, and when it was last used.
     client: Option<(PostgresClient, Instant)>,
 }
 
 impl<'a> RemoteServer<'a> {
     pub(super) fn new(
-        own: &'a LocalServer,
+        local_server: &'a LocalServer,
         settings: &ReplicaSettings,
         host: HostId,
     ) -> Result<Self, String> {
         let address = settings.hosts.get(&host).ok_or("the configuration no longer has the primary")?.address;
-        let target = ConnectTarget::Remote { address, port: own.port, password: settings.password.clone() };
-        Ok(Self { own, host, address, target, client: None })
+        let target =
+            ConnectTarget::Remote { address, port: local_server.port, password: settings.password.clone() };
+        Ok(Self { local_server, host, address, target, client: None })
     }
 
-    /// For `pg_rewind` and `pg_basebackup`.
+    /// Returns the connection string for `pg_rewind` and `pg_basebackup`.
     pub(super) fn connection_string(&self) -> String {
-        self.own.connection_string(self.address, Some(REPLICATION_ROLE))
+        self.local_server.connection_string(self.address, Some(REPLICATION_ROLE))
     }
 
-    /// The one value with which the server answers a query. A null is empty.
+    /// Runs a query that returns a single value. `NULL` becomes an empty string.
     pub(super) fn query_value(&mut self, query: &str) -> Result<String, String> {
-        self.ask_within(ANSWER_TIMEOUT, query)
+        self.query_within(ANSWER_TIMEOUT, query)
     }
 
-    /// The answer to a query with one value of the type `boolean`.
+    /// Runs a query that returns a single `boolean`.
     pub(super) fn query_bool(&mut self, query: &str) -> Result<bool, String> {
         match self.query_value(query)?.as_str() {
             "t" => Ok(true),
@@ -61,13 +63,13 @@ impl<'a> RemoteServer<'a> {
     }
 
     pub(super) fn start_time(&mut self) -> Result<String, String> {
-        self.query_value(START)
+        self.query_value(START_TIME_QUERY)
     }
 
-    /// As [`RemoteServer::start_time`], for the keeper's loop, which must not wait long.
+    /// Like [`RemoteServer::start_time`], but with a short timeout, for callers that must not block for long.
     pub(super) fn start_time_quickly(&self) -> Result<String, PostgresClientError> {
         PostgresClient::log_in(&self.target, REPLICATION_ROLE)?
-            .run(async |client| client.query_one(START, &[]).await?.try_get(0))
+            .run(async |client| client.query_one(START_TIME_QUERY, &[]).await?.try_get(0))
     }
 
     pub(super) fn system_identifier(&mut self) -> Result<String, String> {
@@ -75,23 +77,31 @@ impl<'a> RemoteServer<'a> {
     }
 
     pub(super) fn checkpoint(&mut self) -> Result<(), String> {
-        self.ask_within(LONG_TIMEOUT, "checkpoint").map(drop)
+        self.query_within(LONG_TIMEOUT, "checkpoint").map(drop)
     }
 
-    /// Runs a command of the replication protocol, with the login that a WAL receiver uses. Columns are separated by `|`.
+    /// Runs a command of the replication protocol, with the login that a WAL receiver uses. Columns are
+    /// separated by `|`.
     pub(super) fn run_replication_command(&self, command: &str) -> Result<String, String> {
         self.run_psql("true", ANSWER_TIMEOUT, command)
     }
 
-    fn ask_within(&mut self, limit: Duration, query: &str) -> Result<String, String> {
-        let kept =
-            self.client.take().filter(|(client, used)| client.is_open() && used.elapsed() < IDLE_TIMEOUT);
-        let mut client = match kept
-            .map_or_else(|| PostgresClient::log_in(&self.target, REPLICATION_ROLE), |(client, _)| Ok(client))
-        {
-            Err(PostgresClientError::TooManyConnections(_)) => return self.ask_as_standby(limit, query),
+    fn query_within(&mut self, limit: Duration, query: &str) -> Result<String, String> {
+        let reusable = self
+            .client
+            .take()
+            .filter(|(client, last_used)| client.is_open() && last_used.elapsed() < IDLE_TIMEOUT);
+        let connection = match reusable {
+            Some((client, _)) => Ok(client),
+            None => PostgresClient::log_in(&self.target, REPLICATION_ROLE),
+        };
+        let mut client = match connection {
+            Err(PostgresClientError::TooManyConnections(_)) => {
+                return self.query_over_replication_connection(limit, query);
+            }
             logged_in => logged_in?,
         };
+
         let messages = client.run_within(limit, async |client| client.simple_query(query).await);
         self.client = Some((client, Instant::now()));
         let value = |message: &SimpleQueryMessage| {
@@ -100,15 +110,16 @@ impl<'a> RemoteServer<'a> {
         Ok(messages?.iter().find_map(value).unwrap_or_default())
     }
 
-    /// While clients use all ordinary connections, one for logical replication still takes queries. It counts towards `max_wal_senders`
-    /// (PostgreSQL's manual, "Streaming Replication Protocol"). Our library cannot open one.
-    fn ask_as_standby(&self, limit: Duration, query: &str) -> Result<String, String> {
+    /// Runs a query over a logical replication connection, which is still available when clients use all
+    /// ordinary ones, because it counts towards `max_wal_senders` (PostgreSQL's manual, "Streaming
+    /// Replication Protocol"). `tokio_postgres` cannot open such a connection, so this uses `psql`.
+    fn query_over_replication_connection(&self, limit: Duration, query: &str) -> Result<String, String> {
         self.run_psql("database", limit, query)
     }
 
     /// `replication` is the value of the connection parameter with that name.
     fn run_psql(&self, replication: &str, limit: Duration, query: &str) -> Result<String, String> {
-        let mut psql = self.own.program("psql");
+        let mut psql = self.local_server.program("psql");
         psql.args([
             "--no-psqlrc",
             "--no-password",
@@ -120,19 +131,20 @@ impl<'a> RemoteServer<'a> {
         ]);
         psql.arg(format!("{} replication={replication}", self.connection_string()))
             .env("PGOPTIONS", client::SESSION_OPTIONS);
-        let printed = program::stdout(&mut psql, TimeLimit::After(limit))?;
-        Ok(printed.strip_suffix('\n').unwrap_or(&printed).to_owned())
+        let output = program::stdout(&mut psql, TimeLimit::After(limit))?;
+        Ok(output.strip_suffix('\n').unwrap_or(&output).to_owned())
     }
 }
 
 impl LocalServer {
-    /// For some seconds, this copy's status says that it needs a connection.
+    /// Records that the primary refused a connection. For the next few seconds, this replica's status asks
+    /// the primary to free one.
     pub(super) fn note_connection_refused(&self) {
         *lock(&self.connection_refused_at) = Some(Instant::now());
     }
 
     pub(super) fn needs_free_connection(&self) -> bool {
-        let turned_away = lock(&self.connection_refused_at);
-        turned_away.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT)
+        let refused_at = lock(&self.connection_refused_at);
+        refused_at.is_some_and(|time| time.elapsed() < IDLE_TIMEOUT)
     }
 }

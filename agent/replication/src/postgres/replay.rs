@@ -1,4 +1,7 @@
-//! How far a standby has applied the WAL that it has. It must apply all of it before it can take over.
+//! Tracks how far a standby has replayed the WAL that it has received.
+//!
+//! A standby has to replay all of its WAL before it can take over from the primary, so the backlog and the
+//! replay rate determine how long a takeover would take.
 
 use std::time::{Duration, Instant};
 
@@ -8,19 +11,24 @@ use serde::Deserialize;
 
 use super::session::LocalSession;
 
-/// The proof that the primary's host is off, and the promotion of a standby that has applied everything.
+/// The time needed to prove that the primary's host is off, and to promote a standby that has replayed
+/// everything.
 pub(super) const MIN_TAKEOVER_TIME: Duration = Duration::from_secs(3);
-/// How many bytes a standby applies in a second, until that has been measured. A measurement counts only within the two limits.
-const USUAL_RATE: u64 = 32 << 20;
-const RATES: (u64, u64) = (64 << 10, 128 << 20);
-/// Replay that stands still for so long raises an alarm, and so does a takeover that would take so long.
-const HELD_ALARM: Duration = Duration::from_secs(10);
-const TAKEOVER_ALARM: Duration = Duration::from_secs(30);
-/// A standby whose replay stands still for so long is not said to take over.
+/// The assumed replay rate in bytes per second, until it has been measured.
+const DEFAULT_RATE: u64 = 32 << 20;
+/// The range to which the measured rate is limited.
+const MIN_RATE: u64 = 64 << 10;
+const MAX_RATE: u64 = 128 << 20;
+/// Replay that makes no progress for this long raises an alarm.
+const NO_PROGRESS_ALARM_DELAY: Duration = Duration::from_secs(10);
+/// An estimated takeover time above this raises an alarm.
+const TAKEOVER_ALARM_THRESHOLD: Duration = Duration::from_secs(30);
+/// A standby whose replay is stalled for this long is reported as unable to take over.
 const STALL_TIMEOUT: Duration = Duration::from_millis(1500);
 const PAGE_BYTES: u64 = 8192;
 
-/// Finds the process that applies the WAL, if it waits for queries (PostgreSQL's manual, "Handling Query Conflicts").
+/// An SQL condition that is true while the replay is blocked by queries (PostgreSQL's manual, "Handling Query
+/// Conflicts").
 macro_rules! waits_for_queries {
     () => {
         "exists (select from pg_stat_activity where backend_type = 'startup' \
@@ -28,25 +36,25 @@ macro_rules! waits_for_queries {
     };
 }
 
-/// Why a standby applies nothing.
+/// Why a standby is not replaying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReplayBlocker {
     Paused,
     ConflictingQueries,
 }
 
-/// One look at a standby.
+/// The replay state of a standby at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReplayReading {
     pub(super) received: Lsn,
     pub(super) replayed: Lsn,
     pub(super) blocker: Option<ReplayBlocker>,
-    /// A standby with writes that the primary lacks also streams: again and again, it gets its last segment up to the point where the
-    /// primary has left it. That does not count.
+    /// Whether new WAL is arriving. This is false for a standby that has diverged from the primary, although
+    /// such a standby streams too: it keeps fetching its last segment up to the point of divergence.
     pub(super) is_receiving: bool,
-    /// It has applied all WAL on its disk, and has no connection for more.
+    /// Whether the standby has replayed all WAL on its disk, and has no connection to get more.
     pub(super) is_at_wal_end: bool,
-    /// The timeline that it receives.
+    /// The timeline that the standby is receiving.
     pub(super) timeline: Option<u32>,
 }
 
@@ -69,23 +77,30 @@ impl ReplayReading {
             "exists (select from pg_stat_activity where backend_type = 'startup' and wait_event = 'RecoveryRetrieveRetryInterval') as is_at_end, ",
             "(select received_tli from pg_stat_wal_receiver where pg_last_wal_replay_lsn() > receive_start_lsn) as timeline"
         ))?;
-        let hold =
-            is_paused.then_some(ReplayBlocker::Paused).or(waits.then_some(ReplayBlocker::ConflictingQueries));
+        let blocker = if is_paused {
+            Some(ReplayBlocker::Paused)
+        } else if waits {
+            Some(ReplayBlocker::ConflictingQueries)
+        } else {
+            None
+        };
         Ok(Self {
             received: received.parse()?,
             replayed: replayed.parse()?,
-            blocker: hold,
+            blocker,
             is_receiving,
             is_at_wal_end: is_at_end,
             timeline,
         })
     }
 
-    /// The end of its last whole record, also while the replay is held. A primary splits a record only at the end of a page
-    /// (`XLogSendPhysical` in PostgreSQL's `walsender.c`).
+    /// Returns the end of the standby's last complete record, even while the replay is blocked.
+    ///
+    /// A primary splits a record only at the end of a page (`XLogSendPhysical` in PostgreSQL's
+    /// `walsender.c`), so any other received position is the end of a record.
     pub(super) fn wal_end(self) -> Lsn {
-        let is_whole = self.blocker.is_some() && !self.received.0.is_multiple_of(PAGE_BYTES);
-        if is_whole { self.received.max(self.replayed) } else { self.replayed }
+        let is_record_boundary = self.blocker.is_some() && !self.received.0.is_multiple_of(PAGE_BYTES);
+        if is_record_boundary { self.received.max(self.replayed) } else { self.replayed }
     }
 
     pub(super) fn behind_bytes(self) -> u64 {
@@ -93,7 +108,8 @@ impl ReplayReading {
     }
 }
 
-/// Ends the sessions of clients while replay waits for one of them. PostgreSQL would do that only after `max_standby_streaming_delay`.
+/// Terminates all active client sessions if the replay is blocked by one of them. PostgreSQL would only do so
+/// after `max_standby_streaming_delay`.
 pub(super) fn terminate_blocking_queries(session: &mut LocalSession) -> Result<(), String> {
     let query = concat!(
         "select pg_terminate_backend(pid)::text from pg_stat_activity \
@@ -105,79 +121,84 @@ pub(super) fn terminate_blocking_queries(session: &mut LocalSession) -> Result<(
 
 /// The readings of one standby over time.
 pub(super) struct ReplayTracker {
-    last: Option<(Instant, ReplayReading)>,
-    advanced: Instant,
+    last_reading: Option<(Instant, ReplayReading)>,
+    last_progress_at: Instant,
+    /// The estimated replay rate in bytes per second.
     rate: u64,
-    /// Since when it has had WAL to apply, nothing to hold it up, and no progress.
-    stalled: Option<Instant>,
+    /// Since when the standby has made no progress, although it has WAL to replay and nothing blocks it.
+    stalled_since: Option<Instant>,
 }
 
 impl ReplayTracker {
     pub(super) fn new(now: Instant) -> Self {
-        Self { last: None, advanced: now, rate: USUAL_RATE, stalled: None }
+        Self { last_reading: None, last_progress_at: now, rate: DEFAULT_RATE, stalled_since: None }
     }
 
     pub(super) fn record(&mut self, reading: ReplayReading, now: Instant) {
-        let before = self.last.replace((now, reading));
-        if before.is_none_or(|(_, before)| before.replayed != reading.replayed) {
-            (self.advanced, self.stalled) = (now, None);
+        let previous = self.last_reading.replace((now, reading));
+        if previous.is_none_or(|(_, previous)| previous.replayed != reading.replayed) {
+            self.last_progress_at = now;
+            self.stalled_since = None;
         }
         let has_work = reading.is_receiving && reading.blocker.is_none() && reading.behind_bytes() > 0;
-        self.stalled = has_work.then(|| self.stalled.unwrap_or(now));
-        // Only a standby that has had work all the time shows how fast it is.
-        if let Some((then, before)) = before
-            && reading.replayed < before.received
+        self.stalled_since = if has_work { Some(self.stalled_since.unwrap_or(now)) } else { None };
+
+        // The rate can only be measured if the standby had a backlog during the whole interval.
+        if let Some((previous_time, previous)) = previous
+            && reading.replayed < previous.received
             && reading.is_receiving
-            && (before.blocker, reading.blocker) == (None, None)
+            && previous.blocker.is_none()
+            && reading.blocker.is_none()
         {
-            let ms = duration_ms(now - then).max(1);
-            let rate = reading.replayed.bytes_since(before.replayed).saturating_mul(1000) / ms;
-            self.rate = self.rate.midpoint(rate).clamp(RATES.0, RATES.1);
+            let elapsed_ms = duration_ms(now - previous_time).max(1);
+            let rate = reading.replayed.bytes_since(previous.replayed).saturating_mul(1000) / elapsed_ms;
+            self.rate = self.rate.midpoint(rate).clamp(MIN_RATE, MAX_RATE);
         }
     }
 
-    /// For how long nothing has been applied.
+    /// Returns the time since the replay last made progress.
     pub(super) fn idle_for(&self, now: Instant) -> Duration {
-        now - self.advanced
+        now - self.last_progress_at
     }
 
-    /// Whether the replay stands still without a reason that a takeover would end.
+    /// Whether the replay is stuck for a reason that a takeover would not remove.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
-        self.stalled.is_some_and(|since| now > since + STALL_TIMEOUT)
+        self.stalled_since.is_some_and(|since| now > since + STALL_TIMEOUT)
     }
 
     pub(super) fn takeover_estimate(&self) -> Duration {
-        takeover(self.last.map_or(0, |(_, reading)| reading.behind_bytes()), self.rate)
+        estimate_takeover(self.last_reading.map_or(0, |(_, reading)| reading.behind_bytes()), self.rate)
     }
 
     pub(super) fn problem(&self, now: Instant) -> Option<String> {
-        let (_, reading) = self.last?;
-        let what = match reading.blocker.filter(|_| self.idle_for(now) >= HELD_ALARM) {
+        let (_, reading) = self.last_reading?;
+        let blocker = if self.idle_for(now) >= NO_PROGRESS_ALARM_DELAY { reading.blocker } else { None };
+        let message = match blocker {
             Some(ReplayBlocker::Paused) => {
                 "its replay of the WAL is paused, so a failover takes longer. To go on, run `select pg_wal_replay_resume()` there"
             }
             Some(ReplayBlocker::ConflictingQueries) => {
                 "a query there holds up its replay of the WAL, so a failover takes longer. End the query, or lower `max_standby_streaming_delay`"
             }
-            None if self.is_stalled(now) && self.idle_for(now) >= HELD_ALARM => {
+            None if self.is_stalled(now) && self.idle_for(now) >= NO_PROGRESS_ALARM_DELAY => {
                 "its replay of the WAL stands still, so it cannot take over. Check its disk, and then run `palisade replica restart`"
             }
-            None if self.takeover_estimate() > TAKEOVER_ALARM => {
+            None if self.takeover_estimate() > TAKEOVER_ALARM_THRESHOLD => {
                 "it replays the WAL more slowly than the primary writes. `palisade replica list` shows how long a failover would take"
             }
             None => return None,
         };
-        Some(what.to_owned())
+        Some(message.to_owned())
     }
 }
 
-/// How long a takeover takes with so much to apply, if the speed of the standby is not known.
+/// Estimates the takeover time for a standby whose replay rate is unknown.
 pub(super) fn default_takeover_estimate(behind_bytes: u64) -> Duration {
-    takeover(behind_bytes, USUAL_RATE)
+    estimate_takeover(behind_bytes, DEFAULT_RATE)
 }
 
-/// Twice the time for the replay, because some records take much longer than others.
-fn takeover(behind_bytes: u64, rate: u64) -> Duration {
+/// The estimate allows twice the expected replay time, because some records take much longer than others.
+fn estimate_takeover(behind_bytes: u64, rate: u64) -> Duration {
     MIN_TAKEOVER_TIME + Duration::from_secs(behind_bytes.saturating_mul(2) / rate)
 }
 
@@ -186,16 +207,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_of_a_takeover_follows_the_speed_of_the_replay() {
-        let begun = Instant::now();
-        let mut replay = ReplayTracker::new(begun);
-        let mut look = |second, received: u64, replayed: u64, hold| {
-            let now = begun + Duration::from_secs(second);
+    fn the_takeover_estimate_depends_on_the_backlog_and_the_replay_rate() {
+        let start = Instant::now();
+        let mut replay = ReplayTracker::new(start);
+        // Records a reading with positions in MiB. Returns the estimate in seconds, and the start of the
+        // alarm text.
+        let mut record = |second, received: u64, replayed: u64, blocker| {
+            let now = start + Duration::from_secs(second);
             replay.record(
                 ReplayReading {
                     received: Lsn(received << 20),
                     replayed: Lsn(replayed << 20),
-                    blocker: hold,
+                    blocker,
                     is_receiving: true,
                     is_at_wal_end: false,
                     timeline: None,
@@ -207,15 +230,15 @@ mod tests {
                 replay.problem(now).unwrap_or_default().chars().take(10).collect::<String>(),
             )
         };
-        assert_eq!(look(0, 1, 1, None), (3, String::new()));
-        assert_eq!(look(1, 161, 1, Some(ReplayBlocker::Paused)), (13, String::new()));
+        assert_eq!(record(0, 1, 1, None), (3, String::new()));
+        assert_eq!(record(1, 161, 1, Some(ReplayBlocker::Paused)), (13, String::new()));
         assert_eq!(
-            look(11, 161, 1, Some(ReplayBlocker::Paused)),
+            record(11, 161, 1, Some(ReplayBlocker::Paused)),
             (13, "its replay".to_owned()),
             "a pause says nothing about the speed"
         );
-        assert_eq!(look(12, 161, 9, None), (12, String::new()));
-        assert_eq!(look(13, 417, 17, None), (43, "it replays".to_owned()));
-        assert_eq!(look(30, 418, 17, None).1, "its replay", "it stands still");
+        assert_eq!(record(12, 161, 9, None), (12, String::new()));
+        assert_eq!(record(13, 417, 17, None), (43, "it replays".to_owned()));
+        assert_eq!(record(30, 418, 17, None).1, "its replay", "it stands still");
     }
 }

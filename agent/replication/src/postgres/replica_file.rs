@@ -1,4 +1,8 @@
-//! Reads and writes the file that says what this copy is worth.
+//! Reads and writes the replica file of a PostgreSQL replica.
+//!
+//! The *replica file* is Palisade's metadata file in the data directory, which records whether the data is
+//! usable. It also stores the *sync set*, which lists the replicas that are known to have every acknowledged
+//! write.
 
 use palisade_client::replication::REPLICA_FILE;
 use palisade_os::file;
@@ -10,40 +14,47 @@ use super::role::KeeperRole;
 use crate::replica_file::ReplicaFile;
 
 impl PostgresKeeper {
-    /// While one server runs, its data stays the same. So a file that was edited or deleted meanwhile is written again.
+    /// Reads the replica file. The data cannot be exchanged while the same server process is running, so a
+    /// file that was edited or deleted in that time is restored.
     pub(super) fn read_replica_file(&mut self) -> Result<ReplicaFile, String> {
-        let me = self.state_machine.settings.local_host;
-        // SAFE-14: data that cannot be read must not be reported as absent, or the agent would have it replaced.
+        let local_host = self.state_machine.settings.local_host;
+        // SAFE-14: data that cannot be read must not be reported as absent, or the agent would have it
+        // replaced.
         let has_data = file::exists(&self.server.data_folder.join("PG_VERSION")).map_err(String::from);
-        let read = has_data.and_then(|has_data| ReplicaFile::read(&self.server.data_folder, me, has_data));
-        self.problems.set(ReplicaProblemKind::UnreadableReplicaFile, read.as_ref().err().cloned());
-        let mut read = read?;
+        let result =
+            has_data.and_then(|has_data| ReplicaFile::read(&self.server.data_folder, local_host, has_data));
+        self.problems.set(ReplicaProblemKind::UnreadableReplicaFile, result.as_ref().err().cloned());
+        let mut on_disk = result?;
+
         let is_rebuilding = matches!(self.state_machine.role, KeeperRole::Rebuilding(_));
-        if read == ReplicaFile::new(me, ReplicaState::Partial, SyncSet::default())
+        if on_disk == ReplicaFile::new(local_host, ReplicaState::Partial, SyncSet::default())
             && !is_rebuilding
             && self.server.awaits_recovery()
         {
-            // The administrator's backup may be from the time when another host was the primary.
-            read = ReplicaFile::new(me, ReplicaState::Usable, SyncSet::default());
+            // An administrator has restored a backup, which may come from another host and so lack a valid
+            // replica file. The recovery has to be able to start.
+            on_disk = ReplicaFile::new(local_host, ReplicaState::Usable, SyncSet::default());
         }
-        let pid = self.server.pid().filter(|_| !is_rebuilding);
-        let is_edited = |(of, before): &(_, ReplicaFile)| {
-            Some(*of) == pid
-                && before.state == ReplicaState::Usable
-                && read.state != ReplicaState::Absent
-                && *before != read
+
+        let pid = if is_rebuilding { None } else { self.server.pid() };
+        let is_edited = |(cached_pid, cached_file): &(_, ReplicaFile)| {
+            Some(*cached_pid) == pid
+                && cached_file.state == ReplicaState::Usable
+                && on_disk.state != ReplicaState::Absent
+                && *cached_file != on_disk
         };
-        let Some((_, before)) = self.cached_replica_file.clone().filter(is_edited) else {
-            self.cached_replica_file = pid.map(|pid| (pid, read.clone()));
-            return Ok(read);
+        let Some((_, cached_file)) = self.cached_replica_file.clone().filter(is_edited) else {
+            self.cached_replica_file = pid.map(|pid| (pid, on_disk.clone()));
+            return Ok(on_disk);
         };
-        before.write(&self.server.data_folder)?;
+
+        cached_file.write(&self.server.data_folder)?;
         eprintln!("{REPLICA_FILE} was changed or deleted. Palisade has written it again");
-        Ok(before)
+        Ok(cached_file)
     }
 
     pub(super) fn write_replica_file(&mut self, file: &ReplicaFile) -> Result<(), String> {
-        // After a failure, the disk may have either content.
+        // If the write fails, the disk may have either the old or the new content.
         self.cached_replica_file = None;
         file.write(&self.server.data_folder)?;
         self.cached_replica_file = self.server.pid().map(|pid| (pid, file.clone()));

@@ -1,12 +1,15 @@
-//! The one list of the settings on which the copies rely. `palisade copy setup` refuses a database that breaks a rule, and the keeper does not
-//! let a later change break one.
+//! The PostgreSQL settings on which replication depends.
+//!
+//! `palisade replica setup` refuses a database that breaks one of these rules, and `settings_guard` undoes
+//! later changes that would break one.
 
 use std::path::Path;
 
 use palisade_postgres::PgCluster;
 
-/// The server gets these settings on its command line, which beats every file. They do nothing on a primary, so old values often stay
-/// behind after a restore. On a standby, they would end the recovery early, delay it, or lead it to the WAL of another server.
+/// Settings that are passed on the command line, which overrides every file. They have no effect on a
+/// primary, so stale values are often left over from a restore. On a standby, such values would end the
+/// recovery early, delay it, or make it read another server's WAL.
 pub(super) const COMMAND_LINE_SETTINGS: [(&str, &str); 11] = [
     ("hot_standby", "on"),
     ("recovery_target", ""),
@@ -25,9 +28,10 @@ pub(super) const RESERVED_SETTINGS: [&str; 4] =
     ["synchronous_standby_names", "primary_conninfo", "primary_slot_name", "promote_trigger_file"];
 /// With these values of `synchronous_commit`, a commit does not wait for the standby's disk.
 pub(crate) const WEAK_COMMIT_MODES: [&str; 6] = ["off", "false", "no", "0", "local", "remote_write"];
-/// `pg_basebackup` has one connection for the data, and one for the WAL.
+/// `pg_basebackup` uses one WAL sender for the data and one for the WAL.
 pub(crate) const BASE_BACKUP_SENDERS: usize = 2;
-/// Settings that take effect only with a start, each with a value that works. [`is_forbidden_setting`] knows the values that do not.
+/// Settings that only take effect at a start, each with a value that works. [`is_forbidden_setting`]
+/// recognizes the values that do not.
 pub(crate) const STARTUP_SETTINGS: [(&str, &str); 5] = [
     ("listen_addresses", "*"),
     ("wal_log_hints", "on"),
@@ -35,44 +39,50 @@ pub(crate) const STARTUP_SETTINGS: [(&str, &str); 5] = [
     ("max_wal_senders", "10"),
     ("unix_socket_directories", "/var/run/postgresql"),
 ];
-/// Names a database whose text this host's glibc sorts in another way than the one that has made its indexes. Queries could miss rows.
+/// Describes a database whose indexes were built with a different collation version than this host's glibc
+/// provides. Queries could miss rows in it.
 pub(crate) const COLLATION_MISMATCH_QUERY: &str = "select format('database %s was made with version %s, and this host has %s', \
      datname, datcollversion, pg_database_collation_actual_version(oid)) from pg_database \
      where datcollversion <> pg_database_collation_actual_version(oid) order by datname limit 1";
 
-/// Whether a line of another file than Palisade's must not have the last word about this setting.
+/// Whether a file other than Palisade's own must not set this effective value.
 pub(crate) fn is_forbidden_setting(name: &str, value: &str) -> bool {
-    let lower = value.to_lowercase();
-    let mut list = lower.split(',').map(|one| one.trim().trim_matches('"'));
+    let lowercase = value.to_lowercase();
+    let mut entries = lowercase.split(',').map(|entry| entry.trim().trim_matches('"'));
     match name {
-        // Each host has other addresses, and that of the workload arrives after the start. `::` is only IPv6.
-        "listen_addresses" => !list.any(|address| ["*", "0.0.0.0"].contains(&address)),
-        "wal_log_hints" => !["on", "true", "yes", "1"].contains(&lower.as_str()),
-        "wal_level" => lower == "minimal",
+        // Only a wildcard works, because each host has different addresses, and the service address is added
+        // after the start. `::` covers only IPv6.
+        "listen_addresses" => !entries.any(|address| ["*", "0.0.0.0"].contains(&address)),
+        "wal_log_hints" => !["on", "true", "yes", "1"].contains(&lowercase.as_str()),
+        "wal_level" => lowercase == "minimal",
         "max_wal_senders" => value.parse().is_ok_and(|senders: usize| senders < BASE_BACKUP_SENDERS),
         // Palisade logs in over the first socket.
-        "unix_socket_directories" => list.next().is_none_or(|first| !first.starts_with('/')),
-        "synchronous_commit" => WEAK_COMMIT_MODES.contains(&lower.as_str()),
+        "unix_socket_directories" => entries.next().is_none_or(|first| !first.starts_with('/')),
+        "synchronous_commit" => WEAK_COMMIT_MODES.contains(&lowercase.as_str()),
         _ => {
             RESERVED_SETTINGS.contains(&name)
-                || COMMAND_LINE_SETTINGS.iter().any(|fixed| fixed.0 == name && fixed.1 != value)
+                || COMMAND_LINE_SETTINGS
+                    .iter()
+                    .any(|(fixed_name, fixed_value)| *fixed_name == name && *fixed_value != value)
         }
     }
 }
 
-/// The settings that name a place. Only an administrator can correct them, because the files may have moved too.
+/// Settings that contain a path. Only an administrator can correct them, because the files may have been
+/// moved too.
 pub(crate) const PATH_SETTINGS: [&str; 2] = ["hba_file", "data_directory"];
 
-/// Why one of [`PATH_SETTINGS`] must not have this value for a server that runs in `data`, with the way out.
+/// Checks the value of one of the [`PATH_SETTINGS`] for a server that runs in `data`. Returns a description
+/// of the problem and its remedy.
 pub(crate) fn path_problem(cluster: &PgCluster, data: &Path, name: &str, value: &str) -> Option<String> {
-    let is_not = |place: &Path| Path::new(value).canonicalize().ok() != place.canonicalize().ok();
+    let differs_from = |expected: &Path| Path::new(value).canonicalize().ok() != expected.canonicalize().ok();
     let hba = cluster.config_folder().join("pg_hba.conf");
     match name {
-        "hba_file" if is_not(&hba) => Some(format!(
+        "hba_file" if differs_from(&hba) => Some(format!(
             "`hba_file` is {value}, and Palisade adds the logins of the replicas to {}. Move the file there, and correct `hba_file`",
             hba.display()
         )),
-        "data_directory" if is_not(data) => Some(format!(
+        "data_directory" if differs_from(data) => Some(format!(
             "PostgreSQL runs in {}, and `data_directory` names another folder. Correct `data_directory`",
             data.display()
         )),
@@ -85,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_value_that_breaks_the_copies_is_forbidden() {
+    fn only_a_value_that_breaks_replication_is_forbidden() {
         for (name, allowed, forbidden) in [
             ("listen_addresses", "::1, 0.0.0.0", "localhost,10.0.0.1,10.0.0.50"),
             ("listen_addresses", "*", ""),

@@ -1,7 +1,15 @@
-//! What the keeper of a PostgreSQL replica does next. Nothing in this module reads a clock, a file or a server.
+//! The state machine that decides what the keeper of a PostgreSQL replica does next.
 //!
-//! Orders and readings change the [`KeeperRole`], and return steps. `steps.rs` carries them out in their order, up to the first one that fails.
-//! The keeper may be killed between any two of them, and `simulation.rs` does that.
+//! The *keeper* is the process that manages this host's replica on behalf of Palisade's agent. The agent
+//! sends it *orders*, and the keeper takes *readings* of the local server. Both update the [`KeeperRole`],
+//! and yield a list of [`KeeperStep`]s. Nothing in this module reads a clock, a file or a server.
+//!
+//! `steps.rs` runs the steps in order, and stops at the first one that fails. The keeper may be killed
+//! between any two steps, which `simulation.rs` tests.
+//!
+//! The *replica file* is Palisade's metadata file in the data directory, which records whether the data is
+//! usable. It also stores the *sync set*, which lists the replicas that are known to have every acknowledged
+//! write.
 
 mod primary;
 mod promotion;
@@ -31,15 +39,16 @@ use super::settings::SyncStandbys;
 use super::wal_positions::{SaveUrgency, SeenPositions};
 use crate::replica_file::ReplicaFile;
 
-/// The replica on this host.
+/// The state of the replica on this host.
 pub(super) struct ReplicaMachine {
     pub(super) settings: ReplicaSettings,
     pub(super) role: KeeperRole,
     pub(super) positions: SeenPositions,
-    orders: Orders,
-    /// The file beside the data, as the agent knows it.
+    orders: PendingOrders,
+    /// The content of the replica file that was last reported to the agent.
     reported_file: Option<ReplicaFile>,
-    /// The primary has crashed. From this moment on, a standby would have been quicker than the recovery.
+    /// Set after the primary has crashed. If its recovery lasts beyond this time, a takeover by a standby
+    /// would have been faster.
     recovery_deadline: Option<Instant>,
 }
 
@@ -52,13 +61,14 @@ pub(super) enum KeeperRole {
     Primary(PrimaryRole),
 }
 
-/// The orders that a promotion has to carry out.
+/// The agent's latest orders, which take effect when the server is promoted.
 #[derive(Default)]
-struct Orders {
-    /// The hosts that commits wait for. `None`: the agent has not named them yet.
+struct PendingOrders {
+    /// The hosts that commits must wait for, or `None` if the agent has not named them yet.
     sync_standbys: Option<Vec<HostId>>,
-    /// The number of that order.
+    /// The number of the order that named these hosts.
     wait_order_number: Option<u64>,
+    /// The standby whose catching up is to be reported, and the number of that order.
     catch_up_order: Option<(HostId, u64)>,
 }
 
@@ -66,9 +76,9 @@ struct Orders {
 pub(super) struct LocalReplicaState {
     pub(super) file: ReplicaFile,
     pub(super) server: ServerProcess,
-    /// A scrub has found the data corrupt.
+    /// Whether an integrity check has found the data to be corrupt.
     pub(super) is_corrupt: bool,
-    /// An administrator has prepared a recovery from an archive.
+    /// Whether an administrator has prepared a recovery from an archive.
     pub(super) awaits_recovery: bool,
 }
 
@@ -76,24 +86,25 @@ pub(super) enum ServerProcess {
     Stopped,
     Standby {
         pid: Pid,
-        /// The host that its settings name.
+        /// The primary that the server is configured to follow.
         primary: Option<HostId>,
     },
-    /// It accepts writes, as this keeper has let it.
+    /// The server accepts writes, and this keeper is managing it as the primary.
     Primary,
-    /// It accepts writes, although this keeper has not promoted it.
+    /// The server accepts writes, although this keeper has not promoted it.
     UnexpectedPrimary(SyncStandbys),
 }
 
-/// The data of a server that does not run.
+/// The state of the data while no server is running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StoppedData {
-    /// A primary has stopped cleanly, with a checkpoint at this position. It can go on without a new timeline.
+    /// A primary has shut down cleanly, with a checkpoint at this position. It can resume without a new
+    /// timeline.
     StoppedPrimary(WalPosition),
-    /// A primary has ended in another way.
+    /// A primary has exited without a clean shutdown.
     CrashedPrimary,
     Standby,
-    /// `palisade restore` has made it, and it has not been promoted since.
+    /// The data was created by `palisade restore`, and has not been promoted since.
     Restored,
     /// A base backup that no server has started with yet.
     UnstartedBaseBackup,
@@ -104,67 +115,68 @@ pub(super) enum StoppedData {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StartMode {
     Standby,
-    /// As a standby, right after a switchover. There is no time to read each setting.
+    /// Start as a standby right after a switchover, skipping the slow checks of individual settings.
     StandbyAfterSwitchover,
-    /// As a primary whose commits wait.
+    /// Start as a primary, with commits blocked until the keeper has configured the standbys.
     ResumePrimary,
-    /// With the administrator's settings for a recovery, and then as a primary whose commits wait.
+    /// Run the recovery that an administrator has prepared, and then continue as a primary with commits
+    /// blocked.
     ArchiveRecovery,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum KeeperStep {
     Report(ReplicaReport),
-    /// Tell the agent that the server accepts no writes any more.
+    /// Tell the agent that the server no longer accepts writes.
     ReportWritesEnded,
-    /// Replace the file beside the data.
     WriteReplicaFile(ReplicaFile),
     SavePositions(SaveUrgency),
-    /// Write the server's settings, and have it read them.
+    /// Write the server's settings and reload them.
     Configure {
         primary: Option<HostId>,
         sync_standbys: SyncStandbys,
     },
-    /// With the settings of a server that is not promoted.
+    /// Start the server, with settings that block all commits.
     Start {
         mode: StartMode,
         primary: Option<HostId>,
     },
     Stop,
-    /// As `Stop`, but an administrator's archiver may finish afterwards.
+    /// Like `Stop`, but an administrator's archiver may keep running until it has finished.
     StopPrimary,
     StopArchiver,
-    /// With the reason.
+    /// Kill the server for the given reason.
     Kill(String),
-    /// Begin to compare the WAL up to `wal_end` with that of the primary.
+    /// Start comparing the local WAL up to `wal_end` with the primary's.
     CompareWithPrimary {
         primary: HostId,
         wal_end: Lsn,
     },
-    /// This previous primary will never archive the rest of its WAL.
+    /// Record the WAL that this former primary will never archive.
     RecordArchiveGap,
-    /// `has_lost_writes`: only the old data has some acknowledged writes.
+    /// Rebuild the replica. `has_lost_writes` means that some acknowledged writes exist only in the old data.
     Rebuild {
         source_host: HostId,
         old_data: OldDataPolicy,
         has_lost_writes: bool,
     },
-    /// Whether the next promotion leaves a slow crash recovery to another host, too.
+    /// Create or remove the marker that makes the next promotion fail too while a crash recovery is still
+    /// running, so that another host takes over.
     SetYieldRecoveryMarker(bool),
     ResumeReplay,
     TerminateBlockingQueries,
-    /// PostgreSQL would wait for the process that copies the slots.
+    /// Stop the process that synchronizes replication slots, because a promotion would wait for it.
     StopSlotSync,
     Promote,
-    /// By a file and a signal, if the files let commits wait for these hosts.
+    /// Promote with `pg_ctl`, provided that the configuration files make commits wait for these hosts.
     PromoteWithoutLogin(Vec<HostId>),
     /// The promotion has failed.
     FailPromotion(PromotionError),
-    /// Test whether commits wait for these hosts.
+    /// Start the test that proves that commits wait for these hosts (see `sync_gate.rs`).
     BeginSyncGate(Vec<HostId>),
-    /// End the connection with this process id.
+    /// Terminate the WAL sender with this process ID.
     TerminateSender(i32),
-    /// End a client that poses as a standby, and raise an alarm.
+    /// Disconnect a client that poses as a standby, and raise an alarm.
     TerminateImpostorSender(WalSender),
 }
 
@@ -174,30 +186,31 @@ impl ReplicaMachine {
             settings,
             role: KeeperRole::Standby(StandbyRole::new(PrimaryLink::NoPrimary, now)),
             positions,
-            orders: Orders::default(),
+            orders: PendingOrders::default(),
             reported_file: None,
             recovery_deadline: None,
         }
     }
 
-    /// The first command of an agent, or another configuration. `found` is `None` if the data cannot be read.
+    /// Applies the settings that the agent sends when it connects, or when the cluster's configuration
+    /// changes. `local_state` is `None` if the data cannot be read.
     pub(super) fn configure(
         &mut self,
         settings: ReplicaSettings,
-        found: Option<&LocalReplicaState>,
+        local_state: Option<&LocalReplicaState>,
     ) -> Vec<KeeperStep> {
         let has_changed = std::mem::replace(&mut self.settings, settings) != self.settings;
         self.reported_file = None;
-        let Some(found) = found else { return Vec::new() };
-        let mut steps = self.report_file_if_changed(&found.file);
-        let runs_as_standby = matches!(found.server, ServerProcess::Standby { .. });
+        let Some(local_state) = local_state else { return Vec::new() };
+        let mut steps = self.report_file_if_changed(&local_state.file);
+        let runs_as_standby = matches!(local_state.server, ServerProcess::Standby { .. });
         if matches!(self.role, KeeperRole::Primary(_)) || (has_changed && runs_as_standby) {
             steps.extend(self.configure_step());
         }
         steps
     }
 
-    /// The step that writes the settings of the present role.
+    /// Returns the step that writes the settings for the current role.
     pub(super) fn configure_step(&self) -> Option<KeeperStep> {
         match &self.role {
             KeeperRole::Standby(standby) => Some(standby.link.configure_step()),
@@ -206,7 +219,7 @@ impl ReplicaMachine {
         }
     }
 
-    /// The orders so far were those of another agent.
+    /// Called when a new agent connects, to which the numbers of earlier orders mean nothing.
     pub(super) fn forget_order_numbers(&mut self) {
         self.orders.wait_order_number = None;
         self.orders.catch_up_order = None;
@@ -218,57 +231,60 @@ impl ReplicaMachine {
     pub(super) fn handle_order(
         &mut self,
         order: ReplicaOrder,
-        found: LocalReplicaState,
+        local_state: LocalReplicaState,
         now: Instant,
     ) -> Vec<KeeperStep> {
         match order {
             ReplicaOrder::StoreSyncSet(sync_set) => {
                 let mut steps = Vec::new();
-                // SAFE-13: the agent must not start a recovery in the generation of the data that it replaces.
-                if found.awaits_recovery {
+                // SAFE-13: a recovery discards writes. The agent must know that the data was replaced, so
+                // that it does not treat the result as a continuation of the old data.
+                if local_state.awaits_recovery {
                     steps.push(KeeperStep::Report(ReplicaReport::DataReplaced));
                 }
-                let file = ReplicaFile { sync_set: sync_set.clone(), ..found.file };
+                let file = ReplicaFile { sync_set: sync_set.clone(), ..local_state.file };
                 steps.extend([
                     KeeperStep::WriteReplicaFile(file),
                     KeeperStep::Report(ReplicaReport::SyncSetStored(sync_set)),
                 ]);
                 steps
             }
-            ReplicaOrder::WaitForStandbys { hosts, order_number: order } => {
+            ReplicaOrder::WaitForStandbys { hosts, order_number } => {
                 self.orders.sync_standbys = Some(hosts.clone());
-                self.orders.wait_order_number = Some(order);
-                let mut steps = self.notice_primary(&found.server, now);
+                self.orders.wait_order_number = Some(order_number);
+                let mut steps = self.handle_running_primary(&local_state.server, now);
                 match &mut self.role {
-                    KeeperRole::Primary(primary) => steps.extend(primary.set_sync_standbys(hosts, order)),
+                    KeeperRole::Primary(primary) => {
+                        steps.extend(primary.set_sync_standbys(hosts, order_number))
+                    }
                     // No client can write before the promotion.
                     KeeperRole::Standby(_) | KeeperRole::Rebuilding(_) | KeeperRole::Promoting(_) => {
-                        steps.push(KeeperStep::Report(ReplicaReport::WaitOrderConfirmed(order)));
+                        steps.push(KeeperStep::Report(ReplicaReport::WaitOrderConfirmed(order_number)));
                     }
                 }
                 steps
             }
-            ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
-                self.orders.catch_up_order = Some((host, order));
-                let steps = self.notice_primary(&found.server, now);
+            ReplicaOrder::AwaitCatchUp { host, order_number } => {
+                self.orders.catch_up_order = Some((host, order_number));
+                let steps = self.handle_running_primary(&local_state.server, now);
                 if let KeeperRole::Primary(primary) = &mut self.role {
-                    primary.begin_catch_up(host, order);
+                    primary.begin_catch_up(host, order_number);
                 }
                 steps
             }
-            ReplicaOrder::FollowPrimary(host) => self.follow(host, &found, now),
-            ReplicaOrder::Reinitialise { primary: from, keeps_old_replica: keeps_old } => {
-                self.rebuild(from, keeps_old, &found)
+            ReplicaOrder::FollowPrimary(host) => self.follow(host, &local_state, now),
+            ReplicaOrder::Reinitialise { primary: source_host, keeps_old_replica } => {
+                self.rebuild(source_host, keeps_old_replica, &local_state)
             }
             ReplicaOrder::Rebuild => self.handle_rebuild_order(),
-            // These change no role. Only DRBD is opened.
+            // These orders do not affect the role. `OpenForMigration` only applies to DRBD.
             ReplicaOrder::StopReplicating | ReplicaOrder::RunTask(_) | ReplicaOrder::OpenForMigration => {
                 Vec::new()
             }
         }
     }
 
-    /// Ends all writes.
+    /// Stops the server from accepting writes.
     pub(super) fn demote(&mut self, now: Instant) -> Vec<KeeperStep> {
         let mut steps = match &self.role {
             KeeperRole::Primary(primary) => primary.end_idle_senders(&self.settings, now),
@@ -279,7 +295,7 @@ impl ReplicaMachine {
         steps
     }
 
-    /// Forgets all about the server's last run. A standby keeps its primary.
+    /// Returns to a fresh standby role, unless a rebuild is running. A standby keeps its link to the primary.
     pub(super) fn reset_to_standby(&mut self, now: Instant) {
         let link = match &self.role {
             KeeperRole::Standby(standby) => standby.link,
@@ -290,13 +306,14 @@ impl ReplicaMachine {
         self.role = KeeperRole::Standby(StandbyRole::new(link, now));
     }
 
-    /// The primary was killed, because its disk hangs. The agent has heard that the data is not usable.
+    /// Called after the primary was killed because its disk hangs. The agent was told that the data is
+    /// unusable, so the replica file has to be reported again.
     pub(super) fn handle_hung_disk(&mut self, now: Instant) {
         self.reported_file = None;
         self.reset_to_standby(now);
     }
 
-    /// This step has failed, and the steps after it were left out.
+    /// Called when `step` has failed, and the steps after it were skipped.
     pub(super) fn handle_failed_step(&mut self, step: &KeeperStep, now: Instant) {
         match &mut self.role {
             KeeperRole::Standby(standby) => standby.handle_failed_step(now),
@@ -305,7 +322,7 @@ impl ReplicaMachine {
         }
     }
 
-    /// The host that this replica follows, or is to follow.
+    /// Returns the host that this replica follows or is about to follow.
     pub(super) fn followed_host(&self) -> Option<HostId> {
         match &self.role {
             KeeperRole::Standby(standby) => standby.link.primary(),
@@ -314,12 +331,12 @@ impl ReplicaMachine {
         }
     }
 
-    /// The hosts that commits wait for, by the agent's last order.
+    /// Returns the hosts that commits must wait for, according to the agent's last order.
     pub(super) fn sync_standbys(&self) -> &[HostId] {
         self.orders.sync_standbys.as_deref().unwrap_or_default()
     }
 
-    /// Whether clients of the database wait for the next reading.
+    /// Whether database clients are blocked until the next reading, so that it should be taken soon.
     pub(super) fn are_clients_waiting(&self, now: Instant) -> bool {
         match &self.role {
             KeeperRole::Standby(standby) => standby.are_clients_waiting(now),
@@ -328,7 +345,7 @@ impl ReplicaMachine {
         }
     }
 
-    /// Tells the agent what the data is worth, if that has changed.
+    /// Reports the replica file to the agent, if it has changed.
     pub(super) fn report_file_if_changed(&mut self, file: &ReplicaFile) -> Vec<KeeperStep> {
         if self.reported_file.as_ref() == Some(file) {
             return Vec::new();
@@ -337,12 +354,16 @@ impl ReplicaMachine {
         vec![KeeperStep::Report(file.to_report())]
     }
 
-    /// SAFE-13: after a restart of the keeper, an order comes before the first reading. It must not be taken for one to a standby.
-    fn notice_primary(&mut self, server: &ServerProcess, now: Instant) -> Vec<KeeperStep> {
+    /// Handles a server that was already accepting writes when the keeper started.
+    ///
+    /// SAFE-13: after a restart of the keeper, an order can arrive before the first reading. If the server
+    /// were mistaken for a standby, the order would be confirmed without making commits wait.
+    fn handle_running_primary(&mut self, server: &ServerProcess, now: Instant) -> Vec<KeeperStep> {
         match server {
-            // Promoted by hand during a takeover, in which the agent stops nothing. It starts again as a standby.
+            // Someone has promoted the server by hand during a takeover, when the agent does not stop it. It
+            // will restart as a standby.
             ServerProcess::UnexpectedPrimary(SyncStandbys::NotPromoted) => vec![KeeperStep::Stop],
-            ServerProcess::UnexpectedPrimary(waits_for) => self.adopt_primary(waits_for, now),
+            ServerProcess::UnexpectedPrimary(sync_standbys) => self.adopt_primary(sync_standbys, now),
             ServerProcess::Stopped | ServerProcess::Standby { .. } | ServerProcess::Primary => Vec::new(),
         }
     }

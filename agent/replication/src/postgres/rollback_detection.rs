@@ -1,5 +1,12 @@
-//! SAFE-13: before a promotion, this copy is compared with what the reachable copies have seen of it (`wal_positions.rs`). A copy that has lost WAL
-//! gives way, whatever the sync sets say.
+//! Detects before a promotion that this replica has lost WAL, for example because its disk was rolled back to
+//! a snapshot.
+//!
+//! SAFE-13: a replica that lacks acknowledged writes must not become the primary. Each replica records the
+//! WAL positions that it has seen on the others (see `wal_positions.rs`). A replica that is behind such a
+//! position is not promoted, even if Palisade's agent lists it as in sync.
+//!
+//! A new *generation* of the data begins whenever an operator deliberately gives up writes, for example by
+//! restoring a backup.
 
 use std::time::Duration;
 
@@ -10,56 +17,72 @@ use palisade_proto::HostId;
 use crate::agent_link::AgentLink;
 use crate::keeper::{FAST_POLL_INTERVAL, POLL_INTERVAL};
 
-/// After so long, the start goes on without the word of a copy. If that copy is ahead, it keeps its data (`lineage.rs`).
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The agent is asked again after so long.
+/// After this time, the promotion continues without the missing answers. A replica that then turns out to be
+/// ahead keeps its data (see `lineage.rs`).
+const PEERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for the agent's answer before asking again.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The alarm on a host that has given way.
+/// The alarm on a host whose promotion was refused because of a rollback.
 pub(super) const ROLLED_BACK_MESSAGE: &str = "it lacks writes that it once had, as after a restore from a snapshot, so it follows the replica that has \
     them. If that replica does not start by itself, run `palisade workload start` with --accept-loss on its host";
 
-/// The name of each other host, with the position that this copy must have.
+/// The names of other hosts, each with the position that it expects this replica to have reached.
 pub(super) type ExpectedPositions = Vec<(String, WalPosition)>;
 
-/// Whether a copy has older data than this `generation`. An operator has given up its WAL, so it cannot show a rollback.
-pub(super) fn is_older_generation(copy: &ReplicaStatus, generation: Option<u64>) -> bool {
-    // Release 0.5 reports no generation, but a complete copy always has the newest one.
-    !copy.is_in_sync && copy.data_generation < generation
+/// Whether a peer's data is older than `generation`. An operator has given up its WAL, so it is no evidence
+/// of a rollback.
+pub(super) fn is_older_generation(peer: &ReplicaStatus, generation: Option<u64>) -> bool {
+    // Palisade 0.5 reports no generation, but a replica that is in sync always has the newest one.
+    !peer.is_in_sync && peer.data_generation < generation
 }
 
-/// Waits until the reachable hosts with data of this generation have read their WAL.
+/// Returns the status of the other replicas, after waiting for those of this generation to finish reading
+/// their WAL.
 pub(super) fn query_peer_statuses(agent: &AgentLink, generation: Option<u64>) -> Vec<ReplicaStatus> {
-    let is_awaited = |copy: &ReplicaStatus| may_know_more(copy) && !is_older_generation(copy, generation);
-    let mut others = None;
-    wait::until_true(OTHERS_TIMEOUT, POLL_INTERVAL, || {
+    let is_awaited = |peer: &ReplicaStatus| may_know_more(peer) && !is_older_generation(peer, generation);
+    let mut statuses = None;
+    wait::until_true(PEERS_TIMEOUT, POLL_INTERVAL, || {
         agent.request_peer_statuses();
         wait::until_true(ANSWER_TIMEOUT, FAST_POLL_INTERVAL, || {
-            agent.take_peer_statuses().map(|now| others = Some(now)).is_some()
+            let Some(answer) = agent.take_peer_statuses() else { return false };
+            statuses = Some(answer);
+            true
         });
-        others.as_ref().is_some_and(|others| !others.iter().any(is_awaited))
+        statuses.as_ref().is_some_and(|statuses| !statuses.iter().any(is_awaited))
     });
-    others.unwrap_or_default()
+    statuses.unwrap_or_default()
 }
 
-/// The position that another copy has seen on this host. A standby that counted has seen only its primary, which may have been rolled back
-/// together with this host. So it expects all that it has itself, and starts in the place of a copy that has less.
-pub(super) fn position_expected_by(copy: ReplicaStatus, me: HostId) -> Option<(String, WalPosition)> {
-    let mut seen_on = copy.server?.wal_seen_by_host;
-    let position = seen_on.remove(&me);
-    let own = seen_on.into_values().filter(|_| copy.is_in_sync).max_by_key(|seen| (seen.timeline, seen.lsn));
-    Some((copy.host, position.or(own)?))
+/// Returns the position that a peer has seen on this host.
+///
+/// A standby that was in sync has only seen its primary, which may have been rolled back together with this
+/// host. Such a peer therefore expects this host to have everything that it has itself.
+pub(super) fn position_expected_by(peer: ReplicaStatus, local_host: HostId) -> Option<(String, WalPosition)> {
+    let mut seen_on = peer.server?.wal_seen_by_host;
+    let position = match seen_on.remove(&local_host) {
+        Some(position) => position,
+        None if peer.is_in_sync => seen_on.into_values().max_by_key(|seen| (seen.timeline, seen.lsn))?,
+        None => return None,
+    };
+    Some((peer.host, position))
 }
 
-pub(super) fn host_ahead<'a>(expected: &'a ExpectedPositions, own: &WalPosition) -> Option<&'a str> {
+/// Returns a host that expects a later position than `own`.
+pub(super) fn host_ahead<'other_host>(
+    expected: &'other_host ExpectedPositions,
+    own: &WalPosition,
+) -> Option<&'other_host str> {
     expected.iter().find(|(_, seen)| own.is_before(seen)).map(|(host, _)| host.as_str())
 }
 
-fn may_know_more(copy: &ReplicaStatus) -> bool {
-    match &copy.server {
+/// Whether the positions that a peer reports may still increase.
+fn may_know_more(peer: &ReplicaStatus) -> bool {
+    match &peer.server {
         Some(server) => server.is_reading_wal,
-        // With release 0.5, a host that has just booted reports an absent copy until its keeper has looked.
-        None => copy.state != ReplicaRole::Partial,
+        // With Palisade 0.5, a host that has just booted reports an absent replica until it has polled its
+        // server.
+        None => peer.state != ReplicaRole::Partial,
     }
 }
 
@@ -70,22 +93,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_13_a_copy_needs_what_was_seen_on_it_or_what_a_complete_one_has() {
-        let [a, me] = [0, 1].map(|number| HostId::new(number).unwrap());
-        for (seen, complete, expected) in [
-            (vec![(a, 90), (me, 50)], true, Some(50)),
-            (vec![(me, 50)], false, Some(50)),
-            (vec![(a, 90)], true, Some(90)),
-            (vec![(a, 90)], false, None),
+    fn safe_13_a_peer_expects_the_position_it_saw_here_or_else_its_own_if_it_is_in_sync() {
+        let [other_host, local_host] = [0, 1].map(|number| HostId::new(number).unwrap());
+        for (seen, is_in_sync, expected) in [
+            (vec![(other_host, 90), (local_host, 50)], true, Some(50)),
+            (vec![(local_host, 50)], false, Some(50)),
+            (vec![(other_host, 90)], true, Some(90)),
+            (vec![(other_host, 90)], false, None),
         ] {
-            let at = |(host, lsn)| (host, WalPosition { system_identifier: String::new(), timeline: 1, lsn });
+            let entry =
+                |(host, lsn)| (host, WalPosition { system_identifier: String::new(), timeline: 1, lsn });
             let server = DatabaseServerStatus {
-                wal_seen_by_host: seen.into_iter().map(at).collect(),
+                wal_seen_by_host: seen.into_iter().map(entry).collect(),
                 ..DatabaseServerStatus::default()
             };
-            let copy =
-                ReplicaStatus { is_in_sync: complete, server: Some(server), ..ReplicaStatus::default() };
-            assert_eq!(position_expected_by(copy, me).map(|(_, position)| position.lsn), expected);
+            let peer = ReplicaStatus { is_in_sync, server: Some(server), ..ReplicaStatus::default() };
+            assert_eq!(position_expected_by(peer, local_host).map(|(_, position)| position.lsn), expected);
         }
     }
 }

@@ -1,4 +1,7 @@
-//! One PostgreSQL cluster on this host: its places, its processes, and how they are killed. `start.rs` and `stop.rs` have the rest.
+//! The PostgreSQL cluster on this host: its folders, its processes, and how to signal them.
+//!
+//! Starting and stopping are in `start.rs` and `stop.rs`. Several methods distinguish "not running" from
+//! "unknown", because Palisade must never run two primaries at once (SAFE-1).
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt as _, fchown};
@@ -22,12 +25,12 @@ use super::settings::DesiredSettings;
 use crate::files::{sync_folder, with_path};
 use crate::hung_disk::{self, HungDisk};
 
-/// The role by which the copies follow each other.
+/// The database role with which the replicas log in to each other.
 pub(crate) const REPLICATION_ROLE: &str = palisade_postgres::REPLICATION_ROLE;
 /// The port that is assumed while the configuration cannot be read.
 const DEFAULT_PORT: u16 = 5432;
 
-/// The cluster, as `pg_lsclusters` describes it.
+/// A PostgreSQL cluster on this host, in Debian's layout.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalServer {
     pub(crate) cluster: PgCluster,
@@ -37,14 +40,15 @@ pub(crate) struct LocalServer {
     pub(crate) port: u16,
     pub(crate) data_folder: PathBuf,
     pub(crate) config_folder: PathBuf,
-    /// `wal_keep_size`. Zero: as the last keeper has left it.
+    /// The wanted `wal_keep_size`. Zero until this process has chosen a value, in which case the settings
+    /// file has the current one.
     pub(super) kept_wal_mib: Arc<AtomicU64>,
     pub(super) desired_settings: Arc<Mutex<DesiredSettings>>,
-    /// When the primary last had no connection for this copy.
+    /// When the primary last refused a connection from this replica.
     pub(super) connection_refused_at: Arc<Mutex<Option<Instant>>>,
 }
 
-/// The name under which the standby on this host logs in to the primary.
+/// Returns the name under which the standby on `host` connects to the primary.
 pub(crate) fn standby_name(host: HostId) -> String {
     format!("{REPLICATION_ROLE}_{}", host.number())
 }
@@ -66,19 +70,24 @@ impl LocalServer {
         })
     }
 
-    /// Takes the port from the files, as the next start does. True if it is another one.
+    /// Reads the port from the configuration files, as the next start will. Returns whether it has changed.
     pub(super) fn refresh_port(&mut self) -> bool {
-        configured_port(&self.cluster).is_some_and(|port| std::mem::replace(&mut self.port, port) != port)
+        let Some(port) = configured_port(&self.cluster) else { return false };
+        let has_changed = port != self.port;
+        self.port = port;
+        has_changed
     }
 
-    /// One of the programs that belong to this version. Its messages are in English.
+    /// Returns a command for one of the programs of this PostgreSQL version, set up to print messages in
+    /// English.
     pub(crate) fn program(&self, name: &str) -> Command {
         let mut program = Command::new(self.cluster.program_path(name));
         program.env_remove("LC_ALL").env_remove("LANGUAGE").env("LC_MESSAGES", "C");
         program
     }
 
-    /// Whether there is any data. A failed reading counts as "no", so no start, stop or deletion may depend on this.
+    /// Whether there is any data. A failed reading counts as "no", so no start, stop or deletion may depend
+    /// on this.
     pub(crate) fn has_data(&self) -> bool {
         self.data_folder.join("PG_VERSION").exists()
     }
@@ -90,28 +99,30 @@ impl LocalServer {
     /// Finds out whether a server runs. An error means that this is unknown.
     pub(crate) fn postmaster(&self) -> Result<PostmasterState, String> {
         PostmasterState::find(&self.data_folder)
-            .map_err(|why| format!("cannot tell whether PostgreSQL {} is running: {why}", self.cluster))
+            .map_err(|error| format!("cannot tell whether PostgreSQL {} is running: {error}", self.cluster))
     }
 
-    /// The process that `postmaster.pid` names. Only [`LocalServer::postmaster`] can prove that no server runs.
+    /// The process that `postmaster.pid` names. Only [`LocalServer::postmaster`] can prove that no server
+    /// runs.
     pub(crate) fn pid(&self) -> Option<Pid> {
         self.running_server().map(|running| running.pid)
     }
 
-    /// Adds PostgreSQL's own last error to the words about a state.
+    /// Appends the last error from PostgreSQL's log, if there is one, to `state`.
     pub(super) fn with_last_error(&self, state: &str) -> String {
         self.cluster
             .last_error(&self.data_folder)
             .map_or_else(|| state.to_owned(), |error| format!("{state}: {error}"))
     }
 
-    /// Removes one of Palisade's files from the folder of the configuration.
+    /// Removes one of Palisade's files from the configuration folder.
     pub(super) fn remove_generated_file(&self, name: &str) -> Result<(), String> {
         let path = self.config_folder.join(name);
         GeneratedFiles(&self.config_folder).remove(&path).map_err(with_path(&path))
     }
 
-    /// Ends the processes that would prevent a start: the children of a killed server, or a server that has lost its `postmaster.pid`.
+    /// Ends the processes that would prevent a start: the children of a killed server, or a server that has
+    /// lost its `postmaster.pid`.
     pub(crate) fn clean_up_orphans(&self) -> Result<(), String> {
         match self.postmaster()? {
             PostmasterState::Running(_) => return Ok(()),
@@ -119,12 +130,11 @@ impl LocalServer {
             PostmasterState::Absent => self.kill(),
         }
         if self.pid().is_none() && self.data_folder.join("postmaster.pid").exists() {
-            // Another process can have the number in these files by now. PostgreSQL or `pg_ctlcluster` would take it for a server.
-            drop(
-                self.cluster
-                    .read_setting("external_pid_file")
-                    .map(|file| ServerMarkerFiles.remove(file.as_ref())),
-            );
+            // Another process may have reused the PID in these files, and PostgreSQL or `pg_ctlcluster` would
+            // mistake it for a running server.
+            if let Ok(pid_file) = self.cluster.read_setting("external_pid_file") {
+                drop(ServerMarkerFiles.remove(pid_file.as_ref()));
+            }
             drop(ServerMarkerFiles.remove(&self.data_folder.join("postmaster.pid")));
         }
         Ok(())
@@ -133,34 +143,39 @@ impl LocalServer {
     /// Kills the server with all its processes.
     pub(crate) fn kill(&self) {
         for pid in RunningServer::processes(&self.data_folder) {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = kill(pid, Signal::SIGKILL);
         }
     }
 
-    /// Kills a server that hangs, and finds out whether its disk is the cause. While its main process is left, the agent sees it running.
+    /// Kills a hung server, and returns its disk if that is the cause. The disk is only tested if `sync_set`
+    /// is known, and only reported once the postmaster has exited, because the agent considers the server to
+    /// be running until then.
     pub(super) fn kill_hung(&self, sync_set: Option<SyncSet>) -> Option<HungDisk> {
         self.kill();
-        let disk =
-            self.detect_hung_disk(sync_set?, hung_disk::WRITE_TIMEOUT).filter(|_| self.pid().is_none());
-        // It may have started a process during the first round.
+        let mut disk = self.detect_hung_disk(sync_set?, hung_disk::WRITE_TIMEOUT);
+        if disk.is_some() && self.pid().is_some() {
+            disk = None;
+        }
+        // The server may have started another process while the first signals were being sent.
         self.kill();
         disk
     }
 
-    /// `None`: the disks of the data and the WAL have taken a write within this time.
-    pub(super) fn detect_hung_disk(&self, sync_set: SyncSet, patience: Duration) -> Option<HungDisk> {
-        HungDisk::detect(vec![self.data_folder.clone(), self.data_folder.join("pg_wal")], sync_set, patience)
+    /// Returns `None` if the disks of the data and the WAL accept a write within `timeout`.
+    pub(super) fn detect_hung_disk(&self, sync_set: SyncSet, timeout: Duration) -> Option<HungDisk> {
+        HungDisk::detect(vec![self.data_folder.clone(), self.data_folder.join("pg_wal")], sync_set, timeout)
     }
 
-    /// Has a running server read its files.
+    /// Makes a running server reload its configuration.
     pub(crate) fn reload(&self) -> Result<(), String> {
-        let reload =
-            |pid| kill(pid, Signal::SIGHUP).map_err(|error| format!("cannot reload PostgreSQL: {error}"));
-        self.postmaster()?.pid().map_or(Ok(()), reload)
+        let Some(pid) = self.postmaster()?.pid() else { return Ok(()) };
+        kill(pid, Signal::SIGHUP).map_err(|error| format!("cannot reload PostgreSQL: {error}"))
     }
 
-    /// Whether a server runs that accepts writes, or is about to. SAFE-1: an error means that this is unknown.
+    /// Whether a server is running that accepts writes, or is about to.
+    ///
+    /// SAFE-1: an error means that this is unknown, and must not be treated as "no".
     pub(crate) fn accepts_writes(&self) -> Result<bool, String> {
         let Some(pid) = self.postmaster()?.pid() else { return Ok(false) };
         // PostgreSQL removes this file when a promotion begins.
@@ -177,7 +192,7 @@ impl LocalServer {
         Ok(true)
     }
 
-    /// What the last server has done with the data, if PostgreSQL can tell.
+    /// Returns the state in the control file, if that can be read.
     pub(super) fn control_state(&self) -> Option<ControlState> {
         self.cluster.read_control_data(&self.data_folder).ok().map(|control| control.state)
     }
@@ -186,12 +201,13 @@ impl LocalServer {
         self.data_folder.join("standby.signal")
     }
 
-    /// From now on, the server starts as a standby, also by hand.
+    /// Creates `standby.signal`, so that the server starts as a standby even if it is started by hand.
     pub(super) fn make_standby(&self) -> Result<(), String> {
         let path = self.standby_signal_path();
         let create = || {
-            let (file, owner) = (File::create_new(&path)?, fs::metadata(&self.data_folder)?);
-            // `palisade keep-copy stop` runs as root.
+            let file = File::create_new(&path)?;
+            let owner = fs::metadata(&self.data_folder)?;
+            // `palisade keep-copy stop` runs as root, but the file has to belong to PostgreSQL's user.
             fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
             file.sync_all()
         };
@@ -206,19 +222,25 @@ fn find_data_and_port(cluster: &PgCluster) -> Result<(PathBuf, u16), SettingErro
     if let Some(running) = cluster.running_server() {
         return Ok((running.data_dir, running.port));
     }
-    // SAFE-1: a server may be running without its `postmaster.pid`, and its configuration may have been changed or deleted since its start.
-    let in_use = cluster.running_data_dir();
-    if let Some(data) =
-        in_use.map_err(|why| SettingError::Unreadable { cluster: cluster.clone(), reason: why.into() })?
+
+    // SAFE-1: a server may be running without its `postmaster.pid`, and its configuration may have been
+    // changed or deleted since its start.
+    let data_in_use = cluster.running_data_dir();
+    if let Some(data) = data_in_use
+        .map_err(|error| SettingError::Unreadable { cluster: cluster.clone(), reason: error.into() })?
     {
         return Ok((data, configured_port(cluster).unwrap_or(DEFAULT_PORT)));
     }
-    let usual = cluster.default_data_dir();
+
+    let default_data = cluster.default_data_dir();
     match cluster.read_setting("data_directory") {
         Ok(data) => Ok((data.into(), configured_port(cluster).unwrap_or_default())),
-        // The keeper runs even if the configuration is broken, so that it can report the error.
-        Err(_) if cluster.exists() && usual.join(REPLICA_FILE).exists() => Ok((usual, DEFAULT_PORT)),
-        Err(why) => Err(why),
+        // Fall back to the defaults if the configuration is broken, so that Palisade can run and report the
+        // error.
+        Err(_) if cluster.exists() && default_data.join(REPLICA_FILE).exists() => {
+            Ok((default_data, DEFAULT_PORT))
+        }
+        Err(error) => Err(error),
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the keeper asks the server on this host.
+//! A session on the local server, with the queries that Palisade runs there.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,20 +13,24 @@ use super::client::{ConnectTarget, PostgresClient, PostgresClientError};
 use super::required_settings::{self, COLLATION_MISMATCH_QUERY};
 use super::server::{LocalServer, REPLICATION_ROLE};
 
-/// It takes the weakest lock on a row that never changes. Unlike a message or a change, that does not show in logical decoding.
-const WRITE: &str = "select from pg_am where amname = 'heap' for key share";
-/// It takes another row, because two locks on one row cost a MultiXact.
+/// A minimal write, which takes the weakest lock on a row that never changes. Unlike a logical message or an
+/// update, this is invisible to logical decoding.
+const LOCAL_WRITE: &str = "select from pg_am where amname = 'heap' for key share";
+/// A write that waits for the standbys. It locks a different row, because two locks on one row would create a
+/// MultiXact.
 const CLIENT_WRITE: &str =
     "set synchronous_commit = on; select from pg_am where amname = 'btree' for key share";
-/// SQL shows the identifier with a sign, and `pg_controldata` without one.
+/// Returns the system identifier as an unsigned number, as `pg_controldata` prints it. SQL shows it as
+/// signed.
 pub(super) const SYSTEM_IDENTIFIER_QUERY: &str = "select ((system_identifier + 18446744073709551616) % 18446744073709551616)::text from pg_control_system()";
-/// For a checkpoint, or a commit that waits for a standby.
+/// The timeout for a checkpoint, or for a commit that waits for a standby.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// A connection as the superuser `postgres`. Its own writes wait for no other copy.
+/// A connection as the superuser `postgres`. By default, its commits do not wait for standbys.
 pub(crate) struct LocalSession {
     client: PostgresClient,
-    /// The queries that come ten times a second. PostgreSQL needs longer to plan them than to answer them.
+    /// The statements for queries that run ten times a second. PostgreSQL takes longer to plan them than to
+    /// run them.
     prepared: BTreeMap<&'static str, Statement>,
 }
 
@@ -41,44 +45,46 @@ impl LocalSession {
         Ok(Self { client: PostgresClient::log_in(&target, application)?, prepared: BTreeMap::new() })
     }
 
-    /// The rows of a query that comes again and again. All its columns are texts.
+    /// Runs a frequent query as a prepared statement. All of its columns must be of type `text`.
     pub(super) fn prepared_rows(&mut self, query: &'static str) -> Result<Vec<Vec<String>>, String> {
-        self.polled_as(query, || query.to_owned())
+        self.run_prepared(query, || query.to_owned())
     }
 
-    /// The rows of a query that comes again and again, by the names of its columns.
+    /// Runs a frequent query as a prepared statement, and deserializes its rows by column name.
     pub(super) fn typed_rows<T: DeserializeOwned>(&mut self, query: &'static str) -> Result<Vec<T>, String> {
-        let rows = self.polled_as(query, || format!("select to_json(one)::text from ({query}) one"))?;
-        let read = |row: &String| {
+        let rows = self.run_prepared(query, || format!("select to_json(one)::text from ({query}) one"))?;
+        let parse_row = |row: &String| {
             serde_json::from_str(row)
                 .map_err(|error| format!("PostgreSQL has returned an unexpected row: {error}"))
         };
-        rows.iter().flatten().map(read).collect()
+        rows.iter().flatten().map(parse_row).collect()
     }
 
-    /// The only row of such a query.
+    /// Like [`LocalSession::typed_rows`], for a query that returns one row.
     pub(super) fn typed_row<T: DeserializeOwned>(&mut self, query: &'static str) -> Result<T, String> {
         self.typed_rows(query)?.pop().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
     }
 
-    /// The answer to a query with one row and one column of the type `boolean`.
+    /// Runs a query that returns a single `boolean`.
     pub(super) fn query_bool(&mut self, query: &str) -> Result<bool, String> {
         Ok(self.client.run(async |client| client.query_one(query, &[]).await?.try_get(0))?)
     }
 
-    fn polled_as(
+    /// Runs the statement that is cached under `query`. On first use, `build_sql` provides the text to
+    /// prepare.
+    fn run_prepared(
         &mut self,
         query: &'static str,
-        text: impl Fn() -> String,
+        build_sql: impl Fn() -> String,
     ) -> Result<Vec<Vec<String>>, String> {
         let rows = self.client.run(async |client| {
             let statement = match self.prepared.get(query) {
                 Some(statement) => statement.clone(),
-                None => client.prepare(&text()).await?,
+                None => client.prepare(&build_sql()).await?,
             };
             let rows = client.query(&statement, &[]).await?;
             self.prepared.insert(query, statement);
-            rows.iter().map(|row| (0..row.len()).map(|at| row.try_get(at)).collect()).collect()
+            rows.iter().map(|row| (0..row.len()).map(|column| row.try_get(column)).collect()).collect()
         });
         Ok(rows?)
     }
@@ -87,7 +93,7 @@ impl LocalSession {
         let messages = self.client.run(async |client| client.simple_query(query).await)?;
         let rows = messages.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => {
-                Some((0..row.len()).map(|at| row.get(at).unwrap_or_default().to_owned()).collect())
+                Some((0..row.len()).map(|column| row.get(column).unwrap_or_default().to_owned()).collect())
             }
             SimpleQueryMessage::CommandComplete(_) | SimpleQueryMessage::RowDescription(_) | _ => None,
         });
@@ -98,7 +104,7 @@ impl LocalSession {
         first_value(self.query_rows(query)?)
     }
 
-    /// The only row of a query that comes again and again.
+    /// Like [`LocalSession::prepared_rows`], for a query that returns one row.
     pub(super) fn prepared_row<const N: usize>(
         &mut self,
         query: &'static str,
@@ -109,12 +115,12 @@ impl LocalSession {
 
     /// Commits a transaction that needs the disk. A server that cannot write does not answer, or fails.
     pub(crate) fn test_write(&mut self) -> Result<(), PostgresClientError> {
-        self.client.run(async |client| client.batch_execute(WRITE).await)
+        self.client.run(async |client| client.batch_execute(LOCAL_WRITE).await)
     }
 
-    /// As [`LocalSession::test_write`], on a thread that may wait longer.
+    /// Like [`LocalSession::test_write`], with a different timeout.
     pub(super) fn test_write_within(&mut self, limit: Duration) -> Result<(), PostgresClientError> {
-        self.execute_within(limit, WRITE)
+        self.execute_within(limit, LOCAL_WRITE)
     }
 
     pub(super) fn execute_within(
@@ -130,29 +136,30 @@ impl LocalSession {
         self.query_rows(CLIENT_WRITE).map(drop)
     }
 
-    /// As [`LocalSession::write_as_client`], on a thread that may wait long.
+    /// Like [`LocalSession::write_as_client`], but with [`LONG_TIMEOUT`].
     pub(crate) fn write_and_wait(&mut self) -> Result<(), String> {
         Ok(self.execute_within(LONG_TIMEOUT, CLIENT_WRITE)?)
     }
 
-    /// The identifier that all copies of this database share.
+    /// Returns the identifier that all replicas of this database share.
     pub(super) fn system_identifier(&mut self) -> Result<String, String> {
         self.prepared_row(SYSTEM_IDENTIFIER_QUERY).map(|[system]| system)
     }
 
-    /// The end of the last write.
+    /// Returns the position up to which the WAL has been flushed.
     pub(crate) fn wal_position(&mut self) -> Result<Lsn, String> {
         let [position] = self.prepared_row("select pg_current_wal_flush_lsn()::text")?;
         position.parse()
     }
 
-    /// Creates the role by which the other copies log in, or gives it the password of the cluster's current key. Returns the
-    /// role as [`LocalSession::role_fingerprint`] describes it then.
+    /// Creates the replication role, or updates its password and privileges. Returns the role's new
+    /// [fingerprint](LocalSession::role_fingerprint).
     pub(crate) fn ensure_replication_role(&mut self, settings: &ReplicaSettings) -> Result<String, String> {
         let verb = if self.role_fingerprint()?.is_empty() { "create" } else { "alter" };
-        // PostgreSQL may log this statement, so it gets only what it stores of a password.
+        // The password is hashed here, because PostgreSQL may log this statement.
         let password = scram_sha_256(settings.password.as_bytes());
-        // It reads the size of the databases, and what `pg_rewind` reads after a checkpoint (PostgreSQL's manual, "pg_rewind").
+        // The role needs to read database sizes, to request a checkpoint, and to call the functions that
+        // `pg_rewind` uses (PostgreSQL's manual, "pg_rewind").
         self.query_rows(&format!(
             "{verb} role {REPLICATION_ROLE} login replication password '{password}' valid until 'infinity' connection limit -1; \
              grant pg_read_all_stats, pg_checkpoint to {REPLICATION_ROLE}; grant connect on database postgres to {REPLICATION_ROLE}; \
@@ -162,34 +169,38 @@ impl LocalSession {
         self.role_fingerprint()
     }
 
-    /// A text that changes with the password and the rights of the role by which the copies log in. Empty if the role does not exist.
+    /// Returns a string that changes with the password and the attributes of the replication role. It is
+    /// empty if the role does not exist.
     pub(crate) fn role_fingerprint(&mut self) -> Result<String, String> {
         let query = format!("select role::text from pg_authid role where rolname = '{REPLICATION_ROLE}'");
         Ok(self.query_rows(&query)?.concat().concat())
     }
 
-    /// A database whose text this host's glibc sorts in another way than the host where its indexes were made. Queries could miss rows.
+    /// Describes a database whose indexes were built with a different collation version than this host's
+    /// glibc provides. Queries could miss rows in it.
     pub(crate) fn collation_mismatch(&mut self) -> Result<Option<String>, String> {
         Ok(self.query_rows(COLLATION_MISMATCH_QUERY)?.concat().pop())
     }
 
-    /// Until when this standby has all writes, in ms since 1970. After a start, this is known from the last checkpoint.
+    /// Returns the time up to which this standby has all writes, in Unix milliseconds. Right after a start,
+    /// this is the time of the last checkpoint.
     pub(crate) fn newest_write_ms(&mut self) -> Result<Option<u64>, String> {
-        let time = "select (extract(epoch from coalesce(pg_last_xact_replay_timestamp(), checkpoint_time)) * 1000)::bigint \
+        let query = "select (extract(epoch from coalesce(pg_last_xact_replay_timestamp(), checkpoint_time)) * 1000)::bigint \
                     from pg_control_checkpoint()";
-        Ok(self.query_value(time)?.parse().ok())
+        Ok(self.query_value(query)?.parse().ok())
     }
 
-    /// A subscription has its own `synchronous_commit`, which is off by default (PostgreSQL's manual, "CREATE SUBSCRIPTION").
+    /// Returns the name of a subscription whose commits do not wait for a standby. Each subscription has its
+    /// own `synchronous_commit`, which is off by default (PostgreSQL's manual, "CREATE SUBSCRIPTION").
     pub(super) fn weak_subscription(&mut self) -> Result<Option<String>, String> {
-        let weak = required_settings::WEAK_COMMIT_MODES.join("|");
+        let weak_modes = required_settings::WEAK_COMMIT_MODES.join("|");
         let query = format!(
-            "select quote_ident(subname) from pg_subscription where subenabled and subsynccommit ~* '^({weak})$' order by 1 limit 1"
+            "select quote_ident(subname) from pg_subscription where subenabled and subsynccommit ~* '^({weak_modes})$' order by 1 limit 1"
         );
         Ok(self.query_rows(&query)?.concat().pop())
     }
 
-    /// Whether this server has started with a setting with which the copies do not work.
+    /// Whether the server was started with a setting that breaks replication.
     pub(super) fn has_forbidden_setting(&mut self) -> Result<bool, String> {
         for (name, _) in required_settings::STARTUP_SETTINGS {
             if required_settings::is_forbidden_setting(name, &self.query_value(&format!("show {name}"))?) {
@@ -199,14 +210,15 @@ impl LocalSession {
         Ok(false)
     }
 
-    /// Whether this server has to start again before it archives its log.
+    /// Whether the server needs a restart before it archives its WAL.
     pub(crate) fn needs_restart_to_archive(&mut self) -> Result<bool, String> {
         self.query_bool(
             "select setting = 'off' and pending_restart from pg_settings where name = 'archive_mode'",
         )
     }
 
-    /// How many milliseconds ago this standby had every write of the primary, if it has those of the primary's last message.
+    /// Returns how many milliseconds ago this standby last had all of the primary's writes. Returns `None`
+    /// unless it has flushed everything that the primary's last message announced.
     pub(crate) fn data_age_ms(&mut self) -> Result<Option<u64>, String> {
         let rows = self.query_rows(
             "select greatest(extract(epoch from clock_timestamp() - last_msg_receipt_time) * 1000, 0)::bigint \

@@ -1,6 +1,9 @@
-//! Keeps the settings in effect on which the copies rely, whatever `ALTER SYSTEM` or another file says.
+//! Keeps the settings on which replication depends in effect, even if `ALTER SYSTEM` or another file
+//! overrides them.
 //!
-//! PostgreSQL names the file and the line that win. Such a line becomes a comment, so that nothing is lost.
+//! PostgreSQL reports the file and the line from which each setting comes. A line that overrides a required
+//! setting is commented out rather than deleted, so that the administrator loses nothing. The *keeper* is the
+//! process that manages this host's replica on behalf of Palisade's agent.
 
 use std::fs;
 use std::io::Write as _;
@@ -19,46 +22,63 @@ use super::server::LocalServer;
 use super::session::LocalSession;
 use crate::files::with_path;
 
-/// By this line, Debian's `postgresql.conf` reads the keeper's file.
-const INCLUDE: &str = "include_dir = 'conf.d'";
-const SWITCHED_OFF: &str = "# Switched off by Palisade: ";
-/// Debian's line, which the command line overrides.
-const NAME: &str = "cluster_name";
-/// Each line that wins may hide another one.
+/// The line with which Debian's `postgresql.conf` includes the keeper's file.
+const INCLUDE_LINE: &str = "include_dir = 'conf.d'";
+const COMMENT_PREFIX: &str = "# Switched off by Palisade: ";
+/// Debian sets this in `postgresql.conf`, and Palisade overrides it on the command line.
+const CLUSTER_NAME_SETTING: &str = "cluster_name";
+/// The maximum number of lines that are commented out in one go. Each one may uncover another.
 const ROUNDS_MAX: usize = 16;
-/// How often the files are read although the server has not reloaded them, so that a line is found before it takes effect.
+/// How often the files are checked even without a reload, so that a harmful line is found before it takes
+/// effect.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
-/// How long an alarm says that a setting was put back.
+/// How long the alarm about a restored setting stays active.
 pub(super) const ALARM_DURATION: Duration = Duration::from_secs(60);
-/// A server that still has other settings than the keeper has written after so long may not have accepted its files.
-const RELOAD_TIME: Duration = Duration::from_millis(500);
-/// After so long, it has not.
+/// If the keeper's settings are not in effect after this long, the server may have rejected its files.
+const RELOAD_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// If they are still not in effect after this long, the server is assumed to have rejected them.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A line of a configuration file, as `pg_file_settings` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Line {
+struct ConfigLine {
     name: String,
     value: String,
     file: String,
     number: usize,
-    /// Why PostgreSQL rejects all of its files because of this line.
+    /// Set if this line makes PostgreSQL reject the whole configuration.
     error: Option<String>,
 }
 
-/// What the keeper has seen of one server's settings.
+/// Watches the settings of one server.
 #[derive(Default)]
 pub(super) struct SettingsGuard {
-    /// When the files were read, with the times of the server's last reload and of the last `ALTER SYSTEM`.
-    read: Option<(Instant, String, Option<SystemTime>)>,
+    last_check: Option<FileCheck>,
+    /// Since when the server's settings have differed from the keeper's.
     differs_since: Option<Instant>,
-    put_back: Option<(Instant, String)>,
+    /// When a setting was last restored, and the message about it.
+    last_repair: Option<(Instant, String)>,
+    /// A problem that the guard could not repair.
     fault: Option<String>,
-    /// Why the server must not restart with its files.
+    /// Why the server must not be restarted with its current files.
     pub(super) path_problem: Option<String>,
 }
 
-/// The result of a look.
+/// The circumstances under which the files were last checked.
+struct FileCheck {
+    checked_at: Instant,
+    last_reload: String,
+    auto_conf_modified: Option<SystemTime>,
+}
+
+/// Whether the `cluster_name` line in `postgresql.conf` is active.
+#[derive(Clone, Copy)]
+pub(super) enum ClusterNameLine {
+    Enabled,
+    CommentedOut,
+}
+
+/// The result of [`SettingsGuard::enforce`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SettingsStatus {
     /// The server has the settings that the keeper has written.
@@ -70,137 +90,163 @@ pub(super) enum SettingsStatus {
 }
 
 impl SettingsGuard {
-    /// Reads what is in effect, and puts back what has to be.
+    /// Checks which settings are in effect, and restores those that were overridden.
     pub(super) fn enforce(
         &mut self,
         server: &LocalServer,
         session: &mut LocalSession,
     ) -> Result<SettingsStatus, String> {
-        let [names, login, loaded] = session.prepared_row(
+        let [names, conninfo, last_reload] = session.prepared_row(
             "select current_setting('synchronous_standby_names'), current_setting('primary_conninfo'), pg_conf_load_time()::text",
         )?;
-        // SAFE-13: the comparison is with what the keeper wants, because its file can be edited like any other.
+        // SAFE-13: the settings are compared with what the keeper wants, and not with its file, which anyone
+        // could have edited.
         let is_wanted = |name, value| server.desired_value(name).is_none_or(|wanted| wanted == value);
         let is_in_effect =
-            is_wanted("synchronous_standby_names", names) && is_wanted("primary_conninfo", login);
+            is_wanted("synchronous_standby_names", names) && is_wanted("primary_conninfo", conninfo);
+
         let now = Instant::now();
-        self.differs_since = (!is_in_effect).then(|| self.differs_since.unwrap_or(now));
-        let is_overdue = self.differs_since.is_some_and(|since| now > since + RELOAD_TIME);
-        let altered =
+        self.differs_since = if is_in_effect { None } else { Some(self.differs_since.unwrap_or(now)) };
+        let is_overdue = self.differs_since.is_some_and(|since| now > since + RELOAD_GRACE_PERIOD);
+
+        let auto_conf_modified =
             fs::metadata(server.data_folder.join(AUTO_CONF_FILE)).and_then(|file| file.modified()).ok();
-        let has_reloaded = self.read.as_ref().is_none_or(|(_, before, _)| *before != loaded);
-        let is_due =
-            self.read.as_ref().is_none_or(|(at, _, before)| now > *at + FILES_INTERVAL || *before != altered);
-        let mut is_undermined = false;
-        if has_reloaded || is_due || is_overdue {
-            let is_first = self.read.replace((now, loaded, altered)).is_none();
+        let is_check_due = self.last_check.as_ref().is_none_or(|check| {
+            check.last_reload != last_reload
+                || now > check.checked_at + FILES_INTERVAL
+                || check.auto_conf_modified != auto_conf_modified
+        });
+        let mut may_have_bypassed_sync = false;
+        if is_check_due || is_overdue {
+            let is_first_check = self.last_check.is_none();
+            self.last_check = Some(FileCheck { checked_at: now, last_reload, auto_conf_modified });
             let restored = server.rewrite_changed_files();
-            // SAFE-13: also without a reload that this session has seen. One may have come since, or reached other sessions first.
-            is_undermined = self.mend(server, session, is_overdue, is_first)?;
+            // SAFE-13: a harmful line counts even if this session has seen no reload. One may have happened
+            // since, or have reached other sessions first.
+            may_have_bypassed_sync = self.repair_files(server, session, is_overdue, is_first_check)?;
             self.fault = restored.err().or(self.fault.take());
         }
+
         if let Some(edit) = server.take_external_edit() {
-            let what = format!(
+            let message = format!(
                 "{} was changed or deleted. Palisade has written its own lines there again",
                 edit.file.display()
             );
-            eprintln!("{what}");
-            self.put_back = Some((now, what));
-            is_undermined |= edit.affects_sync_commit;
+            eprintln!("{message}");
+            self.last_repair = Some((now, message));
+            may_have_bypassed_sync |= edit.affects_sync_commit;
         }
+
         if is_overdue {
             server.reload()?;
         }
         if self.differs_since.is_some_and(|since| now > since + RELOAD_TIMEOUT) {
             self.fault.get_or_insert_with(|| {
                 format!(
-                    "PostgreSQL does not apply the settings in {}. Check that postgresql.conf has the line `{INCLUDE}`, and reload",
+                    "PostgreSQL does not apply the settings in {}. Check that postgresql.conf has the line `{INCLUDE_LINE}`, and reload",
                     server.config_folder.join(SETTINGS_FILE).display()
                 )
             });
-            is_undermined = true;
+            may_have_bypassed_sync = true;
         }
-        Ok(match (is_undermined, is_in_effect) {
-            (true, _) => SettingsStatus::SyncCommitBypassed,
-            (false, true) => SettingsStatus::InEffect,
-            (false, false) => SettingsStatus::Pending,
+        Ok(if may_have_bypassed_sync {
+            SettingsStatus::SyncCommitBypassed
+        } else if is_in_effect {
+            SettingsStatus::InEffect
+        } else {
+            SettingsStatus::Pending
         })
     }
 
-    /// Switches off the lines that win over Palisade's. True if one of them is about waiting for standbys. A line with an error is switched
-    /// off only while it `blocks` a change on which clients may wait: until then, the administrator may still be at work.
-    fn mend(
+    /// Comments out the lines that override Palisade's settings. Returns whether any of the repairs concerned
+    /// synchronous commits.
+    ///
+    /// A line with an error is only commented out if `is_overdue`, that is, if it is blocking a change for
+    /// which clients may be waiting. Until then, the administrator may still be editing the file.
+    fn repair_files(
         &mut self,
         server: &LocalServer,
         session: &mut LocalSession,
-        blocks: bool,
-        is_first: bool,
+        is_overdue: bool,
+        is_first_check: bool,
     ) -> Result<bool, String> {
         let own_file = server.config_folder.join(SETTINGS_FILE).display().to_string();
-        let mut is_about_waiting = false;
+        let mut affects_sync_commit = false;
         self.fault = None;
         for _ in 0..ROUNDS_MAX {
-            let lines = lines(session)?;
+            let lines = read_lines(session)?;
             if lines
                 .iter()
                 .any(|line| line.name == "archive_command" && line.file != own_file && !line.value.is_empty())
             {
-                // The next look tries again, and a failure must not hide an edit of the other settings.
-                server.stop_discarding_wal().unwrap_or_else(|why| eprintln!("{why}"));
+                // A failure is only logged, so that it cannot hide an edit of the other settings. The next
+                // check tries again.
+                server.stop_discarding_wal().unwrap_or_else(|error| eprintln!("{error}"));
             }
+
             let broken = lines.iter().find(|line| line.error.is_some());
-            let is_unread = lines.iter().all(|line| line.file != own_file);
-            if blocks && is_unread && broken.is_none() && include_own_file(server).is_ok() {
-                let what =
-                    format!("postgresql.conf has lost the line `{INCLUDE}`. Palisade has added it again");
-                self.put_back = Some((Instant::now(), what));
-                is_about_waiting = true;
+            let is_own_file_ignored = lines.iter().all(|line| line.file != own_file);
+            if is_overdue && is_own_file_ignored && broken.is_none() && include_own_file(server).is_ok() {
+                let message = format!(
+                    "postgresql.conf has lost the line `{INCLUDE_LINE}`. Palisade has added it again"
+                );
+                self.last_repair = Some((Instant::now(), message));
+                affects_sync_commit = true;
                 continue;
             }
-            let Some(line) = broken.filter(|_| blocks).or_else(|| overriding(&lines, &own_file)) else {
+
+            let blocking_line = if is_overdue { broken } else { None };
+            let Some(line) = blocking_line.or_else(|| find_overriding_line(&lines, &own_file)) else {
                 self.fault = broken.map(|line| {
                     format!(
                         "{}. Until you correct it, PostgreSQL neither reloads nor starts",
-                        line.in_words()
+                        line.describe()
                     )
                 });
-                let mut places =
+                let mut path_lines =
                     PATH_SETTINGS.iter().filter_map(|name| lines.iter().rfind(|line| line.name == *name));
-                self.path_problem = places.find_map(|line| {
+                self.path_problem = path_lines.find_map(|line| {
                     path_problem(&server.cluster, &server.data_folder, &line.name, &line.value)
                 });
                 break;
             };
-            is_about_waiting |= line.name.starts_with("synchronous_");
-            if let Err(why) = switch_off(line) {
+
+            affects_sync_commit |= line.name.starts_with("synchronous_");
+            if let Err(error) = comment_out(line) {
                 self.fault = Some(format!(
-                    "{}, and Palisade cannot change that: {why}. Remove the line, and reload",
-                    line.in_words()
+                    "{}, and Palisade cannot change that: {error}. Remove the line, and reload",
+                    line.describe()
                 ));
                 break;
             }
             server.reload()?;
             self.differs_since = None;
-            let what = format!("{}. Palisade has made this line a comment", line.in_words());
-            eprintln!("{what}");
-            // At a start, the settings of a recovery are left from one that is over.
-            if !(is_first && COMMAND_LINE_SETTINGS.iter().any(|(name, _)| *name == line.name)) {
-                self.put_back = Some((Instant::now(), what));
+            let message = format!("{}. Palisade has made this line a comment", line.describe());
+            eprintln!("{message}");
+            // Recovery settings that are found by the first check are left over from a finished recovery, and
+            // need no alarm.
+            if !(is_first_check && COMMAND_LINE_SETTINGS.iter().any(|(name, _)| *name == line.name)) {
+                self.last_repair = Some((Instant::now(), message));
             }
         }
-        Ok(is_about_waiting)
+        Ok(affects_sync_commit)
     }
 
-    /// What an operator has to know.
+    /// Returns the alarm text, if there is one.
     pub(super) fn problem(&self) -> Option<String> {
-        let put_back = self.put_back.as_ref().filter(|(at, _)| at.elapsed() < ALARM_DURATION);
-        self.fault.as_ref().or(self.path_problem.as_ref()).or(put_back.map(|(_, what)| what)).cloned()
+        let last_repair =
+            self.last_repair.as_ref().filter(|(repaired_at, _)| repaired_at.elapsed() < ALARM_DURATION);
+        self.fault
+            .as_ref()
+            .or(self.path_problem.as_ref())
+            .or(last_repair.map(|(_, message)| message))
+            .cloned()
     }
 }
 
-impl Line {
-    /// Without the value, which may be a password.
-    fn in_words(&self) -> String {
+impl ConfigLine {
+    /// Describes what is wrong with this line. The value is omitted, because it may contain a password.
+    fn describe(&self) -> String {
         let Self { name, file, number, .. } = self;
         match &self.error {
             Some(error) => format!("line {number} of {file} has an error: {error}"),
@@ -212,9 +258,11 @@ impl Line {
     }
 }
 
-/// The lines of all files, in the order in which PostgreSQL reads them.
-fn lines(session: &mut LocalSession) -> Result<Vec<Line>, String> {
-    // Other errors, such as a value that needs a restart, concern only their own line. If such a line was removed, its row has no name.
+/// Returns the lines of all files, in the order in which PostgreSQL reads them.
+fn read_lines(session: &mut LocalSession) -> Result<Vec<ConfigLine>, String> {
+    // The query keeps only errors that make PostgreSQL reject the whole configuration. Others, such as a
+    // value that needs a restart, affect just one line. If such a line was removed, its row has no name
+    // either.
     let rows = session.prepared_rows(
         "select coalesce(lower(name), ''), coalesce(setting, ''), coalesce(sourcefile, ''), coalesce(sourceline, 0)::text, \
          coalesce(case when name is null and error not like '%without restarting%' or error like 'unrecognized%' then error end, '') \
@@ -222,7 +270,7 @@ fn lines(session: &mut LocalSession) -> Result<Vec<Line>, String> {
     )?;
     let read = |row: Vec<String>| {
         let [name, value, file, number, error] = row.try_into().ok()?;
-        Some(Line {
+        Some(ConfigLine {
             name,
             value,
             file,
@@ -233,15 +281,16 @@ fn lines(session: &mut LocalSession) -> Result<Vec<Line>, String> {
     Ok(rows.into_iter().filter_map(read).collect())
 }
 
-/// A line that has the last word about a setting, and must not.
-fn overriding<'a>(lines: &'a [Line], own_file: &str) -> Option<&'a Line> {
-    let is_own = |line: &Line| line.file == own_file || line.file.ends_with(SLOT_SETTINGS_FILE);
+/// Finds a line outside Palisade's files that determines the effective value of a required setting, and sets
+/// a forbidden one.
+fn find_overriding_line<'a>(lines: &'a [ConfigLine], own_file: &str) -> Option<&'a ConfigLine> {
+    let is_own = |line: &ConfigLine| line.file == own_file || line.file.ends_with(SLOT_SETTINGS_FILE);
     let names = RESERVED_SETTINGS
         .into_iter()
         .chain(["synchronous_commit"])
         .chain(STARTUP_SETTINGS.into_iter().chain(COMMAND_LINE_SETTINGS).map(|(name, _)| name));
-    let mut last = names.filter_map(|name| lines.iter().rfind(|line| line.name == name));
-    last.find(|line| !is_own(line) && is_forbidden_setting(&line.name, &line.value))
+    let mut effective_lines = names.filter_map(|name| lines.iter().rfind(|line| line.name == name));
+    effective_lines.find(|line| !is_own(line) && is_forbidden_setting(&line.name, &line.value))
 }
 
 /// Whether [`remove_copied_settings`] removes this line.
@@ -250,59 +299,68 @@ pub(super) fn is_removed_setting(line: &str) -> bool {
     RESERVED_SETTINGS.contains(&name) || name == "wal_log_hints"
 }
 
-/// A `postgresql.conf` from a template may lack the line. Fails if it has it.
+/// Adds the [`INCLUDE_LINE`], which a `postgresql.conf` from a template may lack. Fails if the line is
+/// already there.
 fn include_own_file(server: &LocalServer) -> std::io::Result<()> {
     let path = server.config_folder.join("postgresql.conf");
-    if fs::read(&path)?.split(|byte| *byte == b'\n').any(|line| line.starts_with(INCLUDE.as_bytes())) {
+    if fs::read(&path)?.split(|byte| *byte == b'\n').any(|line| line.starts_with(INCLUDE_LINE.as_bytes())) {
         return Err(std::io::ErrorKind::AlreadyExists.into());
     }
     let mut file = fs::File::options().append(true).open(path)?;
-    file.write_all(format!("\n{INCLUDE}\n").as_bytes()).and_then(|()| file.sync_all())
+    file.write_all(format!("\n{INCLUDE_LINE}\n").as_bytes()).and_then(|()| file.sync_all())
 }
 
-fn switch_off(line: &Line) -> Result<(), String> {
+fn comment_out(line: &ConfigLine) -> Result<(), String> {
     let path = Path::new(&line.file);
     let text = fs::read(path).map_err(with_path(path))?;
     let mut lines: Vec<&[u8]> = text.split_inclusive(|byte| *byte == b'\n').collect();
-    // The file may have changed since PostgreSQL has read it.
-    let is_it =
+    // Check the line, because the file may have changed since PostgreSQL read it.
+    let is_expected_line =
         |text: &&[u8]| String::from_utf8_lossy(text).trim_start().to_lowercase().starts_with(&line.name);
-    let at_line = line.number.checked_sub(1).filter(|at| lines.get(*at).is_some_and(is_it));
-    lines.insert(at_line.ok_or("the line is no longer there")?, SWITCHED_OFF.as_bytes());
+    let line_index =
+        line.number.checked_sub(1).filter(|index| lines.get(*index).is_some_and(is_expected_line));
+    lines.insert(line_index.ok_or("the line is no longer there")?, COMMENT_PREFIX.as_bytes());
     rewrite(path, &lines.concat())
 }
 
 fn rewrite(path: &Path, text: &[u8]) -> Result<(), String> {
-    let (target, file) =
-        (path.canonicalize().map_err(with_path(path))?, fs::metadata(path).map_err(with_path(path))?);
-    file::replace(&target, text, FileAccess::Mode(file.mode() & 0o777), Durability::PowerFailure)
+    let target = path.canonicalize().map_err(with_path(path))?;
+    let metadata = fs::metadata(path).map_err(with_path(path))?;
+    file::replace(&target, text, FileAccess::Mode(metadata.mode() & 0o777), Durability::PowerFailure)
         .map_err(with_path(&target))
 }
 
-/// Switches Debian's `cluster_name` on or off. While it differs from that of the command line, each reload reports a pending restart.
-pub(super) fn set_cluster_name_enabled(server: &LocalServer, is_on: bool) -> Result<(), String> {
+/// Enables or comments out Debian's `cluster_name` line. While its value differs from that on the command
+/// line, every reload reports a pending restart.
+pub(super) fn set_cluster_name_line(server: &LocalServer, state: ClusterNameLine) -> Result<(), String> {
     let path = server.cluster.config_file();
     let old = fs::read(&path).map_err(with_path(&path))?;
-    let new = with_cluster_name(&old, is_on);
+    let new = with_cluster_name(&old, state);
     if new == old { Ok(()) } else { rewrite(&path, &new) }
 }
 
-pub(super) fn with_cluster_name(file: &[u8], is_on: bool) -> Vec<u8> {
-    let off = format!("{SWITCHED_OFF}{NAME}");
-    let (from, to) = if is_on { (off.as_str(), NAME) } else { (NAME, off.as_str()) };
-    let switch = |line: &[u8]| match line.strip_prefix(from.as_bytes()) {
+/// Returns the content of a `postgresql.conf` with its `cluster_name` line in the given state.
+pub(super) fn with_cluster_name(file: &[u8], state: ClusterNameLine) -> Vec<u8> {
+    let commented_out = format!("{COMMENT_PREFIX}{CLUSTER_NAME_SETTING}");
+    let (from, to) = match state {
+        ClusterNameLine::Enabled => (commented_out.as_str(), CLUSTER_NAME_SETTING),
+        ClusterNameLine::CommentedOut => (CLUSTER_NAME_SETTING, commented_out.as_str()),
+    };
+    let convert_line = |line: &[u8]| match line.strip_prefix(from.as_bytes()) {
         Some(rest) => [to.as_bytes(), rest].concat(),
         None => line.to_vec(),
     };
-    file.split_inclusive(|byte| *byte == b'\n').flat_map(switch).collect()
+    file.split_inclusive(|byte| *byte == b'\n').flat_map(convert_line).collect()
 }
 
-/// `pg_rewind` and `pg_basebackup` bring the `postgresql.auto.conf` of the other host, which must not win over our settings even for a moment.
-/// PostgreSQL writes this file itself, with one setting on each line.
+/// Removes the settings that Palisade manages from `postgresql.auto.conf`.
+///
+/// `pg_rewind` and `pg_basebackup` copy this file from the other host, and it must not override Palisade's
+/// settings even for a moment. PostgreSQL writes the file itself, with one setting per line.
 pub(super) fn remove_copied_settings(server: &LocalServer) -> Result<(), String> {
     let path = server.data_folder.join(AUTO_CONF_FILE);
     let old = file::read_if_exists(&path)?.unwrap_or_default();
-    // A value may have the encoding of its database.
+    // The lines are kept as bytes, because a value may be in the encoding of its database.
     let lines = old.split_inclusive(|byte| *byte == b'\n');
     let kept: Vec<u8> = lines
         .filter(|line| !is_removed_setting(String::from_utf8_lossy(line).trim_end()))
@@ -320,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_13_only_a_line_that_wins_and_harms_is_switched_off() {
+    fn safe_13_only_an_effective_line_with_a_forbidden_value_is_commented_out() {
         let names = "synchronous_standby_names";
         for (lines, expected) in [
             (vec![(names, "", "early"), (names, "FIRST 1 (b)", "own")], None),
@@ -334,15 +392,19 @@ mod tests {
             (vec![("recovery_target_timeline", "latest", "early"), ("work_mem", "1MB", "late")], None),
             (vec![("recovery_target_time", "2026-01-31", "early")], Some("early")),
         ] {
-            let line = |(name, value, file): &(&str, &str, &str)| Line {
+            let line = |(name, value, file): &(&str, &str, &str)| ConfigLine {
                 name: (*name).to_owned(),
                 value: (*value).to_owned(),
                 file: (*file).to_owned(),
                 number: 1,
                 error: None,
             };
-            let all: Vec<Line> = lines.iter().map(line).collect();
-            assert_eq!(overriding(&all, "own").map(|line| line.file.as_str()), expected, "{lines:?}");
+            let all: Vec<ConfigLine> = lines.iter().map(line).collect();
+            assert_eq!(
+                find_overriding_line(&all, "own").map(|line| line.file.as_str()),
+                expected,
+                "{lines:?}"
+            );
         }
     }
 }

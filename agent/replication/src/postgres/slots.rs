@@ -1,7 +1,9 @@
-//! Replication slots across a move. PostgreSQL keeps a slot only on the server where it was made.
+//! Preserves replication slots across a failover or a planned move of the primary. PostgreSQL itself keeps a
+//! slot only on the server where it was created.
 //!
-//! Each standby keeps a copy of the primary's physical slots. From version 17 on, PostgreSQL copies logical failover slots itself, if the
-//! standby streams through a slot. Only then does Palisade have slots of its own, and only for a standby that is there.
+//! Each standby keeps a copy of the primary's physical slots. From version 17 on, PostgreSQL copies logical
+//! failover slots itself, provided that the standby streams through a slot. Only in that case does Palisade
+//! create slots of its own, called *managed* slots, and only for standbys that are present.
 
 mod droppable;
 mod lost;
@@ -35,7 +37,7 @@ const SLOT_SYNC_WORKER: &str = "slotsync worker";
 #[serde(default)]
 pub(super) struct ReplicationSlot {
     pub(super) slot_name: String,
-    /// Only a logical slot has one.
+    /// The output plugin, which only a logical slot has.
     pub(super) plugin: Option<String>,
     temporary: bool,
     active: bool,
@@ -60,7 +62,7 @@ enum WalStatus {
 }
 
 impl ReplicationSlot {
-    /// From where the slot keeps the WAL.
+    /// Returns the oldest WAL position that the slot retains.
     fn restart_position(&self) -> Option<Lsn> {
         self.restart_lsn.as_ref()?.parse().ok()
     }
@@ -69,13 +71,13 @@ impl ReplicationSlot {
         self.wal_status != Some(WalStatus::Lost) && self.invalidation_reason.is_none()
     }
 
-    /// Whether a standby of Palisade streams through it.
+    /// Whether this is the slot of one of Palisade's standbys.
     fn is_managed(&self) -> bool {
         let number = self.slot_name.strip_prefix(REPLICATION_ROLE).and_then(|rest| rest.strip_prefix('_'));
         self.plugin.is_none() && number.is_some_and(|number| number.parse::<u8>().is_ok())
     }
 
-    /// Whether a user's program expects to find it again.
+    /// Whether the slot belongs to a user's program, which expects it to survive a failover.
     fn is_user_slot(&self) -> bool {
         !self.temporary && !self.is_managed()
     }
@@ -89,82 +91,87 @@ pub(super) fn user_slot_names(slots: &[ReplicationSlot]) -> BTreeSet<String> {
     slots.iter().filter(|slot| slot.is_user_slot()).map(|slot| slot.slot_name.clone()).collect()
 }
 
-/// Tells of the primary's slots that no standby can have.
+/// Returns a note about the primary's slots that cannot be copied to a standby, if there are any.
 pub(super) fn describe_unmovable_slots(cluster: &LocalCluster, slots: &[ReplicationSlot]) -> Vec<String> {
-    let lost = slots.iter().filter(|slot| slot.is_user_slot() && slot.plugin.is_some() && !slot.failover);
-    let names: Vec<&str> = lost.map(|slot| slot.slot_name.as_str()).collect();
-    let why = if cluster.cluster.version < FAILOVER_SLOTS_VERSION {
+    let unmovable =
+        slots.iter().filter(|slot| slot.is_user_slot() && slot.plugin.is_some() && !slot.failover);
+    let names: Vec<&str> = unmovable.map(|slot| slot.slot_name.as_str()).collect();
+    let reason = if cluster.pg_cluster.version < FAILOVER_SLOTS_VERSION {
         "PostgreSQL copies logical slots to a standby only from version 17 on. A subscriber then needs a new slot and a new copy of its tables"
     } else {
         "PostgreSQL copies only failover slots to a standby. Set `failover = true` for the subscription, or create the slot with `failover => true`"
     };
     let slot = if names.len() == 1 { "slot" } else { "slots" };
     let note = format!(
-        "a move or a failover loses the logical replication {slot} {}, because {why}",
+        "a move or a failover loses the logical replication {slot} {}, because {reason}",
         names.join(", ")
     );
     if names.is_empty() { Vec::new() } else { vec![note] }
 }
 
-pub(super) fn is_streaming(here: &mut LazyConnection) -> bool {
-    here.query("select from pg_stat_wal_receiver where status = 'streaming'", &[])
+pub(super) fn is_streaming(local: &mut LazyConnection) -> bool {
+    local
+        .query("select from pg_stat_wal_receiver where status = 'streaming'", &[])
         .is_ok_and(|rows| !rows.is_empty())
 }
 
-/// A standby that names a slot which the primary lacks receives nothing. So it names none while it cannot ask the primary.
+/// Makes a disconnected standby stream without a slot. This is for when the primary cannot be queried,
+/// because a standby that asks for a missing slot receives nothing.
 pub(super) fn stream_without_slot(
     cluster: &LocalCluster,
-    here: &mut LazyConnection,
+    local: &mut LazyConnection,
     shared: &SharedUpkeepState,
 ) {
-    if cluster.cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && !is_streaming(here) {
-        // The next round tries again.
+    if cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && !is_streaming(local) {
+        // After a failure, the next poll tries again.
         drop(configure(cluster, "", shared));
     }
 }
 
-/// Before a promotion, and after the server was told to forget its primary. The promotion waits for the process that copies slots, which may
-/// wait for an answer of a dead host.
+/// Stops the process that copies failover slots. A promotion waits for that process, which may in turn be
+/// waiting for a dead host. Call this after the server has been told to forget its primary.
 pub(super) fn stop_slot_sync(cluster: &LocalCluster) {
-    if cluster.cluster.version < FAILOVER_SLOTS_VERSION {
+    if cluster.pg_cluster.version < FAILOVER_SLOTS_VERSION {
         return;
     }
-    if cluster.cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && remove_settings(cluster).is_ok() {
+    if cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && remove_settings(cluster).is_ok() {
         cluster.reload();
     }
     for (pid, title) in RunningServer::process_titles(&cluster.data_folder) {
         if title.ends_with(&format!(": {SLOT_SYNC_WORKER}")) {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = kill(pid, Signal::SIGTERM);
         }
     }
 }
 
-/// Removes Palisade's slots and their settings from a stopped server, which an operator may start without Palisade next.
+/// Removes Palisade's slots and their settings from a stopped server, which an operator may start without
+/// Palisade next.
 pub(super) fn remove_managed(cluster: &LocalCluster) {
     if !matches!(PostmasterState::find(&cluster.data_folder), Ok(PostmasterState::Absent)) {
         return;
     }
     drop(remove_settings(cluster));
-    // A slot that stays only keeps WAL, and must not fail the stop.
+    // Errors are ignored. A leftover slot only retains WAL, and must not make the stop fail.
     for entry in file::entries(&cluster.data_folder.join("pg_replslot")).flatten() {
         let slot = ReplicationSlot {
             slot_name: entry.file_name().to_string_lossy().into_owned(),
             ..ReplicationSlot::default()
         };
-        // PostgreSQL does not start with half a slot, and removes a folder with this ending by itself.
+        // The folder is renamed, because PostgreSQL does not start with a half-deleted slot. It removes
+        // folders with this extension itself.
         if slot.is_managed() {
             drop(rename_no_replace(&entry.path(), &entry.path().with_added_extension("tmp")));
         }
     }
 }
 
-/// Gives the server these settings, or none.
+/// Writes the settings file for slots and reloads the server. If `settings` is empty, the file is removed.
 fn configure(cluster: &LocalCluster, settings: &str, shared: &SharedUpkeepState) -> Result<(), String> {
-    let path = cluster.cluster.config_folder().join(SLOT_SETTINGS_FILE);
+    let path = cluster.config_folder().join(SLOT_SETTINGS_FILE);
     let text =
         format!("# Written by the Palisade agent for failover slots. It overwrites all changes.\n{settings}");
-    let wanted = (!settings.is_empty()).then_some(text);
+    let wanted = if settings.is_empty() { None } else { Some(text) };
     if fs::read_to_string(&path).ok() == wanted {
         return Ok(());
     }
@@ -178,17 +185,18 @@ fn configure(cluster: &LocalCluster, settings: &str, shared: &SharedUpkeepState)
 }
 
 fn remove_settings(cluster: &LocalCluster) -> Result<(), String> {
-    let config = cluster.cluster.config_folder();
+    let config = cluster.config_folder();
     let path = config.join(SLOT_SETTINGS_FILE);
     GeneratedFiles(&config).remove(&path).map_err(with_path(&path))
 }
 
-/// The position that a query returns.
+/// Runs a query that returns a WAL position.
 fn query_position(server: &mut LazyConnection, query: &str) -> Result<Lsn, String> {
     server.query_first_column(query, &[])?.concat().parse()
 }
 
-/// Whether a slot that keeps so much WAL is about to fill the disk: it keeps more than is left.
+/// Whether a slot that retains `kept_bytes` of WAL is about to fill the disk, because that is more than the
+/// free space.
 fn fills_disk(cluster: &LocalCluster, kept_bytes: u64) -> bool {
     crate::files::free_bytes(&cluster.data_folder.join("pg_wal")).is_ok_and(|free| kept_bytes > free)
 }

@@ -1,10 +1,10 @@
-//! Detects a standby that makes no progress and cannot make any, whatever is wrong with the WAL: a file may be missing or renamed, a
-//! history file may be gone, or a record may be damaged.
+//! Detects a standby that makes no progress and cannot make any, whatever is wrong with the WAL: a file may
+//! be missing or renamed, a history file may be gone, or a record may be damaged.
 //!
-//! Standing still proves nothing, because a standby also waits for an idle primary, a query or a slow network. The evidence is a series of
-//! failed attempts: PostgreSQL keeps starting a new WAL receiver without applying anything, although [`check_preconditions`] finds no
-//! cause outside the WAL before each of these attempts. This module only gives a verdict. `lineage` still decides whether the data may be
-//! discarded (SAFE-13).
+//! Standing still proves nothing, because a standby also waits for an idle primary, a query or a slow
+//! network. The evidence is a series of cause outside the WAL before each of these attempts. This module only
+//! gives a verdict. `lineage` still decides whether the data may be discarded, because acknowledged writes
+//! must not be lost (SAFE-13).
 
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -23,13 +23,17 @@ use super::server::{LocalServer, standby_name};
 use super::write_probe;
 use crate::files::with_path;
 
-/// The number of failed attempts that make a verdict. A restart of the primary or a broken connection causes only one.
+/// The number of failed attempts that make a verdict. A restart of the primary or a broken connection causes
+/// only one.
 const FAILED_ATTEMPTS: u32 = 4;
-/// The shortest time between two checks of the preconditions, which also spreads the counted attempts over time.
+/// The shortest time between two checks of the preconditions, which also spreads the counted attempts over
+/// time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A WAL receiver that lives this long was not refused. It is on a slow network, or it waits for a primary that hangs.
+/// A WAL receiver that lives this long was not refused. It is on a slow network, or it waits for a primary
+/// that hangs.
 const SLOW_ATTEMPT: Duration = Duration::from_secs(10);
-/// A connection that has held the standby's slot for this long is not one of the failing attempts. It may be left from before a reboot.
+/// A connection that has held the standby's slot for this long is not one of the failing attempts. It may be
+/// left from before a reboot.
 const SLOT_HOLDER_AGE_S: u32 = 5;
 
 /// How far a standby has replayed the WAL.
@@ -43,11 +47,11 @@ pub(super) enum ReplayPosition {
 /// What a standby does to get more WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StandbyActivity {
-    /// It has applied all the WAL that it can read, and pauses before its next attempt.
+    /// The standby has replayed all the WAL that it can read, and is pausing before its next attempt.
     WaitingToRetry,
     /// This WAL receiver is running.
     Receiving(Pid),
-    /// It needs no WAL at the moment, for example because a record takes long to apply.
+    /// The standby needs no WAL at the moment, for example because a record takes long to replay.
     Replaying,
 }
 
@@ -92,7 +96,8 @@ struct Stall {
 
 impl StandbyStallDetector {
     pub(super) fn handle_sample(&mut self, sample: StallSample, now: Instant) {
-        // The position may also fall, because PostgreSQL reads a record that spans two segments from its start at each attempt.
+        // The position may also fall, because PostgreSQL reads a record that spans two segments from its
+        // start at each attempt.
         self.stall.take_if(|Stall { first, .. }| {
             first.server_pid != sample.server_pid
                 || first.primary != sample.primary
@@ -110,7 +115,7 @@ impl StandbyStallDetector {
         stall.handle_activity(sample.activity, now);
     }
 
-    /// The standby makes progress, or has a known reason not to.
+    /// Discards the evidence, because the standby is making progress or has a known reason not to.
     pub(super) fn reset(&mut self) {
         self.stall = None;
     }
@@ -134,7 +139,7 @@ impl StandbyStallDetector {
         }
     }
 
-    /// The server is about to be restarted because of [`StallRemedy::Restart`].
+    /// Records that the server is about to be restarted because of [`StallRemedy::Restart`].
     pub(super) fn handle_restart(&mut self) {
         self.restarted = self.stall.take().map(|stall| (stall.first.server_pid, stall.first.position));
     }
@@ -144,7 +149,7 @@ impl StandbyStallDetector {
             return StallRemedy::Wait;
         };
         let was_restarted = self.restarted.is_some_and(|(server, _)| server != stall.first.server_pid);
-        // A new replica has only just started.
+        // A new replica has only just started, so a restart would not help.
         let is_new = matches!(stall.first.position, ReplayPosition::Segment(_));
         if was_restarted || is_new { StallRemedy::Rebuild } else { StallRemedy::Restart }
     }
@@ -161,7 +166,8 @@ impl Stall {
                 }
                 false
             }
-            // If connecting takes longer than `wal_retrieve_retry_interval`, one receiver follows the other without a pause.
+            // If connecting takes longer than `wal_retrieve_retry_interval`, one receiver follows the other
+            // without a pause.
             (StandbyActivity::Receiving(pid), previous) => {
                 self.receiver = Some((pid, now));
                 previous.is_some()
@@ -178,19 +184,20 @@ impl Stall {
     }
 }
 
-/// Fails if something other than the WAL explains why a standby that has applied everything up to `replayed` gets no further. A rebuild
-/// would not repair any of these causes.
+/// Fails if something other than the WAL explains why a standby that has applied everything up to `replayed`
+/// gets no further. A rebuild would not repair any of these causes.
 pub(super) fn check_preconditions(
     server: &LocalServer,
     primary: &mut RemoteServer<'_>,
-    me: HostId,
+    local_host: HostId,
     replayed: Lsn,
 ) -> Result<(), String> {
     if !primary.query_bool(&format!("select pg_current_wal_flush_lsn() > '{replayed}'"))? {
         return Err("the primary has no newer WAL".to_owned());
     }
-    // The keepers replace a slot that is missing, invalidated or held by a dead connection.
-    let slot = standby_name(me);
+
+    // Palisade itself replaces a slot that is missing, invalidated or held by a dead connection.
+    let slot = standby_name(local_host);
     let is_slot_usable = format!(
         "select exists (select from pg_replication_slots left join pg_stat_activity on pid = active_pid \
          where slot_name = '{slot}' and wal_status is distinct from 'lost' \
@@ -201,6 +208,7 @@ pub(super) fn check_preconditions(
     {
         return Err(format!("the replication slot {slot} on the primary is missing, invalidated or in use"));
     }
+
     // Replication has its own rules in pg_hba.conf, and its own limit on connections.
     let identity = primary.run_replication_command("IDENTIFY_SYSTEM")?;
     let timeline = identity.split('|').nth(1).and_then(|timeline| timeline.parse::<u32>().ok());
@@ -210,6 +218,7 @@ pub(super) fn check_preconditions(
         // `pg_basebackup` needs this file too.
         primary.run_replication_command(&format!("TIMELINE_HISTORY {timeline}"))?;
     }
+
     write_probe::check_free_space(server)?;
     check_segment_fits(
         &server.data_folder.join("pg_wal"),
@@ -217,7 +226,8 @@ pub(super) fn check_preconditions(
     )
 }
 
-/// The free space does not reveal a quota, a lack of inodes or a read-only folder. The test file has no name, so it is never left behind.
+/// The free space does not reveal a quota, a lack of inodes or a read-only folder. The test file has no name,
+/// so it is never left behind.
 fn check_segment_fits(folder: &Path, segment_bytes: u64) -> Result<(), String> {
     let opened = File::options().write(true).custom_flags(OFlag::O_TMPFILE.bits()).open(folder);
     let file = match opened {
@@ -231,7 +241,8 @@ fn check_segment_fits(folder: &Path, segment_bytes: u64) -> Result<(), String> {
     posix_fallocate(&file, 0, length).map_err(|error| format!("{}: {error}", folder.display()))
 }
 
-/// The activity of a standby that answers queries. `is_at_end` is its own report that it waits to retry.
+/// Returns the activity of a standby that answers queries. `is_at_end` means that it has reported that it is
+/// waiting to retry.
 pub(super) fn read_activity(data: &Path, is_at_end: bool) -> StandbyActivity {
     if is_at_end {
         return StandbyActivity::WaitingToRetry;
@@ -240,20 +251,23 @@ pub(super) fn read_activity(data: &Path, is_at_end: bool) -> StandbyActivity {
         .map_or(StandbyActivity::Replaying, |(pid, _)| StandbyActivity::Receiving(pid))
 }
 
-/// Reads the processes of a standby that answers no queries yet. Returns `None` if they do not show a position.
+/// Reads the processes of a standby that answers no queries yet. Returns `None` if they do not show a
+/// position.
 pub(super) fn read_starting_standby(data: &Path) -> Option<(ReplayPosition, StandbyActivity)> {
     let (startup, title) = find_process(data, "startup")?;
     let position = segment_in_title(&title)?;
     let activity = match find_process(data, "walreceiver") {
         Some((receiver, _)) => StandbyActivity::Receiving(receiver),
-        // Before the data is consistent, no query or pause can hold the replay. A process that waits for a disk has another state.
+        // Before the data is consistent, no query or pause can hold the replay. A process that waits for a
+        // disk has another state.
         None if is_sleeping(startup) => StandbyActivity::WaitingToRetry,
         None => StandbyActivity::Replaying,
     };
     Some((position, activity))
 }
 
-/// Finds a process by the kind in its title, such as `postgres: palisade_1: startup recovering 000000010000000000000003`.
+/// Finds a process by the kind in its title, such as `postgres: palisade_1: startup recovering
+/// 000000010000000000000003`.
 fn find_process(data: &Path, kind: &str) -> Option<(Pid, String)> {
     RunningServer::process_titles(data)
         .find(|(_, title)| title.splitn(3, ": ").nth(2).and_then(|rest| rest.split(' ').next()) == Some(kind))
@@ -276,7 +290,8 @@ mod tests {
 
     const POSITION: ReplayPosition = ReplayPosition::Exact(Lsn(100));
 
-    /// Takes one sample a second for ten minutes, and restarts the server when told to. Returns the remedies in their order.
+    /// Takes one sample a second for ten minutes, and restarts the server when told to. Returns the remedies
+    /// in their order.
     fn remedies(
         position: impl Fn(i32) -> ReplayPosition,
         activity: impl Fn(i32) -> StandbyActivity,

@@ -1,4 +1,8 @@
-//! Takes the readings of a server that accepts no writes.
+//! Polls a server that does not accept writes, and passes the readings to the state machine in `role`.
+//!
+//! The *keeper* is the process that manages this host's replica on behalf of Palisade's agent. Work that
+//! contacts the primary and may take long (comparing the WAL, checking a stall, rebuilding) runs on threads,
+//! so that it cannot delay a takeover. This module also collects their results.
 
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
@@ -26,35 +30,36 @@ use crate::agent_link::AgentLink;
 use crate::files::write_if_changed;
 use crate::replica_file::ReplicaFile;
 
-/// How often a standby is read while no client waits for it.
+/// How often a standby is polled while no client is waiting for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the source of a new replica is asked for, until the replica answers.
+/// How often the primary from which a replica was rebuilt is checked, until that replica answers queries.
 const SOURCE_POLL_INTERVAL: Duration = Duration::from_secs(8);
-/// A state that lasts so long gets PostgreSQL's last error beside it.
+/// A transitional state that lasts this long is shown together with PostgreSQL's last error.
 pub(super) const SHOW_ERROR_AFTER: Duration = Duration::from_secs(3);
-/// A standby that answers nobody for so long hangs.
+/// A standby that answers no connection for this long is considered hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// A primary writes every second, so a standby that has applied nothing for this long may be stuck.
 const STALL_DELAY: Duration = Duration::from_secs(2);
 
 /// The connections to a standby, the threads that work on it, and its readings over time.
 pub(super) struct StandbyWatch {
-    /// The keeper's own connection. The server may accept no new one when it is to take over.
+    /// The keeper's own connection. It stays open, because the server may not accept a new one when it has to
+    /// take over.
     pub(super) session: Option<LocalSession>,
     pub(super) settings_guard: SettingsGuard,
     pub(super) replay: ReplayTracker,
-    pub(super) next_look: Instant,
+    pub(super) next_poll: Instant,
     /// When the server last answered, or was meant to be stopped.
     pub(super) last_answered_at: Instant,
-    /// The process of the server whose settings of its start were checked.
-    pub(super) checked_as: Option<Pid>,
-    /// The server starts, and has not reached the end of its WAL yet.
+    /// The server process whose startup settings have been checked.
+    pub(super) checked_pid: Option<Pid>,
+    /// Whether the server is starting, and has not reached the end of its WAL yet.
     pub(super) is_reading_wal: bool,
-    /// Why the last start has failed at once.
+    /// The error of the last start, if it failed immediately.
     pub(super) start_error: Option<String>,
-    /// The comparison with the primary that is under way.
+    /// The comparison with the primary that is in progress.
     pub(super) pending_lineage: Option<Receiver<Result<Lineage, String>>>,
-    /// The result of the last one.
+    /// The result of the last comparison.
     pub(super) last_lineage: Option<Result<Lineage, String>>,
     pub(super) stall_detector: StandbyStallDetector,
     /// The check that is in progress for `stall_detector`.
@@ -62,7 +67,8 @@ pub(super) struct StandbyWatch {
     /// Why the last of these checks failed. It is kept so that each reason is logged only once.
     pub(super) stall_cause: Option<String>,
     pub(super) pending_rebuild: Option<Receiver<Result<(RebuildOutcome, RebuildSource), String>>>,
-    /// The source of a new replica that has not answered yet, and when to ask next whether that primary is still there.
+    /// The primary from which a replica that does not answer yet was rebuilt, and when to check next whether
+    /// it has restarted.
     pub(super) source: Option<(RebuildSource, Instant)>,
 }
 
@@ -73,9 +79,9 @@ impl StandbyWatch {
             session: None,
             settings_guard: SettingsGuard::default(),
             replay: ReplayTracker::new(now),
-            next_look: now,
+            next_poll: now,
             last_answered_at: now,
-            checked_as: None,
+            checked_pid: None,
             is_reading_wal: true,
             start_error: None,
             pending_lineage: None,
@@ -89,13 +95,14 @@ impl StandbyWatch {
     }
 
     pub(super) fn schedule_immediate_poll(&mut self) {
-        self.next_look = Instant::now();
+        self.next_poll = Instant::now();
     }
 
-    /// The server is about to be stopped.
+    /// Discards everything that is tied to the current server process, which is about to be stopped.
     pub(super) fn forget_server(&mut self) {
-        let (rebuild, source) = (self.pending_rebuild.take(), self.source.take());
-        *self = Self { pending_rebuild: rebuild, source, ..Self::new() };
+        let pending_rebuild = self.pending_rebuild.take();
+        let source = self.source.take();
+        *self = Self { pending_rebuild, source, ..Self::new() };
     }
 
     fn forget_stall(&mut self) {
@@ -105,7 +112,7 @@ impl StandbyWatch {
     }
 
     fn take_lineage(&mut self) -> Option<Result<Lineage, String>> {
-        let lineage = finished(&mut self.pending_lineage)?;
+        let lineage = take_result(&mut self.pending_lineage)?;
         self.last_lineage = Some(lineage.clone());
         Some(lineage)
     }
@@ -114,57 +121,67 @@ impl StandbyWatch {
 impl PostgresKeeper {
     pub(super) fn poll_standby(&mut self, agent: &AgentLink) -> Result<(), String> {
         let now = Instant::now();
-        if now < self.standby.next_look {
+        if now < self.standby.next_poll {
             return Ok(());
         }
-        self.standby.next_look = now + POLL_INTERVAL;
+        self.standby.next_poll = now + POLL_INTERVAL;
+
         let file = self.read_replica_file()?;
         self.details.max_takeover_ms = None;
         self.details.replay_behind_bytes = None;
         self.details.takeover_obstacle = Some("PostgreSQL does not answer".to_owned());
+
         let (reading, failure) = self.read_standby(&file);
         let has_failed_to_start =
             matches!(&self.state_machine.role, KeeperRole::Standby(standby) if standby.is_failing_to_start());
         let steps = self.state_machine.handle_standby_reading(&file, &reading, Instant::now());
-        let stepped = self.run_steps(steps, agent);
-        let judged = self.assess_standby(&file, &reading, has_failed_to_start);
+        let step_result = self.run_steps(steps, agent);
+        let assessment_result = self.assess_standby(&file, &reading, has_failed_to_start);
+
         if matches!(&reading, StandbyReading::Responding(stream) if stream.replay.is_receiving)
             && self.state_machine.settings.reports_data_age
             && let Some(session) = &mut self.standby.session
-            && let Some(ms) = session.data_age_ms()?
+            && let Some(lag_ms) = session.data_age_ms()?
         {
-            agent.report(ReplicaReport::LagMeasured { lag_ms: ms });
+            agent.report(ReplicaReport::LagMeasured { lag_ms });
         }
-        // After a switchover, the new primary's commits wait until this replica has passed its trial, which takes several readings.
+
+        // After a switchover, the new primary's commits wait until this replica's WAL has been compared. That
+        // takes several readings, so the next one is due at once.
         if matches!(self.primary_link(), PrimaryLink::AwaitingComparison(_))
             && !self.state_machine.positions.is_ahead_of_primary
         {
-            self.standby.next_look = self.standby.next_look.min(now);
+            self.standby.next_poll = self.standby.next_poll.min(now);
         }
-        failure.map_or(Ok(()), Err).and(stepped).and(judged)
+        failure.map_or(Ok(()), Err).and(step_result).and(assessment_result)
     }
 
-    /// Goes on as a standby when the rebuild has ended.
+    /// Continues as a standby once the rebuild has ended.
     pub(super) fn poll_rebuild(&mut self) -> Result<(), String> {
-        let Some(ended) = finished(&mut self.standby.pending_rebuild) else { return Ok(()) };
+        let Some(result) = take_result(&mut self.standby.pending_rebuild) else { return Ok(()) };
         let file = self.read_replica_file().ok();
         self.state_machine.positions = self.wal_positions.read(self.state_machine.settings.local_host);
-        self.state_machine.end_rebuild(ended.is_err(), file.as_ref(), Instant::now());
+        self.state_machine.end_rebuild(result.is_err(), file.as_ref(), Instant::now());
         self.standby.forget_server();
-        let ended = ended.map_err(|why| format!("the replica could not be rebuilt: {why}"));
-        let (done, source) = ended
-            .inspect_err(|why| self.problems.set(ReplicaProblemKind::RebuildFailure, Some(why.clone())))?;
-        eprintln!("{}", done.description);
+
+        let result = result.map_err(|error| format!("the replica could not be rebuilt: {error}"));
+        let (outcome, source) = result.inspect_err(|error| {
+            self.problems.set(ReplicaProblemKind::RebuildFailure, Some(error.clone()))
+        })?;
+        eprintln!("{}", outcome.description);
         self.standby.source = Some((source, Instant::now() + SOURCE_POLL_INTERVAL));
-        // It is there only after a scrub has found the old replica corrupt.
+        // The marker only exists if an integrity check had found the old replica corrupt.
         drop(self.server.remove_generated_file(CORRUPT_DATA_MARKER));
-        self.details.set_aside_folders.extend(done.set_aside_folder.clone());
+        self.details.set_aside_folders.extend(outcome.set_aside_folder.clone());
         self.problems = ReplicaProblems::default();
-        let mark = self.server.config_folder.join(LOST_WRITES_MARKER);
-        let is_open = mark.metadata().is_ok_and(|found| found.len() == 0);
-        done.set_aside_folder
-            .filter(|_| is_open)
-            .map_or(Ok(()), |folder| write_if_changed(&mark, &folder, 0o600))
+        // An empty marker means that the old data has acknowledged writes, and that its folder is not
+        // recorded yet.
+        let marker = self.server.config_folder.join(LOST_WRITES_MARKER);
+        let is_marker_empty = marker.metadata().is_ok_and(|metadata| metadata.len() == 0);
+        if is_marker_empty && let Some(folder) = outcome.set_aside_folder {
+            write_if_changed(&marker, &folder, 0o600)?;
+        }
+        Ok(())
     }
 
     pub(super) fn primary_link(&self) -> PrimaryLink {
@@ -175,12 +192,12 @@ impl PostgresKeeper {
         }
     }
 
-    /// With the reason why a server has given no answer.
+    /// Returns a reading, and the error if the server has not answered.
     fn read_standby(&mut self, file: &ReplicaFile) -> (StandbyReading, Option<String>) {
         let session = self.standby.session.take();
         let accepts_writes = match self.server.accepts_writes() {
             Ok(accepts_writes) => accepts_writes,
-            Err(why) => return (StandbyReading::NotResponding, Some(why)),
+            Err(error) => return (StandbyReading::NotResponding, Some(error)),
         };
         if accepts_writes {
             return (
@@ -190,6 +207,7 @@ impl PostgresKeeper {
                 None,
             );
         }
+
         if self.has_lost_source() {
             return (StandbyReading::LacksWal, None);
         }
@@ -199,51 +217,62 @@ impl PostgresKeeper {
                 archive_gap::unarchived_files(&self.server.data_folder).map_or(0, |files| files.len());
             return (StandbyReading::OnlyArchiving { files_left }, None);
         }
+
         let mut session = match session.map_or_else(|| LocalSession::log_in(&self.server, "palisade"), Ok) {
             Ok(session) => session,
-            Err(failure) => return (self.read_silent(&failure, file), Some(failure.into())),
+            Err(failure) => return (self.classify_login_failure(&failure, file), Some(failure.into())),
         };
         match self.read_stream(&mut session, running.pid) {
             Ok(stream) => {
                 self.standby.session = Some(session);
                 (StandbyReading::Responding(stream), None)
             }
-            Err(why) => (StandbyReading::NotResponding, Some(why)),
+            Err(error) => (StandbyReading::NotResponding, Some(error)),
         }
     }
 
     fn read_stopped(&mut self, file: &ReplicaFile) -> StandbyReading {
-        // An administrator may exchange the data of a stopped server.
+        // An administrator may exchange the data of a stopped server, so the positions are read again once
+        // they are saved.
         if self.wal_positions.save(&self.state_machine.positions, SaveUrgency::AtOnce) {
             self.state_machine.positions = self.wal_positions.read(self.state_machine.settings.local_host);
         }
         let data = self.server.stopped_data();
-        let is_to_start = matches!(&self.state_machine.role, KeeperRole::Standby(standby) if standby.should_start(file, &data));
-        StandbyReading::Stopped { data, has_files_for_start: is_to_start && self.has_files_for_start() }
+        let should_start = matches!(&self.state_machine.role, KeeperRole::Standby(standby) if standby.should_start(file, &data));
+        StandbyReading::Stopped { data, has_files_for_start: should_start && self.has_files_for_start() }
     }
 
-    /// The server runs, and does not let the keeper in.
-    fn read_silent(&mut self, failure: &PostgresClientError, file: &ReplicaFile) -> StandbyReading {
+    /// Classifies a server that is running, but to which the keeper could not log in.
+    fn classify_login_failure(
+        &mut self,
+        failure: &PostgresClientError,
+        file: &ReplicaFile,
+    ) -> StandbyReading {
         let silence = self.standby.last_answered_at.elapsed();
+        if silence <= SHOW_ERROR_AFTER {
+            return StandbyReading::NotResponding;
+        }
+
         match failure {
-            _ if silence <= SHOW_ERROR_AFTER => {}
-            PostgresClientError::Refused(why) | PostgresClientError::TooManyConnections(why) => {
+            PostgresClientError::Refused(error) | PostgresClientError::TooManyConnections(error) => {
                 self.standby.is_reading_wal = false;
                 self.details.takeover_obstacle = Some("Palisade cannot log in to PostgreSQL".to_owned());
-                self.problems.set(ReplicaProblemKind::LoginRefused, Some(write_probe::describe_refusal(why)));
+                self.problems
+                    .set(ReplicaProblemKind::LoginRefused, Some(write_probe::describe_refusal(error)));
             }
             PostgresClientError::Broken(_)
                 if silence > HANG_TIMEOUT
-                    && self.server.running_server().is_some_and(|one| !accepts_connections(&one)) =>
+                    && self.server.running_server().is_some_and(|running| !accepts_connections(&running)) =>
             {
                 return StandbyReading::Hung;
             }
             PostgresClientError::Broken(_) | PostgresClientError::NotReady(_) => {
                 self.details.activity = self.server.with_last_error("PostgreSQL is starting");
-                // A new replica answers only when it has read the WAL that was written while it was made.
+                // A new replica answers only after it has replayed the WAL that was written during its
+                // rebuild, which the primary may have removed.
                 let error = self.server.cluster.last_error(&self.server.data_folder);
                 if file.state == ReplicaState::Partial
-                    && error.is_some_and(|one| one.contains("has already been removed"))
+                    && error.is_some_and(|message| message.contains("has already been removed"))
                 {
                     return StandbyReading::LacksWal;
                 }
@@ -263,23 +292,25 @@ impl PostgresKeeper {
         self.standby.is_reading_wal &=
             !(replay.is_at_wal_end || replay.is_receiving || replay.blocker.is_some());
         self.details.newest_write_ms = session.newest_write_ms()?.or(self.details.newest_write_ms);
-        let streamed = replay.timeline.filter(|_| replay.is_receiving);
+        let streamed_timeline = if replay.is_receiving { replay.timeline } else { None };
         Ok(StreamReading {
             pid,
             system_identifier: session.system_identifier()?,
             replay,
-            newest_local_timeline: streamed
+            newest_local_timeline: streamed_timeline
                 .map_or_else(|| lineage::newest_timeline(&self.server.data_folder), Ok)?,
             newest_write_ms: self.details.newest_write_ms,
             replay_idle_for: self.standby.replay.idle_for(now),
             must_restart: self.must_restart(session, pid, replay)?
                 || self.must_restart_for_stall(pid, replay, now),
-            // Last, because it is given only once.
+            // This comes last, because the result can be taken only once and must not be lost to an error
+            // above.
             lineage: self.standby.take_lineage(),
         })
     }
 
-    /// A standby restarts by itself where a primary would interrupt its clients.
+    /// Whether the standby needs a restart for its settings. Unlike a primary, it can be restarted without
+    /// interrupting any writes.
     fn must_restart(
         &mut self,
         session: &mut LocalSession,
@@ -287,20 +318,25 @@ impl PostgresKeeper {
         replay: ReplayReading,
     ) -> Result<bool, String> {
         let settings = &self.state_machine.settings;
-        // Clients could not connect after a takeover, for example. The next start corrects that.
-        if self.standby.checked_as != Some(pid) && !self.server.has_legacy_standby_name() {
+
+        // A wrong startup setting could, for example, lock clients out after a takeover. The next start
+        // corrects it.
+        if self.standby.checked_pid != Some(pid) && !self.server.has_legacy_standby_name() {
             if session.has_forbidden_setting()?
                 || session.query_value("show cluster_name")? != standby_name(settings.local_host)
             {
                 return Ok(true);
             }
-            self.standby.checked_as = Some(pid);
+            self.standby.checked_pid = Some(pid);
         }
-        // For a new backup, so that it archives after a takeover.
+
+        // After a backup was configured, the server has to be able to archive as soon as it takes over.
         if settings.wal_archive_backup.is_some() && session.needs_restart_to_archive()? {
             return Ok(true);
         }
-        // PostgreSQL pauses when the primary has started with higher values than this server has.
+
+        // PostgreSQL pauses the replay if the primary has started with a higher value of a setting such as
+        // `max_connections`.
         if replay.blocker == Some(ReplayBlocker::Paused) {
             for (name, minimum) in
                 self.server.cluster.read_control_data(&self.server.data_folder)?.standby_minimums
@@ -314,14 +350,16 @@ impl PostgresKeeper {
                 }
             }
         }
-        // The primary may have started with another port.
-        let is_cut_off = self.state_machine.followed_host().is_some()
+
+        // The primary may have been restarted on a different port.
+        let is_disconnected = self.state_machine.followed_host().is_some()
             && !replay.is_receiving
             && self.standby.replay.idle_for(Instant::now()) > SHOW_ERROR_AFTER;
-        Ok(is_cut_off && self.server.refresh_port())
+        Ok(is_disconnected && self.server.refresh_port())
     }
 
-    /// Watches a standby that answers. If a restart does not help, the next comparison with the primary finds it outdated.
+    /// Whether a standby that answers queries is stuck. If the restart does not help, the next comparison
+    /// with the primary leads to a rebuild.
     fn must_restart_for_stall(&mut self, pid: Pid, replay: ReplayReading, now: Instant) -> bool {
         if replay.blocker.is_some() || self.standby.replay.idle_for(now) < STALL_DELAY {
             self.standby.forget_stall();
@@ -340,9 +378,10 @@ impl PostgresKeeper {
         true
     }
 
-    /// Watches a standby that does not answer yet.
+    /// Whether a new replica that does not answer queries yet is stuck.
     fn is_new_replica_stuck(&mut self, file: &ReplicaFile) -> bool {
-        // SAFE-13: any other replica may have writes that the primary has lost, and it can only be compared once it answers.
+        // SAFE-13: any other replica may have writes that the primary has lost, and it can only be compared
+        // once it answers.
         if may_be_ahead(file) {
             return false;
         }
@@ -361,7 +400,7 @@ impl PostgresKeeper {
         };
         let now = Instant::now();
         let watch = &mut self.standby;
-        if let Some(result) = finished(&mut watch.stall_check) {
+        if let Some(result) = take_result(&mut watch.stall_check) {
             watch.stall_detector.handle_precondition_result(result.is_ok());
             if let Err(cause) = &result
                 && watch.stall_cause.as_ref() != Some(cause)
@@ -370,6 +409,7 @@ impl PostgresKeeper {
             }
             watch.stall_cause = result.err();
         }
+
         watch.stall_detector.handle_sample(StallSample { server_pid: pid, primary, position, activity }, now);
         if watch.stall_check.is_none() && watch.stall_detector.poll_precondition_check(now) {
             let replayed = match position {
@@ -392,19 +432,19 @@ impl PostgresKeeper {
         watch.stall_detector.remedy()
     }
 
-    /// Whether a new replica may never answer, because its primary has ended before the replica had read enough of its WAL, or because its
-    /// server has not survived the rewind.
+    /// Whether a rebuilt replica may never become consistent, because its primary restarted before the
+    /// replica had received enough WAL, or because its server exited after a rewind.
     fn has_lost_source(&mut self) -> bool {
         let now = Instant::now();
-        let (Some((source, next)), Some(primary)) =
+        let (Some((source, next_check)), Some(primary)) =
             (&mut self.standby.source, self.state_machine.followed_host())
         else {
             return false;
         };
-        if now < *next {
+        if now < *next_check {
             return false;
         }
-        *next = now + SOURCE_POLL_INTERVAL;
+        *next_check = now + SOURCE_POLL_INTERVAL;
         let has_died = source.was_rewound && self.server.pid().is_none();
         has_died
             || (source.has_primary_changed(&self.server, &self.state_machine.settings, primary)
@@ -412,8 +452,8 @@ impl PostgresKeeper {
     }
 }
 
-/// The result of a thread, once.
-fn finished<T>(thread: &mut Option<Receiver<Result<T, String>>>) -> Option<Result<T, String>> {
+/// Takes the result of a background thread, if it has finished.
+fn take_result<T>(thread: &mut Option<Receiver<Result<T, String>>>) -> Option<Result<T, String>> {
     let result = match thread.as_ref()?.try_recv() {
         Err(TryRecvError::Empty) => return None,
         Err(TryRecvError::Disconnected) => Err("a thread of the keeper has crashed".to_owned()),

@@ -1,4 +1,7 @@
-//! Says what a standby does, whether it could take over, and what needs a person. No role depends on it.
+//! Assesses a standby for the status output: what it is doing, whether it could take over, and which problems
+//! need an operator.
+//!
+//! The state machine in `role` does not depend on these results.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,11 +21,11 @@ use super::standby::SHOW_ERROR_AFTER;
 use super::{PostgresKeeper, archive_gap, rollback_detection, wal_retention, write_probe};
 use crate::replica_file::ReplicaFile;
 
-const IS_PROMOTED_BY_HAND: &str =
+const PROMOTED_BY_HAND_MESSAGE: &str =
     "somebody has promoted PostgreSQL by hand on this host. Its writes wait, and the agent stops it";
-const IS_AHEAD: &str = "it has acknowledged writes that the primary has lost, as after a restore from a snapshot. Save them if you need them, \
+const AHEAD_OF_PRIMARY_MESSAGE: &str = "it has acknowledged writes that the primary has lost, as after a restore from a snapshot. Save them if you need them, \
     for example with `pg_dump` on this host, and then run `palisade replica rebuild`";
-const AWAITS_RECOVERY: &str = "it has a `recovery.signal`, so it does not follow the primary. A recovery runs only on the host of the last \
+const AWAITS_RECOVERY_MESSAGE: &str = "it has a `recovery.signal`, so it does not follow the primary. A recovery runs only on the host of the last \
     primary. Stop the workload, prepare the recovery there, and start the workload. To drop this one, run `palisade replica rebuild`";
 
 impl PostgresKeeper {
@@ -35,25 +38,29 @@ impl PostgresKeeper {
         if self.primary.is_some() {
             return Ok(());
         }
-        let is_by_hand = matches!(reading, StandbyReading::UnexpectedPrimary(SyncStandbys::NotPromoted));
+
+        let is_promoted_by_hand =
+            matches!(reading, StandbyReading::UnexpectedPrimary(SyncStandbys::NotPromoted));
         let is_rolled_back = file.state == ReplicaState::Partial
             && file.has_complete_files
             && file.sync_set.written_by.is_some();
-        let is_held = matches!(reading, StandbyReading::Stopped { data: StoppedData::PreparedRecovery, .. });
-        for (kind, is_so, what) in [
-            (ReplicaProblemKind::PromotedByHand, is_by_hand, IS_PROMOTED_BY_HAND),
+        let has_prepared_recovery =
+            matches!(reading, StandbyReading::Stopped { data: StoppedData::PreparedRecovery, .. });
+        for (kind, is_present, message) in [
+            (ReplicaProblemKind::PromotedByHand, is_promoted_by_hand, PROMOTED_BY_HAND_MESSAGE),
             (ReplicaProblemKind::RolledBack, is_rolled_back, rollback_detection::ROLLED_BACK_MESSAGE),
             (
                 ReplicaProblemKind::AwaitsRecovery,
-                is_held && self.primary_link() != PrimaryLink::NoPrimary,
-                AWAITS_RECOVERY,
+                has_prepared_recovery && self.primary_link() != PrimaryLink::NoPrimary,
+                AWAITS_RECOVERY_MESSAGE,
             ),
         ] {
-            self.problems.set(kind, is_so.then(|| what.to_owned()));
+            self.problems.set(kind, if is_present { Some(message.to_owned()) } else { None });
         }
         self.problems.set(ReplicaProblemKind::ArchiveGap, archive_gap::describe_gap(&self.server));
+
         match reading {
-            StandbyReading::Stopped { data, .. } => self.judge_stopped(file, data, has_failed_to_start),
+            StandbyReading::Stopped { data, .. } => self.assess_stopped(file, data, has_failed_to_start),
             StandbyReading::OnlyArchiving { files_left } => {
                 self.standby.last_answered_at = Instant::now();
                 self.standby.schedule_immediate_poll();
@@ -61,11 +68,14 @@ impl PostgresKeeper {
                 self.details.takeover_obstacle = Some("PostgreSQL is still archiving".to_owned());
             }
             StandbyReading::Responding(stream) if !stream.must_restart => {
-                self.tell_stream(stream);
-                self.judge_running(stream).inspect_err(|why| {
-                    self.details.takeover_obstacle = Some(why.clone());
-                    let lasts = self.standby.last_answered_at.elapsed() > SHOW_ERROR_AFTER;
-                    self.problems.set(ReplicaProblemKind::StartFailure, lasts.then(|| why.clone()));
+                self.update_activity(stream);
+                self.assess_running(stream).inspect_err(|error| {
+                    self.details.takeover_obstacle = Some(error.clone());
+                    let is_persistent = self.standby.last_answered_at.elapsed() > SHOW_ERROR_AFTER;
+                    self.problems.set(
+                        ReplicaProblemKind::StartFailure,
+                        if is_persistent { Some(error.clone()) } else { None },
+                    );
                 })?;
             }
             StandbyReading::Responding(_)
@@ -77,23 +87,23 @@ impl PostgresKeeper {
         Ok(())
     }
 
-    fn judge_stopped(&mut self, file: &ReplicaFile, data: &StoppedData, has_failed_to_start: bool) {
+    fn assess_stopped(&mut self, file: &ReplicaFile, data: &StoppedData, has_failed_to_start: bool) {
         let KeeperRole::Standby(standby) = &self.state_machine.role else { return };
-        let is_to_start = standby.should_start(file, data);
-        self.standby.is_reading_wal = is_to_start && !has_failed_to_start;
+        let should_start = standby.should_start(file, data);
+        self.standby.is_reading_wal = should_start && !has_failed_to_start;
         self.details.takeover_obstacle = Some("PostgreSQL is not running".to_owned());
         self.problems.set(ReplicaProblemKind::Replay, None);
         match (standby.link, data) {
-            _ if is_to_start && has_failed_to_start => {
+            _ if should_start && has_failed_to_start => {
                 self.details.activity = self.describe_start_failure();
                 self.details.takeover_obstacle = Some("PostgreSQL does not start".to_owned());
                 self.problems.set(ReplicaProblemKind::StartFailure, Some(self.details.activity.clone()));
             }
-            _ if is_to_start => {}
+            _ if should_start => {}
             (PrimaryLink::RebuildOrdered(_), _) => {
                 "stops, so that the replica can be rebuilt".clone_into(&mut self.details.activity)
             }
-            (PrimaryLink::NoPrimary, _) if file.has_complete_files => self.judge_resting(data),
+            (PrimaryLink::NoPrimary, _) if file.has_complete_files => self.assess_idle(data),
             (_, StoppedData::PreparedRecovery) => {
                 "waits with a recovery from an archive".clone_into(&mut self.details.activity)
             }
@@ -109,25 +119,27 @@ impl PostgresKeeper {
         }
     }
 
-    /// The server is stopped until the workload starts.
-    fn judge_resting(&mut self, data: &StoppedData) {
-        let does = if *data == StoppedData::PreparedRecovery {
+    /// Assesses a server that is meant to stay stopped until the workload starts.
+    fn assess_idle(&mut self, data: &StoppedData) {
+        let activity = if *data == StoppedData::PreparedRecovery {
             "recovers from an archive at its next start"
         } else {
             "is stopped"
         };
-        does.clone_into(&mut self.details.activity);
+        activity.clone_into(&mut self.details.activity);
         self.standby.last_answered_at = Instant::now();
-        let is_readable = self.server.cluster.read_setting("port").map_err(String::from);
-        self.details.takeover_obstacle = is_readable.and(write_probe::check_free_space(&self.server)).err();
+
+        let config_check = self.server.cluster.read_setting("port").map_err(String::from);
+        self.details.takeover_obstacle = config_check.and(write_probe::check_free_space(&self.server)).err();
         self.details.max_takeover_ms = u64::try_from(MIN_TAKEOVER_TIME.as_millis()).ok();
-        let stopped = std::fs::metadata(self.server.data_folder.join("global/pg_control"))
+        let stopped_at = std::fs::metadata(self.server.data_folder.join("global/pg_control"))
             .and_then(|file| file.modified());
-        self.details.newest_write_ms = stopped.ok().and_then(checked_unix_ms);
+        self.details.newest_write_ms = stopped_at.ok().and_then(checked_unix_ms);
     }
 
-    /// Whether the running standby could take over, and how soon. It also keeps its settings in effect.
-    fn judge_running(&mut self, stream: &StreamReading) -> Result<(), String> {
+    /// Assesses whether a running standby could take over, and how soon. This also keeps its settings in
+    /// effect.
+    fn assess_running(&mut self, stream: &StreamReading) -> Result<(), String> {
         let now = Instant::now();
         let connected = self.primary_link().connected_primary();
         let Some(session) = &mut self.standby.session else { return Ok(()) };
@@ -135,61 +147,65 @@ impl PostgresKeeper {
         if stream.replay.is_receiving && wal_retention::adjust_keep_size(&self.server, session, false)? {
             self.server.configure(&self.state_machine.settings, connected, &SyncStandbys::NotPromoted)?;
         }
+
         let collation = collation_mismatch(&self.server, session)?;
-        let room = write_probe::check_free_space(&self.server).err();
-        self.details.takeover_obstacle = match () {
-            () if self.standby.replay.is_stalled(now) => {
-                Some("its replay of the WAL stands still".to_owned())
-            }
-            () if collation.is_some() => Some("this host sorts text in another way".to_owned()),
-            () => room.clone(),
+        let full_disk = write_probe::check_free_space(&self.server).err();
+        self.details.takeover_obstacle = if self.standby.replay.is_stalled(now) {
+            Some("its replay of the WAL stands still".to_owned())
+        } else if collation.is_some() {
+            Some("this host sorts text in another way".to_owned())
+        } else {
+            full_disk.clone()
         };
         self.details.replay_behind_bytes = Some(stream.replay.behind_bytes());
         self.details.max_takeover_ms = self.standby.replay.takeover_estimate().as_millis().try_into().ok();
         self.standby.last_answered_at = now;
-        for (kind, what) in [
+
+        for (kind, message) in [
             (ReplicaProblemKind::StartFailure, None),
             (ReplicaProblemKind::LoginRefused, None),
-            (ReplicaProblemKind::AheadOfPrimary, self.lost_writes()),
+            (ReplicaProblemKind::AheadOfPrimary, self.describe_lost_writes()),
             (ReplicaProblemKind::Settings, self.standby.settings_guard.problem()),
             (ReplicaProblemKind::CollationMismatch, collation),
-            (ReplicaProblemKind::DiskSpace, room),
+            (ReplicaProblemKind::DiskSpace, full_disk),
             (ReplicaProblemKind::Replay, self.standby.replay.problem(now)),
         ] {
-            self.problems.set(kind, what);
+            self.problems.set(kind, message);
         }
         Ok(())
     }
 
-    fn lost_writes(&self) -> Option<String> {
-        // A superseded replica is about to be set aside, and needs no operator.
+    fn describe_lost_writes(&self) -> Option<String> {
+        // A replica that is waiting for a rebuild will be set aside automatically, and needs no operator.
         if self.state_machine.positions.is_ahead_of_primary
             && !matches!(self.primary_link(), PrimaryLink::NeedsRebuild(_))
         {
-            return Some(IS_AHEAD.to_owned());
+            return Some(AHEAD_OF_PRIMARY_MESSAGE.to_owned());
         }
         let folder = std::fs::read_to_string(self.server.config_folder.join(LOST_WRITES_MARKER)).ok()?;
-        Path::new(&folder).exists().then(|| {
-            format!(
-                "its old replica in {folder} has acknowledged writes that the primary lacks. Save them if you need them, and then remove that folder"
-            )
-        })
+        if !Path::new(&folder).exists() {
+            return None;
+        }
+        Some(format!(
+            "its old replica in {folder} has acknowledged writes that the primary lacks. Save them if you need them, and then remove that folder"
+        ))
     }
 
-    /// Whether the running standby follows the primary.
-    fn tell_stream(&mut self, stream: &StreamReading) {
+    /// Describes whether the running standby is following the primary.
+    fn update_activity(&mut self, stream: &StreamReading) {
         let link = self.primary_link();
         let Some(name) = link.primary().map(|host| self.host_name(host)) else {
-            return "waits for a primary".clone_into(&mut self.details.activity);
+            "waits for a primary".clone_into(&mut self.details.activity);
+            return;
         };
-        let hold = stream.replay.blocker.filter(|_| stream.replay_idle_for > Duration::ZERO);
-        self.details.activity = match (link, &self.standby.last_lineage, hold) {
-            (PrimaryLink::NeedsRebuild(_), Some(Ok(Lineage::NeedsRebuild(why))), _) => {
-                let does = format!("has to be rebuilt from {name}, because {why}");
+        let blocker = if stream.replay_idle_for > Duration::ZERO { stream.replay.blocker } else { None };
+        self.details.activity = match (link, &self.standby.last_lineage, blocker) {
+            (PrimaryLink::NeedsRebuild(_), Some(Ok(Lineage::NeedsRebuild(reason))), _) => {
+                let activity = format!("has to be rebuilt from {name}, because {reason}");
                 if stream.lineage.is_some() {
-                    eprintln!("the replica {does}");
+                    eprintln!("the replica {activity}");
                 }
-                does
+                activity
             }
             (PrimaryLink::NeedsRebuild(_), Some(Ok(Lineage::OlderGeneration)), _) => {
                 format!("has to be set aside and rebuilt, because the data on {name} was replaced")
@@ -201,25 +217,28 @@ impl PostgresKeeper {
             }
             _ if stream.replay.is_receiving => format!("follows {name}"),
             _ if stream.replay_idle_for <= SHOW_ERROR_AFTER => format!("waits for {name}"),
-            (PrimaryLink::AwaitingComparison(_), Some(Err(why)), None) => {
-                format!("waits for {name}, to compare their WAL: {why}")
+            (PrimaryLink::AwaitingComparison(_), Some(Err(error)), None) => {
+                format!("waits for {name}, to compare their WAL: {error}")
             }
             (_, _, None) => self.server.with_last_error(&format!("waits for {name}")),
         };
     }
 }
 
-/// After an upgrade of the operating system, a replica can sort text in another way than its indexes.
+/// Returns an alarm if this host may sort text differently than when the indexes were built, as can happen
+/// after an upgrade of the operating system. An operator can accept the risk by creating a file.
 pub(super) fn collation_mismatch(
     server: &LocalServer,
     session: &mut LocalSession,
 ) -> Result<Option<String>, String> {
-    let accepted = server.config_folder.join(ACCEPT_COLLATIONS_FILE);
-    Ok(session.collation_mismatch()?.filter(|_| !accepted.exists()).map(|other| {
-        format!(
-            "the C library of this host may sort text in another way ({other}), so PostgreSQL could miss rows here. Upgrade both hosts, \
-             or accept it with `touch {}`, and run `reindexdb --all` after the failover",
-            accepted.display()
-        )
-    }))
+    let accept_path = server.config_folder.join(ACCEPT_COLLATIONS_FILE);
+    let Some(mismatch) = session.collation_mismatch()? else { return Ok(None) };
+    if accept_path.exists() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "the C library of this host may sort text in another way ({mismatch}), so PostgreSQL could miss rows here. Upgrade both hosts, \
+                or accept it with `touch {}`, and run `reindexdb --all` after the failover",
+        accept_path.display()
+    )))
 }

@@ -1,7 +1,8 @@
-//! What the data of a stopped server is, and how a server starts with it.
+//! Classifies the data of a stopped server, and starts the server.
 //!
-//! The server starts as a standby unless the agent has ordered writes: without `standby.signal`, a former primary would accept writes at once,
-//! and its copy would differ from the new primary's without a trace.
+//! The server starts as a standby unless Palisade's agent has ordered it to accept writes. Without
+//! `standby.signal`, a former primary would accept writes immediately, and its data would silently diverge
+//! from the new primary's.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -22,13 +23,13 @@ use super::server::{LocalServer, standby_name};
 use super::{lineage, required_settings, settings_guard};
 use crate::files::with_path;
 
-/// How often the process of a server that starts is looked for.
+/// How often to check whether a starting server's process exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// A standby obeys them too.
-const TARGETS: [&str; 4] =
+/// The settings that define where a recovery ends. They also apply to a standby.
+const RECOVERY_TARGET_SETTINGS: [&str; 4] =
     ["recovery_target_time", "recovery_target_name", "recovery_target_lsn", "recovery_target_xid"];
 
-/// Owns these history files, which describe timelines that the data has never been on.
+/// Permits the deletion of these history files, which describe timelines that the data has never been on.
 struct ForeignHistories(Vec<PathBuf>);
 
 impl OwnershipCheck for ForeignHistories {
@@ -38,7 +39,8 @@ impl OwnershipCheck for ForeignHistories {
 }
 
 impl LocalServer {
-    /// Data that cannot be read counts as that of a standby, whose start shows the fault.
+    /// Classifies the data. Unreadable data counts as a standby's, so that the attempt to start it reports
+    /// the error.
     pub(super) fn stopped_data(&self) -> StoppedData {
         if lineage::is_restored(&self.data_folder) {
             return StoppedData::Restored;
@@ -65,24 +67,25 @@ impl LocalServer {
         }
     }
 
-    /// Whether an administrator has prepared a recovery. A restore by release 0.4 has left only a `recovery.signal`.
+    /// Whether an administrator has prepared a recovery. A `recovery.signal` alone does not count, because a
+    /// restore by Palisade 0.4 leaves one behind.
     pub(super) fn awaits_recovery(&self) -> bool {
-        // With a fault in the files, no server starts in either case.
+        // The result does not matter if the settings cannot be read, because no server starts then.
         let is_set = |name: &str| self.cluster.read_setting(name).is_ok_and(|value| !value.is_empty());
         match (self.recovery_signal_path().exists(), self.data_folder.join("backup_label").exists()) {
             (true, is_backup) => {
                 is_backup || self.cluster.read_setting("restore_command") != Ok(String::new())
             }
-            (false, true) => TARGETS.into_iter().any(is_set),
+            (false, true) => RECOVERY_TARGET_SETTINGS.into_iter().any(is_set),
             (false, false) => false,
         }
     }
 
-    /// Removes a `recovery.signal` that asks for no recovery. PostgreSQL keeps it if `standby.signal` exists too, and then fails to start
-    /// as a primary.
+    /// Removes a `recovery.signal` that asks for no recovery. PostgreSQL keeps it if `standby.signal` exists
+    /// too, and then fails to start as a primary.
     pub(super) fn remove_stale_recovery_signal(&self) -> Result<(), String> {
         let path = self.recovery_signal_path();
-        // No server starts while it is not known whether the data is a backup.
+        // Fail if it is unknown whether the data is a backup, so that no server starts.
         file::exists(&self.data_folder.join("backup_label"))?;
         if !file::exists(&path)? || (self.awaits_recovery() && !lineage::is_restored(&self.data_folder)) {
             return Ok(());
@@ -91,10 +94,14 @@ impl LocalServer {
         DatalessFile.remove(&path).map_err(with_path(&path))
     }
 
-    /// SAFE-13: a standby fetches the history of restored data as soon as that data runs. At its next start, PostgreSQL would head for that
-    /// timeline, and either fail or leave out its own later WAL. A standby fetches a history again if it needs it.
+    /// Removes the history files of timelines that this replica has never been on. A standby fetches them
+    /// again if it needs them.
+    ///
+    /// SAFE-13: a standby fetches the history of a restored primary as soon as that primary runs. At its next
+    /// start, it would head for that timeline, and either fail or skip its own later WAL, which may contain
+    /// acknowledged writes.
     fn remove_foreign_histories(&self) -> Result<(), String> {
-        // Data whose WAL cannot be read does not start, and the start says why.
+        // If the WAL cannot be read, the start fails and reports why.
         let foreign = ForeignHistories(lineage::foreign_history_files(&self.data_folder).unwrap_or_default());
         // A base backup gets its WAL only during its recovery.
         if foreign.0.is_empty()
@@ -114,71 +121,79 @@ impl LocalServer {
         self.data_folder.join("recovery.signal")
     }
 
-    /// Returns when the process of the server exists. Its settings must not let commits end.
-    pub(super) fn start(&self, how: StartMode, me: HostId) -> Result<(), String> {
-        let _unchanged = self.lock()?;
+    /// Starts the server, and returns once its process exists. The caller must have written settings that
+    /// block commits.
+    pub(super) fn start(&self, mode: StartMode, local_host: HostId) -> Result<(), String> {
+        let _restore_lock = self.lock()?;
         self.remove_foreign_histories()?;
         self.remove_stale_recovery_signal()?;
         settings_guard::remove_copied_settings(self)?;
-        // The command line wins in any case.
-        drop(settings_guard::set_cluster_name_enabled(self, false));
-        let mut settings = vec![format!("cluster_name={}", standby_name(me))];
-        let fixed =
+        // A failure is harmless, because the command line overrides the file.
+        drop(settings_guard::set_cluster_name_line(self, settings_guard::ClusterNameLine::CommentedOut));
+
+        let mut settings = vec![format!("cluster_name={}", standby_name(local_host))];
+        let fixed_settings =
             required_settings::COMMAND_LINE_SETTINGS.iter().map(|(name, value)| format!("{name}={value}"));
-        if how != StartMode::StandbyAfterSwitchover {
-            settings.extend(self.corrections());
+        if mode != StartMode::StandbyAfterSwitchover {
+            settings.extend(self.required_overrides());
         }
-        // Only a start as a primary keeps the rows of unlogged tables, and can lower a setting such as `max_connections`. The data may
-        // have been exchanged before the lock. SAFE-13: no commit may end before the keeper has looked at the server.
-        let resumes = how == StartMode::ResumePrimary
+
+        // Only a start as a primary keeps the rows of unlogged tables, and can lower a setting such as
+        // `max_connections`. The data is classified again, because it may have been exchanged before the lock
+        // was taken. SAFE-13: no commit may complete before Palisade has configured the synchronous standbys.
+        let resumes_as_primary = mode == StartMode::ResumePrimary
             && matches!(self.stopped_data(), StoppedData::StoppedPrimary(_))
             && self.would_block_commits()?;
-        if how == StartMode::ArchiveRecovery {
+        if mode == StartMode::ArchiveRecovery {
             if !self.would_block_commits()? {
                 return Err(
                     "a file overrides Palisade's `synchronous_standby_names`. Remove that line".to_owned()
                 );
             }
-            // The administrator's file may belong to root, which PostgreSQL accepts.
+            // An existing file is left alone. It may belong to root, which PostgreSQL accepts.
             if !self.recovery_signal_path().exists() {
                 File::create_new(self.recovery_signal_path())
                     .map_err(with_path(&self.recovery_signal_path()))?;
             }
-            // The start of the workload is the order to accept writes at the target.
+            // By starting the workload, the operator has asked for writes to be accepted once the target is
+            // reached.
             settings.push("recovery_target_action=promote".to_owned());
         } else {
-            settings.extend(fixed);
+            settings.extend(fixed_settings);
         }
-        if resumes || how == StartMode::ArchiveRecovery {
+
+        if resumes_as_primary || mode == StartMode::ArchiveRecovery {
             ServerMarkerFiles
                 .remove(&self.standby_signal_path())
                 .map_err(with_path(&self.standby_signal_path()))?;
         } else {
             self.make_standby()?;
         }
-        if !resumes && how != StartMode::StandbyAfterSwitchover {
-            settings.extend(self.minimums()?);
+
+        if !resumes_as_primary && mode != StartMode::StandbyAfterSwitchover {
+            settings.extend(self.minimum_overrides()?);
         }
         self.launch(&settings)
     }
 
-    /// The settings on which the replicas rely, and which the files have lost.
-    fn corrections(&self) -> impl Iterator<Item = String> {
-        let is_broken = |(name, _): &(&str, &str)| {
+    /// Returns overrides for the required settings that have a forbidden value in the files.
+    fn required_overrides(&self) -> impl Iterator<Item = String> {
+        let is_forbidden = |(name, _): &(&str, &str)| {
             self.cluster
                 .read_setting(name)
                 .is_ok_and(|value| required_settings::is_forbidden_setting(name, &value))
         };
         required_settings::STARTUP_SETTINGS
             .into_iter()
-            .filter(is_broken)
+            .filter(is_forbidden)
             .map(|(name, value)| format!("{name}={value}"))
     }
 
-    /// The settings that must be as high as on the primary that wrote the data, and are lower.
-    fn minimums(&self) -> Result<Vec<String>, String> {
+    /// Returns overrides for the settings that are lower than on the primary that wrote the data, with which
+    /// a standby would not start.
+    fn minimum_overrides(&self) -> Result<Vec<String>, String> {
         let mut settings = Vec::new();
-        // The start shows why the control file cannot be read.
+        // If the control file cannot be read, the start fails and reports why.
         for (name, minimum) in self
             .cluster
             .read_control_data(&self.data_folder)
@@ -192,7 +207,8 @@ impl LocalServer {
         Ok(settings)
     }
 
-    /// `palisade restore` locks this folder while it exchanges the data.
+    /// Takes a shared lock on the configuration folder, which `palisade restore` locks while it exchanges the
+    /// data.
     fn lock(&self) -> Result<File, String> {
         let folder = File::open(&self.config_folder).map_err(with_path(&self.config_folder))?;
         folder.lock_shared().map_err(with_path(&self.config_folder))?;
@@ -202,17 +218,19 @@ impl LocalServer {
     fn launch(&self, settings: &[String]) -> Result<(), String> {
         let mut command = Command::new("pg_ctlcluster");
         command.args(["--skip-systemctl-redirect", &self.version, &self.name, "start"]);
-        command.args(settings.iter().flat_map(|one| ["-o".to_owned(), format!("--{one}")]));
-        let (sender, ended) = channel();
-        // Debian's program returns half a second or more after the server answers.
+        command.args(settings.iter().flat_map(|setting| ["-o".to_owned(), format!("--{setting}")]));
+
+        let (sender, result) = channel();
+        // `pg_ctlcluster` runs on a thread, because it returns half a second or more after the server is
+        // ready.
         std::thread::spawn(move || drop(sender.send(program::stdout(&mut command, TimeLimit::Unlimited))));
         while self.pid().is_none() {
-            match ended.recv_timeout(POLL_INTERVAL) {
+            match result.recv_timeout(POLL_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return Err("pg_ctlcluster has crashed".to_owned()),
                 Ok(Ok(_)) => break,
-                Ok(Err(why)) => {
-                    return Err(self.cluster.last_error(&self.data_folder).unwrap_or_else(|| why.into()));
+                Ok(Err(error)) => {
+                    return Err(self.cluster.last_error(&self.data_folder).unwrap_or_else(|| error.into()));
                 }
             }
         }

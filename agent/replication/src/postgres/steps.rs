@@ -1,4 +1,6 @@
-//! Carries out the steps of the role. Nothing is decided here.
+//! Runs the steps that the state machine in `role` has decided on.
+//!
+//! The *keeper* is the process that manages this host's replica on behalf of Palisade's agent.
 
 use std::fs;
 use std::sync::mpsc::channel;
@@ -19,59 +21,67 @@ use super::session::LocalSession;
 use super::settings::SyncStandbys;
 use super::stall::StallRemedy;
 use super::standby::StandbyWatch;
+use super::stop::ArchiverPolicy;
 use super::upkeep::LocalCluster;
 use super::{PostgresKeeper, archive_gap, lineage, replay, slots};
 use crate::agent_link::AgentLink;
 use crate::files::{with_path, write_if_changed};
 
 impl PostgresKeeper {
+    /// Runs the steps in order, and stops at the first one that fails.
     pub(super) fn run_steps(&mut self, steps: Vec<KeeperStep>, agent: &AgentLink) -> Result<(), String> {
-        self.watch_role();
+        self.update_watch_for_role();
         for step in steps {
-            self.take_step(&step, agent)
+            self.run_step(&step, agent)
                 .inspect_err(|_| self.state_machine.handle_failed_step(&step, Instant::now()))?;
         }
         Ok(())
     }
 
-    /// Opens or closes what only a primary needs.
-    pub(super) fn watch_role(&mut self) {
+    /// Creates or drops the [`PrimaryWatch`] if the role has changed to or from primary.
+    pub(super) fn update_watch_for_role(&mut self) {
         let is_primary = matches!(self.state_machine.role, KeeperRole::Primary(_));
         if is_primary == self.primary.is_some() {
             return;
         }
-        let StandbyWatch { session, settings_guard: guard, .. } =
+
+        let StandbyWatch { session, settings_guard, .. } =
             std::mem::replace(&mut self.standby, StandbyWatch::new());
-        self.primary =
-            is_primary.then(|| PrimaryWatch::new(&self.server, &self.state_machine.settings, session, guard));
+        self.primary = if is_primary {
+            Some(PrimaryWatch::new(&self.server, &self.state_machine.settings, session, settings_guard))
+        } else {
+            None
+        };
         self.problems = ReplicaProblems::default();
         self.details.bytes_behind_by_host.clear();
         if is_primary {
-            let kept_aside = std::mem::take(&mut self.details.set_aside_folders);
+            let set_aside_folders = std::mem::take(&mut self.details.set_aside_folders);
             self.details = ReplicaDetails {
                 activity: "is the primary".to_owned(),
-                set_aside_folders: kept_aside,
+                set_aside_folders,
                 ..ReplicaDetails::default()
             };
         }
     }
 
-    fn take_step(&mut self, step: &KeeperStep, agent: &AgentLink) -> Result<(), String> {
+    fn run_step(&mut self, step: &KeeperStep, agent: &AgentLink) -> Result<(), String> {
         match step {
             KeeperStep::Report(report) => agent.report(report.clone()),
             KeeperStep::ReportWritesEnded => agent.send(&ReplicaKeeperMessage::StoppedUnexpectedly),
             KeeperStep::WriteReplicaFile(file) => self.write_replica_file(file)?,
-            KeeperStep::SavePositions(saving) => {
-                self.wal_positions.save(&self.state_machine.positions, *saving);
+            KeeperStep::SavePositions(urgency) => {
+                self.wal_positions.save(&self.state_machine.positions, *urgency);
             }
-            KeeperStep::Configure { primary, sync_standbys: waits_for } => {
-                self.server.configure(&self.state_machine.settings, *primary, waits_for)?;
-                self.primary.iter_mut().for_each(PrimaryWatch::record_new_settings);
+            KeeperStep::Configure { primary, sync_standbys } => {
+                self.server.configure(&self.state_machine.settings, *primary, sync_standbys)?;
+                if let Some(watch) = &mut self.primary {
+                    watch.record_new_settings();
+                }
             }
-            KeeperStep::Start { mode: how, primary } => {
-                let started = self.start(*how, *primary);
+            KeeperStep::Start { mode, primary } => {
+                let started = self.start(*mode, *primary);
                 self.standby.start_error = started.clone().err();
-                // A promotion tries again, and its refusal has the error.
+                // A promotion retries the start, and reports `start_error` if it gives up.
                 if !matches!(self.state_machine.role, KeeperRole::Promoting(_)) {
                     started?;
                 }
@@ -81,28 +91,28 @@ impl PostgresKeeper {
                 self.server.stop()?;
             }
             KeeperStep::StopPrimary => {
-                self.server.stop_primary(true)?;
+                self.server.stop_primary(ArchiverPolicy::LeaveRunning)?;
                 slots::remove_managed(&LocalCluster::from_server(&self.server));
             }
             KeeperStep::StopArchiver => self.server.stop_archiver(),
-            KeeperStep::Kill(why) if self.primary.is_some() => self.kill_primary(why),
-            KeeperStep::Kill(why) => {
-                eprintln!("PostgreSQL was killed, and starts again: {why}");
+            KeeperStep::Kill(reason) if self.primary.is_some() => self.kill_primary(reason),
+            KeeperStep::Kill(reason) => {
+                eprintln!("PostgreSQL was killed, and starts again: {reason}");
                 self.server.kill();
             }
-            KeeperStep::CompareWithPrimary { primary, wal_end: end } => self.begin_to_compare(*primary, *end),
-            // The standby matters more.
+            KeeperStep::CompareWithPrimary { primary, wal_end } => self.begin_comparison(*primary, *wal_end),
+            // A failure is only logged, because getting the standby running is more important.
             KeeperStep::RecordArchiveGap => {
-                archive_gap::record_gap(&self.server).unwrap_or_else(|why| eprintln!("{why}"))
+                archive_gap::record_gap(&self.server).unwrap_or_else(|error| eprintln!("{error}"))
             }
-            KeeperStep::Rebuild { source_host: from, old_data: old, has_lost_writes } => {
-                self.begin_rebuild(*from, *old, *has_lost_writes)
+            KeeperStep::Rebuild { source_host, old_data, has_lost_writes } => {
+                self.begin_rebuild(*source_host, *old_data, *has_lost_writes)
             }
             KeeperStep::SetYieldRecoveryMarker(true) => {
-                let mark = self.server.config_folder.join(YIELD_RECOVERY_MARKER);
-                fs::write(&mark, "").map_err(with_path(&mark))?;
+                let marker = self.server.config_folder.join(YIELD_RECOVERY_MARKER);
+                fs::write(&marker, "").map_err(with_path(&marker))?;
             }
-            // A mark that stays costs one more attempt.
+            // A failure is ignored, because a leftover marker only costs one more promotion attempt.
             KeeperStep::SetYieldRecoveryMarker(false) => {
                 drop(self.server.remove_generated_file(YIELD_RECOVERY_MARKER))
             }
@@ -113,14 +123,16 @@ impl PostgresKeeper {
                 drop(self.session()?.query_rows("select pg_promote(false) where pg_is_in_recovery()")?)
             }
             KeeperStep::PromoteWithoutLogin(hosts) => self.promote_by_signal(hosts)?,
-            KeeperStep::FailPromotion(why) => return Err(self.refusal_in_words(why)),
+            KeeperStep::FailPromotion(error) => return Err(self.describe_promotion_error(error)),
             KeeperStep::BeginSyncGate(hosts) => {
                 let primary = self.primary.as_mut().ok_or("PostgreSQL is not the primary")?;
                 primary.begin_sync_gate(&self.server, &self.state_machine.settings, hosts)?;
             }
             KeeperStep::TerminateSender(pid) => self.server.terminate_sender(Pid::from_raw(*pid)),
             KeeperStep::TerminateImpostorSender(sender) => {
-                self.primary.iter_mut().for_each(|primary| primary.record_name_collision(sender));
+                if let Some(watch) = &mut self.primary {
+                    watch.record_name_collision(sender);
+                }
                 self.server.terminate_sender(Pid::from_raw(sender.pid));
             }
         }
@@ -131,59 +143,64 @@ impl PostgresKeeper {
         self.standby.session.as_mut().ok_or_else(|| "Palisade has no session on PostgreSQL".to_owned())
     }
 
-    /// If its disk hangs, the keeper's loop waits for the disk next.
-    pub(super) fn kill_primary(&mut self, why: &str) {
+    /// Kills the primary. If its disk hangs, the keeper's main loop then waits for that disk.
+    pub(super) fn kill_primary(&mut self, reason: &str) {
         let sync_set = self.read_replica_file().ok().map(|file| file.sync_set);
         self.hung_disk = self.server.kill_hung(sync_set);
-        eprintln!("PostgreSQL was killed, and the agent starts it again: {why}");
+        eprintln!("PostgreSQL was killed, and the agent starts it again: {reason}");
         if self.hung_disk.is_some() {
             self.state_machine.handle_hung_disk(Instant::now());
-            self.watch_role();
+            self.update_watch_for_role();
         }
     }
 
-    fn start(&mut self, how: StartMode, primary: Option<HostId>) -> Result<(), String> {
+    fn start(&mut self, mode: StartMode, primary: Option<HostId>) -> Result<(), String> {
         self.server.clean_up_orphans()?;
-        if how == StartMode::StandbyAfterSwitchover {
-            // Its archiver may have outlasted the stop.
+        if mode == StartMode::StandbyAfterSwitchover {
+            // The stop could not remove the slots if the archiver was still running then.
             slots::remove_managed(&LocalCluster::from_server(&self.server));
         }
         self.server.refresh_port();
         self.server.configure(&self.state_machine.settings, primary, &SyncStandbys::NotPromoted)?;
-        self.server.start(how, self.state_machine.settings.local_host)
+        self.server.start(mode, self.state_machine.settings.local_host)
     }
 
-    /// On a thread, because the primary may be dead, and a takeover must not wait.
-    fn begin_to_compare(&mut self, primary: HostId, end: palisade_postgres::Lsn) {
-        let (server, settings) = (self.server.clone(), self.state_machine.settings.clone());
+    /// Starts the WAL comparison on a thread, because the primary may be dead, and a takeover must not wait
+    /// for it.
+    fn begin_comparison(&mut self, primary: HostId, wal_end: palisade_postgres::Lsn) {
+        let server = self.server.clone();
+        let settings = self.state_machine.settings.clone();
         let positions = self.state_machine.positions.clone();
         let is_stuck = self.standby.stall_detector.remedy() == StallRemedy::Rebuild;
         let (sender, answer) = channel();
         std::thread::spawn(move || {
             let remote = RemoteServer::new(&server, &settings, primary);
             sender.send(remote.and_then(|mut remote| {
-                lineage::compare_with_primary(&server, &mut remote, end, &positions, is_stuck)
+                lineage::compare_with_primary(&server, &mut remote, wal_end, &positions, is_stuck)
             }))
         });
         self.standby.pending_lineage = Some(answer);
     }
 
-    /// On a thread, because a copy of all data takes hours.
-    fn begin_rebuild(&mut self, from: HostId, old: OldDataPolicy, has_lost_writes: bool) {
-        let (server, settings) = (self.server.clone(), self.state_machine.settings.clone());
-        let (sender, done) = channel();
+    /// Starts the rebuild on a thread, because a full copy can take hours.
+    fn begin_rebuild(&mut self, source_host: HostId, old_data: OldDataPolicy, has_lost_writes: bool) {
+        let server = self.server.clone();
+        let settings = self.state_machine.settings.clone();
+        let (sender, result) = channel();
         self.upkeep = None;
         self.cached_replica_file = None;
         if has_lost_writes {
-            // The old data is kept in any case.
+            // A failure is only logged, because the marker only raises an alarm. The old data is kept in any
+            // case.
             write_if_changed(&self.server.config_folder.join(LOST_WRITES_MARKER), "", 0o600)
-                .unwrap_or_else(|why| eprintln!("{why}"));
+                .unwrap_or_else(|error| eprintln!("{error}"));
         }
-        self.standby = StandbyWatch { pending_rebuild: Some(done), ..StandbyWatch::new() };
+        self.standby = StandbyWatch { pending_rebuild: Some(result), ..StandbyWatch::new() };
         std::thread::spawn(move || {
-            drop(sender.send(reinitialise::reinitialise(&server, &settings, from, old)))
+            drop(sender.send(reinitialise::reinitialise(&server, &settings, source_host, old_data)))
         });
-        self.details.activity = format!("is being rebuilt from {}", self.host_name(from));
+
+        self.details.activity = format!("is being rebuilt from {}", self.host_name(source_host));
         self.details.takeover_obstacle = Some("the replica is being rebuilt".to_owned());
         self.details.max_takeover_ms = None;
         self.details.replay_behind_bytes = None;
@@ -202,13 +219,13 @@ impl PostgresKeeper {
         Ok(())
     }
 
-    fn refusal_in_words(&self, why: &PromotionError) -> String {
-        match why {
+    fn describe_promotion_error(&self, error: &PromotionError) -> String {
+        match error {
             PromotionError::NoOrder => {
                 "the agent has not said which replicas must have each write".to_owned()
             }
             PromotionError::IsBeingRebuilt => "the replica is being rebuilt".to_owned(),
-            PromotionError::FullDisk(why) | PromotionError::CollationMismatch(why) => why.clone(),
+            PromotionError::FullDisk(message) | PromotionError::CollationMismatch(message) => message.clone(),
             PromotionError::RolledBack(host) => {
                 format!("this replica lacks writes that {host} has, as after a restore from a snapshot")
             }
@@ -227,6 +244,6 @@ impl PostgresKeeper {
     pub(super) fn describe_start_failure(&self) -> String {
         let state = "PostgreSQL does not start";
         let error = self.standby.start_error.as_ref();
-        error.map_or_else(|| self.server.with_last_error(state), |why| format!("{state}: {why}"))
+        error.map_or_else(|| self.server.with_last_error(state), |error| format!("{state}: {error}"))
     }
 }

@@ -1,4 +1,8 @@
-//! How a server stops. Unlike Debian's program, this needs no valid configuration.
+//! Stops the local server with signals, which, unlike Debian's `pg_ctlcluster`, also works if the
+//! configuration is invalid.
+//!
+//! A fast shutdown can be held up by replication clients, hung sessions and the archiver. Each of them gets a
+//! limited time, because a switchover is waiting.
 
 mod stalled_senders;
 
@@ -13,21 +17,34 @@ use self::stalled_senders::{SenderProgress, SenderStallDetector};
 use super::archive_gap;
 use super::server::{LocalServer, REPLICATION_ROLE};
 
-/// How often the process of a server that stops is looked for, and how often its other processes are.
+/// How often to check whether the server has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const OTHERS_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a stop is waited for, as by `pg_ctl`. The server goes on stopping afterwards.
+/// How often to check which of its processes hold up the shutdown.
+const BLOCKER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long to wait for a stop, the same as `pg_ctl` does. The server continues to shut down afterwards.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// A server that stops waits until each client of its replication has confirmed all WAL. Only the replicas get longer than this.
+/// A stopping server waits until every replication client has confirmed all WAL. Clients other than
+/// Palisade's replicas are disconnected after this time.
 const SUBSCRIBERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// A sender normally exits within milliseconds of a signal. The keeper waits no longer than this for it.
+/// How long to wait for a WAL sender to exit. It normally does so within milliseconds of the signal.
 const SENDER_EXIT_TIMEOUT: Duration = Duration::from_millis(100);
-/// A session that has not ended after so long hangs, for example in a file on a lost share.
+/// A session that has not ended after this long is hung, for example on a file in an unreachable network
+/// share.
 const SESSIONS_TIMEOUT: Duration = Duration::from_secs(5);
-/// At last it waits for its archive. After this time, the next primary sends what a backup of Palisade lacks.
-const OWN_ARCHIVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// No other server makes up for an administrator's archiver.
+/// How long to wait for the archiver if it writes to a Palisade backup. The next primary sends whatever is
+/// missing.
+const PALISADE_ARCHIVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for an administrator's own archiver, whose work no other server completes.
 const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a stop does once only an administrator's archiver is still running.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ArchiverPolicy {
+    /// Wait for the archiver, and stop it after a timeout.
+    Wait,
+    /// Return at once. This is safe, because the server can no longer accept writes.
+    LeaveRunning,
+}
 
 impl LocalServer {
     /// Begins a fast shutdown (PostgreSQL's manual, "Shutting Down the Server").
@@ -38,55 +55,62 @@ impl LocalServer {
 
     /// Ends all sessions and stops the server. Every standby that makes progress receives all writes first.
     pub(super) fn stop(&self) -> Result<(), String> {
-        self.shut_down(false)
+        self.shut_down(ArchiverPolicy::Wait)
     }
 
-    /// As [`LocalServer::stop`]. If an administrator starts the server by hand afterwards, it is a standby. With `leaves_archiver`, this returns as
-    /// soon as only an administrator's archiver is left, because the server can write no more then.
-    pub(super) fn stop_primary(&self, leaves_archiver: bool) -> Result<(), String> {
+    /// Like [`LocalServer::stop`], but also makes sure that the server comes back as a standby if an
+    /// administrator starts it by hand.
+    pub(super) fn stop_primary(&self, archiver: ArchiverPolicy) -> Result<(), String> {
         // A server whose role is unknown must also come back as a standby.
         let was_primary = self.accepts_writes().unwrap_or(true);
-        self.shut_down(leaves_archiver)?;
-        // On a full disk, the next start tries again. A server that still runs would count as the primary until then.
+        self.shut_down(archiver)?;
+        // `standby.signal` cannot be created on a full disk. The next start tries again, but a server that is
+        // still archiving would count as the primary until then, so it is stopped completely.
         if was_primary && self.make_standby().is_err() {
             return self.stop();
         }
         Ok(())
     }
 
-    /// The last checkpoint is written, so this immediate shutdown needs no recovery.
+    /// Stops a server that is only archiving. Its last checkpoint is written, so this immediate shutdown
+    /// needs no recovery.
     pub(super) fn stop_archiver(&self) {
-        // It may have ended by itself.
-        let _ = self.pid().map(|pid| kill(pid, Signal::SIGQUIT));
+        if let Some(pid) = self.pid() {
+            // The server may already have exited.
+            let _ = kill(pid, Signal::SIGQUIT);
+        }
     }
 
-    fn shut_down(&self, leaves_archiver: bool) -> Result<(), String> {
+    fn shut_down(&self, archiver: ArchiverPolicy) -> Result<(), String> {
         let Some(pid) = self.begin_stop()? else { return self.kill_orphans() };
-        let begun = Instant::now();
-        let patience = if self.uses_palisade_archive() { OWN_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
-        let mut next_look = begun + OTHERS_INTERVAL;
+        let started_at = Instant::now();
+        let archiver_timeout =
+            if self.uses_palisade_archive() { PALISADE_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
+        let mut next_check = started_at + BLOCKER_CHECK_INTERVAL;
         let mut only_archives_since = None;
         let mut stalls = SenderStallDetector::default();
+
         while self.postmaster()? != PostmasterState::Absent {
             let now = Instant::now();
-            if now > begun + STOP_TIMEOUT {
+            if now > started_at + STOP_TIMEOUT {
                 return Err(self.with_last_error("PostgreSQL does not stop"));
             }
-            if now > next_look {
-                next_look = now + OTHERS_INTERVAL;
-                if now > begun + SUBSCRIBERS_TIMEOUT {
+            if now > next_check {
+                next_check = now + BLOCKER_CHECK_INTERVAL;
+                if now > started_at + SUBSCRIBERS_TIMEOUT {
                     self.end_blocking_senders(&mut stalls);
                 }
                 if self.is_only_archiving() {
-                    if leaves_archiver && !self.uses_palisade_archive() {
+                    if archiver == ArchiverPolicy::LeaveRunning && !self.uses_palisade_archive() {
                         return Ok(());
                     }
-                    if now > *only_archives_since.get_or_insert(now) + patience {
+                    if now > *only_archives_since.get_or_insert(now) + archiver_timeout {
                         self.stop_archiver();
                     }
                 }
-                // The replicas that count have each acknowledged commit already.
-                if now > begun + SESSIONS_TIMEOUT
+                // An immediate shutdown loses nothing, because the synchronous standbys already have every
+                // acknowledged commit.
+                if now > started_at + SESSIONS_TIMEOUT
                     && RunningServer::process_titles(&self.data_folder).any(|(_, title)| is_session(&title))
                 {
                     let _ = kill(pid, Signal::SIGQUIT);
@@ -97,16 +121,18 @@ impl LocalServer {
         self.kill_orphans()
     }
 
-    /// SAFE-1: the children of a killed server can outlive it. `postgres --single` has no checkpointer, and is left alone.
+    /// Kills the children of a killed server, which can outlive it. SAFE-1 requires that nothing keeps
+    /// writing after a stop. `postgres --single` has no checkpointer, and is left alone.
     fn kill_orphans(&self) -> Result<(), String> {
         if !RunningServer::process_titles(&self.data_folder)
             .any(|(_, title)| title.contains(": checkpointer"))
         {
             return Ok(());
         }
-        let begun = Instant::now();
+
+        let started_at = Instant::now();
         while RunningServer::processes(&self.data_folder).next().is_some() {
-            if begun.elapsed() > STOP_TIMEOUT {
+            if started_at.elapsed() > STOP_TIMEOUT {
                 return Err(self.with_last_error("PostgreSQL does not stop"));
             }
             self.kill();
@@ -115,16 +141,19 @@ impl LocalServer {
         Ok(())
     }
 
-    /// Whether a server that stops has written its last checkpoint, and has sent it to its standbys.
+    /// Whether a stopping server has written its last checkpoint and sent it to its standbys, so that only
+    /// archiving remains.
     pub(super) fn is_only_archiving(&self) -> bool {
         archive_gap::unarchived_files(&self.data_folder).is_ok_and(|files| !files.is_empty())
             && !RunningServer::process_titles(&self.data_folder).any(|(_, title)| is_sender(&title))
             && self.control_state() == Some(ControlState::StoppedPrimary)
     }
 
-    /// Terminates the senders of all clients that are not replicas, and those of replicas that make no progress.
+    /// Terminates the senders of all clients that are not replicas, and those of replicas that make no
+    /// progress.
     ///
-    /// SAFE-13: a replica that is in sync already has every commit that waited for it, so it loses none of them with its connection.
+    /// SAFE-13: a replica that is in sync already has every commit that waited for it, so it loses none of
+    /// them with its connection.
     fn end_blocking_senders(&self, stalls: &mut SenderStallDetector) {
         let mut replica_senders = Vec::new();
         for (pid, title) in RunningServer::process_titles(&self.data_folder) {
@@ -152,8 +181,8 @@ impl LocalServer {
 
     /// Terminates one WAL sender of this server.
     ///
-    /// After SIGTERM, a sender tries to send an error message to its client, and blocks if its socket is full. Another SIGTERM interrupts
-    /// that write, so the signal is repeated until the process has exited.
+    /// After SIGTERM, a sender tries to send an error message to its client, and blocks if its socket is
+    /// full. Another SIGTERM interrupts that write, so the signal is repeated until the process has exited.
     pub(super) fn terminate_sender(&self, sender: Pid) {
         if RunningServer::processes(&self.data_folder).any(|pid| pid == sender) {
             wait::until_true(SENDER_EXIT_TIMEOUT, POLL_INTERVAL, || kill(sender, Signal::SIGTERM).is_err());
@@ -169,7 +198,8 @@ fn is_sender(title: &str) -> bool {
     title.contains(": walsender ")
 }
 
-/// Whether a process with this title serves a client: `postgres: palisade_0: USER DATABASE 10.0.0.9(40112) COPY`.
+/// Whether a process with this title serves a client: `postgres: palisade_0: USER DATABASE 10.0.0.9(40112)
+/// COPY`.
 fn is_session(title: &str) -> bool {
     let is_client = |word: &str| {
         word == "[local]"

@@ -1,7 +1,9 @@
-//! Proves that PostgreSQL waits for some standbys.
+//! The *sync gate*, a test that proves that PostgreSQL makes commits wait for a set of standbys.
 //!
-//! PostgreSQL shows its settings before it applies them. So a session writes something, while the settings also name a standby that does not
-//! exist. PostgreSQL applies them when this session goes on waiting after all real standbys have its write.
+//! PostgreSQL shows a new `synchronous_standby_names` before it applies it, so reading the setting proves
+//! nothing. Instead, the setting is given an additional dummy standby that never connects, and a test session
+//! commits a write. If that session is still waiting after all real standbys have flushed the write, the new
+//! setting is in effect. The dummy is then removed, and the test has passed when the commit completes.
 
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
@@ -13,34 +15,35 @@ use super::followers::StandbyProgress;
 use super::role::SyncGateTest;
 use super::session::LocalSession;
 
-/// How long the clients of the database may wait for the proof.
+/// The time limit for the test, during which the commits of all clients are blocked.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(super) struct SyncGate {
-    begun: Instant,
-    /// The process of the session that writes.
-    writer: String,
-    written: Receiver<Result<LocalSession, String>>,
-    /// The write of the session, once it waits.
+    started_at: Instant,
+    /// The backend process ID of the test session.
+    writer_pid: String,
+    /// Returns the test session when its commit has completed.
+    write_result: Receiver<Result<LocalSession, String>>,
+    /// A WAL position at or after the test write, once the session has been seen waiting.
     position: Option<Lsn>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SyncGateProgress {
     Waiting,
-    /// The settings are to name only the real standbys now.
+    /// Commits wait for the standbys. The dummy standby can now be removed from the settings.
     WaitConfirmed,
-    /// PostgreSQL applies these settings, too.
+    /// The settings without the dummy standby are in effect too.
     Passed,
     /// These standbys have not reached the position in time.
     StandbysLate(Vec<HostId>, Lsn),
 }
 
 impl SyncGate {
-    /// The settings already name the standby that does not exist.
+    /// Starts the test write. The caller must already have added the dummy standby to the settings.
     pub(super) fn begin(mut writer: LocalSession) -> Result<Self, String> {
-        let process = writer.query_value("select pg_backend_pid()")?;
-        Ok(Self { begun: Instant::now(), writer: process, written: write(writer), position: None })
+        let writer_pid = writer.query_value("select pg_backend_pid()")?;
+        Ok(Self { started_at: Instant::now(), writer_pid, write_result: spawn_write(writer), position: None })
     }
 
     pub(super) fn poll(
@@ -48,58 +51,74 @@ impl SyncGate {
         session: &mut LocalSession,
         test: &SyncGateTest,
         standbys: &[StandbyProgress],
-        end: Lsn,
+        wal_end: Lsn,
     ) -> Result<SyncGateProgress, String> {
-        match self.written.try_recv() {
+        match self.write_result.try_recv() {
             Err(TryRecvError::Empty) => {}
             Ok(Ok(_)) if test.is_confirmed => return Ok(SyncGateProgress::Passed),
-            // The settings were not applied yet when the session wrote.
-            Ok(Ok(writer)) => (self.written, self.position) = (write(writer), None),
+            // The commit did not wait, so the settings were not in effect yet. Try again.
+            Ok(Ok(writer)) => {
+                self.write_result = spawn_write(writer);
+                self.position = None;
+            }
             Ok(Err(_)) | Err(TryRecvError::Disconnected) => {
-                return Ok(SyncGateProgress::StandbysLate(Vec::new(), end));
+                return Ok(SyncGateProgress::StandbysLate(Vec::new(), wal_end));
             }
         }
         if test.is_confirmed {
             return Ok(SyncGateProgress::Waiting);
         }
-        let query =
-            format!("select 1 from pg_stat_activity where pid = {} and wait_event = 'SyncRep'", self.writer);
-        let waits = !session.query_rows(&query)?.is_empty();
-        let is_late = self.begun.elapsed() >= TIMEOUT;
-        // The standbys were read before a position that is read now.
-        let written = self.position.filter(|_| waits);
-        if waits && self.position.is_none() {
+
+        let query = format!(
+            "select 1 from pg_stat_activity where pid = {} and wait_event = 'SyncRep'",
+            self.writer_pid
+        );
+        let is_waiting = !session.query_rows(&query)?.is_empty();
+        let is_late = self.started_at.elapsed() >= TIMEOUT;
+        // Only a position from an earlier poll is used, because `standbys` was read before any position that
+        // is read now.
+        let written = if is_waiting { self.position } else { None };
+        if is_waiting && self.position.is_none() {
             self.position = Some(session.wal_position()?);
         }
         if is_late && self.position.is_none() {
-            // No commit waits below a position that a diverged standby has once reported. A new file gets the WAL past it sooner.
+            // PostgreSQL lets no commit wait below a position that a diverged standby has once reported.
+            // Switching to a new segment moves the WAL past that position sooner.
             session.query_rows("select pg_switch_wal()")?;
         }
-        Ok(evaluate(&test.hosts, standbys, written, is_late.then(|| self.position.unwrap_or(end))))
+        let missed_target = if is_late { Some(self.position.unwrap_or(wal_end)) } else { None };
+        Ok(evaluate(&test.hosts, standbys, written, missed_target))
     }
 }
 
-/// SAFE-13. `written`: the position of the write, if its session still waits. `late_for`: the position to reach, if the time is over.
+/// Decides the state of the test. SAFE-13: a standby may only be trusted to have every acknowledged commit
+/// once the wait is confirmed.
+///
+/// `written` is the position of the test write, if its session is still waiting. `missed_target` is the
+/// position that the standbys should have reached, if the time is up.
 pub(super) fn evaluate(
     hosts: &[HostId],
     standbys: &[StandbyProgress],
     written: Option<Lsn>,
-    late_for: Option<Lsn>,
+    missed_target: Option<Lsn>,
 ) -> SyncGateProgress {
-    let lacking = |target: Lsn| -> Vec<HostId> {
-        let has_it = |host: &HostId| standbys.iter().any(|one| one.host == *host && one.flushed >= target);
-        hosts.iter().copied().filter(|host| !has_it(host)).collect()
+    let hosts_behind = |target: Lsn| -> Vec<HostId> {
+        let has_flushed =
+            |host: &HostId| standbys.iter().any(|standby| standby.host == *host && standby.flushed >= target);
+        hosts.iter().copied().filter(|host| !has_flushed(host)).collect()
     };
-    match late_for {
-        _ if written.is_some_and(|written| lacking(written).is_empty()) => SyncGateProgress::WaitConfirmed,
-        Some(target) => SyncGateProgress::StandbysLate(lacking(target), target),
+    if written.is_some_and(|written| hosts_behind(written).is_empty()) {
+        return SyncGateProgress::WaitConfirmed;
+    }
+    match missed_target {
+        Some(target) => SyncGateProgress::StandbysLate(hosts_behind(target), target),
         None => SyncGateProgress::Waiting,
     }
 }
 
-fn write(mut session: LocalSession) -> Receiver<Result<LocalSession, String>> {
+fn spawn_write(mut session: LocalSession) -> Receiver<Result<LocalSession, String>> {
     let (sender, receiver) = channel();
-    // Nobody may wait for it any more.
+    // Sending fails if the test has been abandoned.
     std::thread::spawn(move || drop(sender.send(session.write_and_wait().map(|()| session))));
     receiver
 }
@@ -109,36 +128,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_13_only_a_wait_that_outlasts_the_flush_of_every_standby_is_a_proof() {
+    fn safe_13_the_wait_is_confirmed_only_if_it_continues_after_every_standby_has_flushed() {
         let [b, c] = [1, 2].map(|number| HostId::new(number).unwrap());
         let [before, write]: [Lsn; 2] = ["0/3000060", "0/3000148"].map(|text| text.parse().unwrap());
-        let at = |host, flushed| StandbyProgress {
+        let progress = |host, flushed| StandbyProgress {
             host,
             is_streaming: true,
             written: write,
             flushed,
             replayed: before,
         };
-        for (standbys, written, late_for, expected) in [
-            (vec![at(b, write), at(c, write)], Some(write), None, SyncGateProgress::WaitConfirmed),
-            (vec![at(b, write), at(c, write)], Some(write), Some(write), SyncGateProgress::WaitConfirmed),
-            (vec![at(b, write), at(c, write)], None, None, SyncGateProgress::Waiting),
+        for (standbys, written, missed_target, expected) in [
             (
-                vec![at(b, write), at(c, write)],
+                vec![progress(b, write), progress(c, write)],
+                Some(write),
+                None,
+                SyncGateProgress::WaitConfirmed,
+            ),
+            (
+                vec![progress(b, write), progress(c, write)],
+                Some(write),
+                Some(write),
+                SyncGateProgress::WaitConfirmed,
+            ),
+            (vec![progress(b, write), progress(c, write)], None, None, SyncGateProgress::Waiting),
+            (
+                vec![progress(b, write), progress(c, write)],
                 None,
                 Some(write),
                 SyncGateProgress::StandbysLate(Vec::new(), write),
             ),
-            (vec![at(b, write), at(c, before)], Some(write), None, SyncGateProgress::Waiting),
+            (vec![progress(b, write), progress(c, before)], Some(write), None, SyncGateProgress::Waiting),
             (
-                vec![at(b, write), at(c, before)],
+                vec![progress(b, write), progress(c, before)],
                 Some(write),
                 Some(write),
                 SyncGateProgress::StandbysLate(vec![c], write),
             ),
-            (vec![at(c, write)], Some(write), Some(write), SyncGateProgress::StandbysLate(vec![b], write)),
+            (
+                vec![progress(c, write)],
+                Some(write),
+                Some(write),
+                SyncGateProgress::StandbysLate(vec![b], write),
+            ),
         ] {
-            assert_eq!(evaluate(&[b, c], &standbys, written, late_for), expected, "{standbys:?}");
+            assert_eq!(evaluate(&[b, c], &standbys, written, missed_target), expected, "{standbys:?}");
         }
     }
 }

@@ -1,5 +1,8 @@
-//! The tablespaces of a copy that is made anew. `pg_basebackup` writes only to empty folders, and the old copy has its files in the same
-//! locations. So the new files go to a folder within each location, which PostgreSQL's user can write to.
+//! Places the tablespaces of a replica that is being rebuilt.
+//!
+//! `pg_basebackup` only writes to empty folders, but the old replica still has its files in the same
+//! locations. The new files therefore go to a staging folder inside each location, where PostgreSQL's user is
+//! allowed to write.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,17 +17,17 @@ use crate::files::{sync_folder, with_path};
 
 pub(super) const LINK_FOLDER: &str = "pg_tblspc";
 
-/// The locations of the primary's tablespaces, by their numbers.
+/// The locations of the primary's tablespaces, by OID.
 pub(super) struct Tablespaces(BTreeMap<String, PathBuf>);
 
 impl Tablespaces {
-    /// Checks that the locations are free on this host, or belong to the `old` copy.
+    /// Checks that each location exists on this host, and is either unused or used by the `old` replica.
     pub(super) fn new(
         cluster: &PgCluster,
         old: &DataFolders,
-        of_primary: BTreeMap<String, PathBuf>,
+        primary_locations: BTreeMap<String, PathBuf>,
     ) -> Result<Self, String> {
-        for location in of_primary.values() {
+        for location in primary_locations.values() {
             if location.starts_with(&old.data) {
                 fs::create_dir_all(location).map_err(with_path(location))?;
             }
@@ -34,34 +37,36 @@ impl Tablespaces {
                     location.display()
                 ));
             }
-            // No link of the old copy leads to these files, so they may belong to another cluster.
+            // Files that the old replica has no link to may belong to another cluster.
             let is_linked = old.tablespaces.values().any(|old| old == location);
-            if let Some(unknown) = cluster.tablespace_folders(location)?.first().filter(|_| !is_linked) {
+            if let Some(unknown) = cluster.tablespace_folders(location)?.first()
+                && !is_linked
+            {
                 return Err(format!(
                     "{} is in the way of a tablespace. If no other cluster uses it, delete it",
                     unknown.display()
                 ));
             }
         }
-        Ok(Self(of_primary))
+        Ok(Self(primary_locations))
     }
 
     pub(super) fn locations(&self) -> impl Iterator<Item = &Path> {
         self.0.values().map(PathBuf::as_path)
     }
 
-    /// For `pg_basebackup`.
+    /// Returns the options that make `pg_basebackup` write to the staging folders.
     pub(super) fn basebackup_options(&self) -> impl Iterator<Item = String> {
         let escaped = self.locations().map(|location| location.display().to_string().replace('=', "\\="));
         escaped.map(|location| format!("--tablespace-mapping={location}={location}/{STAGING_FOLDER}"))
     }
 
-    /// Has the links of a `new` data directory lead to the locations themselves.
+    /// Points the tablespace links in the `new` data directory to the final locations.
     pub(super) fn create_links(&self, new: &Path) -> Result<(), String> {
         self.0.iter().try_for_each(|(oid, location)| relink(new, oid, location))
     }
 
-    /// Puts the new files in their locations.
+    /// Moves the new files from the staging folders to their final locations.
     pub(super) fn move_in(&self, cluster: &PgCluster) -> Result<(), String> {
         for location in self.locations() {
             for folder in cluster.tablespace_folders(&location.join(STAGING_FOLDER))? {
@@ -73,6 +78,7 @@ impl Tablespaces {
     }
 }
 
+/// Points the link for the tablespace `oid` in a data directory to `target`.
 pub(super) fn relink(data: &Path, oid: &str, target: &Path) -> Result<(), String> {
     let links = data.join(LINK_FOLDER);
     let link = links.join(oid);

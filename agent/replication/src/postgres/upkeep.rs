@@ -1,5 +1,9 @@
-//! Keeps each standby fit to take over: its configuration, its libraries and its replication slots. A thread of its own does this work, so
-//! that no promotion waits for it. The thread never starts, stops or promotes a server.
+//! Runs the *upkeep*, the background work that keeps each standby ready to take over: it synchronizes the
+//! configuration files and the replication slots, and checks for missing libraries.
+//!
+//! The *keeper* is the process that manages this host's replica on behalf of Palisade's agent. The upkeep
+//! runs on its own thread, so that it cannot delay a promotion by the keeper. That thread never starts, stops
+//! or promotes a server.
 
 mod connection;
 mod keeper;
@@ -24,19 +28,21 @@ use super::server::LocalServer;
 
 /// The pause between two rounds of the thread.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause while a primary that is about to stop waits for its standbys.
+/// The shorter pause while the keeper is waiting for the thread, before it stops a primary or starts a
+/// standby.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(50);
-/// So long a primary goes on before it stops, if a standby lacks the last change. Its clients write meanwhile.
+/// How long a primary delays its stop if a standby lacks the latest change. Clients can still write during
+/// that time.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// So long the start of a standby waits for the files of a primary that does not answer.
+/// How long the start of a standby waits for the files of a primary that does not answer.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// A failure that lasts so long is an alarm. Shorter ones come with every start and stop of a server.
+/// A failure that lasts this long raises an alarm. Shorter ones occur at every start and stop of a server.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The cluster on this host.
+/// The PostgreSQL cluster on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LocalCluster {
-    pub(super) cluster: PgCluster,
+    pub(super) pg_cluster: PgCluster,
     pub(super) data_folder: PathBuf,
     /// The port of the servers on all hosts.
     pub(super) port: u16,
@@ -44,33 +50,41 @@ pub(super) struct LocalCluster {
 
 impl LocalCluster {
     pub(super) fn from_server(server: &LocalServer) -> Self {
-        Self { cluster: server.cluster.clone(), data_folder: server.data_folder.clone(), port: server.port }
+        Self {
+            pg_cluster: server.cluster.clone(),
+            data_folder: server.data_folder.clone(),
+            port: server.port,
+        }
+    }
+
+    pub(super) fn config_folder(&self) -> PathBuf {
+        self.pg_cluster.config_folder()
     }
 
     pub(super) fn running(&self) -> Option<RunningServer> {
         RunningServer::from_data_dir(&self.data_folder)
     }
 
-    /// Has a running server read its files.
+    /// Makes a running server reload its configuration.
     pub(super) fn reload(&self) {
         if let Some(running) = self.running() {
-            // A server that has just ended reads them at its next start.
+            // A server that has just exited reads the files at its next start.
             let _ = kill(running.pid, Signal::SIGHUP);
         }
     }
 }
 
-/// What the thread works for.
+/// The role for which the thread is working.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum UpkeepRole {
     Primary,
-    /// A standby of this host. Its own server may be stopped.
+    /// A standby of the primary on the given host. The local server may be stopped.
     Standby(HostId),
     /// A standby that is about to start, and has not been told yet which host is the primary.
     Starting,
 }
 
-/// What an operator is to be told.
+/// The findings that are reported to the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct UpkeepFindings {
     pub(super) problems: Vec<String>,
@@ -81,7 +95,7 @@ pub(super) struct UpkeepFindings {
 impl UpkeepFindings {
     pub(super) fn add_to_details(self, mut details: ReplicaDetails) -> ReplicaDetails {
         let problems: Vec<String> = details.problem.into_iter().chain(self.problems).collect();
-        details.problem = (!problems.is_empty()).then(|| problems.join(". Also, "));
+        details.problem = if problems.is_empty() { None } else { Some(problems.join(". Also, ")) };
         details.notes.extend(self.notes);
         details.takeover_obstacle = details.takeover_obstacle.or(self.takeover_obstacle);
         details
@@ -94,10 +108,10 @@ impl UpkeepFindings {
     }
 }
 
-/// What the keeper and its thread share.
+/// The state that the keeper shares with the thread.
 #[derive(Default)]
 pub(super) struct SharedUpkeepState {
-    /// The thread holds this lock while it changes files. `true`: its role has ended.
+    /// Becomes `true` when the thread's role has ended. The thread holds this lock while it changes files.
     is_dismissed: Mutex<bool>,
     findings: Mutex<UpkeepFindings>,
     /// The hosts for which the primary waits.
@@ -106,74 +120,86 @@ pub(super) struct SharedUpkeepState {
 }
 
 impl SharedUpkeepState {
-    /// Permits changes of files while the result lives.
+    /// Returns a guard that the thread must hold while it changes files. Fails once the thread's role has
+    /// ended.
     pub(super) fn permit_file_changes(&self) -> Result<MutexGuard<'_, bool>, String> {
-        Some(lock(&self.is_dismissed))
-            .filter(|is_dismissed| !**is_dismissed)
-            .ok_or_else(|| "the role of this host has changed".to_owned())
+        let is_dismissed = lock(&self.is_dismissed);
+        if *is_dismissed {
+            return Err("the role of this host has changed".to_owned());
+        }
+        Ok(is_dismissed)
     }
 }
 
 /// The work of one role.
 trait UpkeepTask {
-    /// One round. Returns whether nothing is left to wait for.
+    /// Runs one round. Returns whether the keeper has nothing left to wait for.
     fn poll(&mut self, shared: &SharedUpkeepState) -> bool;
 
     fn findings(&self) -> UpkeepFindings;
 
-    /// The keeper waits for the next round, which must not rely on an earlier one.
+    /// Discards cached readings, because the keeper is waiting for an up-to-date round.
     fn forget_readings(&mut self) {}
 }
 
-/// The thread of one role. It ends when this is dropped, and changes no file after that.
+/// A handle to the thread for one role. Dropping it stops the thread, which changes no files after that.
 pub(super) struct UpkeepThread {
-    task: (LocalCluster, ReplicaSettings, UpkeepRole),
+    cluster: LocalCluster,
+    settings: ReplicaSettings,
+    role: UpkeepRole,
     shared: Arc<SharedUpkeepState>,
-    /// Asks for a round at once. The answer comes when nothing is left to wait for.
+    /// Requests an immediate round. The reply is sent once there is nothing left to wait for.
     requests: Sender<Sender<()>>,
-    /// The request that a start of the server waits for, and its end.
+    /// The reply that a start of the server is waiting for, and the deadline for it.
     before_start: Option<(Receiver<()>, Instant)>,
 }
 
 impl UpkeepThread {
-    /// Leaves a thread for this role in `slot`, or none.
+    /// Makes `slot` hold a thread for this role and these settings, or no thread if `role` is `None`.
     fn ensure_for_role(
         slot: &mut Option<Self>,
         local_cluster: LocalCluster,
         settings: &ReplicaSettings,
         role: Option<UpkeepRole>,
     ) {
-        let present = slot
-            .as_ref()
-            .map(|Self { task: (local_cluster, settings, role), .. }| (local_cluster, settings, *role));
-        if present != role.map(|role| (&local_cluster, settings, role)) {
+        let current = slot.as_ref().map(|thread| (&thread.cluster, &thread.settings, thread.role));
+        if current != role.map(|role| (&local_cluster, settings, role)) {
+            // The old thread has to stop changing files before the new one starts.
             *slot = None;
-            *slot = role.map(|role| Self::begin((local_cluster, settings.clone(), role)));
+            *slot = role.map(|role| Self::spawn(local_cluster, settings.clone(), role));
         }
     }
 
-    fn begin(task: (LocalCluster, ReplicaSettings, UpkeepRole)) -> Self {
-        let (shared, (requests, received)) = (Arc::<SharedUpkeepState>::default(), channel());
-        let ((local_cluster, settings, role), of_thread) = (task.clone(), Arc::clone(&shared));
+    fn spawn(cluster: LocalCluster, settings: ReplicaSettings, role: UpkeepRole) -> Self {
+        let shared = Arc::<SharedUpkeepState>::default();
+        let (requests, request_receiver) = channel();
+        let handle = Self {
+            cluster: cluster.clone(),
+            settings: settings.clone(),
+            role,
+            shared: Arc::clone(&shared),
+            requests,
+            before_start: None,
+        };
         std::thread::spawn(move || match role {
             UpkeepRole::Primary => {
-                run(on_primary::PrimaryUpkeep::new(local_cluster, settings), &of_thread, &received)
+                run(on_primary::PrimaryUpkeep::new(cluster, settings), &shared, &request_receiver)
             }
-            UpkeepRole::Standby(of) => {
-                run(on_standby::StandbyUpkeep::new(local_cluster, settings, of), &of_thread, &received)
+            UpkeepRole::Standby(primary) => {
+                run(on_standby::StandbyUpkeep::new(cluster, settings, primary), &shared, &request_receiver)
             }
             UpkeepRole::Starting => {
-                run(on_standby::PreStartUpkeep::new(local_cluster, settings), &of_thread, &received)
+                run(on_standby::PreStartUpkeep::new(cluster, settings), &shared, &request_receiver)
             }
         });
-        Self { task, shared, requests, before_start: None }
+        handle
     }
 
     fn role(&self) -> UpkeepRole {
-        self.task.2
+        self.role
     }
 
-    /// Names the hosts for which the primary waits.
+    /// Tells the thread which hosts the primary's commits wait for.
     fn set_sync_standbys(&self, hosts: &[HostId]) {
         hosts.clone_into(&mut lock(&self.shared.sync_standbys));
     }
@@ -187,23 +213,24 @@ impl UpkeepThread {
         self.shared.has_changed_files.swap(false, Ordering::Relaxed)
     }
 
-    /// Whether a stopped standby may start, because the primary was asked for its files since the first of these calls.
+    /// Whether a stopped standby may start. The first call makes the thread fetch the primary's files, and
+    /// the start is allowed once that has finished or timed out.
     fn may_start(&mut self) -> bool {
-        let (answer, end) =
+        let (answer, deadline) =
             self.before_start.take().unwrap_or_else(|| (self.request(), Instant::now() + START_TIMEOUT));
-        if answer.recv_timeout(HAND_OVER_INTERVAL).is_ok() || Instant::now() > end {
-            // The start reads these files.
+        if answer.recv_timeout(HAND_OVER_INTERVAL).is_ok() || Instant::now() > deadline {
+            // Clear the flag, because this start already uses the new files.
             self.take_files_changed();
             return true;
         }
-        self.before_start = Some((answer, end));
+        self.before_start = Some((answer, deadline));
         false
     }
 
-    /// Before a primary stops: waits until the standbys that are connected have its last changes.
+    /// Waits until the connected standbys have the latest changes. Called before a primary stops.
     pub(super) fn wait_for_standbys(self) {
-        if self.role() == UpkeepRole::Primary && self.task.0.running().is_some() {
-            // The server stops in any case.
+        if self.role() == UpkeepRole::Primary && self.cluster.running().is_some() {
+            // After a timeout, the server is stopped anyway.
             let _ = self.request().recv_timeout(HAND_OVER_TIMEOUT);
         }
     }
@@ -221,20 +248,22 @@ impl Drop for UpkeepThread {
     }
 }
 
-fn run(mut work: impl UpkeepTask, shared: &SharedUpkeepState, requests: &Receiver<Sender<()>>) {
-    let mut waiting: Option<Sender<()>> = None;
+fn run(mut task: impl UpkeepTask, shared: &SharedUpkeepState, requests: &Receiver<Sender<()>>) {
+    let mut pending_reply: Option<Sender<()>> = None;
     loop {
-        let is_done = work.poll(shared);
-        let findings = work.findings();
+        let is_done = task.poll(shared);
+        let findings = task.findings();
         *lock(&shared.findings) = findings;
-        if let Some(waiting) = waiting.take_if(|_| is_done) {
-            // The keeper may have given up.
-            let _ = waiting.send(());
+        if is_done && let Some(reply) = pending_reply.take() {
+            // The keeper may have stopped waiting.
+            let _ = reply.send(());
         }
-        match requests.recv_timeout(if waiting.is_some() { HAND_OVER_INTERVAL } else { POLL_INTERVAL }) {
+
+        match requests.recv_timeout(if pending_reply.is_some() { HAND_OVER_INTERVAL } else { POLL_INTERVAL })
+        {
             Ok(request) => {
-                waiting = Some(request);
-                work.forget_readings();
+                pending_reply = Some(request);
+                task.forget_readings();
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
@@ -242,17 +271,20 @@ fn run(mut work: impl UpkeepTask, shared: &SharedUpkeepState, requests: &Receive
     }
 }
 
-/// A failure that is told only when it lasts.
+/// An error that is only reported once it has lasted for [`FAILURE_TIMEOUT`].
 #[derive(Default)]
 struct DebouncedError(Option<(Instant, String)>);
 
 impl DebouncedError {
-    fn set(&mut self, why: Option<String>) {
+    fn set(&mut self, error: Option<String>) {
         let since = self.0.as_ref().map_or_else(Instant::now, |(since, _)| *since);
-        self.0 = why.map(|why| (since, why));
+        self.0 = error.map(|error| (since, error));
     }
 
     fn lasting_error(&self) -> Option<&str> {
-        self.0.as_ref().filter(|(since, _)| since.elapsed() > FAILURE_TIMEOUT).map(|(_, why)| why.as_str())
+        self.0
+            .as_ref()
+            .filter(|(since, _)| since.elapsed() > FAILURE_TIMEOUT)
+            .map(|(_, error)| error.as_str())
     }
 }

@@ -1,4 +1,7 @@
-//! How much WAL a server keeps for the other copies. A host that returns needs all WAL since it has left, or a copy of all data.
+//! Chooses how much WAL a server retains for the other replicas (`wal_keep_size`).
+//!
+//! A host that returns after an absence needs all WAL since it left, or else a full copy of the data. While a
+//! standby is absent or far behind, the server therefore retains as much as the disk safely allows.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,31 +14,36 @@ use super::server::LocalServer;
 use super::session::LocalSession;
 use crate::files::free_and_total_bytes;
 
-/// So much is kept while every copy follows: enough for a restart, and for `pg_rewind` after a takeover.
+/// The amount that is retained while every replica follows. It is enough for a restart, and for `pg_rewind`
+/// after a takeover.
 pub(super) const DEFAULT_KEEP_MIB: u64 = 1024;
 /// The name of a segment begins with its timeline.
 const TIMELINE_DIGITS: usize = 8;
 
-/// Chooses `wal_keep_size` for the room that the disk has now. True if the settings have to be written again.
+/// Chooses `wal_keep_size` for the current free space. `needs_old_wal` means that a standby is absent or far
+/// behind. Returns whether the settings have to be written again.
 pub(super) fn adjust_keep_size(
     server: &LocalServer,
     session: &mut LocalSession,
-    is_needed: bool,
+    needs_old_wal: bool,
 ) -> Result<bool, String> {
     let folder = server.data_folder.join("pg_wal");
     // PostgreSQL may remove a segment after the listing.
-    let size = |path: &PathBuf| Some((path.file_name()?.to_str()?.to_owned(), path.metadata().ok()?.len()));
-    let used = span_bytes(file::list(&folder)?.iter().filter_map(size));
-    let (free, size) = free_and_total_bytes(&folder)?;
-    let [between_checkpoints] =
+    let name_and_size =
+        |path: &PathBuf| Some((path.file_name()?.to_str()?.to_owned(), path.metadata().ok()?.len()));
+    let used = span_bytes(file::list(&folder)?.iter().filter_map(name_and_size));
+    let (free, disk_bytes) = free_and_total_bytes(&folder)?;
+    let [max_wal_size] =
         session.prepared_row("select (pg_size_bytes(current_setting('max_wal_size')) >> 20)::text")?;
+
     let wanted = wanted_mib(
         (used + free) >> 20,
-        size >> 20,
-        between_checkpoints.parse().unwrap_or(DEFAULT_KEEP_MIB),
-        is_needed,
+        disk_bytes >> 20,
+        max_wal_size.parse().unwrap_or(DEFAULT_KEEP_MIB),
+        needs_old_wal,
     );
-    // Each change costs a reload.
+
+    // Small changes are ignored, because each change costs a reload.
     let kept = server.kept_wal_mib();
     let has_changed = wanted.abs_diff(kept) > kept / 16;
     if has_changed {
@@ -44,8 +52,8 @@ pub(super) fn adjust_keep_size(
     Ok(has_changed)
 }
 
-/// How much WAL these files have, as `wal_keep_size` counts it. Each takeover leaves another file for the same position, which takes room
-/// and does not count.
+/// Returns the amount of WAL in these files, as `wal_keep_size` counts it. Each takeover leaves a second
+/// segment for the same position, which uses space but is not counted.
 fn span_bytes(files: impl Iterator<Item = (String, u64)>) -> u64 {
     let segments = files.filter(|(name, _)| is_wal_segment(name));
     let by_position: BTreeMap<String, u64> =
@@ -53,11 +61,14 @@ fn span_bytes(files: impl Iterator<Item = (String, u64)>) -> u64 {
     by_position.values().sum()
 }
 
-/// `room` is what the WAL has and could still get. A fifth of the disk stays free, and twice what PostgreSQL writes until it next removes files.
-fn wanted_mib(room: u64, disk: u64, between_checkpoints: u64, is_needed: bool) -> u64 {
-    let usual = DEFAULT_KEEP_MIB.min(room / 2).max(1);
-    let allowed = room.saturating_sub(disk / 5 + 2 * between_checkpoints);
-    if is_needed { usual.max(allowed) } else { usual }
+/// Computes `wal_keep_size` in MiB. `available_mib` is the current size of the WAL plus the free space.
+///
+/// The reserve is a fifth of the disk, plus twice what PostgreSQL writes between two checkpoints, which is
+/// when it removes files.
+fn wanted_mib(available_mib: u64, disk_mib: u64, max_wal_mib: u64, needs_old_wal: bool) -> u64 {
+    let usual = DEFAULT_KEEP_MIB.min(available_mib / 2).max(1);
+    let allowed = available_mib.saturating_sub(disk_mib / 5 + 2 * max_wal_mib);
+    if needs_old_wal { usual.max(allowed) } else { usual }
 }
 
 #[cfg(test)]

@@ -1,6 +1,10 @@
-//! Whether clients can write: again and again, a new connection writes something. A server hangs only if that fails while its WAL stands still.
-//! If only the keeper's login fails, an old connection writes instead.
+//! Checks whether clients can write to the primary, by repeatedly opening a new connection and committing a
+//! write.
+//!
+//! The server counts as hung only if that fails and its WAL does not advance either. If only Palisade's login
+//! fails, the write is made through a *spare* session that is left from an earlier attempt.
 
+use std::mem::discriminant;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,21 +17,22 @@ use super::session::LocalSession;
 use crate::files::free_bytes;
 
 /// The pause between two writes.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// A server that works has written within this time.
-const STALL: Duration = Duration::from_millis(1500);
-/// A refusal that lasts so long raises an alarm.
-const REFUSAL_ALARM: Duration = Duration::from_secs(3);
-/// PostgreSQL stops at the next 16 MiB of its log that it cannot write.
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// A working server completes a write within this time.
+const STALL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Logins that are refused for this long raise an alarm.
+const REFUSAL_ALARM_DELAY: Duration = Duration::from_secs(3);
+/// A disk with less free space counts as full, because PostgreSQL shuts down as soon as it cannot create the
+/// next 16 MiB WAL segment.
 pub(super) const MIN_FREE_BYTES: u64 = 32 << 20;
 
-/// How a write has ended.
+/// The outcome of one attempt to write.
 struct Attempt {
     spare: Option<LocalSession>,
     result: Result<(), PostgresClientError>,
-    /// The server may be about to crash, although it still commits.
+    /// Describes a full disk. The server may be about to crash then, although it still commits.
     full_disk: Option<String>,
-    /// After a failure: when the WAL was last written, which needs no login.
+    /// After a failure, the time of the last write to the WAL, which can be read without a login.
     wal_written: Option<SystemTime>,
 }
 
@@ -35,27 +40,28 @@ struct Attempt {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WriteHealth {
     Healthy,
-    /// It has written nothing for a moment. Either it writes again, or it counts as hung.
+    /// The server has not written for a moment. It will either recover or become `Hung`.
     Stalled,
-    /// It rejects new connections of the keeper, and why.
+    /// The server rejects Palisade's new connections, with this error.
     RefusesConnections(String),
-    /// It has been recovering from a crash, or stopping, for so long.
+    /// The server has been recovering from a crash, or stopping, for this long.
     NotReady(Duration),
-    /// It works, but this disk has been full for as long as a hang may last.
+    /// The server works, but the described disk has been full for longer than the hang timeout.
     DiskFull(String),
-    /// Why nobody can write.
+    /// No client can write, for the given reason.
     Hung(String),
 }
 
 pub(super) struct WriteProbe {
     server: LocalServer,
-    under_way: Option<Receiver<Attempt>>,
-    /// With the time when it was first found full.
+    running_attempt: Option<Receiver<Attempt>>,
+    /// When a disk was first found full, and its description.
     full_disk: Option<(Instant, String)>,
     spare: Option<LocalSession>,
     /// When the last attempt ended.
-    last: Instant,
-    last_answer: Instant,
+    last_attempt_at: Instant,
+    /// When the server last showed any sign of life.
+    last_alive_at: Instant,
     /// The last failure, and since when the attempts have failed in this way.
     failure: Option<(Instant, PostgresClientError)>,
 }
@@ -65,73 +71,92 @@ impl WriteProbe {
         let now = Instant::now();
         Self {
             server,
-            under_way: None,
+            running_attempt: None,
             full_disk: None,
             spare: None,
-            last: now,
-            last_answer: now,
+            last_attempt_at: now,
+            last_alive_at: now,
             failure: None,
         }
     }
 
-    /// A connection for the time in which the server accepts no new one.
+    /// Hands over the spare session, for use while the server accepts no new connections.
     pub(super) fn take_spare_session(&mut self) -> Option<LocalSession> {
         self.spare.take()
     }
 
-    /// Begins the next write when its time has come. `has_advanced`: the server has flushed more WAL since the last look. A server
-    /// hangs if no client could write to it for `limit`.
-    pub(super) fn poll(&mut self, has_advanced: bool, limit: Duration) -> WriteHealth {
+    /// Starts the next write when it is due, and returns the server's health.
+    ///
+    /// `has_advanced` means that the server has flushed more WAL since the last call. The server counts as
+    /// hung if no client could write for `hang_timeout`.
+    pub(super) fn poll(&mut self, has_advanced: bool, hang_timeout: Duration) -> WriteHealth {
         let now = Instant::now();
-        match self.under_way.as_ref().map(Receiver::try_recv) {
-            None if now > self.last + INTERVAL => {
-                let (sender, ended) = channel();
-                let (server, spare) = (self.server.clone(), self.spare.take());
-                std::thread::spawn(move || drop(sender.send(attempt(&server, spare, limit))));
-                self.under_way = Some(ended);
+        match self.running_attempt.as_ref().map(Receiver::try_recv) {
+            None if now > self.last_attempt_at + WRITE_INTERVAL => {
+                let (sender, receiver) = channel();
+                let server = self.server.clone();
+                let spare = self.spare.take();
+                std::thread::spawn(move || drop(sender.send(run_attempt(&server, spare, hang_timeout))));
+                self.running_attempt = Some(receiver);
             }
             None | Some(Err(TryRecvError::Empty)) => {}
-            Some(Err(TryRecvError::Disconnected)) => (self.under_way, self.last) = (None, now),
-            Some(Ok(Attempt { spare, result, full_disk, wal_written })) => {
-                let written = wal_written.and_then(|at| now.checked_sub(at.elapsed().ok()?));
-                self.last_answer = written.map_or(self.last_answer, |at| at.max(self.last_answer));
-                (self.under_way, self.spare, self.last) = (None, spare, now);
-                let since = self.full_disk.as_ref().map_or(now, |(since, _)| *since);
-                self.full_disk = full_disk.map(|disk| (since, disk));
-                if !matches!(result, Err(PostgresClientError::Broken(_))) {
-                    self.last_answer = now;
-                }
-                let before = self.failure.take();
-                self.failure = result.err().map(|failure| {
-                    let same = before.filter(|(_, before)| {
-                        std::mem::discriminant(before) == std::mem::discriminant(&failure)
-                    });
-                    (same.map_or(now, |(since, _)| since), failure)
-                });
+            Some(Err(TryRecvError::Disconnected)) => {
+                self.running_attempt = None;
+                self.last_attempt_at = now;
             }
+            Some(Ok(attempt)) => self.record_attempt(attempt, now),
         }
         if has_advanced {
-            self.last_answer = now;
+            self.last_alive_at = now;
         }
-        if now > self.last_answer + limit {
-            let why =
+        self.health(hang_timeout, now)
+    }
+
+    fn record_attempt(&mut self, attempt: Attempt, now: Instant) {
+        let Attempt { spare, result, full_disk, wal_written } = attempt;
+        self.running_attempt = None;
+        self.spare = spare;
+        self.last_attempt_at = now;
+
+        if let Some(written_at) = wal_written.and_then(|time| now.checked_sub(time.elapsed().ok()?)) {
+            self.last_alive_at = self.last_alive_at.max(written_at);
+        }
+        if !matches!(result, Err(PostgresClientError::Broken(_))) {
+            self.last_alive_at = now;
+        }
+
+        let full_since = self.full_disk.as_ref().map_or(now, |(since, _)| *since);
+        self.full_disk = full_disk.map(|disk| (full_since, disk));
+
+        self.failure = match (self.failure.take(), result) {
+            (_, Ok(())) => None,
+            (Some((since, previous)), Err(error)) if discriminant(&previous) == discriminant(&error) => {
+                Some((since, error))
+            }
+            (_, Err(error)) => Some((now, error)),
+        };
+    }
+
+    fn health(&self, hang_timeout: Duration, now: Instant) -> WriteHealth {
+        if now > self.last_alive_at + hang_timeout {
+            let error =
                 self.failure.clone().map_or_else(|| "no answer".to_owned(), |(_, failure)| failure.into());
             return WriteHealth::Hung(format!(
-                "nobody could write to PostgreSQL for {} s: {why}",
-                limit.as_secs()
+                "nobody could write to PostgreSQL for {} s: {error}",
+                hang_timeout.as_secs()
             ));
         }
-        if let Some((_, disk)) = self.full_disk.as_ref().filter(|(since, _)| now > *since + limit) {
+        if let Some((_, disk)) = self.full_disk.as_ref().filter(|(since, _)| now > *since + hang_timeout) {
             return WriteHealth::DiskFull(disk.clone());
         }
         match &self.failure {
-            Some((since, PostgresClientError::Broken(why))) if now > *since + limit => {
-                WriteHealth::RefusesConnections(why.clone())
+            Some((since, PostgresClientError::Broken(error))) if now > *since + hang_timeout => {
+                WriteHealth::RefusesConnections(error.clone())
             }
             Some((
                 since,
-                PostgresClientError::Refused(why) | PostgresClientError::TooManyConnections(why),
-            )) if now > *since + REFUSAL_ALARM => WriteHealth::RefusesConnections(why.clone()),
+                PostgresClientError::Refused(error) | PostgresClientError::TooManyConnections(error),
+            )) if now > *since + REFUSAL_ALARM_DELAY => WriteHealth::RefusesConnections(error.clone()),
             Some((since, PostgresClientError::NotReady(_))) => WriteHealth::NotReady(now - *since),
             Some((
                 _,
@@ -140,7 +165,7 @@ impl WriteProbe {
                 | PostgresClientError::Broken(_),
             ))
             | None => {
-                if now > self.last_answer + STALL {
+                if now > self.last_alive_at + STALL_TIMEOUT {
                     WriteHealth::Stalled
                 } else {
                     WriteHealth::Healthy
@@ -150,18 +175,20 @@ impl WriteProbe {
     }
 }
 
-fn attempt(server: &LocalServer, mut spare: Option<LocalSession>, limit: Duration) -> Attempt {
-    let result = write(server, &mut spare, limit);
-    let wal_written = result.is_err().then(|| wal_written(server)).flatten();
+fn run_attempt(server: &LocalServer, mut spare: Option<LocalSession>, hang_timeout: Duration) -> Attempt {
+    let result = write(server, &mut spare, hang_timeout);
+    let wal_written = if result.is_err() { last_wal_write(server) } else { None };
     Attempt { spare, result, full_disk: check_free_space(server).err(), wal_written }
 }
 
+/// Logs in and commits a write. The new session becomes the spare. If the login is refused, the previous
+/// spare is used for the write.
 fn write(
     server: &LocalServer,
     spare: &mut Option<LocalSession>,
-    limit: Duration,
+    hang_timeout: Duration,
 ) -> Result<(), PostgresClientError> {
-    let refusal = match LocalSession::log_in(server, "palisade") {
+    let login_result = match LocalSession::log_in(server, "palisade") {
         Ok(session) => {
             *spare = Some(session);
             Ok(())
@@ -169,38 +196,42 @@ fn write(
         Err(refusal @ (PostgresClientError::Refused(_) | PostgresClientError::TooManyConnections(_))) => {
             Err(refusal)
         }
-        // Such as a login that waits for a lock, or for a directory server.
-        Err(PostgresClientError::Broken(why))
+        // The server is alive, but the login is blocked, for example by a lock or by a directory server.
+        Err(PostgresClientError::Broken(error))
             if server.running_server().is_some_and(|running| client::accepts_connections(&running)) =>
         {
-            Err(PostgresClientError::Refused(why))
+            Err(PostgresClientError::Refused(error))
         }
         Err(failure @ (PostgresClientError::NotReady(_) | PostgresClientError::Broken(_))) => {
             return Err(failure);
         }
     };
-    // A write that hangs keeps this attempt from ending before the verdict.
-    let written = spare.as_mut().map_or(Ok(()), |session| session.test_write_within(limit * 3));
-    spare.take_if(|_| written.is_err());
-    written.and(refusal)
+
+    // The timeout is longer than `hang_timeout`, so that a hung write is still pending when the server is
+    // declared hung.
+    let written = spare.as_mut().map_or(Ok(()), |session| session.test_write_within(hang_timeout * 3));
+    if written.is_err() {
+        *spare = None;
+    }
+    written.and(login_result)
 }
 
-fn wal_written(server: &LocalServer) -> Option<SystemTime> {
-    // A WAL that cannot be read gives no sign of life.
+fn last_wal_write(server: &LocalServer) -> Option<SystemTime> {
+    // Unreadable files are skipped, since they give no sign of life.
     let files = file::entries(&server.data_folder.join("pg_wal")).flatten();
     let segments = files.filter(|file| file.file_name().to_str().is_some_and(is_wal_segment));
     segments.filter_map(|file| file.metadata().ok()?.modified().ok()).max()
 }
 
-/// The alarm about a server that rejects the keeper.
-pub(super) fn describe_refusal(why: &str) -> String {
+/// Returns the alarm about a server that rejects Palisade's login.
+pub(super) fn describe_refusal(error: &str) -> String {
     format!(
-        "Palisade cannot log in to PostgreSQL, which goes on running ({why}). Keep a connection free for superusers, and keep the line \
+        "Palisade cannot log in to PostgreSQL, which goes on running ({error}). Keep a connection free for superusers, and keep the line \
          `local all postgres peer` in pg_hba.conf"
     )
 }
 
-/// An error if the disk of the data, or that of the WAL, is full.
+/// Fails if the disk of the data or of the WAL is full.
 pub(super) fn check_free_space(server: &LocalServer) -> Result<(), String> {
     for folder in [server.data_folder.clone(), server.data_folder.join("pg_wal")] {
         if free_bytes(&folder)? < MIN_FREE_BYTES {

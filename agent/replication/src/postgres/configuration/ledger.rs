@@ -1,4 +1,9 @@
-//! What this host has had in common with the other copies. Only such a file is replaced without a copy, and only such a slot is dropped.
+//! The ledger, a file that records which configuration files and replication slots this host has shared with
+//! other replicas.
+//!
+//! The ledger separates what came from a primary from what an administrator created on this host. A file that
+//! matches the ledger is replaced without a backup, and a slot in the ledger is dropped once the primary no
+//! longer has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,10 +19,10 @@ use crate::postgres::upkeep::LocalCluster;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(in crate::postgres) struct SyncLedger {
-    /// The digest of what travels of each file.
+    /// The digest of each file's shared content, which excludes host-specific lines.
     #[serde(rename = "files")]
     pub(super) file_digests: BTreeMap<PathBuf, String>,
-    /// The replication slots that a primary has had.
+    /// The names of the replication slots that have existed on a primary.
     pub(in crate::postgres) slots: BTreeSet<String>,
     /// On a standby: the logical slots that count as lost if this host lacks them after a promotion.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -25,16 +30,16 @@ pub(in crate::postgres) struct SyncLedger {
 }
 
 impl SyncLedger {
-    /// Without a readable file, nothing counts as shared.
+    /// Reads the ledger. A missing or damaged file yields an empty ledger, so nothing counts as shared.
     pub(in crate::postgres) fn read(cluster: &LocalCluster) -> Result<Self, String> {
-        let read = REPLICA_MARKERS.read_if_intact(&cluster.cluster.config_folder().join(SYNC_LEDGER_FILE));
+        let read = REPLICA_MARKERS.read_if_intact(&cluster.config_folder().join(SYNC_LEDGER_FILE));
         read.map(Option::unwrap_or_default).map_err(|error| error.to_string())
     }
 
     pub(in crate::postgres) fn write(&self, cluster: &LocalCluster) -> Result<(), String> {
         let text = serde_json::to_string_pretty(&REPLICA_MARKERS.versioned(self))
             .map_err(|error| error.to_string())?;
-        write_if_changed(&cluster.cluster.config_folder().join(SYNC_LEDGER_FILE), &(text + "\n"), 0o600)
+        write_if_changed(&cluster.config_folder().join(SYNC_LEDGER_FILE), &(text + "\n"), 0o600)
     }
 }
 

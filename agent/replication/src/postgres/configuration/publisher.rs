@@ -1,4 +1,8 @@
-//! The primary offers its files. While they are broken, it goes on offering the last ones that worked.
+//! Publishes the primary's configuration for its standbys.
+//!
+//! The published set of files is called the *offer*. While the current files are invalid, the last valid ones
+//! stay in the offer. The *ledger* records which files and replication slots this host has shared with other
+//! replicas.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,104 +19,143 @@ use crate::files::with_path;
 use crate::postgres::server::REPLICATION_ROLE;
 use crate::postgres::upkeep::{LazyConnection, LocalCluster, SharedUpkeepState, UpkeepFindings};
 
-/// Broken files are tried again so often, because a missing library or certificate may have been installed.
+/// How long to wait before validating rejected files again, in case a missing library or certificate has been
+/// installed.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// Files that look unchanged are read so often all the same, because the time of a file is coarse, and a new one may lie anywhere.
+/// How often the files are read even though they look unchanged. File timestamps are coarse, and a newly
+/// included file can be anywhere.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The server's last reload, and the number and the last change of each offered file and folder, and of the folder of the slots.
-type Stamps = (String, Vec<Option<(u64, i64, i64)>>);
+/// Metadata that changes when the configuration does, and is cheaper to read than the files.
+#[derive(PartialEq, Eq)]
+struct ChangeStamps {
+    last_reload: String,
+    /// The inode number and the change time (seconds and nanoseconds) of each offered file and folder, of the
+    /// configuration folder, and of the folder with the replication slots.
+    files: Vec<Option<(u64, i64, i64)>>,
+}
+
+/// The content of the offer file.
+struct WrittenOffer {
+    offer: ConfigOffer,
+    /// The start time of the server for which the offer is valid.
+    server_start: String,
+    version: String,
+}
 
 #[derive(Default)]
 pub(in crate::postgres) struct ConfigPublisher {
     offer: ConfigOffer,
-    /// The offer in the file, the start of the server for which it is valid, and its version.
-    written: Option<(ConfigOffer, String, String)>,
-    /// Whether a standby has dealt with that offer.
+    written: Option<WrittenOffer>,
+    /// Whether a standby has confirmed the written offer.
     is_confirmed: bool,
-    /// The settings that have failed their trial, and when.
+    /// The settings that last failed validation, and the time of that failure.
     rejected: Option<(ConfigFileGroup, Instant)>,
-    settings_fault: Option<String>,
-    access_fault: Option<String>,
-    overridden: Option<String>,
-    /// When the files were last read without a fault, and how they looked just before.
-    read: Option<(Instant, Stamps)>,
+    settings_error: Option<String>,
+    access_error: Option<String>,
+    /// A warning that `ALTER SYSTEM` overrides one of this host's own settings.
+    override_warning: Option<String>,
+    /// When the files were last read without an error, and their stamps just before that.
+    last_read: Option<(Instant, ChangeStamps)>,
 }
 
 impl ConfigPublisher {
-    /// Returns whether all standbys that are connected have dealt with the present files.
+    /// Updates the offer. Returns whether all connected standbys have confirmed the current files.
     pub(in crate::postgres) fn publish(
         &mut self,
         cluster: &LocalCluster,
-        here: &mut LazyConnection,
+        local: &mut LazyConnection,
         settings: &ReplicaSettings,
         slots: BTreeSet<String>,
         shared: &SharedUpkeepState,
     ) -> Result<bool, String> {
-        let times =
+        let times_query =
             format!("select unnest(array[{}, pg_conf_load_time()::text])", sealed_offer::SERVER_START_SQL);
-        let [start, loaded]: [String; 2] =
-            here.query_first_column(&times, &[])?.try_into().map_err(|_| "PostgreSQL has returned no row")?;
-        let (stamps, mut is_settled) = (self.stamps(cluster, loaded), true);
-        self.read.take_if(|(at, before)| *before != stamps || at.elapsed() > READ_INTERVAL);
-        if self.read.is_none() {
-            // Without this line, only a setting that comes after `conf.d` wins over the host's own.
+        let [server_start, last_reload]: [String; 2] = local
+            .query_first_column(&times_query, &[])?
+            .try_into()
+            .map_err(|_| "PostgreSQL has returned no row")?;
+        let stamps = self.stamps(cluster, last_reload);
+        self.last_read
+            .take_if(|(read_at, previous)| *previous != stamps || read_at.elapsed() > READ_INTERVAL);
+
+        let mut is_stable = true;
+        if self.last_read.is_none() {
+            // A failure is tolerable. It only lets settings that come after `conf.d` override the host's own.
             drop(
                 shared.permit_file_changes().and_then(|_permit| local_lines::include_host_file_last(cluster)),
             );
-            is_settled = self.read(cluster, here, shared)?;
-            let is_sound = is_settled && self.settings_fault.is_none() && self.access_fault.is_none();
-            self.read = is_sound.then(|| (Instant::now(), stamps));
+            is_stable = self.update_offer(cluster, local, shared)?;
+            if is_stable && self.settings_error.is_none() && self.access_error.is_none() {
+                self.last_read = Some((Instant::now(), stamps));
+            }
         }
+
         self.offer.slots = slots;
-        let path = cluster.data_folder.join(sealed_offer::OFFER_PATH);
-        let version = match &self.written {
-            Some((offer, valid, version)) if *offer == self.offer && *valid == start && path.exists() => {
-                version.clone()
-            }
-            Some(_) | None => {
-                let (file, _permit) = (
-                    sealed_offer::seal(&self.offer, &settings.password, &start)?,
-                    shared.permit_file_changes()?,
-                );
-                replace::write(&path, &file, 0o600).map_err(with_path(&path))?;
-                let mut ledger = SyncLedger::read(cluster)?;
-                ledger.slots.clone_from(&self.offer.slots);
-                ledger.write(cluster)?;
-                self.written = Some((self.offer.clone(), start, sealed_offer::version(&file)));
-                self.is_confirmed = false;
-                sealed_offer::version(&file)
-            }
-        };
+        let version = self.write_offer(cluster, settings, server_start, shared)?;
+
         let query = "select application_name from pg_stat_activity where usename = $1 and starts_with(application_name, $2)";
         let standbys =
-            here.query_first_column(query, &[REPLICATION_ROLE, CONFIRMATION_NAME_PREFIX.trim_end()])?;
+            local.query_first_column(query, &[REPLICATION_ROLE, CONFIRMATION_NAME_PREFIX.trim_end()])?;
         let confirmations = standbys
             .iter()
             .filter(|name| name.strip_prefix(CONFIRMATION_NAME_PREFIX) == Some(&version))
             .count();
         if confirmations > 0 && !self.is_confirmed {
-            // A change that has reached no standby is kept aside when this host follows another one.
-            let (_permit, mut ledger) = (shared.permit_file_changes()?, SyncLedger::read(cluster)?);
+            // The files enter the ledger only now. A change that has reached no standby thus gets a backup if
+            // this host later follows another primary.
+            let _permit = shared.permit_file_changes()?;
+            let mut ledger = SyncLedger::read(cluster)?;
             let files = self.offer.groups().flat_map(|group| &group.files);
             ledger.file_digests =
                 files.map(|(path, file)| (path.clone(), digest_of(&file.content))).collect();
             ledger.write(cluster)?;
             self.is_confirmed = true;
         }
-        Ok(is_settled && confirmations == standbys.len())
+        Ok(is_stable && confirmations == standbys.len())
+    }
+
+    /// Writes the offer file unless it is up to date, and returns its version.
+    fn write_offer(
+        &mut self,
+        cluster: &LocalCluster,
+        settings: &ReplicaSettings,
+        server_start: String,
+        shared: &SharedUpkeepState,
+    ) -> Result<String, String> {
+        let path = cluster.data_folder.join(sealed_offer::OFFER_PATH);
+        if let Some(written) = &self.written
+            && written.offer == self.offer
+            && written.server_start == server_start
+            && path.exists()
+        {
+            return Ok(written.version.clone());
+        }
+
+        let file = sealed_offer::seal(&self.offer, &settings.password, &server_start)?;
+        let _permit = shared.permit_file_changes()?;
+        replace::write(&path, &file, 0o600).map_err(with_path(&path))?;
+        let mut ledger = SyncLedger::read(cluster)?;
+        ledger.slots.clone_from(&self.offer.slots);
+        ledger.write(cluster)?;
+
+        let version = sealed_offer::version(&file);
+        self.written =
+            Some(WrittenOffer { offer: self.offer.clone(), server_start, version: version.clone() });
+        self.is_confirmed = false;
+        Ok(version)
     }
 
     pub(in crate::postgres) fn findings(&self) -> UpkeepFindings {
-        let settings = self.settings_fault.iter().map(|why| {
-            format!("PostgreSQL would not start with its settings, so the standbys keep the previous ones: {why}. Correct this on the primary")
+        let settings = self.settings_error.iter().map(|error| {
+            format!("PostgreSQL would not start with its settings, so the standbys keep the previous ones: {error}. Correct this on the primary")
         });
-        let access = self.access_fault.iter().map(|why| {
-            format!("the rules for logins to PostgreSQL are not valid, so the standbys keep the previous ones: {why}. Correct this on the primary")
+        let access = self.access_error.iter().map(|error| {
+            format!("the rules for logins to PostgreSQL are not valid, so the standbys keep the previous ones: {error}. Correct this on the primary")
         });
         UpkeepFindings {
             problems: settings.chain(access).collect(),
-            notes: self.overridden.iter().cloned().collect(),
+            notes: self.override_warning.iter().cloned().collect(),
             takeover_obstacle: None,
         }
     }
@@ -123,89 +166,97 @@ impl ConfigPublisher {
     }
 
     pub(in crate::postgres) fn forget_cached_files(&mut self) {
-        self.read = None;
+        self.last_read = None;
     }
 
-    /// Whether a standby has the offer, and neither the files have changed nor the server has reloaded since they were last read.
+    /// Whether a standby has confirmed the offer, and there has been no file change and no reload since the
+    /// files were last read.
     pub(in crate::postgres) fn is_offer_current(
         &self,
         cluster: &LocalCluster,
-        here: &mut LazyConnection,
+        local: &mut LazyConnection,
     ) -> bool {
-        let Ok(loaded) = here.query_first_column("select pg_conf_load_time()::text", &[]) else {
+        let Ok(last_reload) = local.query_first_column("select pg_conf_load_time()::text", &[]) else {
             return false;
         };
-        let is_same = |(at, before): &(Instant, Stamps)| {
-            at.elapsed() <= READ_INTERVAL && *before == self.stamps(cluster, loaded.concat())
+        let is_unchanged = |(checked_at, previous): &(Instant, ChangeStamps)| {
+            checked_at.elapsed() <= READ_INTERVAL && *previous == self.stamps(cluster, last_reload.concat())
         };
         self.is_confirmed
-            && self.read.as_ref().is_some_and(is_same)
+            && self.last_read.as_ref().is_some_and(is_unchanged)
             && cluster.data_folder.join(sealed_offer::OFFER_PATH).exists()
     }
 
-    fn stamps(&self, cluster: &LocalCluster, loaded: String) -> Stamps {
+    fn stamps(&self, cluster: &LocalCluster, last_reload: String) -> ChangeStamps {
         let paths = self.offer.groups().flat_map(|group| group.files.keys().chain(&group.folders));
-        let found = paths
+        let metadata = paths
             .map(|path| cluster.data_folder.join(path))
-            .chain([cluster.cluster.config_folder(), cluster.data_folder.join("pg_replslot")])
+            .chain([cluster.config_folder(), cluster.data_folder.join("pg_replslot")])
             .map(std::fs::metadata);
-        (
-            loaded,
-            found.map(|file| file.ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()))).collect(),
-        )
+        ChangeStamps {
+            last_reload,
+            files: metadata
+                .map(|file| file.ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec())))
+                .collect(),
+        }
     }
 
-    /// Takes the files that work into the offer. Returns `false` if they have changed while they were tried.
-    fn read(
+    /// Reads the files, and puts the valid ones into the offer. Returns `false` if they changed during the
+    /// validation.
+    fn update_offer(
         &mut self,
         cluster: &LocalCluster,
-        here: &mut LazyConnection,
+        local: &mut LazyConnection,
         shared: &SharedUpkeepState,
     ) -> Result<bool, String> {
-        let (lines, mut is_settled) = (collect::read_setting_lines(here)?, true);
-        self.overridden = collect::describe_overridden(cluster, &lines);
-        let paths = collect::access_paths(here)?;
+        let lines = collect::read_setting_lines(local)?;
+        self.override_warning = collect::describe_overridden(cluster, &lines);
+        let mut is_stable = true;
+        let paths = collect::access_paths(local)?;
         match collect::access_files(cluster, &paths) {
-            Ok(group) if self.offer.access_rules.as_ref() == Some(&group) => self.access_fault = None,
+            Ok(group) if self.offer.access_rules.as_ref() == Some(&group) => self.access_error = None,
             Ok(group) => {
-                self.access_fault = validation::find_access_error(here)?;
-                is_settled =
-                    collect::access_files(cluster, &collect::access_paths(here)?).as_ref() == Ok(&group);
-                if is_settled && self.access_fault.is_none() {
+                self.access_error = validation::find_access_error(local)?;
+                is_stable =
+                    collect::access_files(cluster, &collect::access_paths(local)?).as_ref() == Ok(&group);
+                if is_stable && self.access_error.is_none() {
                     self.offer.access_rules = Some(group);
                 }
             }
-            Err(why) => self.access_fault = Some(why),
+            Err(error) => self.access_error = Some(error),
         }
+
         let group = match collect::settings_files(cluster, &lines, &paths) {
             Ok(group) => group,
-            Err(why) => {
-                self.settings_fault = Some(why);
-                return Ok(is_settled);
+            Err(error) => {
+                self.settings_error = Some(error);
+                return Ok(is_stable);
             }
         };
-        let is_rejected =
-            |(rejected, at): &(ConfigFileGroup, Instant)| *rejected == group && at.elapsed() < RETRY_DELAY;
+        let is_rejected = |(rejected, checked_at): &(ConfigFileGroup, Instant)| {
+            *rejected == group && checked_at.elapsed() < RETRY_DELAY
+        };
         if self.offer.settings.as_ref() == Some(&group) {
-            (self.settings_fault, self.rejected) = (None, None);
+            self.settings_error = None;
+            self.rejected = None;
         } else if !self.rejected.as_ref().is_some_and(is_rejected) {
-            let mut tried =
+            let mut validation_result =
                 shared.permit_file_changes().and_then(|_permit| validation::check_settings(cluster));
-            tried = tried.and_then(|()| group.preloads.check(cluster));
-            if tried.is_ok() && !collect::includes_palisade_file(cluster, &lines) {
-                tried = Err("postgresql.conf lacks the line `include_dir = 'conf.d'`".to_owned());
+            validation_result = validation_result.and_then(|()| group.preloads.check(cluster));
+            if validation_result.is_ok() && !collect::includes_palisade_file(cluster, &lines) {
+                validation_result = Err("postgresql.conf lacks the line `include_dir = 'conf.d'`".to_owned());
             }
-            if collect::read_setting_lines(here)? != lines
+            if collect::read_setting_lines(local)? != lines
                 || collect::settings_files(cluster, &lines, &paths).as_ref() != Ok(&group)
             {
                 return Ok(false);
             }
-            self.settings_fault = tried.err();
-            match self.settings_fault {
+            self.settings_error = validation_result.err();
+            match self.settings_error {
                 None => self.offer.settings = Some(group),
                 Some(_) => self.rejected = Some((group, Instant::now())),
             }
         }
-        Ok(is_settled)
+        Ok(is_stable)
     }
 }

@@ -1,4 +1,8 @@
-//! One pass over the files of a standby. A change with which PostgreSQL would not start on this host is taken back.
+//! Applies the primary's configuration files to a standby.
+//!
+//! The files are written first and validated afterwards. A change with which PostgreSQL would not start on
+//! this host is rolled back. The *ledger* records which files and replication slots this host has shared with
+//! other replicas.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +15,7 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::HOST_SETTINGS_FILE;
 
 use super::ledger::{SyncLedger, digest_of};
-use super::replace::ConfigFileChanges;
+use super::replace::{ConfigFileChanges, PreviousVersion};
 use super::{ConfigFileGroup, ConfigFileKind, OfferedFile, local_lines, validation};
 use crate::postgres::upkeep::{LazyConnection, LocalCluster, UpkeepFindings};
 
@@ -25,97 +29,108 @@ pub(super) struct ConfigSyncPass<'a> {
     pub(super) needs_reload: bool,
 }
 
-/// The files of a group after they were written.
-struct Written {
+/// The result of writing a group of files, which can still be committed or rolled back.
+struct PendingChanges {
     changes: ConfigFileChanges,
     ledger: SyncLedger,
-    /// Why files still differ.
+    /// The errors for the files that could not be updated.
     failures: Vec<String>,
 }
 
 impl ConfigSyncPass<'_> {
+    /// Writes the settings files in `group`, and removes the `surplus` files, which the primary does not
+    /// have.
     pub(super) fn sync_settings(
         &mut self,
         group: &ConfigFileGroup,
         surplus: &BTreeSet<PathBuf>,
     ) -> Result<(), String> {
-        let (cluster, primary) = (self.cluster, self.primary_host);
+        let cluster = self.cluster;
+        let primary = self.primary_host;
         // With a missing library in `session_preload_libraries`, one reload would lock out every new session.
-        if let Err(why) = group.preloads.check(cluster) {
+        if let Err(error) = group.preloads.check(cluster) {
             self.findings.problems.push(format!(
-                "the settings of PostgreSQL on {primary} do not work on this host: {why}. Install the package here that {primary} has"
+                "the settings of PostgreSQL on {primary} do not work on this host: {error}. Install the package here that {primary} has"
             ));
             return Ok(());
         }
-        let before = validation::check_settings(cluster);
-        let Written { changes, ledger, failures } = self.write(group, surplus);
-        let (same_data, after) = if changes.is_empty() {
-            (Ok(()), before.clone())
+
+        let validation_before = validation::check_settings(cluster);
+        let PendingChanges { changes, ledger, failures } = self.write_group(group, surplus);
+        let (same_data, validation_after) = if changes.is_empty() {
+            (Ok(()), validation_before.clone())
         } else {
             (validation::check_same_data(cluster), validation::check_settings(cluster))
         };
-        // Files that did not work either are not worth going back to.
-        if let Err(why) = same_data.and(after.clone().or_else(|why| before.map_or(Ok(()), |()| Err(why)))) {
+
+        // A rollback is pointless if the previous files did not work either.
+        let no_regression = if validation_before.is_ok() { validation_after.clone() } else { Ok(()) };
+        if let Err(error) = same_data.and(no_regression) {
             self.findings.problems.push(format!(
-                "this host keeps its previous settings of PostgreSQL, because those of {primary} do not work here: {why}. Add what is missing on this host, or give it a value of its own in {}",
-                cluster.cluster.config_folder().join(HOST_SETTINGS_FILE).display()
+                "this host keeps its previous settings of PostgreSQL, because those of {primary} do not work here: {error}. Add what is missing on this host, or give it a value of its own in {}",
+                cluster.config_folder().join(HOST_SETTINGS_FILE).display()
             ));
-            // The server may have been told to read its files meanwhile.
+            // Someone may have reloaded the server while the new files were in place.
             return changes.roll_back().inspect(|()| cluster.reload());
         }
-        self.findings.problems.extend(after.err().map(|why| {
-            format!("PostgreSQL would not start on this host: {why}. Add or correct the file on this host")
+
+        self.findings.problems.extend(validation_after.err().map(|error| {
+            format!("PostgreSQL would not start on this host: {error}. Add or correct the file on this host")
         }));
-        self.findings.problems.extend(failures.iter().map(|why| {
-            format!("the settings of PostgreSQL differ from those of {primary}, and cannot be replaced: {why}. Copy the file from {primary}, or let the user postgres write its folder")
+        self.findings.problems.extend(failures.iter().map(|error| {
+            format!("the settings of PostgreSQL differ from those of {primary}, and cannot be replaced: {error}. Copy the file from {primary}, or let the user postgres write its folder")
         }));
-        self.keep(changes, ledger)
+        self.commit(changes, ledger)
     }
 
     pub(super) fn sync_access_rules(
         &mut self,
         group: &ConfigFileGroup,
-        here: &mut LazyConnection,
+        local: &mut LazyConnection,
     ) -> Result<(), String> {
         let primary = self.primary_host;
-        // A server that does not answer has nothing to lose.
-        let worked = validation::find_access_error(here) == Ok(None);
-        let Written { changes, ledger, mut failures } = self.write(group, &BTreeSet::new());
-        let fault = validation::find_access_error(here).ok().flatten();
-        if fault.is_some() && worked {
+        // If the server does not answer, the previous rules do not count as working, and the new ones are
+        // kept.
+        let were_rules_valid = validation::find_access_error(local) == Ok(None);
+        let PendingChanges { changes, ledger, mut failures } = self.write_group(group, &BTreeSet::new());
+        let rule_error = validation::find_access_error(local).ok().flatten();
+        if rule_error.is_some() && were_rules_valid {
             changes.roll_back()?;
             self.cluster.reload();
         } else {
-            self.keep(changes, ledger)?;
+            self.commit(changes, ledger)?;
         }
-        failures.extend(fault);
-        if let Some(why) = failures.first() {
-            let why = format!("the rules for logins to PostgreSQL differ from those of {primary}: {why}");
+
+        failures.extend(rule_error);
+        if let Some(error) = failures.first() {
+            let error = format!("the rules for logins to PostgreSQL differ from those of {primary}: {error}");
             self.findings.problems.push(format!(
-                "{why}. After a failover, clients could be rejected. Correct the file on this host"
+                "{error}. After a failover, clients could be rejected. Correct the file on this host"
             ));
-            self.findings.takeover_obstacle = Some(why);
+            self.findings.takeover_obstacle = Some(error);
         }
         Ok(())
     }
 
-    fn keep(&mut self, changes: ConfigFileChanges, ledger: SyncLedger) -> Result<(), String> {
+    fn commit(&mut self, changes: ConfigFileChanges, ledger: SyncLedger) -> Result<(), String> {
         self.needs_reload |= !changes.is_empty();
         self.ledger = ledger;
         changes.commit(self.cluster)
     }
 
-    fn write(&mut self, group: &ConfigFileGroup, surplus: &BTreeSet<PathBuf>) -> Written {
-        let mut written = Written {
+    fn write_group(&mut self, group: &ConfigFileGroup, surplus: &BTreeSet<PathBuf>) -> PendingChanges {
+        let mut written = PendingChanges {
             changes: ConfigFileChanges::default(),
             ledger: self.ledger.clone(),
             failures: Vec::new(),
         };
         for folder in &group.folders {
-            // The trial tells of a missing folder that PostgreSQL needs.
+            // If PostgreSQL needs a folder that could not be created, the validation reports it.
             drop(fs::create_dir_all(folder));
         }
-        // A new copy gets the files in its data directory with the data.
+
+        // While this host has no data, files in the data directory are skipped. They arrive with the base
+        // backup.
         let has_data = self.cluster.data_folder.join("PG_VERSION").exists();
         for (name, file) in group.files.iter().filter(|(name, _)| has_data || name.is_absolute()) {
             let path = self.cluster.data_folder.join(name);
@@ -124,30 +139,32 @@ impl ConfigSyncPass<'_> {
                     drop(written.ledger.file_digests.insert(name.clone(), digest_of(&file.content)))
                 }
                 (Err(_), ConfigFileKind::Certificate | ConfigFileKind::ForeignCertificate) => {
-                    self.judge_own_certificate(&path)
+                    self.report_local_certificate(&path)
                 }
                 (Err(_), ConfigFileKind::ForeignKey) => {}
                 (
-                    Err(why),
+                    Err(error),
                     ConfigFileKind::PostgresqlConf
                     | ConfigFileKind::AutoConf
                     | ConfigFileKind::Hba
                     | ConfigFileKind::Other,
                 ) => {
-                    written.failures.push(format!("{}: {why}", path.display()));
+                    written.failures.push(format!("{}: {error}", path.display()));
                 }
             }
         }
+
         for path in surplus {
             let digest = fs::read(path).ok().map(|content| digest_of(&content));
             let is_shared = digest.is_some() && written.ledger.file_digests.remove(path) == digest;
-            let removed = written.changes.apply(path, None, !is_shared);
-            written.failures.extend(removed.err().map(|why| format!("{}: {why}", path.display())));
+            let previous_version = if is_shared { PreviousVersion::Discard } else { PreviousVersion::BackUp };
+            let removed = written.changes.apply(path, None, previous_version);
+            written.failures.extend(removed.err().map(|error| format!("{}: {error}", path.display())));
         }
         written
     }
 
-    /// An error says why the file still differs.
+    /// Makes the local file match the offered one. An error explains why they still differ.
     fn write_file(
         &self,
         name: &Path,
@@ -155,40 +172,48 @@ impl ConfigSyncPass<'_> {
         changes: &mut ConfigFileChanges,
     ) -> Result<(), String> {
         let path = self.cluster.data_folder.join(name);
-        // A file that cannot be read, such as a key of root, counts as different, and is kept aside.
-        let own = fs::read(&path).ok().map(|content| local_lines::split(file.kind, &content));
-        let is_same = own.as_ref().is_some_and(|(travels, _)| *travels == file.content);
+        // A file that cannot be read, such as a key that belongs to root, counts as different and is backed
+        // up.
+        let existing = fs::read(&path).ok().map(|content| local_lines::split(file.kind, &content));
+        let is_same = existing.as_ref().is_some_and(|existing| existing.shared == file.content);
         if matches!(file.kind, ConfigFileKind::ForeignCertificate | ConfigFileKind::ForeignKey) {
             return if is_same { Ok(()) } else { Err("it belongs to another user".to_owned()) };
         }
         if is_same {
-            // PostgreSQL has other rules for a key of root.
-            let has_other_mode = fs::metadata(&path)
-                .is_ok_and(|found| found.uid() == geteuid().as_raw() && found.mode() & 0o777 != file.mode);
+            // The mode is copied only to files that we own, because PostgreSQL requires different permissions
+            // for a key that belongs to root.
+            let has_other_mode = fs::metadata(&path).is_ok_and(|metadata| {
+                metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o777 != file.mode
+            });
             if has_other_mode {
                 changes.set_mode(&path, file.mode).map_err(|error| error.to_string())?;
             }
             return Ok(());
         }
-        let is_shared = own
+
+        let is_shared = existing
             .as_ref()
-            .is_some_and(|(travels, _)| self.ledger.file_digests.get(name) == Some(&digest_of(travels)));
-        let content = local_lines::join(self.cluster, file.kind, &file.content, &own.unwrap_or_default().1);
-        changes.apply(&path, Some((&content, file.mode)), !is_shared).map_err(|error| error.to_string())
+            .is_some_and(|existing| self.ledger.file_digests.get(name) == Some(&digest_of(&existing.shared)));
+        let previous_version = if is_shared { PreviousVersion::Discard } else { PreviousVersion::BackUp };
+        let content =
+            local_lines::join(self.cluster, file.kind, &file.content, &existing.unwrap_or_default().local);
+        changes.apply(&path, Some((&content, file.mode)), previous_version).map_err(|error| error.to_string())
     }
 
-    /// The trial tells whether PostgreSQL can load a certificate. It also loads one that has expired.
-    fn judge_own_certificate(&mut self, path: &Path) {
+    /// Reports a local certificate that could not be replaced. Its expiry is checked here, because PostgreSQL
+    /// loads an expired certificate without complaint.
+    fn report_local_certificate(&mut self, path: &Path) {
         if !path.exists() {
             return;
         }
         let mut openssl = Command::new("openssl");
         openssl.args(["x509", "-noout", "-checkend", "0", "-in"]).arg(path);
-        let (path, primary) = (path.display(), self.primary_host);
-        // About a file that is not a certificate, it prints only an error.
-        if program::output(&mut openssl, TimeLimit::QUICK_QUERY)
-            .is_ok_and(|ended| !ended.status.success() && !ended.stdout.is_empty())
-        {
+        let path = path.display();
+        let primary = self.primary_host;
+        // For a file that is not a certificate, `openssl` also fails, but prints nothing to stdout.
+        let has_expired = program::output(&mut openssl, TimeLimit::QUICK_QUERY)
+            .is_ok_and(|output| !output.status.success() && !output.stdout.is_empty());
+        if has_expired {
             self.findings.problems.push(format!(
                 "the certificate {path} has expired on this host, and Palisade cannot replace it with that of {primary}. Renew it on this host"
             ));

@@ -1,4 +1,8 @@
-//! The faults in the configuration files, and the settings that a restart would change. PostgreSQL reads the files.
+//! Finds errors in the configuration files, and settings whose new values need a restart. The files are
+//! parsed by PostgreSQL itself.
+//!
+//! Some settings, such as `max_connections`, have a *standby minimum*: a standby does not start with a lower
+//! value than its primary had.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +10,35 @@ use palisade_postgres::{PgCluster, STANDBY_MINIMUMS};
 
 use super::LocalSession;
 
-/// An error is cut off after so many characters, because it may quote a line of a file.
-const ERROR_MAX: usize = 400;
+/// Errors are truncated to this length, because they may quote a line of a file.
+const ERROR_CHARS_MAX: usize = 400;
 
-/// The entries of the files that the running server cannot apply: they are wrong, or need a restart. As a side effect, this query sets
-/// `pending_restart` in its own session, also for changes that no reload has read yet.
-const REJECTED: &str = "select lower(name), setting, sourcefile, sourceline, error from pg_file_settings where error is not null";
-/// `pending_restart` stays set after a line was added and removed again. It is not set for a value from the command line that no file names.
-const CANDIDATES: &str = "select s.name, s.setting, s.source = 'command line' as is_from_command_line, \
+/// Lists the entries that the running server cannot apply, because they are invalid or need a restart. As a
+/// side effect, this query sets `pending_restart` in its own session, even for changes that no reload has
+/// read yet.
+const REJECTED_ENTRIES_QUERY: &str = "select lower(name), setting, sourcefile, sourceline, error from pg_file_settings where error is not null";
+/// Lists the settings that a restart may change. `pending_restart` alone is not reliable: it stays set after
+/// a line was added and removed again, and it is not set for a command-line value that no file mentions.
+const CANDIDATES_QUERY: &str = "select s.name, s.setting, s.source = 'command line' as is_from_command_line, \
      (select max(f.setting) from pg_file_settings f where lower(f.name) = lower(s.name)) as in_files \
      from pg_settings s where s.pending_restart or s.source = 'command line' order by s.name";
 
-/// A row of [`CANDIDATES`].
+/// A row of [`CANDIDATES_QUERY`].
 #[derive(PartialEq, serde::Deserialize)]
 struct Candidate {
     name: String,
     setting: Option<String>,
     is_from_command_line: bool,
+    /// Only used to notice changes in the files.
     in_files: Option<String>,
 }
 
-/// What the files mean for the running server.
+/// The result of comparing the configuration files with the running server.
 pub(super) struct ConfigAssessment {
-    /// The answers from which the rest follows. While they stay the same, no program has to be started.
-    basis: (Vec<Vec<String>>, Vec<Candidate>),
-    /// The faults that would make a start fail.
+    /// The query results from which the other fields were derived. While they stay the same, the assessment
+    /// is reused, which avoids running `postgres -C`.
+    query_results: (Vec<Vec<String>>, Vec<Candidate>),
+    /// The errors that would make a start fail.
     pub(super) errors: Vec<String>,
     differences: Vec<PendingSetting>,
 }
@@ -44,44 +52,49 @@ pub(super) struct PendingSetting {
 }
 
 impl PendingSetting {
-    /// The values in use and wanted, if a standby needs at least the primary's value.
-    fn limits(&self) -> Option<(u32, u32)> {
-        self.in_use.parse().ok().zip(self.wanted.parse().ok()).filter(|_| is_minimum(&self.name))
+    /// Returns the current and the wanted value, if this setting has a standby minimum.
+    fn limit_values(&self) -> Option<(u32, u32)> {
+        if !has_standby_minimum(&self.name) {
+            return None;
+        }
+        self.in_use.parse().ok().zip(self.wanted.parse().ok())
     }
 
-    /// Whether only a start as a primary can apply it.
+    /// Whether the change lowers a setting with a standby minimum, which only takes effect in a start as a
+    /// primary.
     pub(super) fn is_lowered(&self) -> bool {
-        self.limits().is_some_and(|(in_use, wanted)| wanted < in_use)
+        self.limit_values().is_some_and(|(in_use, wanted)| wanted < in_use)
     }
 
     pub(super) fn describe(&self) -> String {
         let name = &self.name;
-        self.limits()
+        self.limit_values()
             .map_or_else(|| name.clone(), |(in_use, wanted)| format!("{name} from {in_use} to {wanted}"))
     }
 }
 
 impl ConfigAssessment {
-    /// What a restart would change. `minimums` reads the values below which a standby does not start, and has none on a primary.
+    /// Returns the settings that a restart would change. `read_minimums` returns the standby minimums, or
+    /// `None` on a primary.
     pub(super) fn pending_settings(
         &self,
-        minimums: impl FnOnce() -> Option<BTreeMap<&'static str, u32>>,
+        read_minimums: impl FnOnce() -> Option<BTreeMap<&'static str, u32>>,
     ) -> Vec<PendingSetting> {
-        let minimums = self
-            .differences
+        let has_lowered_setting = self.differences.iter().any(PendingSetting::is_lowered);
+        let minimums =
+            if has_lowered_setting { read_minimums().unwrap_or_default() } else { BTreeMap::new() };
+        let clamp_to_minimum =
+            |change: &PendingSetting| match change.limit_values().zip(minimums.get(change.name.as_str())) {
+                Some(((_, wanted), minimum)) => {
+                    PendingSetting { wanted: wanted.max(*minimum).to_string(), ..change.clone() }
+                }
+                None => change.clone(),
+            };
+        self.differences
             .iter()
-            .any(PendingSetting::is_lowered)
-            .then(minimums)
-            .flatten()
-            .unwrap_or_default();
-        let possible = |change: &PendingSetting| match change.limits().zip(minimums.get(change.name.as_str()))
-        {
-            Some(((_, wanted), least)) => {
-                PendingSetting { wanted: wanted.max(*least).to_string(), ..change.clone() }
-            }
-            None => change.clone(),
-        };
-        self.differences.iter().map(possible).filter(|change| change.wanted != change.in_use).collect()
+            .map(clamp_to_minimum)
+            .filter(|change| change.wanted != change.in_use)
+            .collect()
     }
 }
 
@@ -89,58 +102,68 @@ impl ConfigAssessment {
 pub(super) fn assess_config(
     session: &mut LocalSession,
     cluster: &PgCluster,
-    last: Option<ConfigAssessment>,
+    previous: Option<ConfigAssessment>,
 ) -> Result<ConfigAssessment, String> {
-    let basis = (session.query_rows(REJECTED)?, session.typed_rows::<Candidate>(CANDIDATES)?);
-    // The cause of an error may lie outside the files, such as a missing time zone.
-    if let Some(last) = last.filter(|last| last.basis == basis && last.errors.is_empty()) {
-        return Ok(last);
-    }
-    let (rejected, candidates) = &basis;
-    let fault = if rejected.is_empty() { None } else { cluster.read_setting("port").err().map(String::from) };
-    let (mut errors, mut differences) = (Vec::from_iter(fault), Vec::new());
-    for Candidate { name, setting, is_from_command_line, .. } in
-        candidates.iter().filter(|_| errors.is_empty())
+    let query_results =
+        (session.query_rows(REJECTED_ENTRIES_QUERY)?, session.typed_rows::<Candidate>(CANDIDATES_QUERY)?);
+    // An assessment with errors is never reused, because their cause may be outside the files, such as a
+    // missing time zone.
+    if let Some(previous) =
+        previous.filter(|previous| previous.query_results == query_results && previous.errors.is_empty())
     {
-        // Each start repeats the other values of the command line.
-        if !is_from_command_line || is_minimum(name) {
-            differences.push(PendingSetting {
-                name: name.clone(),
-                in_use: setting.clone().unwrap_or_default(),
-                wanted: cluster.read_setting(name)?,
-            });
+        return Ok(previous);
+    }
+    let (rejected, candidates) = &query_results;
+    // Reading any setting makes PostgreSQL parse all files, so this fails if a start would.
+    let start_error =
+        if rejected.is_empty() { None } else { cluster.read_setting("port").err().map(String::from) };
+
+    let mut errors = Vec::new();
+    let mut differences = Vec::new();
+    if let Some(start_error) = start_error {
+        errors.push(start_error);
+        for row in rejected {
+            let [name, _, file, line, error] = row.as_slice() else { continue };
+            let only_needs_restart = candidates.iter().any(|candidate| candidate.name == *name);
+            if !file.is_empty() && !only_needs_restart {
+                errors.push(shortened(&format!("{file}, line {line}: {error}")));
+            }
         }
+    } else {
+        for Candidate { name, setting, is_from_command_line, .. } in candidates {
+            // Apart from the standby minimums, every start passes the same values on the command line.
+            if !is_from_command_line || has_standby_minimum(name) {
+                differences.push(PendingSetting {
+                    name: name.clone(),
+                    in_use: setting.clone().unwrap_or_default(),
+                    wanted: cluster.read_setting(name)?,
+                });
+            }
+        }
+        differences.retain(|change| change.wanted != change.in_use);
     }
-    differences.retain(|change| change.wanted != change.in_use);
-    if !errors.is_empty() {
-        let needs_restart = |name: &String| candidates.iter().any(|one| one.name == *name);
-        errors.extend(rejected.iter().filter_map(|row| {
-            let [name, _, file, line, error] = row.as_slice() else { return None };
-            (!file.is_empty() && !needs_restart(name))
-                .then(|| shortened(&format!("{file}, line {line}: {error}")))
-        }));
-    }
-    Ok(ConfigAssessment { basis, errors, differences })
+    Ok(ConfigAssessment { query_results, errors, differences })
 }
 
-/// The faults in `pg_hba.conf` and `pg_ident.conf`. With any of them, PostgreSQL keeps the previous rules of that file.
+/// Returns the errors in `pg_hba.conf` and `pg_ident.conf`. PostgreSQL keeps the previous rules of a file
+/// that has any.
 pub(super) fn auth_file_errors(session: &mut LocalSession) -> Vec<String> {
-    let of = |(setting, view): (&str, &str)| {
+    let errors_in = |(setting, view): (&str, &str)| {
         let query = format!(
             "select concat(coalesce(to_jsonb(rule) ->> 'file_name', current_setting('{setting}')), ', line ', line_number, ': ', error) \
              from {view} rule where error is not null"
         );
         // The query itself fails if the file cannot be opened.
-        session.query_rows(&query).map_or_else(|why| vec![why], |rows| rows.concat())
+        session.query_rows(&query).map_or_else(|error| vec![error], |rows| rows.concat())
     };
     let views = [("hba_file", "pg_hba_file_rules"), ("ident_file", "pg_ident_file_mappings")];
-    views.into_iter().flat_map(of).map(|error| shortened(&error)).collect()
+    views.into_iter().flat_map(errors_in).map(|error| shortened(&error)).collect()
 }
 
-fn is_minimum(name: &str) -> bool {
+fn has_standby_minimum(name: &str) -> bool {
     STANDBY_MINIMUMS.iter().any(|(setting, _)| *setting == name)
 }
 
 fn shortened(error: &str) -> String {
-    error.chars().filter(|one| !one.is_control()).take(ERROR_MAX).collect()
+    error.chars().filter(|character| !character.is_control()).take(ERROR_CHARS_MAX).collect()
 }

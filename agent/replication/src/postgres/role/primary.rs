@@ -1,6 +1,11 @@
-//! The server accepts writes: which standbys follow it, which ones it waits for, and when it is killed.
+//! The state machine for a server that accepts writes. It decides which standbys are following, which ones
+//! commits wait for, and when the server has to be killed.
 //!
-//! A server that refuses the keeper's login goes on. Without a reading, no standby counts, so its clients then wait for none.
+//! A standby is *trusted* while it is certain to have every acknowledged commit. To become trusted, it must
+//! pass the *sync gate*, a test that proves that commits wait for it (see `sync_gate.rs`).
+//!
+//! A server that refuses Palisade's login keeps running. Without readings, its standbys are eventually
+//! reported as lagging, after which its commits stop waiting for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,58 +25,61 @@ use crate::postgres::wal_positions::{SaveUrgency, SeenPositions};
 use crate::postgres::write_probe::WriteHealth;
 use crate::postgres::{replay, settings_guard, sync_gate};
 
-/// How often a state is reported that has not changed, because a new agent does not know it.
+/// How often the state of a standby is reported even if it has not changed, because a restarted agent does
+/// not know it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// The standbys of a running server that could not be asked for so long count no more.
+/// If the server cannot be queried for this long, its standbys are no longer trusted.
 const NO_READING_TIMEOUT: Duration = Duration::from_secs(10);
 /// After a switchover, the previous primary is usually back within this time.
-const USUAL_ARRIVAL: Duration = Duration::from_millis(500);
+const USUAL_ARRIVAL_TIME: Duration = Duration::from_millis(500);
+const MIB: u64 = 1 << 20;
 
 pub(in crate::postgres) struct PrimaryRole {
-    begun: Instant,
-    /// When the server last answered, or could not have acknowledged a write.
-    answered: Instant,
-    /// The hosts that PostgreSQL is to wait for.
-    waits_for: Vec<HostId>,
-    /// Whether PostgreSQL has proved that it waits for them.
+    started_at: Instant,
+    /// When the server last answered, or was last in a state in which it cannot acknowledge writes.
+    last_answered_at: Instant,
+    /// The hosts that commits must wait for.
+    sync_standbys: Vec<HostId>,
+    /// Whether the sync gate has proved that commits wait for these hosts.
     is_proved: bool,
     /// Whether the settings have to be written again.
-    is_unwritten: bool,
-    /// Whether the server cannot write at present.
+    needs_reconfigure: bool,
+    /// Whether the server is currently unable to write.
     is_stalled: bool,
     pub(in crate::postgres) gate_test: Option<SyncGateTest>,
     catching_up: Option<CatchUp>,
     followers: BTreeMap<HostId, FollowerTracker>,
-    /// As of the last reading.
+    /// The WAL senders at the last reading.
     senders: Vec<WalSender>,
-    end: Lsn,
+    wal_end: Lsn,
     /// When a standby was last streaming.
-    streamed: Instant,
+    last_streamed_at: Instant,
     next_report: Instant,
 }
 
-/// The test whether commits wait for further hosts (`sync_gate.rs`).
+/// A sync gate in progress.
 pub(in crate::postgres) struct SyncGateTest {
     pub(in crate::postgres) hosts: Vec<HostId>,
-    order: u64,
-    /// Commits wait for them. It ends when they no longer wait for anything else.
+    order_number: u64,
+    /// Whether commits are proved to wait for `hosts`. The test ends once the dummy standby that it has added
+    /// is out of the settings again.
     pub(in crate::postgres) is_confirmed: bool,
 }
 
-/// The agent is to be told when this standby has all writes.
+/// An order to tell the agent when this standby has all writes.
 struct CatchUp {
     host: HostId,
-    order: u64,
-    /// It comes with the next reading.
+    order_number: u64,
+    /// The position that the standby has to reach. It is set at the first reading after the order.
     target: Option<Lsn>,
 }
 
 pub(in crate::postgres) struct PrimaryReading {
     pub(in crate::postgres) liveness: ServerLiveness,
     pub(in crate::postgres) health: WriteHealth,
-    /// `None`: the keeper has no session, or the server has not answered.
+    /// `None` if there is no session, or the server has not answered.
     pub(in crate::postgres) replication: Option<ReplicationReading>,
-    /// The replicas of the other hosts, if they were asked.
+    /// The status of the replicas on the other hosts, if they were asked.
     pub(in crate::postgres) peer_statuses: Vec<ReplicaStatus>,
 }
 
@@ -86,183 +94,220 @@ pub(in crate::postgres) enum ServerLiveness {
 #[derive(Clone)]
 pub(in crate::postgres) struct ReplicationReading {
     pub(in crate::postgres) wal_end: Lsn,
-    /// The end of the WAL at the first reading. A standby that has not passed it may still be on an earlier timeline.
+    /// The end of the WAL at the first reading. A standby that has not passed it may still be on an earlier
+    /// timeline.
     pub(in crate::postgres) first_wal_end: WalPosition,
     pub(in crate::postgres) senders: Vec<WalSender>,
-    /// Read after the senders, so that none of them is called complete on settings that were no longer in effect.
+    /// This is read after the senders, so that no standby is trusted on the basis of settings that were no
+    /// longer in effect.
     pub(in crate::postgres) settings: settings_guard::SettingsStatus,
     pub(in crate::postgres) gate_progress: sync_gate::SyncGateProgress,
 }
 
-/// Whether another host would do better than one with a full disk.
-pub(super) fn could_take_over(other: &ReplicaStatus) -> bool {
-    other.is_in_sync && other.max_takeover_ms.is_some() && other.takeover_obstacle.is_none()
+/// Whether another host is ready to take over from a primary whose disk is full.
+pub(super) fn could_take_over(peer: &ReplicaStatus) -> bool {
+    peer.is_in_sync && peer.max_takeover_ms.is_some() && peer.takeover_obstacle.is_none()
 }
 
 impl PrimaryRole {
-    /// For a server that has proved that it waits for these hosts.
-    pub(super) fn new(waits_for: Vec<HostId>, now: Instant) -> Self {
+    /// Creates the role for a server whose commits are known to wait for these hosts.
+    pub(super) fn new(sync_standbys: Vec<HostId>, now: Instant) -> Self {
         Self {
-            begun: now,
-            answered: now,
-            waits_for,
+            started_at: now,
+            last_answered_at: now,
+            sync_standbys,
             is_proved: true,
-            is_unwritten: false,
+            needs_reconfigure: false,
             is_stalled: false,
             gate_test: None,
             catching_up: None,
             followers: BTreeMap::new(),
             senders: Vec::new(),
-            end: Lsn::default(),
-            streamed: now,
+            wal_end: Lsn::default(),
+            last_streamed_at: now,
             next_report: now,
         }
     }
 
     pub(super) fn configure_step(&self) -> KeeperStep {
-        let waits_for = match &self.gate_test {
+        let sync_standbys = match &self.gate_test {
             Some(test) if test.is_confirmed => SyncStandbys::Hosts(test.hosts.clone()),
             Some(test) => SyncStandbys::HostsAndTestStandby(test.hosts.clone()),
-            None => SyncStandbys::Hosts(self.waits_for.clone()),
+            None => SyncStandbys::Hosts(self.sync_standbys.clone()),
         };
-        KeeperStep::Configure { primary: None, sync_standbys: waits_for }
+        KeeperStep::Configure { primary: None, sync_standbys }
     }
 
     pub(super) fn are_clients_waiting(&self) -> bool {
         self.gate_test.as_ref().is_some_and(|test| !test.is_confirmed)
     }
 
-    /// Whether no order waits for a reading.
+    /// Whether no order is waiting for a reading.
     pub(in crate::postgres) fn is_idle(&self) -> bool {
         self.is_proved && self.gate_test.is_none() && self.catching_up.is_none()
     }
 
-    /// Whether commits wait for a standby that has not arrived since the promotion.
+    /// Whether commits are waiting for a standby that is taking longer than usual to connect after the
+    /// promotion.
     pub(in crate::postgres) fn is_missing_standby(&self, now: Instant) -> bool {
         let is_absent = |host| {
             self.followers
                 .get(host)
-                .is_some_and(|one| one.last_progress.is_none() && !one.may_have_missed_commits)
+                .is_some_and(|follower| follower.last_progress.is_none() && !follower.may_have_missed_commits)
         };
-        (self.begun + USUAL_ARRIVAL..self.begun + STANDBY_ARRIVAL_TIMEOUT).contains(&now)
-            && self.waits_for.iter().any(is_absent)
+        (self.started_at + USUAL_ARRIVAL_TIME..self.started_at + STANDBY_ARRIVAL_TIMEOUT).contains(&now)
+            && self.sync_standbys.iter().any(is_absent)
     }
 
-    /// For how long no standby has counted or streamed.
+    /// Returns for how long there has been neither a synchronous nor a streaming standby.
     pub(in crate::postgres) fn time_without_standby(&self, now: Instant) -> Duration {
-        if self.waits_for.is_empty() { now - self.streamed } else { Duration::ZERO }
+        if self.sync_standbys.is_empty() { now - self.last_streamed_at } else { Duration::ZERO }
     }
 
     /// Whether a standby is absent or far behind.
     pub(in crate::postgres) fn needs_old_wal(&self) -> bool {
-        let is_near = |standby: StandbyProgress| self.end.bytes_since(standby.flushed) < MAX_JOIN_LAG_BYTES;
+        let is_near =
+            |standby: StandbyProgress| self.wal_end.bytes_since(standby.flushed) < MAX_JOIN_LAG_BYTES;
         !self.followers.values().all(|follower| follower.last_progress.is_some_and(is_near))
     }
 
-    /// How many bytes each standby is behind. Rounded, so that people are not told of each write.
+    /// Returns how many bytes each standby is behind, rounded down to whole MiB so that the status does not
+    /// change with every write.
     pub(in crate::postgres) fn lag_bytes(&self) -> BTreeMap<HostId, u64> {
         let standbys = self.followers.values().filter_map(|follower| follower.last_progress);
-        standbys.map(|standby| (standby.host, self.end.bytes_since(standby.flushed) >> 20 << 20)).collect()
+        standbys
+            .map(|standby| (standby.host, self.wal_end.bytes_since(standby.flushed) / MIB * MIB))
+            .collect()
     }
 
     pub(super) fn forget_order_numbers(&mut self) {
         self.catching_up = None;
-        self.followers.values_mut().for_each(|follower| follower.reported_as_following = None);
+        self.forget_reports();
         if let Some(test) = self.gate_test.take() {
-            // The next order tests again.
+            // The next order will repeat the test.
             self.is_proved = false;
-            self.waits_for.extend(test.hosts);
-            self.waits_for.sort_unstable();
-            self.waits_for.dedup();
+            self.sync_standbys.extend(test.hosts);
+            self.sync_standbys.sort_unstable();
+            self.sync_standbys.dedup();
         }
     }
 
-    /// Waits for these hosts from now on. The report comes when PostgreSQL does.
-    pub(super) fn set_sync_standbys(&mut self, hosts: Vec<HostId>, order: u64) -> Vec<KeeperStep> {
-        let is_known = self.is_proved && hosts.iter().all(|host| self.waits_for.contains(host));
-        if is_known || hosts.is_empty() {
-            self.gate_test = None;
-            self.waits_for = hosts;
-            return vec![self.configure_step(), KeeperStep::Report(ReplicaReport::WaitOrderConfirmed(order))];
+    /// Makes the next reading report the state of every standby again.
+    fn forget_reports(&mut self) {
+        for follower in self.followers.values_mut() {
+            follower.reported_as_following = None;
         }
-        self.gate_test = Some(SyncGateTest { hosts: hosts.clone(), order, is_confirmed: false });
+    }
+
+    /// Makes commits wait for these hosts. The order is confirmed once PostgreSQL is known to do so.
+    pub(super) fn set_sync_standbys(&mut self, hosts: Vec<HostId>, order_number: u64) -> Vec<KeeperStep> {
+        let is_already_proved = self.is_proved && hosts.iter().all(|host| self.sync_standbys.contains(host));
+        if is_already_proved || hosts.is_empty() {
+            self.gate_test = None;
+            self.sync_standbys = hosts;
+            return vec![
+                self.configure_step(),
+                KeeperStep::Report(ReplicaReport::WaitOrderConfirmed(order_number)),
+            ];
+        }
+        self.gate_test = Some(SyncGateTest { hosts: hosts.clone(), order_number, is_confirmed: false });
         vec![KeeperStep::BeginSyncGate(hosts)]
     }
 
-    pub(super) fn begin_catch_up(&mut self, host: HostId, order: u64) {
-        self.catching_up = Some(CatchUp { host, order, target: None });
+    pub(super) fn begin_catch_up(&mut self, host: HostId, order_number: u64) {
+        self.catching_up = Some(CatchUp { host, order_number, target: None });
     }
 
     pub(super) fn handle_failed_step(&mut self, step: &KeeperStep) {
         if matches!(step, KeeperStep::BeginSyncGate(_)) {
             self.gate_test = None;
         }
-        self.is_unwritten = true;
+        self.needs_reconfigure = true;
     }
 
-    /// SAFE-13: the standbys count no more, until they have passed a gate again.
+    /// SAFE-13: a standby that may have missed an acknowledged commit must not take over. This withdraws the
+    /// trust in all standbys until they pass the sync gate again.
     pub(super) fn distrust_standbys(&mut self, now: Instant) {
         self.is_proved = false;
-        for host in self.waits_for.iter().chain(self.gate_test.iter().flat_map(|test| &test.hosts)) {
+        for host in self.sync_standbys.iter().chain(self.gate_test.iter().flat_map(|test| &test.hosts)) {
             let follower =
                 self.followers.entry(*host).or_insert_with(|| FollowerTracker::new(now, Lsn::default()));
             follower.may_have_missed_commits = true;
         }
     }
 
-    /// Before a stop, which would wait a minute for each connection to a host that has died. A replica that counts keeps its newest
-    /// connection, and so does an asynchronous one that makes progress.
+    /// Terminates the WAL senders that would delay a stop. PostgreSQL would wait a minute for each connection
+    /// to a dead host.
+    ///
+    /// The newest connection of a synchronous standby is spared, and so is that of an asynchronous standby
+    /// that makes progress.
     pub(super) fn end_idle_senders(&self, settings: &ReplicaSettings, now: Instant) -> Vec<KeeperStep> {
-        let is_moving = |host: &HostId| self.followers.get(host).is_some_and(|one| one.is_progressing(now));
-        let is_needed =
-            |host: &HostId| self.waits_for.contains(host) || (settings.reports_data_age && is_moving(host));
-        let mut spared = BTreeSet::new();
-        let mut is_spared = |sender: &WalSender| {
-            sender.as_standby(settings).is_some_and(|one| is_needed(&one.host) && spared.insert(one.host))
+        let is_progressing =
+            |host: &HostId| self.followers.get(host).is_some_and(|follower| follower.is_progressing(now));
+        let is_needed = |host: &HostId| {
+            self.sync_standbys.contains(host) || (settings.reports_data_age && is_progressing(host))
         };
-        self.senders
-            .iter()
-            .filter(|sender| !is_spared(sender))
-            .map(|sender| KeeperStep::TerminateSender(sender.pid))
-            .collect()
+        let mut spared_hosts = BTreeSet::new();
+        let mut steps = Vec::new();
+        for sender in &self.senders {
+            if let Some(standby) = sender.as_standby(settings)
+                && is_needed(&standby.host)
+                && !spared_hosts.contains(&standby.host)
+            {
+                spared_hosts.insert(standby.host);
+            } else {
+                steps.push(KeeperStep::TerminateSender(sender.pid));
+            }
+        }
+        steps
     }
 
-    /// How long a standby that counts would need to take over, as the primary last saw it.
+    /// Estimates how long the fastest synchronous standby would need to take over.
     fn takeover_time(&self) -> Option<Duration> {
-        let counted = self.waits_for.iter().filter_map(|host| self.followers.get(host)?.last_progress);
-        counted
+        let synchronous =
+            self.sync_standbys.iter().filter_map(|host| self.followers.get(host)?.last_progress);
+        synchronous
             .map(|standby| replay::default_takeover_estimate(standby.flushed.bytes_since(standby.replayed)))
             .min()
     }
 
-    fn take_replication(
+    fn handle_replication_reading(
         &mut self,
         reading: &ReplicationReading,
         settings: &ReplicaSettings,
         now: Instant,
     ) -> Vec<KeeperStep> {
-        self.end = reading.wal_end;
+        self.wal_end = reading.wal_end;
         self.senders.clone_from(&reading.senders);
         if reading.settings == settings_guard::SettingsStatus::SyncCommitBypassed {
             self.distrust_standbys(now);
         }
-        let (standbys, mut steps) = self.own_standbys(&reading.senders, settings, now);
-        steps.extend(self.judge(&standbys, settings, now));
-        if let Some(CatchUp { host, order, target }) = &mut self.catching_up {
-            let (host, order, target) = (*host, *order, *target.get_or_insert(reading.wal_end));
-            let has_it =
-                |one: &StandbyProgress| one.host == host && one.is_streaming && one.flushed >= target;
-            if self.is_proved && standbys.iter().any(has_it) {
+
+        let (standbys, mut steps) = self.classify_senders(&reading.senders, settings, now);
+        steps.extend(self.report_followers(&standbys, settings, now));
+
+        if let Some(CatchUp { host, order_number, target }) = &mut self.catching_up {
+            let host = *host;
+            let order_number = *order_number;
+            let target = *target.get_or_insert(reading.wal_end);
+            let has_caught_up = |standby: &StandbyProgress| {
+                standby.host == host && standby.is_streaming && standby.flushed >= target
+            };
+            if self.is_proved && standbys.iter().any(has_caught_up) {
                 self.catching_up = None;
-                steps.push(KeeperStep::Report(ReplicaReport::CaughtUp { host, order_number: order }));
+                steps.push(KeeperStep::Report(ReplicaReport::CaughtUp { host, order_number }));
             }
         }
-        steps.extend(self.take_gate(&reading.gate_progress));
+
+        steps.extend(self.handle_gate_progress(&reading.gate_progress));
         steps
     }
 
-    /// SAFE-13: the standbys count only while PostgreSQL says that commits wait for them, and for no other client in their place.
-    fn own_standbys(
+    /// Returns the progress of the genuine standbys, and the steps that terminate all other senders.
+    ///
+    /// SAFE-13: the standbys are trusted only while PostgreSQL says that commits wait for them, and not for
+    /// another client in their place.
+    fn classify_senders(
         &mut self,
         senders: &[WalSender],
         settings: &ReplicaSettings,
@@ -279,11 +324,11 @@ impl PrimaryRole {
                 continue;
             };
             if standbys.iter().any(|newer| newer.host == standby.host) {
-                // Commits would wait for this broken connection until `wal_sender_timeout`.
+                // This is an older, broken connection. Commits would wait for it until `wal_sender_timeout`.
                 steps.push(KeeperStep::TerminateSender(sender.pid));
             } else if sender.is_unlisted_in_settings
                 && self.is_proved
-                && self.waits_for.contains(&standby.host)
+                && self.sync_standbys.contains(&standby.host)
             {
                 self.distrust_standbys(now);
             }
@@ -293,35 +338,42 @@ impl PrimaryRole {
     }
 
     /// Reports which standbys follow.
-    fn judge(
+    fn report_followers(
         &mut self,
         standbys: &[StandbyProgress],
         settings: &ReplicaSettings,
         now: Instant,
     ) -> Vec<KeeperStep> {
         if standbys.iter().any(|standby| standby.is_streaming) {
-            self.streamed = now;
+            self.last_streamed_at = now;
         }
         if now >= self.next_report {
             self.next_report = now + REPORT_INTERVAL;
-            self.followers.values_mut().for_each(|follower| follower.reported_as_following = None);
+            self.forget_reports();
         }
         self.followers.retain(|host, _| settings.hosts.contains_key(host));
+
         let mut steps = Vec::new();
         for host in settings.hosts.keys().copied().filter(|host| *host != settings.local_host) {
-            let is_waited_for = self.waits_for.contains(&host)
+            let is_waited_for = self.sync_standbys.contains(&host)
                 || self.gate_test.as_ref().is_some_and(|test| test.hosts.contains(&host));
-            // A replica that has left this primary's history streams too, but gets no further. Clients must not wait for its gate.
-            let must_reach = if is_waited_for { Lsn::default() } else { self.end };
+            // A replica that has diverged from this primary streams too, but makes no progress. Requiring the
+            // current WAL position keeps it from starting a sync gate, which would block clients.
+            let must_flush_lsn = if is_waited_for { Lsn::default() } else { self.wal_end };
             let follower =
-                self.followers.entry(host).or_insert_with(|| FollowerTracker::new(now, must_reach));
+                self.followers.entry(host).or_insert_with(|| FollowerTracker::new(now, must_flush_lsn));
             let standby = standbys.iter().find(|standby| standby.host == host).copied();
-            // A server that cannot write cannot serve its standby either. Its clients would gain nothing, and no host could take over.
+            // A stalled server cannot serve its standby either. Dropping the standby would not help the
+            // clients, and would leave no host that can take over.
             let is_excused = self.is_stalled && is_waited_for && !follower.may_have_missed_commits;
-            if let Some(follows) = follower.check_following(standby, self.end, is_waited_for, now)
-                && (follows || !is_excused)
-                && follower.reported_as_following.replace(follows) != Some(follows)
-            {
+            let Some(follows) = follower.check_following(standby, self.wal_end, is_waited_for, now) else {
+                continue;
+            };
+            if !follows && is_excused {
+                continue;
+            }
+            if follower.reported_as_following != Some(follows) {
+                follower.reported_as_following = Some(follows);
                 steps.push(KeeperStep::Report(if follows {
                     ReplicaReport::StandbyConnected(host)
                 } else {
@@ -332,7 +384,7 @@ impl PrimaryRole {
         steps
     }
 
-    fn take_gate(&mut self, progress: &sync_gate::SyncGateProgress) -> Vec<KeeperStep> {
+    fn handle_gate_progress(&mut self, progress: &sync_gate::SyncGateProgress) -> Vec<KeeperStep> {
         let Some(mut test) = self.gate_test.take() else { return Vec::new() };
         match progress {
             sync_gate::SyncGateProgress::Waiting => {
@@ -345,16 +397,19 @@ impl PrimaryRole {
                 vec![self.configure_step()]
             }
             sync_gate::SyncGateProgress::Passed => {
-                self.waits_for = test.hosts;
+                self.sync_standbys = test.hosts;
                 self.is_proved = true;
-                vec![KeeperStep::Report(ReplicaReport::WaitOrderConfirmed(test.order))]
+                vec![KeeperStep::Report(ReplicaReport::WaitOrderConfirmed(test.order_number))]
             }
             sync_gate::SyncGateProgress::StandbysLate(late, target) => {
-                // The agent asks for these standbys again when it hears that they follow. One that counts already stays, even if it is slow.
-                test.hosts.retain(|host| !self.waits_for.contains(host));
-                let new = if test.hosts.is_empty() { late } else { &test.hosts };
+                // The agent retries when it hears that these standbys follow again. A standby that is already
+                // synchronous stays so, even if it is slow.
+                test.hosts.retain(|host| !self.sync_standbys.contains(host));
+                let lagging_hosts = if test.hosts.is_empty() { late } else { &test.hosts };
                 let mut steps = Vec::new();
-                for (host, follower) in self.followers.iter_mut().filter(|(host, _)| new.contains(host)) {
+                for (host, follower) in
+                    self.followers.iter_mut().filter(|(host, _)| lagging_hosts.contains(host))
+                {
                     follower.must_flush_lsn = *target;
                     follower.reported_as_following = Some(false);
                     steps.push(KeeperStep::Report(ReplicaReport::StandbyLagging(*host)));
@@ -365,33 +420,35 @@ impl PrimaryRole {
         }
     }
 
-    /// Commits do not wait for a previous primary that is still archiving. It counts again when it has caught up.
-    fn release_archiving(&mut self, others: &[ReplicaStatus], settings: &ReplicaSettings) {
-        let archives = |name: &str| {
-            others
-                .iter()
-                .any(|other| other.host == name && other.server.as_ref().is_some_and(|one| one.is_archiving))
+    /// Stops waiting for a former primary that is still archiving its WAL. That host becomes synchronous
+    /// again once it has caught up.
+    fn release_archiving(&mut self, peer_statuses: &[ReplicaStatus], settings: &ReplicaSettings) {
+        let is_archiving = |name: &str| {
+            peer_statuses.iter().any(|peer| {
+                peer.host == name && peer.server.as_ref().is_some_and(|server| server.is_archiving)
+            })
         };
         for (host, follower) in
             self.followers.iter_mut().filter(|(_, follower)| follower.last_progress.is_none())
         {
             follower.may_have_missed_commits |=
-                settings.hosts.get(host).is_some_and(|host| archives(&host.name));
+                settings.hosts.get(host).is_some_and(|host| is_archiving(&host.name));
         }
     }
 
-    /// Notes how much WAL the standbys have. One that counts and has less than before must not count until it has that again.
-    fn note_positions(&mut self, first: Option<&WalPosition>, positions: &mut SeenPositions) {
+    /// Records how much WAL the standbys have. A standby that has less than before, for example after a
+    /// rollback of its disk, does not count as following until it has regained that position.
+    fn record_positions(&mut self, first_wal_end: Option<&WalPosition>, positions: &mut SeenPositions) {
         positions.wal_source = None;
-        positions.was_unreplicated_primary = self.waits_for.is_empty() && self.gate_test.is_none();
-        let Some(first) = first else { return };
+        positions.was_unreplicated_primary = self.sync_standbys.is_empty() && self.gate_test.is_none();
+        let Some(first_wal_end) = first_wal_end else { return };
         for (host, follower) in &mut self.followers {
             let Some(StandbyProgress { replayed, flushed, .. }) = follower.last_progress else { continue };
-            if let Some(seen) = positions.seen_on.get(host).filter(|seen| seen.lsn <= first.lsn) {
+            if let Some(seen) = positions.seen_on.get(host).filter(|seen| seen.lsn <= first_wal_end.lsn) {
                 follower.must_flush_lsn = follower.must_flush_lsn.max(Lsn(seen.lsn));
             }
-            if replayed.0 > first.lsn && replayed <= flushed {
-                positions.record_standby(*host, WalPosition { lsn: replayed.0, ..first.clone() });
+            if replayed.0 > first_wal_end.lsn && replayed <= flushed {
+                positions.record_standby(*host, WalPosition { lsn: replayed.0, ..first_wal_end.clone() });
             }
         }
     }
@@ -407,69 +464,79 @@ impl ReplicaMachine {
         let mut steps = Vec::new();
         primary.release_archiving(&reading.peer_statuses, &self.settings);
         primary.is_stalled = matches!(reading.health, WriteHealth::Stalled | WriteHealth::Hung(_));
+
         if let Some(replication) = &reading.replication {
-            steps = primary.take_replication(replication, &self.settings, now);
+            steps = primary.handle_replication_reading(replication, &self.settings, now);
         }
         if reading.replication.is_some() || matches!(reading.health, WriteHealth::NotReady(_)) {
-            primary.answered = now;
-        } else if now > primary.answered + NO_READING_TIMEOUT {
+            primary.last_answered_at = now;
+        } else if now > primary.last_answered_at + NO_READING_TIMEOUT {
             primary.distrust_standbys(now);
-            steps = primary.judge(&[], &self.settings, now);
+            steps = primary.report_followers(&[], &self.settings, now);
         }
-        primary
-            .note_positions(reading.replication.as_ref().map(|one| &one.first_wal_end), &mut self.positions);
+
+        primary.record_positions(
+            reading.replication.as_ref().map(|replication| &replication.first_wal_end),
+            &mut self.positions,
+        );
         steps.push(KeeperStep::SavePositions(SaveUrgency::WhenDue));
+
         let takeover = primary.takeover_time();
-        let rewrite = std::mem::take(&mut primary.is_unwritten).then(|| primary.configure_step());
-        let fault = match (&reading.health, reading.liveness) {
-            (_, ServerLiveness::HasStopped | ServerLiveness::HasCrashed) => {
-                if reading.liveness == ServerLiveness::HasCrashed && self.recovery_deadline.is_none() {
-                    self.recovery_deadline = takeover.map(|takeover| now + takeover);
-                }
-                self.reset_to_standby(now);
-                return vec![KeeperStep::SavePositions(SaveUrgency::AtOnce), KeeperStep::ReportWritesEnded];
+        let rewrite_step = if primary.needs_reconfigure { Some(primary.configure_step()) } else { None };
+        primary.needs_reconfigure = false;
+
+        if matches!(reading.liveness, ServerLiveness::HasStopped | ServerLiveness::HasCrashed) {
+            if reading.liveness == ServerLiveness::HasCrashed && self.recovery_deadline.is_none() {
+                self.recovery_deadline = takeover.map(|takeover| now + takeover);
             }
-            (WriteHealth::Hung(why), _) => Some((why.clone(), Duration::ZERO)),
-            // Without a better host, clients can still read, and an administrator can free some room.
-            (WriteHealth::DiskFull(why), _) if reading.peer_statuses.iter().any(could_take_over) => {
-                Some((why.clone(), Duration::ZERO))
+            self.reset_to_standby(now);
+            return vec![KeeperStep::SavePositions(SaveUrgency::AtOnce), KeeperStep::ReportWritesEnded];
+        }
+
+        // The reason to kill the server, if any, and the time that its crash recovery has already taken.
+        let fault = match &reading.health {
+            WriteHealth::Hung(reason) => Some((reason.clone(), Duration::ZERO)),
+            // If no other host can take over, the server keeps running. Clients can still read, and an
+            // administrator can free some space.
+            WriteHealth::DiskFull(reason) if reading.peer_statuses.iter().any(could_take_over) => {
+                Some((reason.clone(), Duration::ZERO))
             }
-            (WriteHealth::NotReady(time), ServerLiveness::Running)
-                if takeover.is_some_and(|takeover| *time > takeover) =>
+            WriteHealth::NotReady(time)
+                if reading.liveness == ServerLiveness::Running
+                    && takeover.is_some_and(|takeover| *time > takeover) =>
             {
                 Some((
                     "it needs longer to recover from a crash than another host needs to take over".to_owned(),
                     *time,
                 ))
             }
-            (
-                WriteHealth::Healthy
-                | WriteHealth::Stalled
-                | WriteHealth::DiskFull(_)
-                | WriteHealth::RefusesConnections(_)
-                | WriteHealth::NotReady(_),
-                _,
-            ) => None,
+            WriteHealth::Healthy
+            | WriteHealth::Stalled
+            | WriteHealth::DiskFull(_)
+            | WriteHealth::RefusesConnections(_)
+            | WriteHealth::NotReady(_) => None,
         };
-        if let Some((why, lost)) = fault {
-            self.recovery_deadline = takeover.map(|takeover| now + takeover.saturating_sub(lost));
-            // A step before it might fail.
-            steps.insert(0, KeeperStep::Kill(why));
+        if let Some((reason, time_spent)) = fault {
+            self.recovery_deadline = takeover.map(|takeover| now + takeover.saturating_sub(time_spent));
+            // The kill goes first, because a failing step would skip it.
+            steps.insert(0, KeeperStep::Kill(reason));
         }
-        steps.extend(rewrite);
+        steps.extend(rewrite_step);
         steps
     }
 
-    /// Takes over a server that accepts writes from the last keeper, which may have ended in the midst of a gate. One that an administrator
-    /// has promoted stays as it is: its commits wait, and the agent stops it.
-    pub(super) fn adopt_primary(&mut self, waits_for: &SyncStandbys, now: Instant) -> Vec<KeeperStep> {
+    /// Adopts a primary from the previous keeper process, which may have exited in the middle of a sync gate.
+    ///
+    /// A server that an administrator has promoted is not adopted. Its commits are blocked, and the agent
+    /// stops it.
+    pub(super) fn adopt_primary(&mut self, sync_standbys: &SyncStandbys, now: Instant) -> Vec<KeeperStep> {
         let (KeeperRole::Standby(_), SyncStandbys::Hosts(hosts) | SyncStandbys::HostsAndTestStandby(hosts)) =
-            (&self.role, waits_for)
+            (&self.role, sync_standbys)
         else {
             return Vec::new();
         };
         let mut primary = PrimaryRole::new(hosts.clone(), now);
-        primary.is_proved = !matches!(waits_for, SyncStandbys::HostsAndTestStandby(_));
+        primary.is_proved = !matches!(sync_standbys, SyncStandbys::HostsAndTestStandby(_));
         let steps = vec![primary.configure_step()];
         self.role = KeeperRole::Primary(primary);
         steps
@@ -483,21 +550,25 @@ mod tests {
     #[test]
     fn a_primary_drops_a_missing_standby_only_while_it_can_write_itself() {
         let settings = r#"{"me":0,"hosts":{"1":{"name":"b","address":"10.0.0.2"}},"password":""}"#;
-        let (standby, begun) = (HostId::new(1).unwrap(), Instant::now());
-        for (health, found, is_dropped) in [
+        let standby = HostId::new(1).unwrap();
+        let started_at = Instant::now();
+        for (health, settings_status, is_dropped) in [
             (WriteHealth::Healthy, settings_guard::SettingsStatus::InEffect, true),
             (WriteHealth::Stalled, settings_guard::SettingsStatus::InEffect, false),
             (WriteHealth::Hung(String::new()), settings_guard::SettingsStatus::InEffect, false),
             (WriteHealth::Stalled, settings_guard::SettingsStatus::SyncCommitBypassed, true),
         ] {
-            let mut replica =
-                ReplicaMachine::new(serde_json::from_str(settings).unwrap(), SeenPositions::default(), begun);
-            replica.role = KeeperRole::Primary(PrimaryRole::new(vec![standby], begun));
+            let mut replica = ReplicaMachine::new(
+                serde_json::from_str(settings).unwrap(),
+                SeenPositions::default(),
+                started_at,
+            );
+            replica.role = KeeperRole::Primary(PrimaryRole::new(vec![standby], started_at));
             let replication = Some(ReplicationReading {
                 wal_end: Lsn(9),
                 first_wal_end: WalPosition { system_identifier: String::new(), timeline: 1, lsn: 9 },
                 senders: Vec::new(),
-                settings: found,
+                settings: settings_status,
                 gate_progress: sync_gate::SyncGateProgress::Waiting,
             });
             let reading = PrimaryReading {
@@ -506,7 +577,7 @@ mod tests {
                 replication,
                 peer_statuses: Vec::new(),
             };
-            let steps = [begun, begun + STANDBY_ARRIVAL_TIMEOUT * 2]
+            let steps = [started_at, started_at + STANDBY_ARRIVAL_TIMEOUT * 2]
                 .map(|now| replica.handle_primary_reading(&reading, now))
                 .concat();
             assert_eq!(

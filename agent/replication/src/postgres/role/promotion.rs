@@ -1,4 +1,8 @@
-//! The agent has ordered writes: whether this data may take them, and the way from a stopped server or a standby to a primary.
+//! The state machine for a promotion, which turns a stopped server or a standby into the primary.
+//!
+//! Before the server may accept writes, the promotion checks that this replica has all WAL that other hosts
+//! have seen on it, and that commits will wait for the standbys that Palisade's agent has named. A promotion
+//! also fails on purpose if another host could take over sooner.
 
 use std::time::{Duration, Instant};
 
@@ -22,48 +26,50 @@ use crate::postgres::wal_positions::SaveUrgency;
 use crate::replica_file::ReplicaFile;
 
 /// How long a promotion may take. The agent has a limit of its own.
-const TIMEOUT: Duration = Duration::from_secs(3600);
-/// A promotion fails after so many starts of the server, so that another host takes over from damaged data. The first one may still meet
-/// processes of a server that was killed, or WAL that needs a higher `max_connections`.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A promotion fails after this many starts of the server, so that another host can take over from damaged
+/// data. The first start may fail for a harmless reason: leftover processes of a killed server, or WAL that
+/// needs a higher `max_connections`.
 const STARTS_MAX: u32 = 2;
-/// So long a start waits for the archiver of the server before. The new server archives what is left.
+/// How long a start waits for the archiver of the previous server process. The new server archives the rest.
 const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The last record of a stopped primary, with the header of a page, is shorter than this.
+/// An upper bound on the size of a shutdown checkpoint record, including a page header.
 const CHECKPOINT_BYTES: u64 = 256;
 
 pub(in crate::postgres) struct PromotingRole {
     pub(in crate::postgres) phase: PromotionPhase,
     /// The role to which a failure returns.
     pub(super) previous_role: StandbyRole,
-    /// The hosts that commits are to wait for.
+    /// The hosts that commits must wait for.
     hosts: Vec<HostId>,
     file: ReplicaFile,
-    begun: Instant,
+    started_at: Instant,
     expected: ExpectedPositions,
-    starts: u32,
-    /// Another file has overridden the setting by which commits wait.
-    is_undermined: bool,
+    start_count: u32,
+    /// Whether another file has overridden the setting that makes commits wait.
+    was_sync_commit_bypassed: bool,
 }
 
 /// Each phase has its own kind of [`PromotionReading`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::postgres) enum PromotionPhase {
-    /// The other hosts are asked about their replicas. `full_disk` names a disk of this host.
+    /// The other hosts are being asked about their replicas. `full_disk` describes a full disk on this host.
     QueryingPeers {
         needs_positions: bool,
         full_disk: Option<String>,
     },
     Starting,
-    /// PostgreSQL carries out an administrator's recovery, and ends it by itself.
+    /// PostgreSQL is running a recovery that an administrator has prepared, and will end it by itself.
     Recovering,
-    /// SAFE-13: a standby applies its WAL, until it has what other hosts have seen on it.
+    /// SAFE-13: a replica that has lost WAL must not be promoted. The standby replays until it reaches the
+    /// positions that other hosts have seen on it.
     ReplayingToExpected {
         was_at_end: bool,
     },
-    /// Until the server has read which standbys to wait for.
+    /// Waiting until the server has loaded the list of synchronous standbys.
     Configuring,
     Promoting,
-    /// As `Promoting`, for a server that refuses the keeper's login. Clients may well be able to log in.
+    /// Like `Promoting`, for a server that refuses Palisade's login. Its clients may still be able to log in.
     PromotingWithoutLogin,
 }
 
@@ -73,16 +79,16 @@ pub(in crate::postgres) enum PromotionReading {
         data: StoppedData,
         now_ms: u64,
     },
-    /// Only the archiver of the server before goes on.
+    /// The previous server process has stopped, except for its archiver.
     OnlyArchiving,
-    /// `is_marked`: see [`KeeperStep::SetYieldRecoveryMarker`].
+    /// The server is not ready yet. For the marker, see [`KeeperStep::SetYieldRecoveryMarker`].
     Starting {
         has_yield_marker: bool,
     },
     RefusesLogin {
         accepts_writes: bool,
     },
-    /// `collation_mismatch`: why queries could miss rows on this host.
+    /// The server answers queries. `collation_mismatch` explains why queries could miss rows on this host.
     Responding {
         is_in_recovery: bool,
         collation_mismatch: Option<String>,
@@ -99,11 +105,12 @@ pub(in crate::postgres) enum PromotionReading {
 /// Why a promotion has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::postgres) enum PromotionError {
+    /// The agent has not said which standbys commits must wait for.
     NoOrder,
     IsBeingRebuilt,
-    /// Another host has room.
+    /// A disk on this host is full, and another host can take over.
     FullDisk(String),
-    /// This host has more WAL.
+    /// The named host has WAL that this replica has lost.
     RolledBack(String),
     StartFailed,
     RecoveryTooSlow,
@@ -113,48 +120,53 @@ pub(in crate::postgres) enum PromotionError {
 }
 
 impl ReplicaMachine {
-    /// `full_disk` names a disk without room.
+    /// Starts a promotion. `full_disk` describes a full disk on this host, if there is one.
     pub(in crate::postgres) fn promote(
         &mut self,
-        found: LocalReplicaState,
+        local_state: LocalReplicaState,
         full_disk: Option<String>,
         now: Instant,
     ) -> Vec<KeeperStep> {
         if let KeeperRole::Rebuilding(_) = self.role {
             return vec![KeeperStep::FailPromotion(PromotionError::IsBeingRebuilt)];
         }
+
         let role = std::mem::replace(
             &mut self.role,
             KeeperRole::Standby(StandbyRole::new(PrimaryLink::NoPrimary, now)),
         );
-        let mut before = if let KeeperRole::Standby(standby) = role {
+        let mut previous_role = if let KeeperRole::Standby(standby) = role {
             standby
         } else {
             StandbyRole::new(PrimaryLink::NoPrimary, now)
         };
-        if let PrimaryLink::RebuildOrdered(primary) = before.link {
-            before.link = primary.map_or(PrimaryLink::NoPrimary, PrimaryLink::AwaitingComparison);
+        if let PrimaryLink::RebuildOrdered(primary) = previous_role.link {
+            previous_role.link = primary.map_or(PrimaryLink::NoPrimary, PrimaryLink::AwaitingComparison);
         }
+
         let Some(hosts) = self.orders.sync_standbys.clone() else {
-            self.role = KeeperRole::Standby(before);
+            self.role = KeeperRole::Standby(previous_role);
             return vec![KeeperStep::FailPromotion(PromotionError::NoOrder)];
         };
-        let has_streamed =
-            matches!(found.server, ServerProcess::Standby { pid, .. } if before.streaming_pid == Some(pid));
+        // A server that has been streaming since its start cannot have been rolled back, so the other hosts
+        // need not be asked for positions.
+        let has_streamed = matches!(local_state.server, ServerProcess::Standby { pid, .. } if previous_role.streaming_pid == Some(pid));
         let needs_positions = !has_streamed;
-        let phase = match self.settings.supports_ask_others && (needs_positions || full_disk.is_some()) {
-            true => PromotionPhase::QueryingPeers { needs_positions, full_disk },
-            false => PromotionPhase::Starting,
+        let phase = if self.settings.supports_ask_others && (needs_positions || full_disk.is_some()) {
+            PromotionPhase::QueryingPeers { needs_positions, full_disk }
+        } else {
+            PromotionPhase::Starting
         };
+
         self.role = KeeperRole::Promoting(Box::new(PromotingRole {
             phase,
-            previous_role: before,
+            previous_role,
             hosts,
-            file: found.file,
-            begun: now,
+            file: local_state.file,
+            started_at: now,
             expected: Vec::new(),
-            starts: 0,
-            is_undermined: false,
+            start_count: 0,
+            was_sync_commit_bypassed: false,
         }));
         Vec::new()
     }
@@ -165,34 +177,39 @@ impl ReplicaMachine {
         now: Instant,
     ) -> Vec<KeeperStep> {
         let KeeperRole::Promoting(promotion) = &mut self.role else { return Vec::new() };
-        if now > promotion.begun + TIMEOUT {
-            return self.refuse(PromotionError::TimedOut, now);
+        if now > promotion.started_at + PROMOTION_TIMEOUT {
+            return self.fail_promotion(PromotionError::TimedOut, now);
         }
+
         match (promotion.phase.clone(), reading) {
             (
                 PromotionPhase::QueryingPeers { full_disk: Some(disk), .. },
-                PromotionReading::PeerStatuses(others),
-            ) if others.iter().any(could_take_over) => self.refuse(PromotionError::FullDisk(disk), now),
-            (phase, PromotionReading::PeerStatuses(others)) => {
+                PromotionReading::PeerStatuses(peer_statuses),
+            ) if peer_statuses.iter().any(could_take_over) => {
+                self.fail_promotion(PromotionError::FullDisk(disk), now)
+            }
+            (phase, PromotionReading::PeerStatuses(peer_statuses)) => {
                 if let PromotionPhase::QueryingPeers { needs_positions: true, .. } = phase {
-                    let me = self.settings.local_host;
+                    let local_host = self.settings.local_host;
                     let generation = promotion.file.sync_set.generation();
-                    let peers = others.into_iter().filter(|copy| !is_older_generation(copy, generation));
-                    promotion.expected = peers.filter_map(|copy| position_expected_by(copy, me)).collect();
+                    let peers =
+                        peer_statuses.into_iter().filter(|peer| !is_older_generation(peer, generation));
+                    promotion.expected =
+                        peers.filter_map(|peer| position_expected_by(peer, local_host)).collect();
                 }
                 promotion.phase = PromotionPhase::Starting;
                 Vec::new()
             }
             (_, PromotionReading::Stopped { data, now_ms }) => self.start(data, now_ms, now),
-            (_, PromotionReading::OnlyArchiving) if now > promotion.begun + ARCHIVER_TIMEOUT => {
+            (_, PromotionReading::OnlyArchiving) if now > promotion.started_at + ARCHIVER_TIMEOUT => {
                 vec![KeeperStep::StopArchiver]
             }
             (_, PromotionReading::OnlyArchiving) => Vec::new(),
-            // No other host has the data that the administrator wants.
+            // However long the recovery takes, no other host has the data that the administrator wants.
             (PromotionPhase::Recovering, PromotionReading::Starting { .. }) => Vec::new(),
-            (_, PromotionReading::Starting { has_yield_marker: is_marked }) => {
+            (_, PromotionReading::Starting { has_yield_marker }) => {
                 promotion.phase = PromotionPhase::Starting;
-                self.give_way_to_standby(is_marked, now)
+                self.yield_to_standby_if_slow(has_yield_marker, now)
             }
             (
                 PromotionPhase::PromotingWithoutLogin,
@@ -216,9 +233,9 @@ impl ReplicaMachine {
             (PromotionPhase::Promoting, PromotionReading::Responding { .. }) => {
                 vec![KeeperStep::TerminateBlockingQueries]
             }
-            (_, PromotionReading::Responding { is_in_recovery, collation_mismatch: Some(why) }) => {
-                let mut steps = Vec::from_iter((!is_in_recovery).then_some(KeeperStep::StopPrimary));
-                steps.extend(self.refuse(PromotionError::CollationMismatch(why), now));
+            (_, PromotionReading::Responding { is_in_recovery, collation_mismatch: Some(mismatch) }) => {
+                let mut steps = if is_in_recovery { Vec::new() } else { vec![KeeperStep::StopPrimary] };
+                steps.extend(self.fail_promotion(PromotionError::CollationMismatch(mismatch), now));
                 steps
             }
             (_, PromotionReading::Responding { is_in_recovery: true, .. })
@@ -233,31 +250,33 @@ impl ReplicaMachine {
                     return promotion.configure(PromotionPhase::Configuring);
                 };
                 if phase == (PromotionPhase::ReplayingToExpected { was_at_end: true }) {
-                    return self.give_way_to_newer(host, now);
+                    return self.yield_to_newer_replica(host, now);
                 }
                 promotion.phase = PromotionPhase::ReplayingToExpected { was_at_end: replay.is_at_wal_end };
-                Vec::from_iter(replay.blocker.map(|hold| match hold {
-                    ReplayBlocker::Paused => KeeperStep::ResumeReplay,
-                    ReplayBlocker::ConflictingQueries => KeeperStep::TerminateBlockingQueries,
-                }))
+                match replay.blocker {
+                    Some(ReplayBlocker::Paused) => vec![KeeperStep::ResumeReplay],
+                    Some(ReplayBlocker::ConflictingQueries) => vec![KeeperStep::TerminateBlockingQueries],
+                    None => Vec::new(),
+                }
             }
             (_, PromotionReading::Settings(settings_guard::SettingsStatus::InEffect)) => {
                 promotion.phase = PromotionPhase::Promoting;
                 vec![self.forget_wal_source(), KeeperStep::Promote]
             }
             (_, PromotionReading::Settings(settings_guard::SettingsStatus::SyncCommitBypassed))
-                if promotion.is_undermined =>
+                if promotion.was_sync_commit_bypassed =>
             {
-                self.refuse(PromotionError::SyncSettingOverridden, now)
+                self.fail_promotion(PromotionError::SyncSettingOverridden, now)
             }
-            (_, PromotionReading::Settings(found)) => {
-                promotion.is_undermined |= found == settings_guard::SettingsStatus::SyncCommitBypassed;
+            (_, PromotionReading::Settings(status)) => {
+                promotion.was_sync_commit_bypassed |=
+                    status == settings_guard::SettingsStatus::SyncCommitBypassed;
                 Vec::new()
             }
         }
     }
 
-    /// A reading or a step has failed for good.
+    /// Returns to the previous standby role after the promotion has failed.
     pub(in crate::postgres) fn abort_promotion(&mut self, now: Instant) {
         let role = std::mem::replace(
             &mut self.role,
@@ -272,24 +291,27 @@ impl ReplicaMachine {
 
     fn start(&mut self, data: StoppedData, now_ms: u64, now: Instant) -> Vec<KeeperStep> {
         let KeeperRole::Promoting(promotion) = &mut self.role else { return Vec::new() };
-        if promotion.starts == STARTS_MAX {
-            return self.refuse(PromotionError::StartFailed, now);
+        if promotion.start_count == STARTS_MAX {
+            return self.fail_promotion(PromotionError::StartFailed, now);
         }
-        promotion.starts += 1;
+
+        promotion.start_count += 1;
         promotion.phase = if data == StoppedData::PreparedRecovery {
             PromotionPhase::Recovering
         } else {
             PromotionPhase::Starting
         };
+
         let primary = promotion.previous_role.link.connected_primary();
         match data {
             StoppedData::StoppedPrimary(checkpoint) => {
-                // SAFE-13: its start would write other WAL in the place of what it has lost.
-                let end = WalPosition { lsn: checkpoint.lsn + CHECKPOINT_BYTES, ..checkpoint };
-                if let Some(host) = host_ahead(&promotion.expected, &end).map(str::to_owned) {
-                    return self.give_way_to_newer(host, now);
+                // SAFE-13: a primary that has lost WAL must not start, because it would write different
+                // records at the lost positions.
+                let wal_end = WalPosition { lsn: checkpoint.lsn + CHECKPOINT_BYTES, ..checkpoint };
+                if let Some(host) = host_ahead(&promotion.expected, &wal_end).map(str::to_owned) {
+                    return self.yield_to_newer_replica(host, now);
                 }
-                self.positions.resume_at(end, now_ms);
+                self.positions.resume_at(wal_end, now_ms);
                 vec![self.forget_wal_source(), KeeperStep::Start { mode: StartMode::ResumePrimary, primary }]
             }
             StoppedData::PreparedRecovery => vec![
@@ -303,55 +325,58 @@ impl ReplicaMachine {
         }
     }
 
-    /// SAFE-13: further WAL on this disk is not the last primary's, and must never count as seen there.
+    /// SAFE-13: any WAL that is added from now on does not come from the last primary, and must never be
+    /// recorded as seen on that host.
     pub(super) fn forget_wal_source(&mut self) -> KeeperStep {
         self.positions.wal_source = None;
         KeeperStep::SavePositions(SaveUrgency::AndWait)
     }
 
-    /// Refuses if the recovery from a crash takes longer than a takeover by a standby.
-    fn give_way_to_standby(&mut self, is_marked: bool, now: Instant) -> Vec<KeeperStep> {
+    /// Fails the promotion if the crash recovery takes longer than a takeover by a standby would.
+    fn yield_to_standby_if_slow(&mut self, has_yield_marker: bool, now: Instant) -> Vec<KeeperStep> {
         if self.sync_standbys().is_empty() {
             return Vec::new();
         }
         let is_late = self.recovery_deadline.take_if(|deadline| now > *deadline).is_some();
-        if !is_late && !is_marked {
+        if !is_late && !has_yield_marker {
             return Vec::new();
         }
         let mut steps = vec![KeeperStep::SetYieldRecoveryMarker(is_late)];
-        steps.extend(self.refuse(PromotionError::RecoveryTooSlow, now));
+        steps.extend(self.fail_promotion(PromotionError::RecoveryTooSlow, now));
         steps
     }
 
-    /// A partial replica neither starts nor counts, until it has followed a primary.
-    fn give_way_to_newer(&mut self, host: String, now: Instant) -> Vec<KeeperStep> {
+    /// Fails the promotion because `host` has newer data. The replica is marked as partial, so that it cannot
+    /// be promoted until it has followed a primary again.
+    fn yield_to_newer_replica(&mut self, host: String, now: Instant) -> Vec<KeeperStep> {
         let KeeperRole::Promoting(promotion) = &self.role else { return Vec::new() };
         let file = ReplicaFile { state: ReplicaState::Partial, ..promotion.file.clone() };
         let mut steps = vec![KeeperStep::WriteReplicaFile(file.clone())];
         steps.extend(self.report_file_if_changed(&file));
-        steps.extend(self.refuse(PromotionError::RolledBack(host), now));
+        steps.extend(self.fail_promotion(PromotionError::RolledBack(host), now));
         steps
     }
 
-    fn refuse(&mut self, why: PromotionError, now: Instant) -> Vec<KeeperStep> {
+    fn fail_promotion(&mut self, error: PromotionError, now: Instant) -> Vec<KeeperStep> {
         self.abort_promotion(now);
-        vec![KeeperStep::FailPromotion(why)]
+        vec![KeeperStep::FailPromotion(error)]
     }
 
     fn become_primary(&mut self, now: Instant) -> Vec<KeeperStep> {
         let KeeperRole::Promoting(promotion) = &self.role else { return Vec::new() };
         let mut primary = PrimaryRole::new(promotion.hosts.clone(), now);
-        if promotion.is_undermined {
+        if promotion.was_sync_commit_bypassed {
             primary.distrust_standbys(now);
         }
-        // The server may have ended in the midst of these orders.
-        if let Some((host, order)) = self.orders.catch_up_order {
-            primary.begin_catch_up(host, order);
+        // The previous server process may have exited while these orders were in progress.
+        if let Some((host, order_number)) = self.orders.catch_up_order {
+            primary.begin_catch_up(host, order_number);
         }
         let confirmed = self
             .orders
             .wait_order_number
-            .map(|order| KeeperStep::Report(ReplicaReport::WaitOrderConfirmed(order)));
+            .map(|order_number| KeeperStep::Report(ReplicaReport::WaitOrderConfirmed(order_number)));
+
         self.role = KeeperRole::Primary(primary);
         self.recovery_deadline = None;
         [KeeperStep::SetYieldRecoveryMarker(false)].into_iter().chain(confirmed).collect()
@@ -359,7 +384,8 @@ impl ReplicaMachine {
 }
 
 impl PromotingRole {
-    /// Since its start, PostgreSQL waits for a host that does not exist. So no commit can pass before it waits for the right ones.
+    /// Enters the `next` phase, and configures the synchronous standbys. Since its start, the server has been
+    /// waiting for a standby that does not exist, so no commit can complete before this takes effect.
     fn configure(&mut self, next: PromotionPhase) -> Vec<KeeperStep> {
         self.phase = next;
         vec![

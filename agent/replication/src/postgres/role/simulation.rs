@@ -1,5 +1,12 @@
-//! Seeded histories of two hosts, in which the keeper is killed between any two steps, hosts lose their power, a primary is restored from
-//! a snapshot, and an operator replaces the data. The roles are the real ones. PostgreSQL, the disks and the agents are fakes.
+//! A randomized simulation of two hosts, which checks that no acknowledged write is lost (SAFE-13).
+//!
+//! The *keeper* is the process that manages this host's replica on behalf of Palisade's agent. Each seed
+//! produces one *history*, in which keepers are killed between any two steps, hosts lose power, a primary's
+//! disk is rolled back to a snapshot, and an operator replaces the data. The keeper's state machine is the
+//! real one. PostgreSQL, the disks and the agents are fakes.
+//!
+//! The hosts have the indexes 0 and 1, so `1 - index` is the other host. A new *generation* of the data
+//! begins whenever an operator deliberately gives up writes, for example by restoring a backup.
 
 mod agent;
 mod keeper;
@@ -17,167 +24,192 @@ use self::keeper::FakeKeeper;
 use self::server::{FakeDisk, FakeServer, FakeWalRecord};
 use crate::replica_file::ReplicaFile;
 
-/// `PALISADE_HISTORIES=0..100000` chooses others, as the system test `keeper-histories` does.
+/// The default seeds. Set `PALISADE_HISTORIES=0..100000` to run others, as the system test `keeper-histories`
+/// does.
 const SEEDS: Range<u64> = 0..1000;
-const FAULTS: usize = 8;
-/// The turns in which a cluster gets well again.
-const CALM_TURNS: usize = 4000;
+const FAULTS_PER_HISTORY: usize = 8;
+/// The number of turns without faults in which the cluster has to recover.
+const RECOVERY_TURNS: usize = 4000;
 
 #[derive(Default)]
-struct Host {
+struct SimulatedHost {
     disk: FakeDisk,
-    /// With the writes that were acknowledged at its time.
+    /// A snapshot of the disk, and the writes that had been acknowledged when it was taken.
     snapshot: Option<(FakeDisk, BTreeSet<u32>)>,
-    /// The WAL of the replicas that were kept aside.
+    /// The WAL of old replicas that were set aside instead of being deleted.
     set_aside_wal: Vec<FakeWalRecord>,
     server: Option<FakeServer>,
     keeper: Option<FakeKeeper>,
-    /// `None`: the host has no power.
+    /// `None` while the host is powered off.
     agent: Option<FakeAgent>,
 }
 
 struct SimulatedCluster {
-    hosts: [Host; 2],
+    hosts: [SimulatedHost; 2],
     now: Instant,
-    random: u64,
-    /// The last number that a record, a process or a life has got.
-    number: u32,
+    random_state: u64,
+    /// The last number that was given to a WAL record, a process or an agent.
+    last_number: u32,
     acknowledged_writes: BTreeSet<u32>,
     was_rolled_back: bool,
     /// An operator has ordered a rebuild.
     was_rebuilt: bool,
-    /// The positions that a step waits for are written only some time later.
+    /// Injects a bug: [`SaveUrgency::AndWait`](crate::postgres::wal_positions::SaveUrgency::AndWait) does not
+    /// wait for the write.
     delays_position_writes: bool,
-    /// A host has rebooted at the end of a rebuild, and has not learned of which generation its data is. It keeps that data with an alarm.
+    /// A host has rebooted at the end of a rebuild, before it learned the generation of its data. It keeps
+    /// that data and raises an alarm.
     has_unknown_generation: bool,
-    /// New data begins no generation, as in release 0.5.
+    /// Injects a bug of Palisade 0.5: replacing the data does not begin a new generation.
     ignores_generations: bool,
-    /// What has happened, for the message of a failure.
-    story: Option<Vec<String>>,
+    /// The log of events for a failure message, or `None` if tracing is off.
+    event_log: Option<Vec<String>>,
 }
 
 type InvariantResult = Result<(), String>;
 
-fn host_id(at: usize) -> HostId {
-    HostId::new(u8::try_from(at).unwrap()).unwrap()
+fn host_id(index: usize) -> HostId {
+    HostId::new(u8::try_from(index).unwrap()).unwrap()
 }
 
 impl SimulatedCluster {
     fn new(seed: u64) -> Self {
-        let mut world = Self {
+        let mut cluster = Self {
             hosts: Default::default(),
             now: Instant::now(),
-            random: seed,
-            number: 0,
+            random_state: seed,
+            last_number: 0,
             acknowledged_writes: BTreeSet::new(),
             was_rolled_back: false,
             was_rebuilt: false,
             delays_position_writes: false,
             has_unknown_generation: false,
             ignores_generations: false,
-            story: None,
+            event_log: None,
         };
-        world.hosts[0].disk = FakeDisk::origin(ReplicaFile::for_origin(host_id(0)));
-        (0..2).for_each(|at| world.boot(at));
-        world
+        cluster.hosts[0].disk = FakeDisk::origin(ReplicaFile::for_origin(host_id(0)));
+        cluster.boot(0);
+        cluster.boot(1);
+        cluster
     }
 
-    /// SplitMix64.
+    /// Returns a pseudorandom number below `limit`, using the SplitMix64 generator.
     fn random_below(&mut self, limit: usize) -> usize {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.random ^ self.random >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        self.random_state = self.random_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.random_state ^ self.random_state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
         usize::try_from((mixed ^ mixed >> 31) % limit as u64).unwrap()
     }
 
     fn next_number(&mut self) -> u32 {
-        self.number += 1;
-        self.number
+        self.last_number += 1;
+        self.last_number
     }
 
-    fn trace(&mut self, at: usize, what: impl FnOnce() -> String) {
-        self.story.iter_mut().zip([what]).for_each(|(story, what)| story.push(format!("{at}: {}", what())));
-    }
-
-    fn boot(&mut self, at: usize) {
-        if self.has_missed_generation(at) {
-            self.boot(1 - at);
-        }
-        if self.hosts[at].agent.is_none() {
-            self.hosts[at].agent = Some(FakeAgent::new(host_id(at), self.next_number()));
+    fn trace(&mut self, index: usize, describe: impl FnOnce() -> String) {
+        if let Some(log) = &mut self.event_log {
+            log.push(format!("{index}: {}", describe()));
         }
     }
 
-    fn cut_power(&mut self, at: usize) {
-        let host = &mut self.hosts[at];
-        (host.server, host.keeper, host.agent) = (None, None, None);
-        if self.has_missed_generation(1 - at) {
-            self.cut_power(1 - at);
+    fn boot(&mut self, index: usize) {
+        if self.has_missed_generation(index) {
+            self.boot(1 - index);
+        }
+        if self.hosts[index].agent.is_none() {
+            self.hosts[index].agent = Some(FakeAgent::new(host_id(index), self.next_number()));
         }
     }
 
-    /// Each part of one host may do one thing.
+    fn cut_power(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        host.server = None;
+        host.keeper = None;
+        host.agent = None;
+        if self.has_missed_generation(1 - index) {
+            self.cut_power(1 - index);
+        }
+    }
+
+    /// Advances the agent and the keeper of a random host, and both servers, by one step.
     fn turn(&mut self) -> InvariantResult {
-        let at = self.random_below(2);
+        let index = self.random_below(2);
         self.now += Duration::from_millis(60);
-        self.record_unknown_generation(at);
-        self.run_agent(at);
-        self.run_keeper(at)?;
+        self.record_unknown_generation(index);
+        self.run_agent(index);
+        self.run_keeper(index)?;
         self.run_server(0)?;
         self.run_server(1)
     }
 
-    fn fault(&mut self) {
-        let (at, kind) = (self.random_below(2), self.random_below(17));
-        let was_primary = self.hosts[at].disk.has_primary_data();
-        self.trace(at, || format!("FAULT {kind}"));
+    fn inject_fault(&mut self) {
+        let index = self.random_below(2);
+        let kind = self.random_below(17);
+        self.trace(index, || format!("FAULT {kind}"));
         match kind {
-            0..3 => self.hosts[at].keeper = None,
-            3 => self.hosts[at].server = None,
-            4 | 5 => self.cut_power(at),
-            6 => (0..2).for_each(|at| self.cut_power(at)),
-            7 => self.hosts[at].agent.iter_mut().for_each(FakeAgent::stop_workload),
-            8 | 9 => {
-                self.hosts[at].snapshot =
-                    Some((self.hosts[at].disk.clone(), self.acknowledged_writes.clone()))
+            0..3 => self.hosts[index].keeper = None,
+            3 => self.hosts[index].server = None,
+            4 | 5 => self.cut_power(index),
+            6 => {
+                self.cut_power(0);
+                self.cut_power(1);
             }
-            12 | 13 => self.restore(at),
-            14 => self.set_up(at),
-            15 => self.accept_loss(at),
-            16 => self.order_rebuild(at),
-            // A standby that is rolled back loses nothing that its primary lacks.
-            _ if !was_primary => {}
-            _ => {
-                self.cut_power(1 - at);
-                if let Some((snapshot, mut acknowledged)) = self.hosts[at].snapshot.take() {
-                    self.cut_power(at);
-                    self.hosts[at].disk = snapshot;
-                    self.was_rolled_back = true;
-                    // No disk knows any more of a commit that has ended since, without the other host.
-                    acknowledged.extend(self.hosts[1 - at].disk.wal.iter().map(|record| record.number));
-                    self.acknowledged_writes.retain(|number| acknowledged.contains(number));
+            7 => {
+                if let Some(agent) = &mut self.hosts[index].agent {
+                    agent.stop_workload();
                 }
             }
+            8 | 9 => {
+                self.hosts[index].snapshot =
+                    Some((self.hosts[index].disk.clone(), self.acknowledged_writes.clone()))
+            }
+            12 | 13 => self.restore(index),
+            14 => self.set_up(index),
+            15 => self.accept_loss(index),
+            16 => self.order_rebuild(index),
+            _ => self.roll_back_primary(index),
         }
     }
 
-    fn play(&mut self) -> InvariantResult {
-        for _ in 0..FAULTS {
-            let longest = [10, 40, 120][self.random_below(3)];
-            for _ in 0..self.random_below(longest) {
+    /// Powers both hosts off, and restores the last snapshot of a primary's disk.
+    fn roll_back_primary(&mut self, index: usize) {
+        // Rolling back a standby loses nothing that its primary does not have.
+        if !self.hosts[index].disk.has_primary_data() {
+            return;
+        }
+        self.cut_power(1 - index);
+        if let Some((snapshot, mut surviving_writes)) = self.hosts[index].snapshot.take() {
+            self.cut_power(index);
+            self.hosts[index].disk = snapshot;
+            self.was_rolled_back = true;
+            // A later commit that never reached the other host is on no disk now, so no software could save
+            // it.
+            surviving_writes.extend(self.hosts[1 - index].disk.wal.iter().map(|record| record.number));
+            self.acknowledged_writes.retain(|number| surviving_writes.contains(number));
+        }
+    }
+
+    /// Runs one history: a series of faults, followed by a period in which the cluster has to recover.
+    fn run_history(&mut self) -> InvariantResult {
+        for _ in 0..FAULTS_PER_HISTORY {
+            let max_turns = [10, 40, 120][self.random_below(3)];
+            for _ in 0..self.random_below(max_turns) {
                 if self.random_below(12) == 0 {
-                    let at = self.random_below(2);
-                    self.boot(at);
+                    let index = self.random_below(2);
+                    self.boot(index);
                 }
                 self.turn()?;
             }
-            self.fault();
+            self.inject_fault();
         }
-        (0..2).for_each(|at| self.boot(at));
-        // Only an operator ends the wait of a replica that is ahead.
-        for turn in 0..if self.was_rolled_back { CALM_TURNS / 20 } else { CALM_TURNS } {
+        self.boot(0);
+        self.boot(1);
+        // After a rollback, a replica may be ahead of the primary and wait for an operator, so recovery is
+        // not required.
+        let recovery_turns = if self.was_rolled_back { RECOVERY_TURNS / 20 } else { RECOVERY_TURNS };
+        for turn in 0..recovery_turns {
             self.turn()?;
-            if turn == CALM_TURNS / 2 {
+            if turn == RECOVERY_TURNS / 2 {
                 self.start_only_replica();
             }
             self.rebuild_unknown_generation();
@@ -188,32 +220,35 @@ impl SimulatedCluster {
         if self.was_rolled_back { Ok(()) } else { Err("the cluster does not get well again".to_owned()) }
     }
 
-    /// SAFE-13: a primary has every write that was acknowledged before, unless a snapshot has taken it away.
-    fn acknowledge(&mut self, at: usize, number: u32) -> InvariantResult {
-        let has_all = || {
-            self.hosts[at]
+    /// Records that a write was acknowledged, and checks SAFE-13: the primary must have every earlier
+    /// acknowledged write, unless a snapshot was restored.
+    fn acknowledge(&mut self, index: usize, number: u32) -> InvariantResult {
+        let count_present = || {
+            self.hosts[index]
                 .disk
                 .wal
                 .iter()
-                .filter(|one| self.acknowledged_writes.contains(&one.number))
+                .filter(|record| self.acknowledged_writes.contains(&record.number))
                 .count()
         };
-        if !self.was_rolled_back && has_all() != self.acknowledged_writes.len() {
-            return Err(format!("host {at} goes on without an acknowledged write"));
+        if !self.was_rolled_back && count_present() != self.acknowledged_writes.len() {
+            return Err(format!("host {index} goes on without an acknowledged write"));
         }
         self.acknowledged_writes.insert(number);
         Ok(())
     }
 
-    /// SAFE-13, SAFE-14: the data of this host is about to be replaced.
-    fn check_discard(&self, at: usize) -> InvariantResult {
-        let other = &self.hosts[1 - at];
+    /// Checks SAFE-13 and SAFE-14 before this host's data is replaced: it must not hold the only copy of an
+    /// acknowledged write.
+    fn check_discard(&self, index: usize) -> InvariantResult {
+        let other = &self.hosts[1 - index];
         let elsewhere =
-            other.disk.wal.iter().chain(&other.set_aside_wal).chain(&self.hosts[at].set_aside_wal);
+            other.disk.wal.iter().chain(&other.set_aside_wal).chain(&self.hosts[index].set_aside_wal);
         let elsewhere: BTreeSet<u32> = elsewhere.map(|record| record.number).collect();
-        let is_last = |number: &u32| self.acknowledged_writes.contains(number) && !elsewhere.contains(number);
-        let lost = self.hosts[at].disk.wal.iter().map(|record| record.number).find(is_last);
-        lost.map_or(Ok(()), |number| Err(format!("host {at} discards the acknowledged write {number}")))
+        let is_only_copy =
+            |number: &u32| self.acknowledged_writes.contains(number) && !elsewhere.contains(number);
+        let lost = self.hosts[index].disk.wal.iter().map(|record| record.number).find(is_only_copy);
+        lost.map_or(Ok(()), |number| Err(format!("host {index} discards the acknowledged write {number}")))
     }
 }
 
@@ -225,28 +260,30 @@ fn safe_13_no_history_loses_an_acknowledged_write() {
     });
     let mut writes = 0;
     for seed in seeds.clone() {
-        let mut world = SimulatedCluster::new(seed);
-        if let Err(why) = world.play() {
-            let mut again = SimulatedCluster { story: Some(Vec::new()), ..SimulatedCluster::new(seed) };
-            drop(again.play());
-            let story = again.story.unwrap();
-            panic!("seed {seed}: {why}\n{}", story[..story.len().min(400)].join("\n"));
+        let mut cluster = SimulatedCluster::new(seed);
+        if let Err(violation) = cluster.run_history() {
+            let mut traced = SimulatedCluster { event_log: Some(Vec::new()), ..SimulatedCluster::new(seed) };
+            drop(traced.run_history());
+            let event_log = traced.event_log.unwrap();
+            panic!("seed {seed}: {violation}\n{}", event_log[..event_log.len().min(400)].join("\n"));
         }
-        writes += world.acknowledged_writes.len() as u64;
+        writes += cluster.acknowledged_writes.len() as u64;
     }
     assert!(writes > (seeds.end - seeds.start) * 5, "only {writes} writes were acknowledged");
 }
 
 #[test]
-fn safe_13_the_histories_notice_a_source_that_is_stored_after_the_first_commit() {
-    let fails =
-        |seed| SimulatedCluster { delays_position_writes: true, ..SimulatedCluster::new(seed) }.play().err();
-    assert!((0..10_000).filter_map(fails).any(|why| why.contains("discards")));
+fn safe_13_the_simulation_detects_positions_that_are_saved_too_late() {
+    let find_violation = |seed| {
+        SimulatedCluster { delays_position_writes: true, ..SimulatedCluster::new(seed) }.run_history().err()
+    };
+    assert!((0..10_000).filter_map(find_violation).any(|violation| violation.contains("discards")));
 }
 
 #[test]
-fn safe_13_the_histories_notice_new_data_without_a_generation() {
-    let fails =
-        |seed| SimulatedCluster { ignores_generations: true, ..SimulatedCluster::new(seed) }.play().err();
-    assert!((0..1000).filter_map(fails).any(|why| why.contains("acknowledged write")));
+fn safe_13_the_simulation_detects_replaced_data_without_a_new_generation() {
+    let find_violation = |seed| {
+        SimulatedCluster { ignores_generations: true, ..SimulatedCluster::new(seed) }.run_history().err()
+    };
+    assert!((0..1000).filter_map(find_violation).any(|violation| violation.contains("acknowledged write")));
 }

@@ -1,4 +1,13 @@
-//! The server accepts no writes: when it starts, when it may connect to the primary, and when its data is replaced.
+//! The state machine for a server that does not accept writes. It decides when the server starts, when it may
+//! connect to the primary, and when its data has to be rebuilt.
+//!
+//! The central rule (SAFE-13) is that acknowledged writes are never discarded silently. A replica that may
+//! have WAL of its own is therefore compared with the primary before it connects (see `lineage.rs`).
+//!
+//! The *keeper* is the process that manages this host's replica on behalf of Palisade's agent. The *replica
+//! file* is Palisade's metadata file in the data directory, which records whether the data is usable. A new
+//! *generation* of the data begins whenever an operator deliberately gives up writes, for example by
+//! restoring a backup.
 
 use std::time::{Duration, Instant};
 
@@ -20,78 +29,90 @@ use crate::postgres::settings::SyncStandbys;
 use crate::postgres::wal_positions::{SaveUrgency, SeenPositions};
 use crate::replica_file::ReplicaFile;
 
-/// The time between two attempts to start a server, or to rebuild a replica. It doubles from the first value to the second.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
-/// A primary writes every second. If a standby applies nothing for so long, the primary is asked whether this standby can follow it at all.
+/// The delay between attempts to start the server or to rebuild the replica. It doubles after each failure.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(20);
+/// A primary writes every second. If a standby replays nothing for this long, its WAL is compared with the
+/// primary's to see whether it can follow at all.
 const NO_WAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The primary's commits may wait for a replica on trial, so the primary is asked again soon.
-const TRIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// So much of a record has its checksum, also if the header of a page lies in between.
+/// The delay before an inconclusive comparison is repeated. It is short, because the primary's commits may be
+/// waiting for this replica.
+const COMPARISON_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// This many bytes from the start of a WAL record include its checksum, even if a page header interrupts the
+/// record.
 const RECORD_HEAD_BYTES: u64 = 64;
-/// The archiver of a previous primary is ended if one file takes longer. There is no standby until then.
+/// The archiver of a former primary is stopped if one file takes longer than this. The host cannot be a
+/// standby until the archiver has exited.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(120);
-/// In strict mode, the commits of the new primary wait for this replica.
+/// The total time that the archiver gets with `synchronous_strict`, because the new primary's commits wait
+/// for this replica.
 const STRICT_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The new primary does not wait for a previous one that has been archiving for longer.
-const ARCHIVE_PATIENCE: Duration = Duration::from_millis(300);
+/// The new primary stops waiting for a former one that has been archiving for longer than this.
+const ARCHIVE_GRACE_PERIOD: Duration = Duration::from_millis(300);
 
 pub(in crate::postgres) struct StandbyRole {
     pub(in crate::postgres) link: PrimaryLink,
-    /// When it got its link.
-    linked: Instant,
-    inquiry: Inquiry,
+    /// When `link` was last set by an order.
+    linked_at: Instant,
+    comparison: Comparison,
     next_start: Instant,
     retry_delay: Duration,
-    /// The process of the server that has received WAL. Its data cannot have been exchanged since.
+    /// The server process that has received WAL. The data cannot have been exchanged while this process is
+    /// running.
     pub(super) streaming_pid: Option<Pid>,
     archiving: Option<Archiving>,
     /// Whether the settings have to be written again.
-    is_unwritten: bool,
+    needs_reconfigure: bool,
 }
 
 pub(in crate::postgres) struct RebuildingRole {
-    /// The host that the replica is to follow afterwards.
+    /// The host that the replica will follow afterwards.
     pub(super) primary: HostId,
-    /// The pause after a failure.
+    /// The delay before the next attempt, should this one fail.
     retry_delay: Duration,
 }
 
-/// How a standby stands to the primary.
+/// The relation of a standby to the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::postgres) enum PrimaryLink {
     /// The agent has named no primary.
     NoPrimary,
-    /// SAFE-13: a replica that may be ahead of a new primary does not connect until its WAL was compared with the primary's. PostgreSQL
-    /// itself would take its first report for a confirmation of commits. And if two hosts were promoted at the same position, their
-    /// timelines have the same number, so the replica would overwrite its own WAL and go on with other data.
+    /// SAFE-13: a replica that may be ahead of a new primary does not connect until its WAL has been compared
+    /// with the primary's. PostgreSQL would mistake its first position report for a confirmation of commits.
+    /// Also, if two hosts were promoted at the same position, their timelines have the same number, and the
+    /// replica would overwrite its own WAL with different data.
     AwaitingComparison(HostId),
     Connected(HostId),
-    /// It cannot follow this primary. The agent orders a rebuild when no host needs the data any more.
+    /// The replica cannot follow this primary. The agent orders a rebuild once no host needs the data any
+    /// more.
     NeedsRebuild(HostId),
-    /// An operator wants the data removed before it is copied anew. The server stays stopped until then.
+    /// An operator has asked for the data to be removed and copied again. The server stays stopped until
+    /// then.
     RebuildOrdered(Option<HostId>),
 }
 
-/// The question to the primary whether this replica can follow it.
+/// The state of the WAL comparison that tells whether this replica can follow the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Inquiry {
+enum Comparison {
     NotBefore(Instant),
-    /// About this position. `None`: about the last record of a stopped primary.
-    UnderWay(Option<Lsn>),
+    /// A comparison up to this replay position is running. `None` means that it covers the last record of a
+    /// stopped primary.
+    Running(Option<Lsn>),
 }
 
-/// A previous primary has written its last checkpoint, and only its archiver goes on.
+/// The progress of a former primary that has written its last checkpoint, and is still archiving.
 #[derive(Clone, Copy)]
 struct Archiving {
     since: Instant,
     files_left: usize,
-    progressed: Instant,
+    last_progress_at: Instant,
 }
 
 pub(in crate::postgres) enum StandbyReading {
-    /// It accepts writes, although this keeper has not promoted it.
+    /// The server accepts writes, although this keeper has not promoted it.
     UnexpectedPrimary(SyncStandbys),
-    /// `has_files`: the primary was asked for its configuration.
+    /// No server is running. `has_files_for_start` means that the attempt to fetch the primary's
+    /// configuration has finished.
     Stopped {
         data: StoppedData,
         has_files_for_start: bool,
@@ -99,27 +120,26 @@ pub(in crate::postgres) enum StandbyReading {
     OnlyArchiving {
         files_left: usize,
     },
-    /// It starts, or refuses the keeper's login.
+    /// The server is starting, or refuses the keeper's login.
     NotResponding,
     Hung,
-    /// A new replica will never get or apply the WAL that it needs for its first start.
+    /// A new replica will never be able to get or replay the WAL that it needs for its first start.
     LacksWal,
     Responding(StreamReading),
 }
 
-/// A standby that answers.
+/// A reading of a standby that answers queries.
 pub(in crate::postgres) struct StreamReading {
     pub(in crate::postgres) pid: Pid,
     pub(in crate::postgres) system_identifier: String,
     pub(in crate::postgres) replay: replay::ReplayReading,
-    /// The newest timeline on its disk.
     pub(in crate::postgres) newest_local_timeline: u32,
     pub(in crate::postgres) newest_write_ms: Option<u64>,
-    /// For how long it has applied nothing.
+    /// The time since the replay last made progress.
     pub(in crate::postgres) replay_idle_for: Duration,
-    /// One of its settings needs a restart, or its replay is stuck.
+    /// Whether a setting needs a restart, or the replay is stuck.
     pub(in crate::postgres) must_restart: bool,
-    /// The result of [`KeeperStep::CompareWithPrimary`]. An error if the primary has not answered.
+    /// The result of [`KeeperStep::CompareWithPrimary`], which is an error if the primary has not answered.
     pub(in crate::postgres) lineage: Option<Result<Lineage, String>>,
 }
 
@@ -132,7 +152,7 @@ impl PrimaryLink {
         }
     }
 
-    /// The host that the server's settings are to name.
+    /// Returns the host that the server should be configured to stream from.
     pub(in crate::postgres) fn connected_primary(self) -> Option<HostId> {
         if let Self::Connected(host) = self { Some(host) } else { None }
     }
@@ -146,24 +166,25 @@ impl StandbyRole {
     pub(super) fn new(link: PrimaryLink, now: Instant) -> Self {
         Self {
             link,
-            linked: now,
-            inquiry: Inquiry::NotBefore(now),
+            linked_at: now,
+            comparison: Comparison::NotBefore(now),
             next_start: now,
-            retry_delay: RETRY_DELAYS.0,
+            retry_delay: MIN_RETRY_DELAY,
             streaming_pid: None,
             archiving: None,
-            is_unwritten: false,
+            needs_reconfigure: false,
         }
     }
 
-    /// Whether a stopped server is to start as a standby, now or after a pause.
+    /// Whether a stopped server should be started as a standby, now or after the retry delay.
     pub(in crate::postgres) fn should_start(&self, file: &ReplicaFile, data: &StoppedData) -> bool {
         match (self.link, data) {
-            // A standby would ignore the target of the recovery.
+            // A standby would ignore the target of a prepared recovery.
             (PrimaryLink::RebuildOrdered(_), _) | (_, StoppedData::PreparedRecovery) => false,
-            // That would empty the unlogged tables, although this host may well be the next primary.
+            // A start as a standby would empty the unlogged tables, although this host may well be the next
+            // primary.
             (PrimaryLink::NoPrimary, StoppedData::StoppedPrimary(_)) => false,
-            // An administrator is unpacking it.
+            // An administrator may still be unpacking the backup.
             (PrimaryLink::NoPrimary, StoppedData::UnstartedBaseBackup)
                 if file.state == ReplicaState::Usable =>
             {
@@ -183,34 +204,35 @@ impl StandbyRole {
         now >= self.next_start
     }
 
-    /// Ends the pause after a failed start.
+    /// Cancels the delay after a failed start.
     pub(in crate::postgres) fn retry_at_once(&mut self, now: Instant) {
         self.next_start = now;
     }
 
     pub(in crate::postgres) fn is_failing_to_start(&self) -> bool {
-        self.retry_delay > RETRY_DELAYS.0 * 2
+        self.retry_delay > MIN_RETRY_DELAY * 2
     }
 
-    /// Whether a new primary is to go on without this replica for the time being.
+    /// Whether this replica has been archiving for so long that the new primary should stop waiting for it.
     pub(in crate::postgres) fn is_archiving(&self, now: Instant) -> bool {
-        self.archiving.is_some_and(|archiving| now > archiving.since + ARCHIVE_PATIENCE)
+        self.archiving.is_some_and(|archiving| now > archiving.since + ARCHIVE_GRACE_PERIOD)
     }
 
-    /// The commits of a new primary wait until this replica has passed its trial.
+    /// The commits of a new primary wait until this replica's WAL has been compared.
     pub(super) fn are_clients_waiting(&self, now: Instant) -> bool {
-        matches!(self.link, PrimaryLink::AwaitingComparison(_)) && now < self.linked + STANDBY_ARRIVAL_TIMEOUT
+        matches!(self.link, PrimaryLink::AwaitingComparison(_))
+            && now < self.linked_at + STANDBY_ARRIVAL_TIMEOUT
     }
 
     pub(super) fn handle_failed_step(&mut self, now: Instant) {
-        // The step that begins it may have been left out.
-        self.inquiry = Inquiry::NotBefore(now);
-        self.is_unwritten = true;
+        // The step that starts the comparison may have been skipped.
+        self.comparison = Comparison::NotBefore(now);
+        self.needs_reconfigure = true;
     }
 
     fn retry_later(&mut self, now: Instant) {
         self.next_start = now + self.retry_delay;
-        self.retry_delay = RETRY_DELAYS.1.min(self.retry_delay * 2);
+        self.retry_delay = MAX_RETRY_DELAY.min(self.retry_delay * 2);
     }
 
     fn cannot_follow(&mut self) -> Vec<KeeperStep> {
@@ -224,11 +246,11 @@ impl StandbyRole {
         vec![KeeperStep::Report(ReplicaReport::CannotFollow)]
     }
 
-    fn at_stopped(
+    fn handle_stopped(
         &mut self,
         file: &ReplicaFile,
         data: &StoppedData,
-        has_files: bool,
+        has_files_for_start: bool,
         now: Instant,
     ) -> Vec<KeeperStep> {
         if !self.is_start_due(now) {
@@ -236,45 +258,47 @@ impl StandbyRole {
         }
         if !file.has_complete_files && *data != StoppedData::PreparedRecovery && self.link.primary().is_some()
         {
-            self.next_start = now + RETRY_DELAYS.1;
+            self.next_start = now + MAX_RETRY_DELAY;
             return self.cannot_follow();
         }
-        if !self.should_start(file, data) || !has_files {
+        if !self.should_start(file, data) || !has_files_for_start {
             return Vec::new();
         }
-        let is_first = self.retry_delay == RETRY_DELAYS.0;
+        let is_first_attempt = self.retry_delay == MIN_RETRY_DELAY;
         self.retry_later(now);
-        let start = |how| KeeperStep::Start { mode: how, primary: self.link.connected_primary() };
+        let start = |mode| KeeperStep::Start { mode, primary: self.link.connected_primary() };
         match (data, self.link.primary()) {
-            // After a switchover, the new primary's commits wait for this start, so the trial runs beside it.
-            (StoppedData::StoppedPrimary(checkpoint), Some(primary)) if is_first => {
-                let end = Lsn(checkpoint.lsn + RECORD_HEAD_BYTES);
+            // After a switchover, the new primary's commits wait for this start, so the comparison runs in
+            // parallel with it.
+            (StoppedData::StoppedPrimary(checkpoint), Some(primary)) if is_first_attempt => {
+                let wal_end = Lsn(checkpoint.lsn + RECORD_HEAD_BYTES);
                 let steps = vec![
-                    KeeperStep::CompareWithPrimary { primary, wal_end: end },
+                    KeeperStep::CompareWithPrimary { primary, wal_end },
                     start(StartMode::StandbyAfterSwitchover),
                 ];
-                self.inquiry = Inquiry::UnderWay(None);
+                self.comparison = Comparison::Running(None);
                 steps
             }
             (_, Some(_) | None) => vec![start(StartMode::Standby)],
         }
     }
 
-    fn at_archiving(&mut self, files_left: usize, is_strict: bool, now: Instant) -> Vec<KeeperStep> {
-        let is_needed = is_strict && self.link.primary().is_some();
-        let archiving = self.archiving.get_or_insert(Archiving { since: now, files_left, progressed: now });
+    fn handle_archiving(&mut self, files_left: usize, is_strict: bool, now: Instant) -> Vec<KeeperStep> {
+        let is_blocking_commits = is_strict && self.link.primary().is_some();
+        let archiving =
+            self.archiving.get_or_insert(Archiving { since: now, files_left, last_progress_at: now });
         if std::mem::replace(&mut archiving.files_left, files_left) != files_left {
-            archiving.progressed = now;
+            archiving.last_progress_at = now;
         }
-        let end = if is_needed {
+        let deadline = if is_blocking_commits {
             archiving.since + STRICT_ARCHIVE_TIMEOUT
         } else {
-            archiving.progressed + ARCHIVE_TIMEOUT
+            archiving.last_progress_at + ARCHIVE_TIMEOUT
         };
-        if now > end { vec![KeeperStep::StopArchiver] } else { Vec::new() }
+        if now > deadline { vec![KeeperStep::StopArchiver] } else { Vec::new() }
     }
 
-    fn note_positions(&mut self, stream: &StreamReading, positions: &mut SeenPositions) -> KeeperStep {
+    fn record_positions(&mut self, stream: &StreamReading, positions: &mut SeenPositions) -> KeeperStep {
         let replay = stream.replay;
         match self.link.connected_primary().zip(replay.timeline) {
             Some((primary, timeline)) if replay.is_receiving => {
@@ -288,7 +312,9 @@ impl StandbyRole {
             }
             Some(_) | None => positions.record_own_replay(stream.newest_local_timeline, replay.wal_end()),
         }
-        // Only then does the time belong to the position.
+
+        // While the replay is still working through local WAL, the timestamp does not correspond to the
+        // recorded position.
         if replay.is_at_wal_end || replay.is_receiving {
             positions.newest_write_ms = stream.newest_write_ms.or(positions.newest_write_ms);
         }
@@ -299,8 +325,8 @@ impl StandbyRole {
         })
     }
 
-    /// Asks the primary when that is due, and acts on its answer.
-    fn inquire(
+    /// Starts a comparison with the primary when one is due, and acts on its result.
+    fn poll_comparison(
         &mut self,
         stream: &StreamReading,
         positions: &mut SeenPositions,
@@ -312,23 +338,25 @@ impl StandbyRole {
         else {
             return Vec::new();
         };
-        let (replay, is_connected) = (stream.replay, self.link.connected_primary().is_some());
-        match (self.inquiry, &stream.lineage) {
-            (Inquiry::UnderWay(_), None) => Vec::new(),
-            (Inquiry::UnderWay(position), Some(lineage)) => {
+        let replay = stream.replay;
+        let is_connected = self.link.connected_primary().is_some();
+        match (self.comparison, &stream.lineage) {
+            (Comparison::Running(_), None) => Vec::new(),
+            (Comparison::Running(position), Some(lineage)) => {
                 let is_urgent = !is_connected
                     && !matches!(
                         lineage,
                         Ok(Lineage::NeedsRebuild(_) | Lineage::AheadOfPrimary | Lineage::OlderGeneration)
                     );
-                let delay = if is_urgent { TRIAL_RETRY_DELAY } else { NO_WAL_TIMEOUT };
-                self.inquiry = Inquiry::NotBefore(now + delay);
+                let delay = if is_urgent { COMPARISON_RETRY_DELAY } else { NO_WAL_TIMEOUT };
+                self.comparison = Comparison::NotBefore(now + delay);
+                // The result is out of date if the replay has advanced in the meantime.
                 if position.is_some_and(|position| position != replay.replayed) {
                     return Vec::new();
                 }
-                self.take_lineage(primary, lineage, stream, positions)
+                self.handle_lineage(primary, lineage, stream, positions)
             }
-            (Inquiry::NotBefore(due), _) => {
+            (Comparison::NotBefore(due), _) => {
                 let is_stuck = replay.blocker.is_none() && stream.replay_idle_for >= NO_WAL_TIMEOUT;
                 let is_needed = match self.link {
                     PrimaryLink::AwaitingComparison(_) => replay.is_at_wal_end,
@@ -340,13 +368,13 @@ impl StandbyRole {
                 if !is_needed || now < due {
                     return Vec::new();
                 }
-                self.inquiry = Inquiry::UnderWay(Some(replay.replayed));
+                self.comparison = Comparison::Running(Some(replay.replayed));
                 vec![KeeperStep::CompareWithPrimary { primary, wal_end: replay.replayed }]
             }
         }
     }
 
-    fn take_lineage(
+    fn handle_lineage(
         &mut self,
         primary: HostId,
         lineage: &Result<Lineage, String>,
@@ -357,12 +385,13 @@ impl StandbyRole {
             (Ok(Lineage::AheadOfPrimary), link) => {
                 positions.is_ahead_of_primary = true;
                 self.link = PrimaryLink::AwaitingComparison(primary);
-                // The primary's WAL would overwrite this replica's own.
+                // Disconnect, because the primary's WAL would overwrite this replica's own.
                 if link == self.link { Vec::new() } else { vec![self.link.configure_step()] }
             }
             (Ok(Lineage::OlderGeneration), _) => {
                 positions.is_ahead_of_primary = true;
-                // The mark must be on the disk before the rebuild, which sets the data aside because of it.
+                // The flag must be on disk before the rebuild starts, because it makes the rebuild keep the
+                // old data.
                 let mut steps = vec![KeeperStep::SavePositions(SaveUrgency::AndWait)];
                 let reports = self.cannot_follow();
                 steps.push(self.link.configure_step());
@@ -370,22 +399,28 @@ impl StandbyRole {
                 steps
             }
             (Ok(Lineage::NeedsRebuild(_)), _) => self.cannot_follow(),
-            // SAFE-13: the primary may return with other data.
+            // SAFE-13: the primary may come back with different data, so the earlier verdict must not lead to
+            // a rebuild.
             (Err(_), PrimaryLink::NeedsRebuild(_)) => {
                 self.link = PrimaryLink::AwaitingComparison(primary);
                 vec![self.link.configure_step()]
             }
             (Ok(Lineage::CanFollow(_)), PrimaryLink::Connected(_)) | (Err(_), _) => Vec::new(),
             (Ok(Lineage::CanFollow(timeline)), _) => {
-                let mut steps =
-                    Vec::from_iter(positions.wal_source.is_none().then_some(KeeperStep::RecordArchiveGap));
-                let (system, lsn) = (stream.system_identifier.clone(), stream.replay.replayed.0);
-                positions.begin_to_follow(
-                    primary,
-                    WalPosition { system_identifier: system, timeline: *timeline, lsn },
-                );
+                let mut steps = Vec::new();
+                // A replica without a WAL source was last a primary.
+                if positions.wal_source.is_none() {
+                    steps.push(KeeperStep::RecordArchiveGap);
+                }
+                let position = WalPosition {
+                    system_identifier: stream.system_identifier.clone(),
+                    timeline: *timeline,
+                    lsn: stream.replay.replayed.0,
+                };
+                positions.begin_to_follow(primary, position);
                 self.link = PrimaryLink::Connected(primary);
-                // SAFE-13: the source is on the disk before its first commit arrives, because the host may fail before the next reading.
+                // SAFE-13: the WAL source has to be on disk before the first commit arrives, because this
+                // host may fail before the next reading.
                 steps.extend([KeeperStep::SavePositions(SaveUrgency::AndWait), self.link.configure_step()]);
                 steps
             }
@@ -404,45 +439,52 @@ impl ReplicaMachine {
         if matches!(reading, StandbyReading::Stopped { data, .. } if *data != StoppedData::Standby) {
             steps.push(self.forget_wal_source());
         }
+
         let KeeperRole::Standby(standby) = &mut self.role else { return steps };
         if !matches!(reading, StandbyReading::OnlyArchiving { .. }) {
             standby.archiving = None;
         }
+
         steps.extend(match reading {
-            StandbyReading::UnexpectedPrimary(waits_for) => self.adopt_primary(waits_for, now),
-            StandbyReading::Stopped { data, has_files_for_start: has_files } => {
-                standby.at_stopped(file, data, *has_files, now)
+            StandbyReading::UnexpectedPrimary(sync_standbys) => self.adopt_primary(sync_standbys, now),
+            StandbyReading::Stopped { data, has_files_for_start } => {
+                standby.handle_stopped(file, data, *has_files_for_start, now)
             }
             StandbyReading::OnlyArchiving { files_left } => {
-                standby.at_archiving(*files_left, self.settings.is_synchronous_strict, now)
+                standby.handle_archiving(*files_left, self.settings.is_synchronous_strict, now)
             }
             StandbyReading::NotResponding => Vec::new(),
             StandbyReading::Hung => vec![KeeperStep::Kill("the standby hangs".to_owned())],
             StandbyReading::LacksWal => standby.cannot_follow(),
-            StandbyReading::Responding(stream) => self.at_stream(file, stream, now),
+            StandbyReading::Responding(stream) => self.handle_stream(file, stream, now),
         });
         steps
     }
 
-    fn at_stream(&mut self, file: &ReplicaFile, stream: &StreamReading, now: Instant) -> Vec<KeeperStep> {
+    fn handle_stream(&mut self, file: &ReplicaFile, stream: &StreamReading, now: Instant) -> Vec<KeeperStep> {
         let KeeperRole::Standby(standby) = &mut self.role else { return Vec::new() };
-        let mut steps = vec![standby.note_positions(stream, &mut self.positions)];
+        let mut steps = vec![standby.record_positions(stream, &mut self.positions)];
         if stream.must_restart {
             standby.next_start = now;
-            standby.inquiry = Inquiry::NotBefore(now);
+            standby.comparison = Comparison::NotBefore(now);
             steps.push(KeeperStep::Stop);
             return steps;
         }
-        standby.retry_delay = RETRY_DELAYS.0;
+        standby.retry_delay = MIN_RETRY_DELAY;
         self.recovery_deadline = None;
         steps.push(KeeperStep::SetYieldRecoveryMarker(false));
-        if std::mem::take(&mut standby.is_unwritten) {
+        if std::mem::take(&mut standby.needs_reconfigure) {
             steps.extend([KeeperStep::SavePositions(SaveUrgency::AndWait), standby.link.configure_step()]);
         }
-        steps.extend(standby.inquire(stream, &mut self.positions, now));
-        let source = standby.link.connected_primary().filter(|_| stream.replay.is_receiving);
-        if file.state == ReplicaState::Partial && source.is_some() && source == self.positions.wal_source {
-            // It answers, so it has all that it needs for a start. SAFE-13: its source is on the disk before it counts.
+        steps.extend(standby.poll_comparison(stream, &mut self.positions, now));
+        let is_streaming_from_source = stream.replay.is_receiving
+            && standby
+                .link
+                .connected_primary()
+                .is_some_and(|primary| self.positions.wal_source == Some(primary));
+        if file.state == ReplicaState::Partial && is_streaming_from_source {
+            // The server answers queries, so its data is consistent. SAFE-13: its WAL source has to be on
+            // disk before the replica is reported as usable.
             let file = ReplicaFile::new(self.settings.local_host, ReplicaState::Usable, SyncSet::default());
             steps.extend([
                 KeeperStep::SavePositions(SaveUrgency::AndWait),
@@ -453,18 +495,20 @@ impl ReplicaMachine {
         steps
     }
 
+    /// Handles the order to follow the primary on `host`.
     pub(super) fn follow(
         &mut self,
         host: HostId,
-        found: &LocalReplicaState,
+        local_state: &LocalReplicaState,
         now: Instant,
     ) -> Vec<KeeperStep> {
-        let is_new = match found.server {
+        let is_new_primary = match local_state.server {
             ServerProcess::Primary | ServerProcess::UnexpectedPrimary(_) => return Vec::new(),
             // A known primary may have been rolled back while this server was stopped.
             ServerProcess::Stopped => true,
             ServerProcess::Standby { primary, .. } => primary != Some(host),
         };
+
         let mut steps = Vec::new();
         if let KeeperRole::Primary(_) = self.role {
             self.reset_to_standby(now);
@@ -472,19 +516,22 @@ impl ReplicaMachine {
         }
         self.recovery_deadline = None;
         steps.push(KeeperStep::SetYieldRecoveryMarker(false));
+
         match &mut self.role {
             KeeperRole::Standby(standby) => {
                 standby.link = match standby.link {
                     PrimaryLink::RebuildOrdered(_) => PrimaryLink::RebuildOrdered(Some(host)),
-                    _ if is_new && may_be_ahead(&found.file) => PrimaryLink::AwaitingComparison(host),
+                    _ if is_new_primary && may_be_ahead(&local_state.file) => {
+                        PrimaryLink::AwaitingComparison(host)
+                    }
                     PrimaryLink::NoPrimary
                     | PrimaryLink::AwaitingComparison(_)
                     | PrimaryLink::Connected(_)
                     | PrimaryLink::NeedsRebuild(_) => PrimaryLink::Connected(host),
                 };
-                standby.linked = now;
+                standby.linked_at = now;
                 standby.next_start = now;
-                standby.inquiry = Inquiry::NotBefore(now);
+                standby.comparison = Comparison::NotBefore(now);
                 steps.push(standby.link.configure_step());
             }
             KeeperRole::Rebuilding(rebuilding) => rebuilding.primary = host,
@@ -493,56 +540,62 @@ impl ReplicaMachine {
         steps
     }
 
-    /// An operator has the replica rebuilt.
+    /// Handles an operator's request to rebuild the replica.
     pub(super) fn handle_rebuild_order(&mut self) -> Vec<KeeperStep> {
         let KeeperRole::Standby(standby) = &mut self.role else { return Vec::new() };
         standby.link = PrimaryLink::RebuildOrdered(standby.link.primary());
         vec![KeeperStep::Stop, KeeperStep::Report(ReplicaReport::CannotFollow)]
     }
 
-    /// `keeps_old`: this host was the primary of an older generation.
+    /// Handles the agent's order to rebuild from `source_host`. `keeps_old_replica` means that this host was
+    /// the primary of an older generation.
     pub(super) fn rebuild(
         &mut self,
-        from: HostId,
-        keeps_old: bool,
-        found: &LocalReplicaState,
+        source_host: HostId,
+        keeps_old_replica: bool,
+        local_state: &LocalReplicaState,
     ) -> Vec<KeeperStep> {
-        // The engine takes the data for partial from this order on.
+        // The agent assumes that the data is partial from this order on, so the file has to be reported
+        // again.
         self.reported_file = None;
         let KeeperRole::Standby(standby) = &self.role else { return Vec::new() };
-        // SAFE-13: clients were told of the writes of a primary that has waited for no standby.
-        let was_alone = self.positions.was_unreplicated_primary;
-        // If it has followed another primary since, that host has all of its writes.
+
+        // SAFE-13: a primary that waited for no standby has acknowledged writes that may exist nowhere else.
+        let was_unreplicated = self.positions.was_unreplicated_primary;
+        // If this replica has followed another primary since, that host has all of its writes.
         let has_own_writes =
-            keeps_old && found.file.has_complete_files && self.positions.wal_source.is_none();
-        let is_discarded = found.file.set_aside_name.is_some();
-        let old = match standby.link {
-            // An order that comes late must not spoil the replica that was just made.
+            keeps_old_replica && local_state.file.has_complete_files && self.positions.wal_source.is_none();
+        let is_discarded = local_state.file.set_aside_name.is_some();
+        let old_data = match standby.link {
+            // A late order must not destroy a replica that was just rebuilt.
             PrimaryLink::NoPrimary | PrimaryLink::AwaitingComparison(_) | PrimaryLink::Connected(_) => {
                 return Vec::new();
             }
-            _ if has_own_writes || is_discarded || found.is_corrupt => OldDataPolicy::Keep,
+            _ if has_own_writes || is_discarded || local_state.is_corrupt => OldDataPolicy::Keep,
             PrimaryLink::RebuildOrdered(_) => OldDataPolicy::Remove,
-            PrimaryLink::NeedsRebuild(_) if was_alone || self.positions.is_ahead_of_primary => {
+            PrimaryLink::NeedsRebuild(_) if was_unreplicated || self.positions.is_ahead_of_primary => {
                 OldDataPolicy::Keep
             }
             PrimaryLink::NeedsRebuild(_) => OldDataPolicy::Rewind,
         };
-        let was_primary = found.file.state == ReplicaState::Usable && self.positions.wal_source.is_none();
-        // With `max_loss`, the configuration accepts such a loss. Debian's own database on a new host has never had the workload's clients.
-        let has_lost_writes = was_alone
-            && found.file.has_complete_files
-            && old == OldDataPolicy::Keep
+
+        let was_primary =
+            local_state.file.state == ReplicaState::Usable && self.positions.wal_source.is_none();
+        // Asynchronous replication (`max_loss`) accepts such a loss. Incomplete data, such as the default
+        // database of a newly installed host, has never served the workload's clients.
+        let has_lost_writes = was_unreplicated
+            && local_state.file.has_complete_files
+            && old_data == OldDataPolicy::Keep
             && !self.settings.reports_data_age;
         self.role =
-            KeeperRole::Rebuilding(RebuildingRole { primary: from, retry_delay: standby.retry_delay });
+            KeeperRole::Rebuilding(RebuildingRole { primary: source_host, retry_delay: standby.retry_delay });
         self.positions = SeenPositions::new(self.settings.local_host);
-        let mut steps = Vec::from_iter(was_primary.then_some(KeeperStep::RecordArchiveGap));
-        steps.push(KeeperStep::Rebuild { source_host: from, old_data: old, has_lost_writes });
+        let mut steps = if was_primary { vec![KeeperStep::RecordArchiveGap] } else { Vec::new() };
+        steps.push(KeeperStep::Rebuild { source_host, old_data, has_lost_writes });
         steps
     }
 
-    /// A rebuild has ended, and has left this file beside the data, if that can be read.
+    /// Called when a rebuild has ended. `file` is the resulting replica file, if it could be read.
     pub(in crate::postgres) fn end_rebuild(
         &mut self,
         has_failed: bool,
@@ -564,7 +617,8 @@ impl ReplicaMachine {
     }
 }
 
-/// A new replica has no WAL of its own, and answers only after it has connected.
+/// Whether the replica may have WAL that the primary lacks. A new replica has no WAL of its own, and cannot
+/// be compared anyway, because it answers queries only after it has connected.
 pub(in crate::postgres) fn may_be_ahead(file: &ReplicaFile) -> bool {
     file.state == ReplicaState::Usable || file.sync_set.written_by.is_some()
 }
@@ -575,22 +629,23 @@ mod tests {
 
     #[test]
     fn safe_13_a_stopped_standby_is_compared_with_its_known_primary_too() {
-        let ([me, primary], now) = ([0, 1].map(|number| HostId::new(number).unwrap()), Instant::now());
+        let [local_host, primary] = [0, 1].map(|number| HostId::new(number).unwrap());
+        let now = Instant::now();
         let settings = serde_json::from_str(r#"{"me":0,"hosts":{},"password":""}"#).unwrap();
-        let mut replica = ReplicaMachine::new(settings, SeenPositions::new(me), now);
+        let mut replica = ReplicaMachine::new(settings, SeenPositions::new(local_host), now);
         replica.positions.wal_source = Some(primary);
         let running = ServerProcess::Standby { pid: Pid::from_raw(7), primary: Some(primary) };
         for (server, link) in [
             (running, PrimaryLink::Connected(primary)),
             (ServerProcess::Stopped, PrimaryLink::AwaitingComparison(primary)),
         ] {
-            let found = LocalReplicaState {
-                file: ReplicaFile::for_origin(me),
+            let local_state = LocalReplicaState {
+                file: ReplicaFile::for_origin(local_host),
                 server,
                 is_corrupt: false,
                 awaits_recovery: false,
             };
-            assert_eq!(replica.follow(primary, &found, now).last(), Some(&link.configure_step()));
+            assert_eq!(replica.follow(primary, &local_state, now).last(), Some(&link.configure_step()));
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Which replication slots may be dropped. Nothing else drops one.
+//! Decides which replication slots may be dropped.
+//!
+//! Dropping a slot can make its client lose changes, so a slot can only be dropped through a
+//! [`DroppableSlot`], whose constructors check the conditions.
 
 use super::ReplicationSlot;
 use crate::postgres::upkeep::LazyConnection;
@@ -6,10 +9,12 @@ use crate::postgres::upkeep::LazyConnection;
 /// The names of the temporary slots of a standby begin with this.
 pub(super) const TEMPORARY_SLOT_PREFIX: &str = "palisade_holds_";
 
-/// SAFE-14: a slot that Palisade has made, that is left from a primary, or that would fill the disk of a standby.
+/// A slot that Palisade has created, that is left over from a primary, or that would fill a standby's disk.
+///
+/// SAFE-14: Palisade destroys nothing that is not its own without such a reason.
 pub(super) struct DroppableSlot<'a> {
     name: &'a str,
-    /// For the log.
+    /// The reason for dropping the slot, for the log.
     pub(super) reason: &'static str,
 }
 
@@ -18,9 +23,9 @@ pub(super) struct DroppableSlot<'a> {
 pub(super) struct StandbySlotFacts<'a> {
     /// The primary's slot with the same name.
     pub(super) primary_slot: Option<&'a ReplicationSlot>,
-    /// The client of that slot has left it too far behind.
+    /// Whether the client of the primary's slot is disconnected and too far behind.
     pub(super) is_abandoned: bool,
-    /// The ledger has the name: a primary has had such a slot.
+    /// Whether this host has recorded that a primary had a slot with this name.
     pub(super) is_in_ledger: bool,
     pub(super) fills_disk: bool,
     /// PostgreSQL's major version.
@@ -28,36 +33,52 @@ pub(super) struct StandbySlotFacts<'a> {
 }
 
 impl<'a> DroppableSlot<'a> {
-    /// A slot with a name that only Palisade gives.
+    /// Accepts a slot with a name that only Palisade uses.
     pub(super) fn if_managed(slot: &'a ReplicationSlot) -> Option<Self> {
         let is_own =
             slot.is_managed() || (slot.temporary && slot.slot_name.starts_with(TEMPORARY_SLOT_PREFIX));
-        is_own.then_some(Self { name: &slot.slot_name, reason: "Palisade no longer needs it" })
+        if !is_own {
+            return None;
+        }
+        Some(Self { name: &slot.slot_name, reason: "Palisade no longer needs it" })
     }
 
-    /// A slot that keeps no WAL cannot be advanced, and one whose origin keeps none would never be.
+    /// Accepts an inactive copy if only one of the two slots retains WAL. A copy that retains none cannot be
+    /// advanced, and a copy whose origin retains none would never be.
     pub(super) fn if_mismatched(copy: &'a ReplicationSlot, origin: &ReplicationSlot) -> Option<Self> {
-        let is_unlike =
+        let is_mismatched =
             !copy.active && copy.restart_position().is_some() != origin.restart_position().is_some();
-        is_unlike.then_some(Self { name: &copy.slot_name, reason: "it cannot follow the primary's slot" })
+        if !is_mismatched {
+            return None;
+        }
+        Some(Self { name: &copy.slot_name, reason: "it cannot follow the primary's slot" })
     }
 
+    /// Accepts a slot on a standby that is obsolete or harmful.
     pub(super) fn on_standby(slot: &'a ReplicationSlot, facts: StandbySlotFacts<'_>) -> Option<Self> {
         let is_logical = slot.plugin.is_some();
         // A standby cannot create a failover slot, and before version 16 it cannot create any logical slot.
-        let is_of_a_primary = facts.is_in_ledger || slot.failover || (is_logical && facts.major_version < 16);
-        // `xmin` does not advance here, and would hold up vacuum on the primary.
-        let is_no_copy = is_logical || slot.xmin.is_some() || slot.catalog_xmin.is_some() || !slot.is_valid();
-        let why = match facts.primary_slot {
-            _ if slot.active || slot.temporary || slot.synced => return None,
+        let came_from_primary =
+            facts.is_in_ledger || slot.failover || (is_logical && facts.major_version < 16);
+        // Palisade's copies are valid physical slots without an `xmin`. An `xmin` would never advance here,
+        // and would hold up vacuum on the primary.
+        let is_unusable_as_copy =
+            is_logical || slot.xmin.is_some() || slot.catalog_xmin.is_some() || !slot.is_valid();
+        if slot.active || slot.temporary || slot.synced {
+            return None;
+        }
+
+        let reason = match facts.primary_slot {
             _ if slot.is_managed() => "it is left from this host's time as the primary",
             _ if facts.fills_disk => "it keeps more WAL than the disk has left",
             Some(_) if facts.is_abandoned => "its client has not read the WAL for too long",
-            Some(origin) if is_no_copy || origin.failover => "a copy of the primary's slot takes its place",
-            None if is_of_a_primary => "the primary does not have it, and it would keep the WAL for ever",
+            Some(origin) if is_unusable_as_copy || origin.failover => {
+                "a copy of the primary's slot takes its place"
+            }
+            None if came_from_primary => "the primary does not have it, and it would keep the WAL for ever",
             Some(_) | None => return None,
         };
-        Some(Self { name: &slot.slot_name, reason: why })
+        Some(Self { name: &slot.slot_name, reason })
     }
 
     pub(super) fn drop_on(&self, server: &mut LazyConnection) -> Result<(), String> {
@@ -70,29 +91,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_14_the_slot_that_a_person_has_made_on_a_standby_stays() {
+    fn safe_14_a_slot_that_an_administrator_created_on_a_standby_is_kept() {
         let named = |name: &str| ReplicationSlot { slot_name: name.to_owned(), ..ReplicationSlot::default() };
-        let (physical, alone) =
-            (named("archive"), StandbySlotFacts { major_version: 17, ..StandbySlotFacts::default() });
+        let physical = named("archive");
+        let local_only = StandbySlotFacts { major_version: 17, ..StandbySlotFacts::default() };
         let logical = ReplicationSlot { plugin: Some("pgoutput".to_owned()), ..named("archive") };
-        let mirrored = StandbySlotFacts { primary_slot: Some(&physical), is_in_ledger: true, ..alone };
+        let mirrored = StandbySlotFacts { primary_slot: Some(&physical), is_in_ledger: true, ..local_only };
         for (number, (slot, facts, is_dropped)) in [
-            (physical.clone(), alone, false),
-            (logical.clone(), alone, false),
-            (named("palisade_archive"), alone, false),
+            (physical.clone(), local_only, false),
+            (logical.clone(), local_only, false),
+            (named("palisade_archive"), local_only, false),
             (physical.clone(), mirrored, false),
             (
                 ReplicationSlot { active: true, ..physical.clone() },
-                StandbySlotFacts { fills_disk: true, ..alone },
+                StandbySlotFacts { fills_disk: true, ..local_only },
                 false,
             ),
-            (ReplicationSlot { synced: true, failover: true, ..logical.clone() }, alone, false),
-            (named("palisade_1"), alone, true),
-            (physical.clone(), StandbySlotFacts { is_in_ledger: true, ..alone }, true),
-            (physical.clone(), StandbySlotFacts { fills_disk: true, ..alone }, true),
+            (ReplicationSlot { synced: true, failover: true, ..logical.clone() }, local_only, false),
+            (named("palisade_1"), local_only, true),
+            (physical.clone(), StandbySlotFacts { is_in_ledger: true, ..local_only }, true),
+            (physical.clone(), StandbySlotFacts { fills_disk: true, ..local_only }, true),
             (physical.clone(), StandbySlotFacts { is_abandoned: true, ..mirrored }, true),
             (ReplicationSlot { xmin: Some("741".to_owned()), ..physical.clone() }, mirrored, true),
-            (logical, StandbySlotFacts { major_version: 15, ..alone }, true),
+            (logical, StandbySlotFacts { major_version: 15, ..local_only }, true),
         ]
         .into_iter()
         .enumerate()

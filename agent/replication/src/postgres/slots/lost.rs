@@ -1,8 +1,12 @@
-//! Reports the logical replication slots that a failover or a move has lost.
+//! Reports the logical replication slots that were lost in a failover or a planned move of the primary.
 //!
-//! A standby records the names of its primary's logical slots in its ledger, because that primary may be dead when they are needed. After a
-//! promotion, the recorded names that the server lacks go into [`LOST_SLOTS_FILE`], and raise an alarm. A name leaves this file when its slot
-//! exists again, or when an administrator removes it. The standbys also record the names in the file, so the alarm follows the primary.
+//! The *ledger* records which files and replication slots this host has shared with other replicas.
+//!
+//! A standby records the names of its primary's logical slots in its ledger, because that primary may be dead
+//! when they are needed. After a promotion, the recorded names that the server lacks go into
+//! [`LOST_SLOTS_FILE`], and raise an alarm. A name leaves this file when its slot exists again, or when an
+//! administrator removes it. The standbys also record the names in the file, so the alarm follows the
+//! primary.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,7 +23,8 @@ use crate::postgres::upkeep::{LocalCluster, SharedUpkeepState};
 /// On a standby: the slots that subscribers would look for on this host after a promotion.
 #[derive(Default)]
 pub(in crate::postgres) struct ExpectedSlots {
-    /// The names in the ledger, or `None` until the first call of [`Self::record_primary_slots`] has succeeded.
+    /// The names in the ledger, or `None` until the first call of [`Self::record_primary_slots`] has
+    /// succeeded.
     recorded: Option<BTreeSet<String>>,
 }
 
@@ -41,7 +46,7 @@ impl ExpectedSlots {
         ledger.expected_logical_slots.clone_from(&names);
         ledger.write(cluster)?;
         // A list from this host's time as the primary is out of date.
-        write_list(&cluster.cluster.config_folder(), &BTreeSet::new())?;
+        write_list(&cluster.config_folder(), &BTreeSet::new())?;
         self.recorded = Some(names);
         Ok(())
     }
@@ -63,7 +68,7 @@ impl LostSlots {
         slots: &[ReplicationSlot],
         shared: &SharedUpkeepState,
     ) -> Result<(), String> {
-        let config = cluster.cluster.config_folder();
+        let config = cluster.config_folder();
         let mut ledger =
             if self.has_emptied_ledger { SyncLedger::default() } else { SyncLedger::read(cluster)? };
         let listed = read_list(&config)?;
@@ -101,7 +106,7 @@ impl LostSlots {
         };
         Some(format!(
             "the logical replication {subject} lost in a failover or a move. {advice} and resynchronize the subscriber's tables, because it may have missed changes. If a slot is no longer needed, remove its name from {} on this host",
-            cluster.cluster.config_folder().join(LOST_SLOTS_FILE).display()
+            cluster.config_folder().join(LOST_SLOTS_FILE).display()
         ))
     }
 }

@@ -1,4 +1,7 @@
-//! The slots on the primary through which its standbys stream. A standby creates its own, and the primary drops it when the standby is gone.
+//! Maintains the *managed* slots on the primary, through which Palisade's standbys stream when failover slots
+//! are in use.
+//!
+//! A standby creates its own slot, and the primary drops it when the standby is gone.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,50 +14,56 @@ use super::{ReplicationSlot, configure, fills_disk, query_position};
 use crate::postgres::server::standby_name;
 use crate::postgres::upkeep::{LazyConnection, LocalCluster, SharedUpkeepState};
 
-/// Subscribers wait so long for a standby that is gone and still counts, as in the strict mode.
+/// How long subscribers wait for a synchronous standby that is disconnected, as can happen with
+/// `synchronous_strict`.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The slot of a standby that is gone for so long is dropped. It outlasts a restart of the standby.
+/// The slot of a standby that has been gone for this long is dropped. This is longer than a restart of the
+/// standby takes.
 const ABSENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
 pub(in crate::postgres) struct ManagedSlots {
     unused_since: BTreeMap<String, Instant>,
-    /// Since when each slot that is behind has stood at its position. PostgreSQL takes a slot of a dead host for used until `wal_sender_timeout`.
+    /// Since when each lagging slot has been at its position. This is needed because PostgreSQL shows the
+    /// slot of a dead host as active until `wal_sender_timeout`.
     stalled_since: BTreeMap<(String, Lsn), Instant>,
 }
 
 impl ManagedSlots {
-    /// Lets subscribers of failover slots receive only what the `counted` standbys have, and drops slots that would keep the WAL for ever.
+    /// Makes the subscribers of failover slots receive only changes that the `sync_standbys` have, and drops
+    /// slots that would retain WAL forever.
     pub(in crate::postgres) fn maintain(
         &mut self,
         cluster: &LocalCluster,
-        here: &mut LazyConnection,
+        local: &mut LazyConnection,
         slots: &[ReplicationSlot],
-        counted: &[HostId],
+        sync_standbys: &[HostId],
         shared: &SharedUpkeepState,
     ) -> Result<(), String> {
-        let own: Vec<&ReplicationSlot> = slots.iter().filter(|slot| slot.is_managed()).collect();
-        let unused = own.iter().filter(|slot| !slot.active).map(|slot| &slot.slot_name);
+        let managed: Vec<&ReplicationSlot> = slots.iter().filter(|slot| slot.is_managed()).collect();
+        let unused = managed.iter().filter(|slot| !slot.active).map(|slot| &slot.slot_name);
         let since = |name: &String| self.unused_since.get(name).copied().unwrap_or_else(Instant::now);
         self.unused_since = unused.map(|name| (name.clone(), since(name))).collect();
         let unused_for = |slot: &ReplicationSlot| {
             self.unused_since.get(&slot.slot_name).map(Instant::elapsed).unwrap_or_default()
         };
-        let counts =
-            |slot: &ReplicationSlot| counted.iter().any(|host| standby_name(*host) == slot.slot_name);
+        let is_synchronous =
+            |slot: &ReplicationSlot| sync_standbys.iter().any(|host| standby_name(*host) == slot.slot_name);
 
-        // PostgreSQL holds up the subscribers for a slot that it lacks, too.
-        let awaited =
-            own.iter().filter(|slot| counts(slot) && slot.is_valid() && slot.restart_position().is_some());
+        // Only usable slots are listed, because PostgreSQL also blocks the subscribers for a slot that is
+        // missing or invalid.
+        let awaited = managed
+            .iter()
+            .filter(|slot| is_synchronous(slot) && slot.is_valid() && slot.restart_position().is_some());
         let awaited = awaited.filter(|slot| unused_for(slot) < WAIT_TIMEOUT);
         let names: Vec<&str> = awaited.map(|slot| slot.slot_name.as_str()).collect();
         let setting = format!("synchronized_standby_slots = '{}'\n", names.join(", "));
-        // On a full disk, the slots are dropped all the same.
-        let configured = configure(cluster, if names.is_empty() { "" } else { &setting }, shared);
+        // An error is returned only at the end, so that slots are dropped even if the disk is full.
+        let configure_result = configure(cluster, if names.is_empty() { "" } else { &setting }, shared);
 
         let stalled_before = std::mem::take(&mut self.stalled_since);
-        for slot in own {
-            let written = query_position(here, "select pg_current_wal_flush_lsn()::text")?;
+        for slot in managed {
+            let written = query_position(local, "select pg_current_wal_flush_lsn()::text")?;
             let restart = slot.restart_position().unwrap_or(written);
             let key = (slot.slot_name.clone(), restart);
             let stalled_since = stalled_before.get(&key).copied().unwrap_or_else(Instant::now);
@@ -63,12 +72,15 @@ impl ManagedSlots {
             }
             let is_harmful =
                 stalled_since.elapsed() > ABSENT_TIMEOUT || fills_disk(cluster, written.bytes_since(restart));
-            if unused_for(slot) > ABSENT_TIMEOUT || !slot.is_valid() || (is_harmful && !counts(slot)) {
-                let end = "select pg_terminate_backend(active_pid, 1000) from pg_replication_slots where slot_name = $1";
-                here.query(end, &[&slot.slot_name])?;
-                DroppableSlot::if_managed(slot).map_or(Ok(()), |slot| slot.drop_on(here))?;
+            if unused_for(slot) > ABSENT_TIMEOUT || !slot.is_valid() || (is_harmful && !is_synchronous(slot))
+            {
+                let terminate_query = "select pg_terminate_backend(active_pid, 1000) from pg_replication_slots where slot_name = $1";
+                local.query(terminate_query, &[&slot.slot_name])?;
+                if let Some(droppable) = DroppableSlot::if_managed(slot) {
+                    droppable.drop_on(local)?;
+                }
             }
         }
-        configured
+        configure_result
     }
 }

@@ -1,8 +1,9 @@
 //! Finds the WAL senders that hold up a shutdown.
 //!
-//! PostgreSQL exits only after every connected standby has confirmed the shutdown checkpoint. If a standby is dead, frozen or cut off, that
-//! takes until `wal_sender_timeout`. The server answers no queries during a shutdown, so the progress of a sender is read from its process
-//! title and its socket. A sender that makes progress is never reported, however far its standby is behind.
+//! PostgreSQL exits only after every connected standby has confirmed the shutdown checkpoint. If a standby is
+//! dead, frozen or cut off, that takes until `wal_sender_timeout`. The server answers no queries during a
+//! shutdown, so the progress of a sender is read from its process title and its socket. A sender that makes
+//! progress is never reported, however far its standby is behind.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +12,8 @@ use std::time::{Duration, Instant};
 use nix::unistd::Pid;
 use palisade_os::{file, host};
 
-/// A sender that makes no progress for this long is stalled. This is longer than a running primary waits for a standby with a slow disk.
+/// A sender that makes no progress for this long is stalled. This is longer than a running primary waits for
+/// a standby with a slow disk.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The observable state of a sender. Any change counts as progress.
@@ -26,7 +28,8 @@ pub(super) struct SenderProgress {
 }
 
 impl SenderProgress {
-    /// Until the shutdown checkpoint is written, the sender of a healthy standby may simply have nothing to send.
+    /// Until the shutdown checkpoint is written, the sender of a healthy standby may simply have nothing to
+    /// send.
     fn waits_for_standby(&self) -> bool {
         self.is_wal_complete || self.queued_bytes.is_some_and(|bytes| bytes > 0)
     }
@@ -51,7 +54,8 @@ impl SenderStallDetector {
     }
 }
 
-/// Returns the length of the send queue of a process's TCP connection. A process that has exited, or cannot be inspected, yields `None`.
+/// Returns the length of the send queue of a process's TCP connection. A process that has exited, or cannot
+/// be inspected, yields `None`.
 pub(super) fn queued_bytes(process: Pid) -> Option<u64> {
     let mut inodes = Vec::new();
     for descriptor in file::list(Path::new(&format!("/proc/{process}/fd"))).ok()? {
@@ -63,7 +67,8 @@ pub(super) fn queued_bytes(process: Pid) -> Option<u64> {
     }
     for table in ["net/tcp", "net/tcp6"] {
         for row in host::read_process_file(process.as_raw(), table).ok()?.lines() {
-            // The fifth column is `tx_queue:rx_queue`, and the tenth is the inode (Linux, Documentation/networking/proc_net_tcp.rst).
+            // The fifth column is `tx_queue:rx_queue`, and the tenth is the inode (Linux,
+            // Documentation/networking/proc_net_tcp.rst).
             let columns: Vec<&str> = row.split_whitespace().collect();
             if let [_, _, _, _, queues, _, _, _, _, inode, ..] = columns[..]
                 && inodes.iter().any(|own| own == inode)

@@ -1,4 +1,7 @@
-//! The connections of the thread. They stay open, so that they also work when clients have used up all others.
+//! The database connections of the background thread that synchronizes configuration files and replication
+//! slots.
+//!
+//! The connections stay open, so that they keep working when clients have used up all others.
 
 use std::net::IpAddr;
 
@@ -11,39 +14,39 @@ use crate::postgres::client::{ConnectTarget, PostgresClient, PostgresClientError
 
 /// A session that is opened at its first query, and again after it was lost.
 pub(in crate::postgres) struct LazyConnection {
-    to: ConnectTarget,
+    target: ConnectTarget,
     client: Option<PostgresClient>,
 }
 
 impl LazyConnection {
-    /// As the superuser, to a database on this host.
+    /// Connects as the superuser to a database on this host.
     pub(in crate::postgres) fn local(cluster: &LocalCluster, database: &str) -> Self {
         Self {
-            to: ConnectTarget::Local { data: cluster.data_folder.clone(), database: database.to_owned() },
+            target: ConnectTarget::Local { data: cluster.data_folder.clone(), database: database.to_owned() },
             client: None,
         }
     }
 
-    /// With the role of the copies, to another host.
+    /// Connects as Palisade's replication role to another host.
     pub(super) fn remote(address: IpAddr, port: u16, password: &str) -> Self {
-        Self { to: ConnectTarget::Remote { address, port, password: password.to_owned() }, client: None }
+        Self { target: ConnectTarget::Remote { address, port, password: password.to_owned() }, client: None }
     }
 
-    /// The rows of a query, by the names of its columns. The parameters are texts.
+    /// Runs a query with `text` parameters, and deserializes its rows by column name.
     pub(in crate::postgres) fn rows<T: DeserializeOwned>(
         &mut self,
         query: &str,
         parameters: &[&str],
     ) -> Result<Vec<T>, String> {
         let rows = self.query(&format!("select to_json(one)::text from ({query}) one"), parameters)?;
-        let read = |row: &Row| {
+        let parse_row = |row: &Row| {
             serde_json::from_str(row.try_get(0).map_err(PostgresClientError::from)?)
                 .map_err(|error| format!("PostgreSQL has returned an unexpected row: {error}"))
         };
-        rows.iter().map(read).collect()
+        rows.iter().map(parse_row).collect()
     }
 
-    /// The texts in the first column of a query, without nulls.
+    /// Returns the first column of a query, which must be of type `text`. `NULL`s are skipped.
     pub(in crate::postgres) fn query_first_column(
         &mut self,
         query: &str,
@@ -60,10 +63,10 @@ impl LazyConnection {
         parameters: &[&str],
     ) -> Result<Vec<Row>, String> {
         let mut client =
-            self.client.take().map_or_else(|| PostgresClient::log_in(&self.to, "palisade upkeep"), Ok)?;
-        let typed: Vec<(&(dyn ToSql + Sync), Type)> =
+            self.client.take().map_or_else(|| PostgresClient::log_in(&self.target, "palisade upkeep"), Ok)?;
+        let typed_parameters: Vec<(&(dyn ToSql + Sync), Type)> =
             parameters.iter().map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
-        let rows = client.run(async |client| client.query_typed(query, &typed).await);
+        let rows = client.run(async |client| client.query_typed(query, &typed_parameters).await);
         self.client = Some(client).filter(PostgresClient::is_open);
         Ok(rows?)
     }

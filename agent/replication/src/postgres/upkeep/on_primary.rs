@@ -1,4 +1,7 @@
-//! One round on the primary.
+//! The upkeep task of a primary, which publishes its configuration and maintains its replication slots.
+//!
+//! *Upkeep* is the background work that keeps the configuration files and replication slots of the standbys
+//! in step with the primary.
 
 use palisade_client::replication::ReplicaSettings;
 use palisade_os::sync::lock;
@@ -10,56 +13,63 @@ use crate::postgres::slots::{self, LostSlots, ManagedSlots};
 pub(super) struct PrimaryUpkeep {
     cluster: LocalCluster,
     settings: ReplicaSettings,
-    here: LazyConnection,
+    local: LazyConnection,
     publisher: ConfigPublisher,
-    own_slots: ManagedSlots,
-    /// The notes about slots that the next move would lose.
+    managed_slots: ManagedSlots,
+    /// Notes about the slots that a failover would lose.
     slots_at_risk: Vec<String>,
     lost_slots: LostSlots,
     failure: DebouncedError,
-    /// The last round has found no slot, and nothing to wait for.
-    is_at_rest: bool,
+    /// Whether the last round found no slots and nothing to wait for. Rounds are then skipped until the
+    /// configuration changes.
+    is_idle: bool,
 }
 
 impl PrimaryUpkeep {
     pub(super) fn new(cluster: LocalCluster, settings: ReplicaSettings) -> Self {
         Self {
-            here: LazyConnection::local(&cluster, "postgres"),
+            local: LazyConnection::local(&cluster, "postgres"),
             publisher: ConfigPublisher::default(),
-            own_slots: ManagedSlots::default(),
+            managed_slots: ManagedSlots::default(),
             slots_at_risk: Vec::new(),
             lost_slots: LostSlots::default(),
             failure: DebouncedError::default(),
-            is_at_rest: false,
+            is_idle: false,
             cluster,
             settings,
         }
     }
 
-    /// Returns whether the standbys have all changes.
-    fn round(&mut self, shared: &SharedUpkeepState) -> Result<bool, String> {
-        self.is_at_rest = self.is_at_rest && self.publisher.is_offer_current(&self.cluster, &mut self.here);
-        if self.is_at_rest {
+    /// Runs one round, and returns whether the standbys have all changes. A failing part does not keep the
+    /// later ones from running.
+    fn run_round(&mut self, shared: &SharedUpkeepState) -> Result<bool, String> {
+        self.is_idle = self.is_idle && self.publisher.is_offer_current(&self.cluster, &mut self.local);
+        if self.is_idle {
             return Ok(true);
         }
-        let slots = slots::list(&mut self.here)?;
+
+        let slots = slots::list(&mut self.local)?;
         self.slots_at_risk = slots::describe_unmovable_slots(&self.cluster, &slots);
-        let updated = self.lost_slots.update(&self.cluster, &slots, shared);
+        let lost_slots_result = self.lost_slots.update(&self.cluster, &slots, shared);
         self.publisher.set_lost_slots(self.lost_slots.names());
-        let counted = lock(&shared.sync_standbys).clone();
-        let kept = self.own_slots.maintain(&self.cluster, &mut self.here, &slots, &counted, shared);
+        let sync_standbys = lock(&shared.sync_standbys).clone();
+        let managed_slots_result =
+            self.managed_slots.maintain(&self.cluster, &mut self.local, &slots, &sync_standbys, shared);
         let names = slots::user_slot_names(&slots);
-        let published = self.publisher.publish(&self.cluster, &mut self.here, &self.settings, names, shared);
-        updated.and(kept).and(published).inspect(|is_done| self.is_at_rest = *is_done && slots.is_empty())
+        let publish_result =
+            self.publisher.publish(&self.cluster, &mut self.local, &self.settings, names, shared);
+        let is_done = lost_slots_result.and(managed_slots_result).and(publish_result)?;
+        self.is_idle = is_done && slots.is_empty();
+        Ok(is_done)
     }
 }
 
 impl UpkeepTask for PrimaryUpkeep {
     fn poll(&mut self, shared: &SharedUpkeepState) -> bool {
-        let done = self.round(shared);
-        self.failure.set(done.clone().err());
-        // After a failure, waiting does not help.
-        done.unwrap_or(true)
+        let result = self.run_round(shared);
+        self.failure.set(result.clone().err());
+        // After a failure, there is no point in waiting.
+        result.unwrap_or(true)
     }
 
     fn forget_readings(&mut self) {
@@ -70,9 +80,9 @@ impl UpkeepTask for PrimaryUpkeep {
         let mut findings = self.publisher.findings();
         findings.notes.extend_from_slice(&self.slots_at_risk);
         findings.problems.extend(self.lost_slots.problem(&self.cluster));
-        findings.problems.extend(self.failure.lasting_error().map(|why| {
+        findings.problems.extend(self.failure.lasting_error().map(|error| {
             format!(
-                "the configuration and the replication slots of PostgreSQL do not reach the standbys: {why}"
+                "the configuration and the replication slots of PostgreSQL do not reach the standbys: {error}"
             )
         }));
         findings

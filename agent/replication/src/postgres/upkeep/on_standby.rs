@@ -1,4 +1,8 @@
-//! One round on a standby.
+//! The upkeep tasks of a standby, which apply the primary's configuration, mirror its replication slots, and
+//! look for anything that would be missing after a takeover.
+//!
+//! *Upkeep* is the background work that keeps the configuration files and replication slots of the standbys
+//! in step with the primary.
 
 use std::sync::atomic::Ordering;
 
@@ -14,18 +18,20 @@ use crate::postgres::slots::{self, ExpectedSlots, ReplicationSlot, SlotMirror};
 pub(super) struct StandbyUpkeep {
     cluster: LocalCluster,
     settings: ReplicaSettings,
-    /// The name of the primary's host, and the connection to it. `None`: the configuration no longer has that host.
+    /// The name of the primary's host, and the connection to it. `None` if that host is no longer in the
+    /// cluster's configuration.
     primary: Option<(String, LazyConnection)>,
-    here: LazyConnection,
+    local: LazyConnection,
     follower: ConfigFollower,
     mirror: SlotMirror,
     expected_slots: ExpectedSlots,
     inventory: LibraryInventory,
     /// The slots of the primary, as they were last seen.
-    slots_there: Vec<ReplicationSlot>,
+    primary_slots: Vec<ReplicationSlot>,
     /// How this replica's data format differed from the primary's when both servers last answered.
     format_difference: Option<String>,
     failure: DebouncedError,
+    /// Holds the primary's name while it publishes no configuration.
     unpublished: DebouncedError,
 }
 
@@ -36,12 +42,12 @@ impl StandbyUpkeep {
             primary: primary.map(|host| {
                 (host.name.clone(), LazyConnection::remote(host.address, cluster.port, &settings.password))
             }),
-            here: LazyConnection::local(&cluster, "postgres"),
+            local: LazyConnection::local(&cluster, "postgres"),
             follower: ConfigFollower::default(),
             mirror: SlotMirror::default(),
             expected_slots: ExpectedSlots::default(),
             inventory: LibraryInventory::default(),
-            slots_there: Vec::new(),
+            primary_slots: Vec::new(),
             format_difference: None,
             failure: DebouncedError::default(),
             unpublished: DebouncedError::default(),
@@ -50,49 +56,67 @@ impl StandbyUpkeep {
         }
     }
 
-    fn round(&mut self, shared: &SharedUpkeepState) -> Result<(), String> {
-        let Some((name, there)) = &mut self.primary else { return Ok(()) };
-        let (cluster, here) = (&self.cluster, &mut self.here);
-        let asked = self.follower.fetch(there, &self.settings).and_then(|()| slots::list(there));
-        self.slots_there = asked.inspect_err(|_| slots::stream_without_slot(cluster, here, shared))?;
-        // This comes before the confirmation, for which a switchover waits. A slot that was dropped just before it is then not reported.
-        let recorded = match self.follower.lost_slots() {
-            Some(lost) => self.expected_slots.record_primary_slots(cluster, &self.slots_there, lost, shared),
+    fn run_round(&mut self, shared: &SharedUpkeepState) -> Result<(), String> {
+        let Some((primary_name, remote)) = &mut self.primary else { return Ok(()) };
+        let cluster = &self.cluster;
+        let local = &mut self.local;
+        let fetched_slots = self.follower.fetch(remote, &self.settings).and_then(|()| slots::list(remote));
+        self.primary_slots =
+            fetched_slots.inspect_err(|_| slots::stream_without_slot(cluster, local, shared))?;
+
+        // The slots are recorded before the confirmation, for which a switchover waits. A slot that was
+        // dropped just before the switchover is then not reported as lost.
+        let record_result = match self.follower.lost_slots() {
+            Some(lost) => {
+                self.expected_slots.record_primary_slots(cluster, &self.primary_slots, lost, shared)
+            }
             None => Ok(()),
         };
+
         let is_published = self.follower.has_primary_published();
-        self.unpublished.set((!is_published).then(|| name.clone()));
-        if self.follower.apply_offer(cluster, here, name, shared)? {
+        self.unpublished.set(if is_published { None } else { Some(primary_name.clone()) });
+        if self.follower.apply_offer(cluster, local, primary_name, shared)? {
             shared.has_changed_files.store(true, Ordering::Relaxed);
         }
+
         let primary = slots::PrimarySlots {
-            host_name: name,
-            slots: &self.slots_there,
+            host_name: primary_name,
+            slots: &self.primary_slots,
             drops_absent_standby_slots: is_published,
         };
-        let mirrored = self.mirror.sync(cluster, (here, there), &primary, self.settings.local_host, shared);
-        let confirmed = self.follower.confirm_offer(there);
+        let mirror_result =
+            self.mirror.sync(cluster, local, remote, &primary, self.settings.local_host, shared);
+        let confirm_result = self.follower.confirm_offer(remote);
+
         // Other alarms report a server that does not answer.
-        if let Ok(difference) = compare_formats(here, there) {
+        if let Ok(difference) = compare_formats(local, remote) {
             self.format_difference = difference;
         }
-        confirmed.and(mirrored).and(recorded)
+        confirm_result.and(mirror_result).and(record_result)
     }
 }
 
-fn compare_formats(here: &mut LazyConnection, there: &mut LazyConnection) -> Result<Option<String>, String> {
+fn compare_formats(
+    local: &mut LazyConnection,
+    remote: &mut LazyConnection,
+) -> Result<Option<String>, String> {
     let read = |server: &mut LazyConnection| -> Result<DataFormat, String> {
         server.rows(DataFormat::QUERY, &[])?.pop().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
     };
-    Ok(read(here)?.difference_from(read(there)?))
+    Ok(read(local)?.difference_from(read(remote)?))
 }
 
 impl UpkeepTask for StandbyUpkeep {
     fn poll(&mut self, shared: &SharedUpkeepState) -> bool {
-        let failure = self.round(shared).err();
-        // Other alarms tell of a primary that is gone, and of a standby that does not run.
-        self.failure.set(failure.filter(|_| slots::is_streaming(&mut self.here)));
-        self.inventory.poll(&self.cluster, &mut self.here, &self.slots_there);
+        let result = self.run_round(shared);
+        // A failure only counts while the standby is streaming. Other alarms cover a missing primary and a
+        // stopped standby.
+        let error = match result {
+            Err(error) if slots::is_streaming(&mut self.local) => Some(error),
+            Ok(()) | Err(_) => None,
+        };
+        self.failure.set(error);
+        self.inventory.poll(&self.cluster, &mut self.local, &self.primary_slots);
         true
     }
 
@@ -102,9 +126,9 @@ impl UpkeepTask for StandbyUpkeep {
         findings.problems.extend(self.inventory.problem(&self.cluster));
         findings.takeover_obstacle =
             findings.takeover_obstacle.take().or_else(|| self.inventory.takeover_obstacle());
-        findings.problems.extend(self.failure.lasting_error().map(|why| {
+        findings.problems.extend(self.failure.lasting_error().map(|error| {
             format!(
-                "the configuration and the replication slots of PostgreSQL do not follow the primary: {why}"
+                "the configuration and the replication slots of PostgreSQL do not follow the primary: {error}"
             )
         }));
         if let Some(difference) = &self.format_difference {
@@ -121,7 +145,8 @@ impl UpkeepTask for StandbyUpkeep {
     }
 }
 
-/// Takes the files from any host that runs a primary.
+/// The task before a standby starts, while the primary is unknown. It fetches the configuration from
+/// whichever host is running a primary.
 pub(super) struct PreStartUpkeep {
     cluster: LocalCluster,
     settings: ReplicaSettings,

@@ -1,4 +1,13 @@
-//! A fake agent. It follows rules 1 to 6 of "Copies" and "Generations" in PROTOCOL.md, and knows at once what the other host knows, and whether it is off.
+//! A fake of Palisade's agent for the simulation. It sends orders to the keeper (the process that manages the
+//! local replica), and handles its reports.
+//!
+//! The fake follows rules 1 to 6 of "Copies" and "Generations" in PROTOCOL.md. Unlike the real agent, it sees
+//! the other agent's state immediately, and knows whether that host is off. The two hosts have the indexes 0
+//! and 1.
+//!
+//! A *sync set* lists the replicas that are known to have every acknowledged write. An *incarnation* is one
+//! run of a host, from boot to power-off. A new *generation* of the data begins whenever an operator
+//! deliberately gives up writes, for example by restoring a backup.
 
 use std::collections::VecDeque;
 
@@ -12,7 +21,8 @@ use super::{SimulatedCluster, host_id};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Workload {
     Stopped,
-    /// Until the sync set is stored, and the keeper waits for its hosts.
+    /// This host is to become the primary, once its sync set is stored and the keeper has confirmed which
+    /// standbys to wait for.
     Claimed,
     Starting,
     Running,
@@ -20,44 +30,48 @@ enum Workload {
 }
 
 pub(super) struct FakeAgent {
-    me: Incarnation,
+    incarnation: Incarnation,
     workload: Workload,
     commands: VecDeque<ReplicaKeeperCommand>,
-    /// The last `FollowPrimary` or `WaitForStandbys`.
-    role: Option<ReplicaOrder>,
-    /// `None`: the keeper has not reported yet.
+    /// The last `FollowPrimary` or `WaitForStandbys` order.
+    role_order: Option<ReplicaOrder>,
+    /// The state of the local replica, or `None` until the keeper has reported it.
     state: Option<ReplicaState>,
+    /// The newest sync set that this agent knows.
     known: SyncSet,
+    /// The sync set in the local replica file.
     stored: SyncSet,
+    /// The sync set that the keeper is writing to that file.
     storing: Option<SyncSet>,
     last_order: u64,
-    confirmed: Option<u64>,
-    /// The keeper's last word about the standby.
-    follows: Option<bool>,
-    /// The life that is about to count, with the number of the question whether it has caught up.
+    confirmed_order: Option<u64>,
+    /// Whether the standby is following, according to the keeper's last report.
+    is_standby_following: Option<bool>,
+    /// The incarnation that is about to join the sync set, and the number of the `AwaitCatchUp` order once it
+    /// has been sent.
     joining: Option<(Incarnation, Option<u64>)>,
     cannot_follow: bool,
     /// The sync set that was in force when the last rebuild was ordered.
-    rebuilt_under: Option<SyncSet>,
+    sync_set_at_rebuild: Option<SyncSet>,
 }
 
 impl FakeAgent {
-    pub(super) fn new(host: HostId, life: u32) -> Self {
+    pub(super) fn new(host: HostId, incarnation_number: u32) -> Self {
         Self {
-            me: Incarnation { host, id: IncarnationId(u64::from(life).to_be_bytes()) },
+            incarnation: Incarnation { host, id: IncarnationId(u64::from(incarnation_number).to_be_bytes()) },
             workload: Workload::Stopped,
             commands: VecDeque::new(),
-            role: None,
+            role_order: None,
             state: None,
             known: SyncSet::default(),
             stored: SyncSet::default(),
             storing: None,
             last_order: 0,
-            confirmed: None,
-            follows: None,
+            confirmed_order: None,
+            is_standby_following: None,
             joining: None,
             cannot_follow: false,
-            rebuilt_under: None,
+            sync_set_at_rebuild: None,
         }
     }
 
@@ -81,36 +95,43 @@ impl FakeAgent {
 
     pub(super) fn learn_sync_set(&mut self, sync_set: SyncSet) {
         self.known = sync_set;
-        self.role = None;
+        self.role_order = None;
     }
 
     pub(super) fn order_rebuild(&mut self) {
         self.order(ReplicaOrder::Rebuild);
     }
 
-    /// The first sync set of a generation that begins on this host. `other` is the sync set on the other host's disk.
+    /// Returns the first sync set of a new generation that begins on this host. `other` is the sync set on
+    /// the other host's disk.
     pub(super) fn next_generation(&self, other: &SyncSet, random: u64) -> SyncSet {
-        let mut losses =
+        let mut generations =
             if other.is_newer(&self.known) { &other.generations } else { &self.known.generations }.clone();
-        let next = SyncSet::next_generation(losses.iter().copied(), random);
-        losses.push(next).expect("a history has no more faults than a sync set has generations");
+        let next = SyncSet::next_generation(generations.iter().copied(), random);
+        generations.push(next).expect("a history has no more faults than a sync set has generations");
         SyncSet {
-            generations: losses,
-            written_by: Some(self.me),
-            complete_replicas: [self.me].into_iter().collect(),
+            generations,
+            written_by: Some(self.incarnation),
+            complete_replicas: [self.incarnation].into_iter().collect(),
             ..SyncSet::default()
         }
     }
 
-    /// The workload is stopped, the keeper starts anew, and this life knows `sync_set` if there is one.
+    /// Resets the agent after an operator has replaced the data. The workload is stopped, and `sync_set`, if
+    /// given, becomes the known one.
     pub(super) fn stop_for_new_data(&mut self, sync_set: Option<&SyncSet>) {
         let known = sync_set.unwrap_or(&self.known).clone();
-        *self = Self { me: self.me, known, last_order: self.last_order, ..Self::new(self.me.host, 0) };
+        *self = Self {
+            incarnation: self.incarnation,
+            known,
+            last_order: self.last_order,
+            ..Self::new(self.incarnation.host, 0)
+        };
     }
 
     fn order(&mut self, order: ReplicaOrder) {
         if let ReplicaOrder::FollowPrimary(_) | ReplicaOrder::WaitForStandbys { .. } = order {
-            self.role = Some(order.clone());
+            self.role_order = Some(order.clone());
         }
         self.commands.push_back(ReplicaKeeperCommand::Order(order));
     }
@@ -120,63 +141,80 @@ impl FakeAgent {
         self.order(ReplicaOrder::StoreSyncSet(sync_set));
     }
 
-    /// A replica without a sync set beside it counts as absent.
-    fn told_state(&self) -> ReplicaState {
+    /// Returns the state that other hosts see. A replica without a stored sync set counts as absent.
+    fn advertised_state(&self) -> ReplicaState {
         self.state.filter(|_| self.stored != SyncSet::default()).unwrap_or_default()
     }
 
-    fn counts(&self) -> bool {
-        self.state == Some(ReplicaState::Usable) && self.known.complete_replicas.contains(&self.me)
+    fn is_in_sync(&self) -> bool {
+        self.state == Some(ReplicaState::Usable) && self.known.complete_replicas.contains(&self.incarnation)
     }
 
-    /// Rules 1 and 2.
+    /// Claims the workload if this replica is in the newest sync set, or if all members of that set are
+    /// present (rules 1 and 2).
     fn claim(&mut self, other: Option<&Self>) {
         let newest = other
             .map(|other| &other.known)
             .filter(|theirs| theirs.is_newer(&self.known))
             .unwrap_or(&self.known);
-        let is_here = |who: &Incarnation| {
-            who.host == self.me.host || other.is_some_and(|other| other.told_state() != ReplicaState::Absent)
+        let is_present = |member: &Incarnation| {
+            member.host == self.incarnation.host
+                || other.is_some_and(|other| other.advertised_state() != ReplicaState::Absent)
         };
-        let all_are_here = self.told_state() != ReplicaState::Absent
-            && newest.contains_host(self.me.host)
-            && newest.complete_replicas.iter().all(is_here);
-        let counts = |agent: &Self| agent.counts() && agent.known.descends_from(newest);
-        if self.state != Some(ReplicaState::Usable) || !(counts(self) || all_are_here) {
+        let are_all_present = self.advertised_state() != ReplicaState::Absent
+            && newest.contains_host(self.incarnation.host)
+            && newest.complete_replicas.iter().all(is_present);
+
+        let is_in_sync = |agent: &Self| agent.is_in_sync() && agent.known.descends_from(newest);
+        if self.state != Some(ReplicaState::Usable) || !(is_in_sync(self) || are_all_present) {
             return;
         }
         let is_complete = |other: &&Self| {
-            counts(other)
-                || (all_are_here
-                    && newest.contains_host(other.me.host)
-                    && other.told_state() == ReplicaState::Usable)
+            is_in_sync(other)
+                || (are_all_present
+                    && newest.contains_host(other.incarnation.host)
+                    && other.advertised_state() == ReplicaState::Usable)
         };
-        let complete = other.filter(is_complete).map(|other| other.me).into_iter().chain([self.me]).collect();
+
+        let complete = other
+            .filter(is_complete)
+            .map(|other| other.incarnation)
+            .into_iter()
+            .chain([self.incarnation])
+            .collect();
         self.known = SyncSet {
             term: newest.term + 1,
             version: 0,
-            written_by: Some(self.me),
+            written_by: Some(self.incarnation),
             complete_replicas: complete,
             ..newest.clone()
         };
-        (self.workload, self.role, self.follows, self.joining, self.cannot_follow) =
-            (Workload::Claimed, None, None, None, false);
+        self.workload = Workload::Claimed;
+        self.role_order = None;
+        self.is_standby_following = None;
+        self.joining = None;
+        self.cannot_follow = false;
     }
 
-    /// Rules 3 and 4. The other host knows the last sync set.
-    fn guard(&mut self, other: Option<&Self>) {
-        let is_fit = |who: &Incarnation| {
-            *who == self.me || (other.is_some_and(|one| one.me == *who) && self.follows != Some(false))
+    /// On the primary, keeps the sync set up to date and makes commits wait for its members (rules 3 and 4).
+    /// Only called once the other host knows the latest sync set.
+    fn maintain_sync_set(&mut self, other: Option<&Self>) {
+        let stays_in_sync = |member: &Incarnation| {
+            *member == self.incarnation
+                || (other.is_some_and(|peer| peer.incarnation == *member)
+                    && self.is_standby_following != Some(false))
         };
-        let complete = self.known.complete_replicas.iter().copied().filter(is_fit).collect();
-        let joins = |one: &&Self| {
-            self.follows == Some(true)
-                && one.told_state() == ReplicaState::Usable
-                && !self.known.complete_replicas.contains(&one.me)
+        let complete = self.known.complete_replicas.iter().copied().filter(stays_in_sync).collect();
+        let joins = |peer: &&Self| {
+            self.is_standby_following == Some(true)
+                && peer.advertised_state() == ReplicaState::Usable
+                && !self.known.complete_replicas.contains(&peer.incarnation)
         };
-        let joins = other.filter(joins).map(|other| other.me);
-        self.joining =
-            joins.map(|who| self.joining.filter(|(before, _)| *before == who).unwrap_or((who, None)));
+
+        let joins = other.filter(joins).map(|other| other.incarnation);
+        self.joining = joins
+            .map(|member| self.joining.filter(|(previous, _)| *previous == member).unwrap_or((member, None)));
+
         if self.storing.is_none() && self.known != self.stored {
             self.store(self.known.clone());
         } else if self.storing.is_none() && complete != self.known.complete_replicas {
@@ -186,17 +224,20 @@ impl FakeAgent {
                 ..self.known.clone()
             };
         }
-        if self.stored.written_by != Some(self.me) || self.stored.term != self.known.term {
+
+        if self.stored.written_by != Some(self.incarnation) || self.stored.term != self.known.term {
             return;
         }
         let sync_sets = [&self.stored, &self.known].into_iter().chain(&self.storing);
-        let waits =
-            sync_sets.map(|one| one.complete_replicas.len()).any(|count| count > 1) || self.joining.is_some();
-        let hosts = Vec::from_iter(waits.then(|| host_id(1 - self.me.host.index())));
-        match &self.role {
-            Some(ReplicaOrder::WaitForStandbys { hosts: asked, order_number: order })
-                if *asked == hosts && self.confirmed != Some(*order) => {}
-            Some(ReplicaOrder::WaitForStandbys { hosts: asked, .. }) if *asked == hosts => self.go_on(),
+        let needs_standby = sync_sets.map(|sync_set| sync_set.complete_replicas.len()).any(|count| count > 1)
+            || self.joining.is_some();
+        let hosts = if needs_standby { vec![host_id(1 - self.incarnation.host.index())] } else { Vec::new() };
+        match &self.role_order {
+            Some(ReplicaOrder::WaitForStandbys { hosts: requested, order_number: order })
+                if *requested == hosts && self.confirmed_order != Some(*order) => {}
+            Some(ReplicaOrder::WaitForStandbys { hosts: requested, .. }) if *requested == hosts => {
+                self.handle_confirmed_wait()
+            }
             Some(_) | None => {
                 self.last_order += 1;
                 self.order(ReplicaOrder::WaitForStandbys { hosts, order_number: self.last_order });
@@ -204,20 +245,20 @@ impl FakeAgent {
         }
     }
 
-    /// The keeper waits for the right hosts.
-    fn go_on(&mut self) {
+    /// Takes the next step once the keeper has confirmed that commits wait for the right hosts.
+    fn handle_confirmed_wait(&mut self) {
         if self.workload == Workload::Claimed {
             self.workload = Workload::Starting;
             self.commands.push_back(ReplicaKeeperCommand::Promote(0));
-        } else if let Some((who, asked @ None)) = &mut self.joining {
+        } else if let Some((member, requested @ None)) = &mut self.joining {
             self.last_order += 1;
-            *asked = Some(self.last_order);
-            let host = who.host;
+            *requested = Some(self.last_order);
+            let host = member.host;
             self.order(ReplicaOrder::AwaitCatchUp { host, order_number: self.last_order });
         }
     }
 
-    /// Rules 5 and 6.
+    /// On a standby, follows the primary, and orders a rebuild if the replica cannot follow (rules 5 and 6).
     fn follow(&mut self, primary: &Self) {
         if primary.known.is_newer(&self.known) {
             self.known = primary.known.clone();
@@ -228,12 +269,14 @@ impl FakeAgent {
         {
             return;
         }
-        let from = primary.me.host;
-        if self.role != Some(ReplicaOrder::FollowPrimary(from)) {
-            self.order(ReplicaOrder::FollowPrimary(from));
+
+        let primary_host = primary.incarnation.host;
+        if self.role_order != Some(ReplicaOrder::FollowPrimary(primary_host)) {
+            self.order(ReplicaOrder::FollowPrimary(primary_host));
         }
-        if self.known.contains_host(self.me.host) {
-            if self.counts()
+
+        if self.known.contains_host(self.incarnation.host) {
+            if self.is_in_sync()
                 && !self.cannot_follow
                 && self.known.supersedes(&self.stored)
                 && self.storing.is_none()
@@ -242,123 +285,139 @@ impl FakeAgent {
             }
             return;
         }
+
         if std::mem::take(&mut self.cannot_follow) {
             self.state = Some(ReplicaState::Partial);
-            self.rebuilt_under = Some(self.known.clone());
-            let was_primary = self.stored.written_by.is_some_and(|by| by.host == self.me.host);
-            let keeps_old = was_primary && self.known.supersedes(&self.stored);
-            self.order(ReplicaOrder::Reinitialise { primary: from, keeps_old_replica: keeps_old });
+            self.sync_set_at_rebuild = Some(self.known.clone());
+            let was_primary =
+                self.stored.written_by.is_some_and(|writer| writer.host == self.incarnation.host);
+            let keeps_old_replica = was_primary && self.known.supersedes(&self.stored);
+            self.order(ReplicaOrder::Reinitialise { primary: primary_host, keeps_old_replica });
         } else if self.state == Some(ReplicaState::Usable)
             && self.stored == SyncSet::default()
             && self.storing.is_none()
         {
-            let older = self.rebuilt_under.take().filter(|earlier| self.known.supersedes(earlier));
+            let older = self.sync_set_at_rebuild.take().filter(|earlier| self.known.supersedes(earlier));
             self.store(older.unwrap_or_else(|| self.known.clone()));
         }
     }
 
     pub(super) fn remembers_rebuild(&self) -> bool {
-        self.rebuilt_under.is_some()
+        self.sync_set_at_rebuild.is_some()
     }
 }
 
 impl SimulatedCluster {
-    pub(super) fn run_agent(&mut self, at: usize) {
-        let Some(mut agent) = self.hosts[at].agent.take() else { return };
-        let is_chosen = self.random_below(3) == 0;
-        if is_chosen && agent.workload == Workload::Running && !self.accepts_writes(at) {
+    pub(super) fn run_agent(&mut self, index: usize) {
+        let Some(mut agent) = self.hosts[index].agent.take() else { return };
+        let acts_now = self.random_below(3) == 0;
+        if acts_now && agent.workload == Workload::Running && !self.accepts_writes(index) {
             agent.workload = Workload::Stopped;
         }
-        let (own, other) = (&self.hosts[at], &self.hosts[1 - at]);
-        let is_free = !self.accepts_writes(0) && !self.accepts_writes(1) && own.keeper.is_some();
+        let host = &self.hosts[index];
+        let other = &self.hosts[1 - index];
+        let can_claim = !self.accepts_writes(0) && !self.accepts_writes(1) && host.keeper.is_some();
         let other = other.agent.as_ref();
         match (agent.workload, other) {
             _ if agent.state.is_none() || other.is_some_and(|other| other.state.is_none()) => {}
             (Workload::Stopped, Some(other)) if other.workload != Workload::Stopped => agent.follow(other),
-            (Workload::Stopped, _) if is_free && is_chosen && agent.storing.is_none() => agent.claim(other),
+            (Workload::Stopped, _) if can_claim && acts_now && agent.storing.is_none() => agent.claim(other),
             (Workload::Stopped, _) => {}
             (_, Some(other)) if agent.known.is_newer(&other.known) => {}
             (Workload::Claimed | Workload::Starting | Workload::Running | Workload::Stopping, _) => {
-                agent.guard(other)
+                agent.maintain_sync_set(other)
             }
         }
-        self.hosts[at].agent = Some(agent);
+        self.hosts[index].agent = Some(agent);
     }
 
-    pub(super) fn is_in_sync_set(&self, at: usize) -> bool {
-        self.hosts[at].agent.as_ref().is_some_and(FakeAgent::counts)
+    pub(super) fn is_in_sync_set(&self, index: usize) -> bool {
+        self.hosts[index].agent.as_ref().is_some_and(FakeAgent::is_in_sync)
     }
 
-    /// Whether a primary runs, and its commits end with a standby that counts.
+    /// Whether a primary is running with a synchronous standby, and its latest write has been acknowledged.
     pub(super) fn is_healthy(&self) -> bool {
-        let runs = |at: usize| {
-            self.hosts[at].agent.as_ref().is_some_and(|agent| agent.workload == Workload::Running)
+        let is_running = |index: usize| {
+            self.hosts[index].agent.as_ref().is_some_and(|agent| agent.workload == Workload::Running)
         };
-        let last = |at: usize| {
-            self.hosts[at].disk.wal.last().is_some_and(|last| self.acknowledged_writes.contains(&last.number))
+        let is_last_write_acknowledged = |index: usize| {
+            self.hosts[index]
+                .disk
+                .wal
+                .last()
+                .is_some_and(|record| self.acknowledged_writes.contains(&record.number))
         };
-        (0..2).any(|at| runs(at) && self.is_in_sync_set(1 - at) && self.is_streaming(1 - at) && last(at))
+        (0..2).any(|index| {
+            is_running(index)
+                && self.is_in_sync_set(1 - index)
+                && self.is_streaming(1 - index)
+                && is_last_write_acknowledged(index)
+        })
     }
 
-    pub(super) fn take_command(&mut self, at: usize) -> Option<ReplicaKeeperCommand> {
-        self.hosts[at].agent.as_mut()?.commands.pop_front()
+    pub(super) fn take_command(&mut self, index: usize) -> Option<ReplicaKeeperCommand> {
+        self.hosts[index].agent.as_mut()?.commands.pop_front()
     }
 
-    /// A start or a stop has ended, or the primary has. The agent kills a server that is not to run.
-    pub(super) fn end_command(&mut self, at: usize, is_primary: bool) {
-        let Some(agent) = self.hosts[at].agent.as_mut().filter(|agent| agent.workload != Workload::Claimed)
+    /// Called when a promotion or demotion has finished, or the primary has exited. Kills a server that
+    /// accepts writes although it should not.
+    pub(super) fn end_command(&mut self, index: usize, is_primary: bool) {
+        let Some(agent) =
+            self.hosts[index].agent.as_mut().filter(|agent| agent.workload != Workload::Claimed)
         else {
             return;
         };
         agent.workload = if is_primary { Workload::Running } else { Workload::Stopped };
         agent.commands.retain(|command| matches!(command, ReplicaKeeperCommand::Order(_)));
         if !is_primary {
-            self.hosts[at].server.take_if(|server| server.accepts_writes);
+            self.hosts[index].server.take_if(|server| server.accepts_writes);
         }
     }
 
-    /// A new keeper gets the open orders again.
-    pub(super) fn reconnect(&mut self, at: usize) {
-        let runs = self.accepts_writes(at);
-        let Some(agent) = &mut self.hosts[at].agent else { return };
-        let catch_up = agent.joining.and_then(|(who, order)| {
-            Some(ReplicaOrder::AwaitCatchUp { host: who.host, order_number: order? })
+    /// Sends the unfinished orders again to a keeper that has just started.
+    pub(super) fn reconnect(&mut self, index: usize) {
+        let is_running = self.accepts_writes(index);
+        let Some(agent) = &mut self.hosts[index].agent else { return };
+        let catch_up = agent.joining.and_then(|(member, order)| {
+            Some(ReplicaOrder::AwaitCatchUp { host: member.host, order_number: order? })
         });
-        let open = agent
+        let unfinished_orders = agent
             .storing
             .clone()
             .map(ReplicaOrder::StoreSyncSet)
             .into_iter()
-            .chain(agent.role.clone())
+            .chain(agent.role_order.clone())
             .chain(catch_up);
-        agent.commands = open.map(ReplicaKeeperCommand::Order).collect();
-        let runs = runs && agent.workload == Workload::Running;
-        self.end_command(at, runs);
+        agent.commands = unfinished_orders.map(ReplicaKeeperCommand::Order).collect();
+        let is_running = is_running && agent.workload == Workload::Running;
+        self.end_command(index, is_running);
     }
 
-    pub(super) fn handle_report(&mut self, at: usize, report: ReplicaReport) {
-        let Some(agent) = &mut self.hosts[at].agent else { return };
+    pub(super) fn handle_report(&mut self, index: usize, report: ReplicaReport) {
+        let Some(agent) = &mut self.hosts[index].agent else { return };
         match report {
             ReplicaReport::FoundOnDisk { state, sync_set } => {
-                (agent.state, agent.stored) = (Some(state), sync_set)
+                agent.state = Some(state);
+                agent.stored = sync_set;
             }
             ReplicaReport::SyncSetStored(sync_set) => {
                 agent.storing.take_if(|storing| *storing == sync_set);
                 agent.stored = sync_set;
             }
             ReplicaReport::CannotFollow => agent.cannot_follow = true,
-            ReplicaReport::WaitOrderConfirmed(order) => agent.confirmed = Some(order),
-            ReplicaReport::StandbyConnected(_) => agent.follows = Some(true),
-            ReplicaReport::StandbyLagging(_) => agent.follows = Some(false),
+            ReplicaReport::WaitOrderConfirmed(order) => agent.confirmed_order = Some(order),
+            ReplicaReport::StandbyConnected(_) => agent.is_standby_following = Some(true),
+            ReplicaReport::StandbyLagging(_) => agent.is_standby_following = Some(false),
             ReplicaReport::CaughtUp { order_number: order, .. } => {
-                let Some((who, _)) = agent.joining.take_if(|(_, asked)| *asked == Some(order)) else {
+                let Some((member, _)) = agent.joining.take_if(|(_, requested)| *requested == Some(order))
+                else {
                     return;
                 };
                 if agent.workload == Workload::Running
                     && agent.known == agent.stored
                     && agent.storing.is_none()
                 {
-                    let complete = [agent.me, who].into_iter().collect();
+                    let complete = [agent.incarnation, member].into_iter().collect();
                     agent.store(SyncSet {
                         version: agent.known.version + 1,
                         complete_replicas: complete,

@@ -1,4 +1,7 @@
-//! A fake PostgreSQL with its disk. Its WAL is a list of numbered records, of which a standby gets one at a time.
+//! A fake PostgreSQL server and its disk, for the simulation.
+//!
+//! The WAL is a list of numbered records, of which a standby receives one per turn. The two hosts have the
+//! indexes 0 and 1, so `1 - index` is the other host.
 
 use std::fmt::Write as _;
 
@@ -36,22 +39,21 @@ pub(super) struct FakeDisk {
 pub(super) struct FakeServer {
     pub(super) pid: Pid,
     pub(super) accepts_writes: bool,
-    /// A standby receives WAL.
+    /// Whether this server is a standby that is receiving WAL.
     pub(super) is_receiving: bool,
-    /// The commits that wait, by their places in the WAL.
-    waiting: Vec<usize>,
+    /// The commits that are waiting for a standby, as indexes into the WAL.
+    waiting_commits: Vec<usize>,
 }
 
 impl Default for FakeDisk {
     fn default() -> Self {
-        let waits_for = SyncStandbys::NotPromoted;
         Self {
             wal: Vec::new(),
             state: ControlState::Standby,
             replica_file: None,
             positions: None,
             primary: None,
-            sync_standbys: waits_for,
+            sync_standbys: SyncStandbys::NotPromoted,
         }
     }
 }
@@ -66,10 +68,10 @@ impl FakeDisk {
         self.state != ControlState::Standby
     }
 
-    pub(super) fn replica_file(&self, me: HostId) -> ReplicaFile {
+    pub(super) fn replica_file(&self, local_host: HostId) -> ReplicaFile {
         self.replica_file
             .clone()
-            .unwrap_or_else(|| ReplicaFile::new(me, ReplicaState::Absent, SyncSet::default()))
+            .unwrap_or_else(|| ReplicaFile::new(local_host, ReplicaState::Absent, SyncSet::default()))
     }
 
     pub(super) fn wal_end(&self) -> WalPosition {
@@ -88,12 +90,12 @@ impl FakeDisk {
         }
     }
 
-    fn has_same_until(&self, other: &Self, end: Lsn) -> bool {
+    fn has_same_wal_until(&self, other: &Self, end: Lsn) -> bool {
         let last = usize::try_from(end.0.div_ceil(RECORD_BYTES)).unwrap().saturating_sub(1);
         self.wal.get(last) == other.wal.get(last)
     }
 
-    /// As `lineage::compare_with_primary`.
+    /// The fake counterpart of `lineage::compare_with_primary`.
     pub(super) fn compare_with_primary(
         &self,
         primary: &Self,
@@ -101,24 +103,28 @@ impl FakeDisk {
         seen: Option<&WalPosition>,
         is_ahead: bool,
     ) -> Lineage {
-        if self.has_same_until(primary, end) {
+        if self.has_same_wal_until(primary, end) {
             return Lineage::CanFollow(primary.wal_end().timeline);
         }
+
         let mut history = String::new();
         for (count, record) in (1..).zip(&primary.wal) {
             if primary.wal.get(count).is_none_or(|next| next.timeline != record.timeline) {
                 writeln!(history, "{}\t0/{:X}", record.timeline, count as u64 * RECORD_BYTES).unwrap();
             }
         }
+
         let is_lost = seen.is_some_and(|seen| match position_fate(&history, seen) {
             PositionFate::DiscardedByRestore => false,
             PositionFate::Lost => true,
-            PositionFate::InHistory => is_ahead || !self.has_same_until(primary, Lsn(seen.lsn)),
+            PositionFate::InHistory => is_ahead || !self.has_same_wal_until(primary, Lsn(seen.lsn)),
         });
         let files = primary.replica_file.as_ref().zip(self.replica_file.as_ref());
         if !is_lost {
             Lineage::NeedsRebuild("it has writes that the primary lacks")
-        } else if files.is_some_and(|(theirs, own)| theirs.sync_set.supersedes(&own.sync_set)) {
+        } else if files
+            .is_some_and(|(primary_file, local_file)| primary_file.sync_set.supersedes(&local_file.sync_set))
+        {
             Lineage::OlderGeneration
         } else {
             Lineage::AheadOfPrimary
@@ -127,79 +133,92 @@ impl FakeDisk {
 }
 
 impl SimulatedCluster {
-    pub(super) fn start_server(&mut self, at: usize, accepts_writes: bool) {
+    pub(super) fn start_server(&mut self, index: usize, accepts_writes: bool) {
         let pid = Pid::from_raw(self.next_number().cast_signed());
-        let host = &mut self.hosts[at];
+        let host = &mut self.hosts[index];
         host.disk.state = if accepts_writes { ControlState::Primary } else { ControlState::Standby };
-        host.server = Some(FakeServer { pid, accepts_writes, is_receiving: false, waiting: Vec::new() });
+        host.server =
+            Some(FakeServer { pid, accepts_writes, is_receiving: false, waiting_commits: Vec::new() });
     }
 
-    pub(super) fn accepts_writes(&self, at: usize) -> bool {
-        self.hosts[at].server.as_ref().is_some_and(|server| server.accepts_writes)
+    pub(super) fn accepts_writes(&self, index: usize) -> bool {
+        self.hosts[index].server.as_ref().is_some_and(|server| server.accepts_writes)
     }
 
-    pub(super) fn append_wal(&mut self, at: usize, new_timelines: u32) {
+    pub(super) fn append_wal(&mut self, index: usize, new_timelines: u32) {
         let record = FakeWalRecord {
-            timeline: self.hosts[at].disk.wal_end().timeline + new_timelines,
+            timeline: self.hosts[index].disk.wal_end().timeline + new_timelines,
             number: self.next_number(),
         };
-        self.hosts[at].disk.wal.push(record);
+        self.hosts[index].disk.wal.push(record);
     }
 
-    pub(super) fn promote_server(&mut self, at: usize) {
-        let Some(server) = self.hosts[at].server.as_mut().filter(|server| !server.accepts_writes) else {
+    pub(super) fn promote_server(&mut self, index: usize) {
+        let Some(server) = self.hosts[index].server.as_mut().filter(|server| !server.accepts_writes) else {
             return;
         };
-        (server.accepts_writes, server.is_receiving) = (true, false);
-        self.hosts[at].disk.state = ControlState::Primary;
-        self.append_wal(at, 1);
+        server.accepts_writes = true;
+        server.is_receiving = false;
+        self.hosts[index].disk.state = ControlState::Primary;
+        self.append_wal(index, 1);
     }
 
-    /// A primary writes a checkpoint, and sends all WAL to a standby that is connected.
-    pub(super) fn stop_server(&mut self, at: usize) {
-        if self.accepts_writes(at) {
-            self.append_wal(at, 0);
-            self.hosts[at].disk.state = ControlState::StoppedPrimary;
-            if self.is_streaming(1 - at) {
-                self.hosts[1 - at].disk.wal = self.hosts[at].disk.wal.clone();
+    /// Stops the server cleanly. A primary writes a checkpoint, and sends all WAL to a connected standby.
+    pub(super) fn stop_server(&mut self, index: usize) {
+        if self.accepts_writes(index) {
+            self.append_wal(index, 0);
+            self.hosts[index].disk.state = ControlState::StoppedPrimary;
+            if self.is_streaming(1 - index) {
+                self.hosts[1 - index].disk.wal = self.hosts[index].disk.wal.clone();
             }
         }
-        self.hosts[at].server = None;
+        self.hosts[index].server = None;
     }
 
-    /// Whether the standby on this host is connected, and can apply what it gets.
-    pub(super) fn is_streaming(&self, at: usize) -> bool {
-        let (own, other) = (&self.hosts[at], &self.hosts[1 - at]);
+    /// Whether the standby on this host is connected, and can replay what it receives.
+    pub(super) fn is_streaming(&self, index: usize) -> bool {
+        let own = &self.hosts[index];
+        let other = &self.hosts[1 - index];
         own.server.as_ref().is_some_and(|server| !server.accepts_writes)
-            && own.disk.primary == Some(host_id(1 - at))
-            && self.accepts_writes(1 - at)
-            && own.disk.has_same_until(&other.disk, Lsn(own.disk.wal_end().lsn))
+            && own.disk.primary == Some(host_id(1 - index))
+            && self.accepts_writes(1 - index)
+            && own.disk.has_same_wal_until(&other.disk, Lsn(own.disk.wal_end().lsn))
     }
 
-    pub(super) fn run_server(&mut self, at: usize) -> InvariantResult {
-        if !self.accepts_writes(at) {
-            let streams = self.is_streaming(at);
-            self.hosts[at].server.iter_mut().for_each(|server| server.is_receiving = streams);
-            let has = self.hosts[at].disk.wal.len();
-            let next = self.hosts[1 - at].disk.wal.get(has).copied().filter(|_| streams);
-            self.hosts[at].disk.wal.extend(next);
+    /// Runs one turn. A standby receives one record. A primary may start a commit, and acknowledges the
+    /// commits that no longer have to wait.
+    pub(super) fn run_server(&mut self, index: usize) -> InvariantResult {
+        if !self.accepts_writes(index) {
+            let is_streaming = self.is_streaming(index);
+            if let Some(server) = &mut self.hosts[index].server {
+                server.is_receiving = is_streaming;
+            }
+            let record_count = self.hosts[index].disk.wal.len();
+            if is_streaming && let Some(&next) = self.hosts[1 - index].disk.wal.get(record_count) {
+                self.hosts[index].disk.wal.push(next);
+            }
             return Ok(());
         }
-        let mut waiting =
-            self.hosts[at].server.as_mut().map(|server| std::mem::take(&mut server.waiting)).unwrap();
-        if waiting.len() < 2 && self.random_below(4) == 0 {
-            waiting.push(self.hosts[at].disk.wal.len());
-            self.append_wal(at, 0);
+
+        let mut waiting_commits = self.hosts[index]
+            .server
+            .as_mut()
+            .map(|server| std::mem::take(&mut server.waiting_commits))
+            .unwrap();
+        if waiting_commits.len() < 2 && self.random_below(4) == 0 {
+            waiting_commits.push(self.hosts[index].disk.wal.len());
+            self.append_wal(index, 0);
         }
-        let confirmed = match &self.hosts[at].disk.sync_standbys {
+
+        let confirmed_records = match &self.hosts[index].disk.sync_standbys {
             SyncStandbys::Hosts(hosts) if hosts.is_empty() => usize::MAX,
-            SyncStandbys::Hosts(_) if self.is_streaming(1 - at) => self.hosts[1 - at].disk.wal.len(),
+            SyncStandbys::Hosts(_) if self.is_streaming(1 - index) => self.hosts[1 - index].disk.wal.len(),
             SyncStandbys::Hosts(_) | SyncStandbys::HostsAndTestStandby(_) | SyncStandbys::NotPromoted => 0,
         };
-        for place in waiting.extract_if(.., |place| *place < confirmed) {
-            self.acknowledge(at, self.hosts[at].disk.wal[place].number)?;
+        for record_index in waiting_commits.extract_if(.., |record_index| *record_index < confirmed_records) {
+            self.acknowledge(index, self.hosts[index].disk.wal[record_index].number)?;
         }
-        self.hosts[at].server.as_mut().unwrap().waiting = waiting;
+        self.hosts[index].server.as_mut().unwrap().waiting_commits = waiting_commits;
         Ok(())
     }
 }
