@@ -1,12 +1,12 @@
-//! What `pg_controldata` says about a data directory.
+//! Reads the control file of a data directory by parsing the output of `pg_controldata`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::{Lsn, PgCluster, run_for_output};
 
-/// A standby that answers queries needs at least the primary's values of these settings (PostgreSQL's manual, "Hot Standby"). Each comes with
-/// its name in the output of `pg_controldata`.
+/// The settings that must be at least as high on a hot standby as on its primary (PostgreSQL's manual,
+/// "Hot Standby"). Each pair holds the name of the setting and its label in the output of `pg_controldata`.
 pub const STANDBY_MINIMUMS: [(&str, &str); 5] = [
     ("max_connections", "max_connections"),
     ("max_worker_processes", "max_worker_processes"),
@@ -15,41 +15,41 @@ pub const STANDBY_MINIMUMS: [(&str, &str); 5] = [
     ("max_locks_per_transaction", "max_locks_per_xact"),
 ];
 
-/// What the last server has done with the data.
+/// The state in which the most recent server left the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ControlState {
     /// A primary has stopped cleanly.
     StoppedPrimary,
-    /// A primary runs, stops, or has crashed.
+    /// A primary is running, is shutting down, or has crashed.
     Primary,
-    /// A primary that has crashed applies its own WAL.
+    /// A primary is replaying its own WAL after a crash.
     CrashRecovery,
-    /// A standby runs, has stopped, or has crashed.
+    /// A standby is running, has stopped, or has crashed.
     Standby,
 }
 
 /// The control file of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlData {
-    /// All copies of a database have the same number.
+    /// The system identifier, which is the same on a primary and all its replicas.
     pub system_id: String,
-    /// What the last server has done.
+    /// The state in which the most recent server left the data directory.
     pub state: ControlState,
     /// Where the record of the last checkpoint begins.
     pub checkpoint: Lsn,
     /// The values of [`STANDBY_MINIMUMS`] on the primary that wrote this data.
     pub standby_minimums: BTreeMap<&'static str, u32>,
-    /// The size of a file of the WAL.
+    /// The size of a WAL segment.
     pub segment_bytes: u64,
-    /// Whether the pages of the data have checksums.
+    /// Whether data checksums are enabled.
     pub has_checksums: bool,
 }
 
 impl PgCluster {
-    /// Reads the control file in a data directory of this version.
+    /// Reads the control file in `data`, which must belong to this cluster's major version.
     ///
     /// # Errors
-    /// The words of `pg_controldata`.
+    /// `pg_controldata` fails, or its output cannot be parsed.
     pub fn read_control_data(&self, data: &Path) -> Result<ControlData, String> {
         let text = run_for_output(self.command("pg_controldata")?.arg("--pgdata").arg(data))?;
         ControlData::parse(&text)
@@ -58,13 +58,14 @@ impl PgCluster {
 }
 
 impl ControlData {
-    /// Reads the English output of `pg_controldata`.
+    /// Parses the English output of `pg_controldata`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let value = |name: &str| {
             text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
         };
-        let minimum = |(setting, shown)| Some((setting, value(&format!("{shown} setting"))?.parse().ok()?));
+        let parse_minimum =
+            |(setting, label)| Some((setting, value(&format!("{label} setting"))?.parse().ok()?));
         Some(Self {
             system_id: value("Database system identifier")?.to_owned(),
             state: match value("Database cluster state")? {
@@ -74,7 +75,7 @@ impl ControlData {
                 _ => ControlState::Primary,
             },
             checkpoint: value("Latest checkpoint location")?.parse().ok()?,
-            standby_minimums: STANDBY_MINIMUMS.into_iter().map(minimum).collect::<Option<_>>()?,
+            standby_minimums: STANDBY_MINIMUMS.into_iter().map(parse_minimum).collect::<Option<_>>()?,
             segment_bytes: value("Bytes per WAL segment")?.parse().ok()?,
             has_checksums: value("Data page checksum version")? != "0",
         })

@@ -1,4 +1,8 @@
-//! The files in the configuration folder of a cluster, and whose they are. The setup, the keeper and a major upgrade all decide by this.
+//! Names the files that Palisade uses in a cluster's folders, and classifies configuration files by owner.
+//!
+//! The setup, the keeper (the process that supervises a replica) and major upgrades share this classification
+//! to decide which files they may copy, replace or delete. Paths are relative to the cluster's configuration
+//! folder, unless their comment says otherwise.
 
 use std::path::Path;
 
@@ -6,9 +10,10 @@ use palisade_os::destroy::{KnownContent, OwnershipCheck, WORK_NAME_MARKER};
 
 /// In the data directory: the file that `ALTER SYSTEM` writes.
 pub const AUTO_CONF_FILE: &str = "postgresql.auto.conf";
-/// In the data directory: how much WAL this copy has seen on the other hosts.
+/// In the data directory: the WAL positions that this replica has seen on the other hosts.
 pub const WAL_POSITIONS_FILE: &str = "palisade-positions.json";
-/// In a history file, this and a time follow the reason for a timeline that a restore has begun. Later timelines inherit the line.
+/// In a timeline history file: marks a timeline that began with a restore. The marker follows the reason,
+/// and is followed by the time. Later timelines inherit the line.
 pub const RESTORED_AT_MARKER: &str = "; restored by Palisade at ";
 /// Says whether Debian starts the cluster at boot.
 pub const START_CONF_FILE: &str = "start.conf";
@@ -16,10 +21,11 @@ pub const START_CONF_FILE: &str = "start.conf";
 pub const LOG_LINK: &str = "log";
 /// The settings that an administrator writes for one host.
 pub const HOST_SETTINGS_FILE: &str = "conf.d/palisade-host.conf";
-/// An administrator writes this file to accept a copy whose indexes may be wrong.
+/// An administrator creates this file to accept a replica whose collations differ, so that its indexes may
+/// be wrong.
 pub const ACCEPT_COLLATIONS_FILE: &str = "palisade-other-collations";
 
-/// Declares the files that Palisade writes, so that none can be missing from the list.
+/// Declares a constant for each file that Palisade writes, and collects them all in `GENERATED`.
 macro_rules! generated {
     ($($(#[$doc:meta])* $constant:ident = $path:literal;)*) => {
         $($(#[$doc])* pub const $constant: &str = $path;)*
@@ -32,26 +38,29 @@ generated! {
     SETTINGS_FILE = "conf.d/palisade.conf";
     /// The settings that failover slots need. The file exists only while there are such slots.
     SLOT_SETTINGS_FILE = "conf.d/palisade-slots.conf";
-    /// The setup writes this file for a moment, to see whether PostgreSQL reads `conf.d`.
+    /// A temporary file with which the setup checks that PostgreSQL reads `conf.d`.
     INCLUDE_TEST_SETTINGS_FILE = "conf.d/palisade.check.conf";
-    /// The password of the role by which the copies follow each other, as libpq reads it.
+    /// The password of the replication role, in libpq's password file format.
     REPLICATION_PASSWORD_FILE = "palisade.pass";
-    /// The files and slots that this copy has shared with the others.
+    /// Records the files and slots that this replica has shared with the others.
     SYNC_LEDGER_FILE = "palisade-shared.json";
-    /// The folder for a standby's files that those of the primary have replaced.
+    /// The folder in which a standby saves its own configuration files when the primary's replace them.
     REPLACED_CONFIG_FOLDER = "palisade-replaced";
-    /// While this file exists, the data directory is a mix of two copies, which `pg_rewind` cannot repair.
+    /// While this file exists, the data directory is a mix of two replicas, which `pg_rewind` cannot repair.
     MIXED_DATA_MARKER = "palisade-mixed";
-    /// While this file exists, the old copy has to be kept, in the folder that the file names. Once the copy counts as partial, the agent no
-    /// longer knows that.
+    /// While this file exists, the old data must be saved in the folder that the file names. A file is needed
+    /// because the agent forgets this requirement once the replica is marked as partial.
     KEEP_OLD_DATA_MARKER = "palisade-keep";
-    /// The name of [`KEEP_OLD_DATA_MARKER`] once the old copy is in its folder, until the agent can be told.
+    /// [`KEEP_OLD_DATA_MARKER`] is renamed to this once the old data is saved, until the agent has been informed.
     OLD_DATA_KEPT_MARKER = "palisade-kept";
-    /// While this file exists, the next promotion leaves a slow crash recovery to another host, too. The agent kills the keeper after a failed
-    /// start, and gives the workload away after three failures: the crash, and two such promotions. If this host is asked once more, no other
-    /// host can take over.
+    /// While this file exists, the next promotion also leaves a slow crash recovery to another host.
+    ///
+    /// The keeper cannot hold this in memory, because the agent kills it after a failed start. The agent moves
+    /// the workload after three failures: the crash, and two promotions that yield. If this host is asked
+    /// again after that, no other host can take over.
     YIELD_RECOVERY_MARKER = "palisade-gives-way";
-    /// The script that archives a file of the log. `palisade-jobs` writes it when it has seen whose the repository is.
+    /// The script that archives a WAL segment. `palisade-jobs` writes it after it has checked who owns the
+    /// backup repository.
     ARCHIVE_SCRIPT = "palisade-pgbackrest.sh";
     /// Until [`ARCHIVE_SCRIPT`] exists, PostgreSQL archives with this configuration of pgBackRest, as in version 0.3.
     LEGACY_PGBACKREST_FILE = "palisade-pgbackrest.conf";
@@ -59,42 +68,47 @@ generated! {
     FIRST_REPOSITORY_FILE = "palisade-pgbackrest-1.conf";
     /// The configuration of pgBackRest for the second repository.
     SECOND_REPOSITORY_FILE = "palisade-pgbackrest-2.conf";
-    /// While this file exists, PostgreSQL archives nothing: its data was just restored, and may be taken back.
+    /// While this file exists, PostgreSQL archives nothing, because a restore has just run and may be undone.
     RESTORING_MARKER = "palisade-restoring";
-    /// While this file exists, the folder of [`OLD_DATA_KEPT_MARKER`] has acknowledged writes that the primary lacks. Later, this file names that folder.
+    /// While this file exists, the folder named in [`OLD_DATA_KEPT_MARKER`] holds acknowledged writes that the
+    /// primary lacks. Later, the folder's name is stored in this file.
     LOST_WRITES_MARKER = "palisade-lost-writes";
-    /// Lists the files of the WAL that an administrator's archive lacks. It raises an alarm, until the administrator deletes it.
+    /// Lists the WAL segments that are missing from an administrator's own archive. An alarm is raised until
+    /// the administrator deletes the file.
     UNARCHIVED_WAL_FILE = "palisade-unarchived";
     /// Lists the logical replication slots that a failover or a move has lost, one name per line. Each name raises an alarm on the primary.
     LOST_SLOTS_FILE = "palisade-lost-slots";
-    /// If this file exists, the next copy that is made anew keeps the old one aside, which is corrupt.
+    /// Marks the data as corrupt. The next reinitialisation of the replica sets that data aside.
     CORRUPT_DATA_MARKER = "palisade-corrupt";
 }
 
-/// Whose a file or a folder is.
+/// Who owns a file or folder in the configuration folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigFileOwnership {
-    /// An administrator has written it for all hosts. It follows the primary.
+    /// Written by an administrator for all hosts, and copied from the primary to the standbys.
     Shared,
-    /// An administrator or Debian has written it for this host. It never follows the primary, but a major upgrade takes it along.
+    /// Written by an administrator or by Debian for this host. Never copied from the primary, but carried over
+    /// by a major upgrade.
     OfHost,
-    /// Palisade writes it anew on each host, and for each major version.
+    /// Written by Palisade, separately for each host and each major version.
     Generated,
 }
 
 impl ConfigFileOwnership {
-    /// `path` is relative to the folder of the configuration.
+    /// Classifies `path`, which is relative to the configuration folder.
     #[must_use]
     pub fn from_path(path: &Path) -> Self {
-        let has_name = |is_meant: fn(&str) -> bool| path.iter().any(|name| is_meant(&name.to_string_lossy()));
-        // Temporary files have such names.
-        if GENERATED.iter().any(|generated| path.starts_with(generated))
-            || has_name(|name| name.contains(WORK_NAME_MARKER))
-        {
+        let any_component =
+            |matches: fn(&str) -> bool| path.iter().any(|name| matches(&name.to_string_lossy()));
+        let is_generated = GENERATED.iter().any(|generated| path.starts_with(generated));
+        let is_temporary = any_component(|name| name.contains(WORK_NAME_MARKER));
+        let is_debian_host_file = [START_CONF_FILE, LOG_LINK].map(Path::new).contains(&path);
+        let has_palisade_prefix =
+            any_component(|name| name.starts_with("palisade-") || name.starts_with("palisade."));
+
+        if is_generated || is_temporary {
             Self::Generated
-        } else if [START_CONF_FILE, LOG_LINK].map(Path::new).contains(&path)
-            || has_name(|name| name.starts_with("palisade-") || name.starts_with("palisade."))
-        {
+        } else if is_debian_host_file || has_palisade_prefix {
             Self::OfHost
         } else {
             Self::Shared
@@ -102,29 +116,29 @@ impl ConfigFileOwnership {
     }
 }
 
-/// Owns the files in this folder of a configuration that are [`ConfigFileOwnership::Generated`].
+/// An ownership check that accepts the [`ConfigFileOwnership::Generated`] files in a configuration folder.
 #[derive(Clone, Copy, Debug)]
 pub struct GeneratedFiles<'a>(pub &'a Path);
 
 impl OwnershipCheck for GeneratedFiles<'_> {
     fn owns(&self, path: &Path) -> bool {
         path.strip_prefix(self.0)
-            .is_ok_and(|inside| ConfigFileOwnership::from_path(inside) == ConfigFileOwnership::Generated)
+            .is_ok_and(|relative| ConfigFileOwnership::from_path(relative) == ConfigFileOwnership::Generated)
     }
 }
 
-/// Owns the files by which PostgreSQL notes that a server runs, or is a standby.
+/// An ownership check that accepts PostgreSQL's PID files and `standby.signal`.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerMarkerFiles;
 
 impl OwnershipCheck for ServerMarkerFiles {
     fn owns(&self, path: &Path) -> bool {
-        // `external_pid_file` may have any name.
-        let is_number =
+        // `external_pid_file` can have any name, so it is recognised by its content.
+        let looks_like_pid =
             |content: &[u8]| content.len() < 16 && content.trim_ascii().iter().all(u8::is_ascii_digit);
         path.ends_with("postmaster.pid")
             || path.ends_with("standby.signal")
-            || KnownContent(is_number).owns(path)
+            || KnownContent(looks_like_pid).owns(path)
     }
 }
 
@@ -170,9 +184,9 @@ mod tests {
                 ],
             ),
         ] {
-            paths.iter().for_each(|path| {
-                assert_eq!(ConfigFileOwnership::from_path(Path::new(path)), expected, "{path}")
-            });
+            for path in paths {
+                assert_eq!(ConfigFileOwnership::from_path(Path::new(path)), expected, "{path}");
+            }
         }
     }
 }

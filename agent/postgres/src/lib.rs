@@ -1,7 +1,7 @@
-//! One PostgreSQL cluster as Debian installs it, for every program that works with it.
+//! Finds and inspects PostgreSQL clusters that use Debian's layout, and runs their programs.
 //!
-//! PostgreSQL itself is asked for each setting. Its configuration files are never parsed here, because includes, `ALTER SYSTEM` and the
-//! command line all have a say.
+//! Settings are always read by asking PostgreSQL. This crate never parses configuration files, because a value
+//! also depends on includes, `ALTER SYSTEM` and the command line.
 
 mod control;
 mod data_folders;
@@ -28,11 +28,11 @@ pub use postmaster::PostmasterState;
 pub use running_server::RunningServer;
 use serde::{Deserialize, Serialize};
 
-/// The user who owns the data, and the superuser who logs in without a password.
+/// The system user that owns the data. The database superuser of this name logs in without a password.
 pub const OWNER_USER: &str = "postgres";
-/// The role by which the copies follow each other.
+/// The database role that standbys use to connect to the primary.
 pub const REPLICATION_ROLE: &str = "palisade";
-const CONFIGURATIONS: &str = "/etc/postgresql";
+const CONFIG_ROOT: &str = "/etc/postgresql";
 
 /// A cluster such as `15/main`, whether or not it exists on this host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,29 +43,29 @@ pub struct PgCluster {
     pub name: String,
 }
 
-/// Why a setting of a cluster is not known.
+/// Why a cluster's setting cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SettingError {
     /// This host does not have the cluster's configuration.
     NoSuchCluster(PgCluster),
-    /// The configuration or PostgreSQL's program has a fault, which says nothing about a server that runs already.
+    /// The configuration is invalid, or `postgres` cannot be run. A server may still be running.
     Unreadable {
-        /// The cluster that was asked.
+        /// The cluster whose setting was requested.
         cluster: PgCluster,
-        /// PostgreSQL's own words, or the error of the system.
+        /// The error message from PostgreSQL or the operating system.
         reason: String,
     },
 }
 
 impl fmt::Display for SettingError {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoSuchCluster(cluster @ PgCluster { version, name }) => write!(
-                to,
+                f,
                 "PostgreSQL cluster {cluster} does not exist on this host. Create it with `pg_createcluster --start-conf=manual {version} {name}`"
             ),
-            Self::Unreadable { cluster, reason: why } => {
-                write!(to, "cannot read the settings of PostgreSQL {cluster}: {why}")
+            Self::Unreadable { cluster, reason } => {
+                write!(f, "cannot read the settings of PostgreSQL {cluster}: {reason}")
             }
         }
     }
@@ -83,35 +83,41 @@ impl FromStr for PgCluster {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_name = |name: &str| {
-            !name.is_empty()
-                && !name.starts_with(['-', '.'])
-                && name.chars().all(|one| one.is_ascii_alphanumeric() || "._-".contains(one))
-        };
-        let parts = text.split_once('/').filter(|(_, name)| is_name(name));
-        parts.and_then(|(version, name)| Some(Self { version: version.parse().ok()?, name: name.to_owned() })).ok_or_else(|| {
-            format!("`{text}` is not a PostgreSQL cluster. Write the version and the name that `pg_lsclusters` prints, such as `15/main`")
-        })
+        if let Some((version, name)) = text.split_once('/')
+            && is_valid_cluster_name(name)
+            && let Ok(version) = version.parse()
+        {
+            return Ok(Self { version, name: name.to_owned() });
+        }
+        Err(format!(
+            "`{text}` is not a PostgreSQL cluster. Write the version and the name that `pg_lsclusters` prints, such as `15/main`"
+        ))
     }
 }
 
+fn is_valid_cluster_name(name: &str) -> bool {
+    !name.is_empty()
+        && !name.starts_with(['-', '.'])
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
+
 impl fmt::Display for PgCluster {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{}/{}", self.version, self.name)
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.version, self.name)
     }
 }
 
 impl PgCluster {
-    /// The clusters of this host.
+    /// Lists the clusters on this host, sorted by version and name.
     ///
     /// # Errors
-    /// A folder of the configurations cannot be read.
+    /// A folder below `/etc/postgresql` cannot be read.
     pub fn list() -> Result<Vec<Self>, ReadError> {
         let mut all = Vec::new();
         for version in
-            file::list_names(Path::new(CONFIGURATIONS))?.iter().filter(|name| name.parse::<u32>().is_ok())
+            file::list_names(Path::new(CONFIG_ROOT))?.iter().filter(|name| name.parse::<u32>().is_ok())
         {
-            let names = file::list_names(&Path::new(CONFIGURATIONS).join(version))?;
+            let names = file::list_names(&Path::new(CONFIG_ROOT).join(version))?;
             let clusters = names.iter().filter_map(|name| format!("{version}/{name}").parse::<Self>().ok());
             all.extend(clusters.filter(Self::exists));
         }
@@ -128,10 +134,10 @@ impl PgCluster {
     /// The folder of `postgresql.conf`.
     #[must_use]
     pub fn config_folder(&self) -> PathBuf {
-        Path::new(CONFIGURATIONS).join(self.to_string())
+        Path::new(CONFIG_ROOT).join(self.to_string())
     }
 
-    /// `postgresql.conf`.
+    /// The path of `postgresql.conf`.
     #[must_use]
     pub fn config_file(&self) -> PathBuf {
         self.config_folder().join("postgresql.conf")
@@ -143,35 +149,36 @@ impl PgCluster {
         Path::new("/var/lib/postgresql").join(self.to_string())
     }
 
-    /// The file of one of this version's programs.
+    /// The path of one of this version's programs, such as `pg_ctl`.
     #[must_use]
     pub fn program_path(&self, name: &str) -> PathBuf {
         format!("/usr/lib/postgresql/{}/bin/{name}", self.version).into()
     }
 
-    /// One of this version's programs, run by [`command_as_owner`].
+    /// Builds a command for one of this version's programs, as [`command_as_owner`] does.
     ///
     /// # Errors
-    /// The user does not exist.
+    /// The user `postgres` does not exist.
     pub fn command(&self, name: &str) -> Result<Command, String> {
         command_as_owner(self.program_path(name))
     }
 
-    /// The value that the files give a setting now, which a running server may not have read yet. Sizes and times come without their unit.
+    /// Reads a setting from the current configuration files, which a running server may not have loaded yet.
+    /// Sizes and times are returned without their unit.
     ///
     /// # Errors
-    /// The cluster does not exist, or PostgreSQL's own words about a fault in its files.
+    /// The cluster does not exist, or its configuration cannot be read or is invalid.
     pub fn read_setting(&self, name: &str) -> Result<String, SettingError> {
-        let failed = |why: String| SettingError::Unreadable { cluster: self.clone(), reason: why };
-        if !file::exists(&self.config_file()).map_err(|error| failed(error.into()))? {
+        let unreadable = |reason: String| SettingError::Unreadable { cluster: self.clone(), reason };
+        if !file::exists(&self.config_file()).map_err(|error| unreadable(error.into()))? {
             return Err(SettingError::NoSuchCluster(self.clone()));
         }
-        let mut postgres = self.command("postgres").map_err(failed)?;
+        let mut postgres = self.command("postgres").map_err(unreadable)?;
         postgres.args(["-C", name, "-c", "log_line_prefix=", "-D"]).arg(self.config_folder());
-        Ok(run_for_output(&mut postgres).map_err(failed)?.trim_end_matches('\n').to_owned())
+        Ok(run_for_output(&mut postgres).map_err(unreadable)?.trim_end_matches('\n').to_owned())
     }
 
-    /// The data directory. A running server keeps its own, whatever has happened to its files since.
+    /// The data directory of the running server, or the configured one if no server is running.
     ///
     /// # Errors
     /// As for [`PgCluster::read_setting`].
@@ -182,7 +189,7 @@ impl PgCluster {
         }
     }
 
-    /// The port of the running server, or that of the next start.
+    /// The port of the running server, or the configured one if no server is running.
     ///
     /// # Errors
     /// As for [`PgCluster::read_setting`].
@@ -196,7 +203,7 @@ impl PgCluster {
         }
     }
 
-    /// The folder of the socket and the port, of the running server or of the next start.
+    /// The socket folder and port of the running server, or the configured ones if no server is running.
     ///
     /// # Errors
     /// As for [`PgCluster::read_setting`].
@@ -205,13 +212,14 @@ impl PgCluster {
             return Ok((running.socket_dir, running.port));
         }
         let folders = self.read_setting("unix_socket_directories")?;
-        Ok((folders.split(',').next().unwrap_or_default().trim().trim_matches('"').into(), self.port()?))
+        let first_folder = folders.split(',').next().unwrap_or_default().trim().trim_matches('"');
+        Ok((first_folder.into(), self.port()?))
     }
 
-    /// A command that prints the answer of the running server to a query. The columns are separated by `|`.
+    /// Builds a `psql` command that runs `query` on the running server, with [`psql_options`].
     ///
     /// # Errors
-    /// The server does not run.
+    /// The server is not running, or the user `postgres` does not exist.
     pub fn psql_command(&self, query: &str) -> Result<Command, String> {
         let running =
             self.running_server().ok_or_else(|| format!("PostgreSQL {self} is not running on this host"))?;
@@ -223,16 +231,16 @@ impl PgCluster {
     }
 }
 
-/// The options by which `psql` asks the database `postgres`, and prints only rows. Their columns are separated by `|`.
+/// Options that make `psql` connect to the database `postgres` and print only rows, with `|` between columns.
 #[must_use]
 pub fn psql_options(port: &str) -> [&str; 8] {
     ["--no-psqlrc", "--no-password", "--tuples-only", "--no-align", "--dbname", "postgres", "--port", port]
 }
 
-/// A program that runs as PostgreSQL's user, and speaks English.
+/// Builds a command that prints its messages in English. If the caller is root, it runs as [`OWNER_USER`].
 ///
 /// # Errors
-/// The user does not exist.
+/// The user `postgres` does not exist.
 pub fn command_as_owner(program: impl AsRef<OsStr>) -> Result<Command, String> {
     let mut command = Command::new(program);
     command.current_dir("/").env_remove("LC_ALL").env_remove("LANGUAGE").env("LC_MESSAGES", "C");
@@ -246,11 +254,11 @@ pub fn command_as_owner(program: impl AsRef<OsStr>) -> Result<Command, String> {
     Ok(command)
 }
 
-/// What a program has printed. The error has the program's own words.
+/// Runs a PostgreSQL program, and returns its standard output, or its error message if it fails.
 fn run_for_output(command: &mut Command) -> Result<String, String> {
-    let ended = program::output(command, TimeLimit::QUICK_QUERY)?;
-    if ended.status.success() {
-        return Ok(ended.stdout);
+    let output = program::output(command, TimeLimit::QUICK_QUERY)?;
+    if output.status.success() {
+        return Ok(output.stdout);
     }
-    Err(log::last_error(&ended.stderr).unwrap_or_else(|| ended.stderr.trim().replace('\n', "; ")))
+    Err(log::last_error(&output.stderr).unwrap_or_else(|| output.stderr.trim().replace('\n', "; ")))
 }

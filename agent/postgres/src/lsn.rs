@@ -8,13 +8,13 @@ use std::str::FromStr;
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// By how many bytes this position lies after the other one, if it does.
+    /// The number of bytes from `earlier` to this position, or 0 if `earlier` is ahead.
     #[must_use]
     pub fn bytes_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The name of the file with the byte at this position, without the eight digits of its timeline.
+    /// The name of the WAL segment that contains this position, without the eight digits of the timeline.
     #[must_use]
     pub fn segment_name(self, segment_bytes: u64) -> String {
         format!("{:08X}{:08X}", self.0 >> 32, (self.0 & 0xffff_ffff) / segment_bytes.max(1))
@@ -26,16 +26,17 @@ impl FromStr for Lsn {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let half = |half| u32::from_str_radix(half, 16).ok().map(u64::from);
-        let position =
-            text.split_once('/').and_then(|(high, low)| Some(Self(half(high)? << 32 | half(low)?)));
+        let parse_half = |digits| u32::from_str_radix(digits, 16).ok().map(u64::from);
+        let position = text
+            .split_once('/')
+            .and_then(|(high, low)| Some(Self(parse_half(high)? << 32 | parse_half(low)?)));
         position.ok_or_else(|| format!("PostgreSQL has returned {text:?} instead of a position in its WAL"))
     }
 }
 
 impl fmt::Display for Lsn {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{:X}/{:X}", self.0 >> 32, self.0 & 0xffff_ffff)
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:X}/{:X}", self.0 >> 32, self.0 & 0xffff_ffff)
     }
 }
 
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_position_names_its_file_for_each_size_of_segments() {
+    fn segment_name_depends_on_the_segment_size() {
         let position: Lsn = "16/B374D848".parse().unwrap();
         assert_eq!(position.to_string(), "16/B374D848");
         assert_eq!(position.segment_name(16 << 20), "00000016000000B3");

@@ -1,4 +1,6 @@
-//! The running server, as it describes itself in `postmaster.pid` (`pidfile.h` in PostgreSQL's sources).
+//! Finds a running server and its processes, using `/proc` and `postmaster.pid`.
+//!
+//! The format of `postmaster.pid` is defined by `pidfile.h` in PostgreSQL's sources.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -10,23 +12,29 @@ use palisade_os::host;
 
 use crate::PgCluster;
 
-/// Where Debian's servers have their sockets.
-const SOCKETS: &str = "/var/run/postgresql";
+/// Debian's default folder for the server's Unix socket.
+const DEFAULT_SOCKET_DIR: &str = "/var/run/postgresql";
+
+// The lines of `postmaster.pid`, counted from 0.
+const PID_LINE: usize = 0;
+const PORT_LINE: usize = 3;
+const SOCKET_DIR_LINE: usize = 4;
+const STATUS_LINE: usize = 7;
 
 /// A server whose process exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunningServer {
-    /// The first process, from which the others descend.
+    /// The postmaster, which is the parent of all other server processes.
     pub pid: Pid,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// The port that it has started with.
+    /// The port on which the server was started.
     pub port: u16,
-    /// The folder of its socket.
+    /// The folder of the server's Unix socket.
     pub socket_dir: PathBuf,
-    /// Whether it has started, and answers those who may log in.
+    /// Whether the server has finished starting, and accepts connections.
     pub is_ready: bool,
-    /// Whether it was told to shut down.
+    /// Whether the server is shutting down.
     pub is_stopping: bool,
 }
 
@@ -35,26 +43,31 @@ impl RunningServer {
     /// [`PostmasterState::find`](crate::PostmasterState::find) before a start, a stop or a deletion.
     #[must_use]
     pub fn from_data_dir(data: &Path) -> Option<Self> {
-        let file = fs::read_to_string(data.join("postmaster.pid")).ok()?;
-        let line = |at| file.lines().nth(at).map(str::trim).filter(|line| !line.is_empty());
-        let pid = Pid::from_raw(line(0)?.parse().ok()?);
-        // The file stays after a crash, and its number may then belong to another program, or to another cluster.
-        let is_elsewhere = fs::read_link(format!("/proc/{pid}/cwd"))
-            .is_ok_and(|folder| folder != data && data.canonicalize().is_ok_and(|data| data != folder));
-        (is_postgres(pid) && !is_elsewhere).then(|| Self {
+        let pid_file = fs::read_to_string(data.join("postmaster.pid")).ok()?;
+        let line = |index| pid_file.lines().nth(index).map(str::trim).filter(|line| !line.is_empty());
+        let pid = Pid::from_raw(line(PID_LINE)?.parse().ok()?);
+
+        // The file survives a crash, and its PID may then be reused by another program or another cluster.
+        let uses_other_data_dir = fs::read_link(format!("/proc/{pid}/cwd"))
+            .is_ok_and(|cwd| cwd != data && data.canonicalize().is_ok_and(|real_path| real_path != cwd));
+        if !is_postgres(pid) || uses_other_data_dir {
+            return None;
+        }
+
+        Some(Self {
             pid,
             data_dir: data.to_owned(),
-            port: line(3).and_then(|port| port.parse().ok()).unwrap_or_default(),
-            socket_dir: line(4).unwrap_or(SOCKETS).into(),
-            is_ready: Self::is_ready_in_pid_file(&file),
-            is_stopping: line(7) == Some("stopping"),
+            port: line(PORT_LINE).and_then(|port| port.parse().ok()).unwrap_or_default(),
+            socket_dir: line(SOCKET_DIR_LINE).unwrap_or(DEFAULT_SOCKET_DIR).into(),
+            is_ready: Self::is_ready_in_pid_file(&pid_file),
+            is_stopping: line(STATUS_LINE) == Some("stopping"),
         })
     }
 
-    /// Whether this text of `postmaster.pid` says that the server answers.
+    /// Whether the contents of a `postmaster.pid` show that the server accepts connections.
     #[must_use]
     pub fn is_ready_in_pid_file(pid_file: &str) -> bool {
-        pid_file.lines().nth(7).map(str::trim) == Some("ready")
+        pid_file.lines().nth(STATUS_LINE).map(str::trim) == Some("ready")
     }
 
     /// Each of [`Self::processes`] with its title, such as `postgres: 15/main: walsender palisade 10.0.0.2(40112) streaming 0/3000148`.
@@ -65,33 +78,37 @@ impl RunningServer {
         })
     }
 
-    /// All processes of PostgreSQL that work in this data directory, also those of a server that was killed.
+    /// Returns all PostgreSQL processes that work in `data`, including the orphans of a killed server.
     pub fn processes(data: &Path) -> impl Iterator<Item = Pid> {
         let data = data.canonicalize().ok();
-        all_of_postgres()
+        postgres_pids()
             .filter(move |pid| data.is_some() && fs::read_link(format!("/proc/{pid}/cwd")).ok() == data)
     }
 }
 
 impl PgCluster {
-    /// The running server. It is found even if its configuration has been broken since its start.
+    /// Finds the running server, even if its configuration has become invalid since it started.
     #[must_use]
     pub fn running_server(&self) -> Option<RunningServer> {
-        let option = [b"config_file=", self.config_file().as_os_str().as_bytes()].concat();
-        let data_of = |pid| {
-            let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-            let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-            // As `pg_ctlcluster` starts it.
-            let data = words.iter().skip_while(|word| **word != b"-D").nth(1)?;
-            words.contains(&option.as_slice()).then(|| PathBuf::from(std::ffi::OsStr::from_bytes(data)))
+        let config_option = [b"config_file=", self.config_file().as_os_str().as_bytes()].concat();
+        // `pg_ctlcluster` passes both the configuration file and the data directory on the command line.
+        let data_dir_argument = |pid| {
+            let cmdline = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+            let arguments: Vec<&[u8]> = cmdline.split(|byte| *byte == 0).collect();
+            if !arguments.contains(&config_option.as_slice()) {
+                return None;
+            }
+            let data = arguments.iter().skip_while(|argument| **argument != b"-D").nth(1)?;
+            Some(PathBuf::from(std::ffi::OsStr::from_bytes(data)))
         };
-        let started =
-            all_of_postgres().filter_map(data_of).find_map(|data| RunningServer::from_data_dir(&data));
-        started
+        postgres_pids()
+            .filter_map(data_dir_argument)
+            .find_map(|data| RunningServer::from_data_dir(&data))
             .or_else(|| RunningServer::from_data_dir(Path::new(&self.read_setting("data_directory").ok()?)))
     }
 
-    /// Whether this host has a process of PostgreSQL that may be this cluster's. This needs neither its settings nor its data.
+    /// Whether any PostgreSQL process on this host may belong to this cluster. This works even if the cluster's
+    /// settings and data cannot be read.
     ///
     /// # Errors
     /// The processes or the clusters cannot be listed.
@@ -99,8 +116,8 @@ impl PgCluster {
         let others: Vec<Self> = Self::list()?.into_iter().filter(|other| other != self).collect();
         for pid in host::process_ids()? {
             if host::read_process_file(pid, "comm")?.starts_with("postgres")
-                && may_be_own(&host::read_process_file(pid, "cmdline")?, &others)
-                && !has_server(&host::read_process_file(pid, "status")?)
+                && may_belong_to_this_cluster(&host::read_process_file(pid, "cmdline")?, &others)
+                && !has_postgres_parent(&host::read_process_file(pid, "status")?)
             {
                 return Ok(true);
             }
@@ -109,8 +126,8 @@ impl PgCluster {
     }
 }
 
-fn all_of_postgres() -> impl Iterator<Item = Pid> {
-    // Without /proc, no process can be told from another, so none gets a signal.
+fn postgres_pids() -> impl Iterator<Item = Pid> {
+    // If /proc cannot be read, no process can be identified, so the list is empty and none is signalled.
     host::process_ids().unwrap_or_default().into_iter().map(Pid::from_raw).filter(|pid| is_postgres(*pid))
 }
 
@@ -118,20 +135,22 @@ fn is_postgres(pid: Pid) -> bool {
     fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|program| program.starts_with("postgres"))
 }
 
-/// By the status of a process: whether its parent is a server, which says whose both are. Under Palisade, a title names no cluster.
-fn has_server(status: &str) -> bool {
+/// Takes the contents of `/proc/PID/status`. A child process is judged by its parent, because under Palisade
+/// the titles of child processes do not name the cluster.
+fn has_postgres_parent(status: &str) -> bool {
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
     parent.is_some_and(|parent| is_postgres(Pid::from_raw(parent)))
 }
 
-/// By the command line of a process of PostgreSQL. Debian names the cluster in that of a server, and in the titles of its children.
-fn may_be_own(line: &str, others: &[PgCluster]) -> bool {
-    let is_of = |other: &PgCluster| {
-        line.contains(&format!("config_file={}", other.config_file().display()))
-            || line.starts_with(&format!("postgres: {other}: "))
+/// Judges a PostgreSQL process by its command line. Debian names the cluster in the command line of a server
+/// and in the titles of its children.
+fn may_belong_to_this_cluster(cmdline: &str, others: &[PgCluster]) -> bool {
+    let names_cluster = |other: &PgCluster| {
+        cmdline.contains(&format!("config_file={}", other.config_file().display()))
+            || cmdline.starts_with(&format!("postgres: {other}: "))
     };
     // A process that has ended has no command line, and one with `-C` only prints a setting.
-    !line.is_empty() && !line.contains("\0-C\0") && !others.iter().any(is_of)
+    !cmdline.is_empty() && !cmdline.contains("\0-C\0") && !others.iter().any(names_cluster)
 }
 
 #[cfg(test)]
@@ -148,7 +167,7 @@ mod tests {
             ("postgres\0-C\0port\0", false),
             ("", false),
         ] {
-            assert_eq!(may_be_own(line, &["15/main".parse().unwrap()]), expected, "{line}");
+            assert_eq!(may_belong_to_this_cluster(line, &["15/main".parse().unwrap()]), expected, "{line}");
         }
     }
 }
