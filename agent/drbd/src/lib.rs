@@ -1,4 +1,6 @@
-//! The state of DRBD, as the kernel shows it in `/proc/drbd`. Reading this file costs less than a program, and always gives the present state.
+//! Parses the state of DRBD 8.4 from `/proc/drbd`.
+//!
+//! Reading this file is cheaper than running one of DRBD's programs, and always gives the current state.
 
 #![forbid(unsafe_code)]
 
@@ -7,38 +9,38 @@ use std::path::Path;
 use std::{fmt, fs, io};
 
 const PROC: &str = "/proc";
-/// DRBD 9 is another module, which is not part of Linux and shows its state elsewhere.
-const VERSION: &str = "8.4.";
+/// DRBD 9 is not supported. It is an out-of-tree module, and reports its state elsewhere.
+const SUPPORTED_VERSION_PREFIX: &str = "8.4.";
 
-/// The state of a disk, the worst one first.
+/// The state of a disk, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskState {
-    /// It is not attached, or it has failed.
+    /// The disk is not attached, or has failed.
     Absent,
-    /// It has been synchronised only in part.
+    /// The disk is only partly synchronised.
     Inconsistent,
-    /// It is known to lack writes.
+    /// The disk is known to lack writes.
     Outdated,
-    /// Its host is not connected.
+    /// The disk's host is not connected.
     Unknown,
-    /// It may lack writes.
+    /// The disk is usable, but may lack writes.
     Consistent,
-    /// It has every write.
+    /// The disk has every write.
     UpToDate,
 }
 
-/// The state of the connection to the other host, the worst one first.
+/// The state of the connection to the other host, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionState {
     /// DRBD does not try to reach the other host.
     StandAlone,
     /// DRBD tries to reach the other host.
     Connecting,
-    /// The hosts reach each other.
+    /// The connection is established.
     Connected,
 }
 
-/// All volumes of one resource together: the worst state counts.
+/// The combined state of a resource's volumes. Where the volumes differ, the worst state is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResourceState {
     /// The connection to the other host.
@@ -59,9 +61,9 @@ pub struct ResourceState {
     pub awaits_disk: bool,
     /// The disks are being compared.
     pub is_verifying: bool,
-    /// The hosts are connected, and neither compare nor synchronise their disks.
+    /// The hosts are connected, and no verification or resynchronisation is running.
     pub is_connected_and_idle: bool,
-    /// No disk is attached, or being attached.
+    /// At least one volume has no disk attached, and is not attaching one.
     pub is_diskless: bool,
     /// KiB that were sent and written since the start of the resource.
     pub progress_kib: u64,
@@ -70,26 +72,44 @@ pub struct ResourceState {
 }
 
 impl ResourceState {
-    /// Each write is on both disks before it is acknowledged.
+    /// Whether each write reaches both disks before it is acknowledged.
     pub fn is_in_sync(&self) -> bool {
         self.disk == DiskState::UpToDate && self.is_peer_in_sync()
     }
 
-    /// Each write is on the other host's disk before it is acknowledged.
+    /// Whether each write reaches the other host's disk before it is acknowledged.
     pub fn is_peer_in_sync(self) -> bool {
         self.connection == ConnectionState::Connected && self.peer_disk == DiskState::UpToDate
     }
 
-    /// Both copies are complete, and each has the role that it had before.
+    /// Whether the disks are in sync both now and in `before`, and neither host has changed its role.
     pub fn is_in_sync_with_roles_of(self, before: Self) -> bool {
         self.is_in_sync()
             && before.is_in_sync()
             && (self.is_primary, self.peer_is_primary) == (before.is_primary, before.peer_is_primary)
     }
 
-    /// Reads and writes would fail without the connection.
+    /// Whether reads and writes are served by the other host's disk, and would fail without the connection.
     pub fn depends_on_peer(self) -> bool {
         self.disk <= DiskState::Inconsistent && self.is_peer_in_sync()
+    }
+
+    fn combine(self, other: Self) -> Self {
+        Self {
+            connection: self.connection.min(other.connection),
+            is_primary: self.is_primary || other.is_primary,
+            peer_is_primary: self.peer_is_primary || other.peer_is_primary,
+            disk: self.disk.min(other.disk),
+            peer_disk: self.peer_disk.min(other.peer_disk),
+            is_io_frozen: self.is_io_frozen || other.is_io_frozen,
+            awaits_peer: self.awaits_peer || other.awaits_peer,
+            awaits_disk: self.awaits_disk || other.awaits_disk,
+            is_verifying: self.is_verifying || other.is_verifying,
+            is_connected_and_idle: self.is_connected_and_idle && other.is_connected_and_idle,
+            is_diskless: self.is_diskless || other.is_diskless,
+            progress_kib: self.progress_kib + other.progress_kib,
+            out_of_sync_kib: self.out_of_sync_kib + other.out_of_sync_kib,
+        }
     }
 }
 
@@ -98,9 +118,9 @@ impl ResourceState {
 pub enum DrbdStateError {
     /// The module is not loaded. Unlike the other errors, this proves that no volume is primary.
     NotLoaded,
-    /// `/proc/drbd` cannot be read or understood, for this reason.
+    /// `/proc/drbd` cannot be read or parsed. Contains the reason.
     Unreadable(String),
-    /// The module has this version.
+    /// The loaded module is not DRBD 8.4. Contains its version.
     Unsupported(String),
 }
 
@@ -110,7 +130,7 @@ impl fmt::Display for DrbdStateError {
             Self::NotLoaded => f.write_str(
                 "the kernel module of DRBD is not loaded. Run `modprobe drbd`. If this kernel has no such module, install it or boot the previous kernel",
             ),
-            Self::Unreadable(why) => write!(f, "cannot read the state of DRBD from {PROC}/drbd: {why}"),
+            Self::Unreadable(reason) => write!(f, "cannot read the state of DRBD from {PROC}/drbd: {reason}"),
             Self::Unsupported(version) => write!(
                 f,
                 "Palisade supports DRBD 8.4, which is part of Linux, and this host has another module (version: {version}). Remove the package of that module, such as drbd-dkms, or use shared storage"
@@ -125,24 +145,24 @@ impl From<DrbdStateError> for String {
     }
 }
 
-/// Whether Palisade supports the module of this version.
+/// Checks that Palisade supports this version of the kernel module.
 ///
 /// # Errors
-/// It does not.
+/// The version is not 8.4.
 pub fn check_version(version: &str) -> Result<(), DrbdStateError> {
-    if version.starts_with(VERSION) {
+    if version.starts_with(SUPPORTED_VERSION_PREFIX) {
         Ok(())
     } else {
         Err(DrbdStateError::Unsupported(version.trim().to_owned()))
     }
 }
 
-/// All volumes of this host at one moment, by the numbers of their devices. A device that is not configured has no state.
+/// A snapshot of all volumes on this host, by minor number. An unconfigured device has no state.
 #[derive(Debug)]
 pub struct VolumeStates(BTreeMap<u32, Option<ResourceState>>);
 
 impl VolumeStates {
-    /// The present state.
+    /// Reads the current state from the kernel.
     ///
     /// # Errors
     /// The supported module is not loaded, or its state cannot be read.
@@ -161,7 +181,7 @@ impl VolumeStates {
         }
     }
 
-    /// The state in a text that the kernel has given.
+    /// Parses the contents of `/proc/drbd`.
     ///
     /// # Errors
     /// The text comes from another module, or has a device whose state cannot be parsed.
@@ -170,7 +190,7 @@ impl VolumeStates {
         let mut volumes = BTreeMap::new();
         for (line, counters) in text.lines().zip(text.lines().skip(1).chain([""])) {
             let Some((minor, connection)) = line.split_once(": cs:") else { continue };
-            let state = volume(line, counters);
+            let state = parse_volume(line, counters);
             match minor.trim().parse() {
                 Ok(minor) if state.is_some() || connection.starts_with("Unconfigured") => {
                     volumes.insert(minor, state);
@@ -183,7 +203,7 @@ impl VolumeStates {
         Ok(Self(volumes))
     }
 
-    /// The numbers of the devices that exist.
+    /// The minor numbers of all devices, including unconfigured ones.
     pub fn minors(&self) -> impl Iterator<Item = u32> {
         self.0.keys().copied()
     }
@@ -200,64 +220,57 @@ impl VolumeStates {
         minors.iter().any(|minor| matches!(self.0.get(minor), Some(Some(volume)) if volume.is_primary))
     }
 
-    /// The state of these volumes together. `None`: one of them is not configured.
+    /// Combines the states of these volumes. Returns `None` if any is not configured, or `minors` is empty.
     #[must_use]
     pub fn combined_state(&self, minors: &[u32]) -> Option<ResourceState> {
-        let mut all: Option<ResourceState> = None;
+        let mut combined: Option<ResourceState> = None;
         for minor in minors {
             let volume = (*self.0.get(minor)?)?;
-            all = Some(all.map_or(volume, |all| ResourceState {
-                connection: all.connection.min(volume.connection),
-                is_primary: all.is_primary || volume.is_primary,
-                peer_is_primary: all.peer_is_primary || volume.peer_is_primary,
-                disk: all.disk.min(volume.disk),
-                peer_disk: all.peer_disk.min(volume.peer_disk),
-                is_io_frozen: all.is_io_frozen || volume.is_io_frozen,
-                awaits_peer: all.awaits_peer || volume.awaits_peer,
-                awaits_disk: all.awaits_disk || volume.awaits_disk,
-                is_verifying: all.is_verifying || volume.is_verifying,
-                is_connected_and_idle: all.is_connected_and_idle && volume.is_connected_and_idle,
-                is_diskless: all.is_diskless || volume.is_diskless,
-                progress_kib: all.progress_kib + volume.progress_kib,
-                out_of_sync_kib: all.out_of_sync_kib + volume.out_of_sync_kib,
-            }));
+            combined = Some(combined.map_or(volume, |earlier| earlier.combine(volume)));
         }
-        all
+        combined
     }
 }
 
-/// Reads two lines, such as ` 0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----` with its counters.
-fn volume(state: &str, counters: &str) -> Option<ResourceState> {
-    let field = |line: &'_ str, name: &str| {
-        line.split_whitespace().find_map(|word| word.strip_prefix(name)).map(str::to_owned)
-    };
-    let pair = |name: &str| {
-        let both = field(state, name)?;
-        both.split_once('/').map(|(own, peer)| (own.to_owned(), peer.to_owned()))
-    };
-    let count = |name: &str| field(counters, name).and_then(|count| count.parse::<u64>().ok()).unwrap_or(0);
-    // An unconfigured minor has no roles.
-    let ((role, peer_role), (disk, peer_disk)) = (pair("ro:")?, pair("ds:")?);
+/// Parses a state line, such as ` 0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----`, and
+/// the line of counters below it. Returns `None` if a field is missing, as it is for an unconfigured device.
+fn parse_volume(state_line: &str, counter_line: &str) -> Option<ResourceState> {
+    let (role, peer_role) = field(state_line, "ro:")?.split_once('/')?;
+    let (disk, peer_disk) = field(state_line, "ds:")?.split_once('/')?;
+    let connection = field(state_line, "cs:")?;
+    let io_flags = state_line.split_whitespace().next_back();
+    let counter =
+        |name: &str| field(counter_line, name).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
+
     Some(ResourceState {
-        connection: match field(state, "cs:")?.as_str() {
-            "StandAlone" => ConnectionState::StandAlone,
-            "Disconnecting" | "Unconnected" | "Timeout" | "BrokenPipe" | "NetworkFailure"
-            | "ProtocolError" | "TearDown" | "WFConnection" | "WFReportParams" => ConnectionState::Connecting,
-            _ => ConnectionState::Connected,
-        },
+        connection: connection_state(connection),
         is_primary: role == "Primary",
         peer_is_primary: peer_role == "Primary",
-        disk: disk_state(&disk),
-        peer_disk: disk_state(&peer_disk),
-        is_io_frozen: state.split_whitespace().next_back().is_some_and(|flags| flags.starts_with('s')),
-        awaits_peer: count("pe:") > 0,
-        awaits_disk: count("lo:") > 0,
-        is_verifying: field(state, "cs:")?.starts_with("Verify"),
-        is_connected_and_idle: field(state, "cs:")? == "Connected",
+        disk: disk_state(disk),
+        peer_disk: disk_state(peer_disk),
+        is_io_frozen: io_flags.is_some_and(|flags| flags.starts_with('s')),
+        awaits_peer: counter("pe:") > 0,
+        awaits_disk: counter("lo:") > 0,
+        is_verifying: connection.starts_with("Verify"),
+        is_connected_and_idle: connection == "Connected",
         is_diskless: disk == "Diskless",
-        progress_kib: count("ns:") + count("dw:"),
-        out_of_sync_kib: count("oos:"),
+        progress_kib: counter("ns:") + counter("dw:"),
+        out_of_sync_kib: counter("oos:"),
     })
+}
+
+/// Returns the rest of the first word in `line` that starts with `prefix`.
+fn field<'a>(line: &'a str, prefix: &str) -> Option<&'a str> {
+    line.split_whitespace().find_map(|word| word.strip_prefix(prefix))
+}
+
+fn connection_state(name: &str) -> ConnectionState {
+    match name {
+        "StandAlone" => ConnectionState::StandAlone,
+        "Disconnecting" | "Unconnected" | "Timeout" | "BrokenPipe" | "NetworkFailure" | "ProtocolError"
+        | "TearDown" | "WFConnection" | "WFReportParams" => ConnectionState::Connecting,
+        _ => ConnectionState::Connected,
+    }
 }
 
 fn disk_state(name: &str) -> DiskState {
@@ -275,7 +288,7 @@ fn disk_state(name: &str) -> DiskState {
 mod tests {
     use super::*;
 
-    const HEAD: &str = "version: 8.4.11 (api:1/proto:86-101)\nsrcversion: 38031647EEF756E2E7AF5CF \n";
+    const HEADER: &str = "version: 8.4.11 (api:1/proto:86-101)\nsrcversion: 38031647EEF756E2E7AF5CF \n";
 
     #[test]
     fn safe_1_only_a_missing_file_means_that_the_module_is_not_loaded() {
@@ -290,14 +303,14 @@ mod tests {
 
     #[test]
     fn safe_1_a_device_in_an_unknown_format_is_not_taken_for_unconfigured() {
-        let text = format!("{HEAD} 0: cs:Connected st:Primary/Secondary ds:UpToDate/UpToDate C r-----\n");
+        let text = format!("{HEADER} 0: cs:Connected st:Primary/Secondary ds:UpToDate/UpToDate C r-----\n");
         assert!(matches!(VolumeStates::parse(&text), Err(DrbdStateError::Unreadable(_))));
     }
 
     #[test]
-    fn the_worst_volume_counts() {
+    fn combined_state_takes_the_worst_of_each_volume() {
         let text = format!(
-            "{HEAD} 0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----\n    ns:4452 nr:0 dw:356 dr:4452 al:1 bm:0 lo:0 pe:0 ua:0 ap:1 ep:1 wo:f oos:0\n\
+            "{HEADER} 0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----\n    ns:4452 nr:0 dw:356 dr:4452 al:1 bm:0 lo:0 pe:0 ua:0 ap:1 ep:1 wo:f oos:0\n\
              \x201: cs:SyncSource ro:Primary/Secondary ds:UpToDate/Inconsistent C r-----\n    ns:288 nr:0 dw:10 dr:0 al:0 bm:0 lo:0 pe:1 ua:0 ap:0 ep:1 wo:f oos:3808\n\
              \t[===================>] sync'ed:100.0% (3808/4096)K\n\tfinish: 0:00:09 speed: 288 (288) want: 640 K/sec\n\
              \x202: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----\n    ns:0 nr:0 dw:0 dr:0 al:1 bm:0 lo:0 pe:0 ua:0 ap:1 ep:1 wo:f oos:0\n\
@@ -305,20 +318,20 @@ mod tests {
         );
         let volumes = VolumeStates::parse(&text).unwrap();
         assert_eq!((volumes.minors().collect::<Vec<_>>(), volumes.has_primary()), (vec![0, 1, 2, 10], true));
-        let of = |minors: &[u32]| volumes.combined_state(minors);
-        let first = of(&[0]).unwrap();
+        let combined = |minors: &[u32]| volumes.combined_state(minors);
+        let first = combined(&[0]).unwrap();
         assert!(first.is_in_sync() && first.is_primary && !first.is_io_frozen && !first.awaits_peer);
-        let both = of(&[0, 1]).unwrap();
+        let both = combined(&[0, 1]).unwrap();
         assert!(!both.is_in_sync() && both.awaits_peer);
         assert_eq!(
             (both.peer_disk, both.progress_kib, both.out_of_sync_kib),
             (DiskState::Inconsistent, 5106, 3808)
         );
-        let lost = of(&[0, 2]).unwrap();
+        let lost = combined(&[0, 2]).unwrap();
         assert_eq!((lost.connection, lost.peer_disk), (ConnectionState::Connecting, DiskState::Unknown));
         assert!(lost.is_io_frozen && !lost.is_in_sync());
         for minors in [&[10][..], &[0, 10], &[7], &[]] {
-            assert_eq!(of(minors), None, "{minors:?}");
+            assert_eq!(combined(minors), None, "{minors:?}");
         }
         assert!(first.is_connected_and_idle && !both.is_connected_and_idle && !lost.is_connected_and_idle);
         assert!(matches!(
