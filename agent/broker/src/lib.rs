@@ -1,5 +1,8 @@
-//! One MQTT session, kept up: connects, subscribes again after each connect, backs off with jitter, and throws away what
-//! an old connection still held (a late message is worse than none). What is said and heard is the caller's.
+//! Keeps an MQTT session with a broker alive.
+//!
+//! [`run_session`] connects, subscribes again after each reconnect, and backs off with jitter. Messages that
+//! were queued for a lost connection are discarded, because a late message is worse than none. The caller's
+//! [`SessionHandler`] decides what to publish, and processes what is received.
 
 mod credentials;
 pub mod tls;
@@ -21,28 +24,29 @@ use rumqttc::{
 };
 use tokio::sync::mpsc;
 
-/// The longest wait, for a broker that has been away for half a minute.
+/// The delay between connection attempts once the broker has been unreachable for about half a minute.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// For the connect to each address, for the login, and for each flush. The lookup of a name has its own limit.
+/// Limits each connection attempt, the login, and each flush. The DNS lookup has a separate limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A connection that lasts so long was not thrown out by another client of its name.
-const STANDS: Duration = Duration::from_secs(2);
-/// So many that did not, one after the other, were.
-const THROWN_OUT: u32 = 3;
-/// For what is still queued when the agent ends.
-const FLUSH: Duration = Duration::from_millis(200);
-/// Larger than anything that is heard on these topics. A larger message is dropped.
-const HEARD_MAX: usize = 16 * 1024;
-/// The longest message that is sent, with its topic. The state of a host with 256 guests and their backups takes half of it.
+/// A connection that ends sooner than this may have been displaced by another client with the same ID.
+const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(2);
+/// After this many short connections in a row, a duplicate client ID is reported as the cause.
+const DUPLICATE_ID_THRESHOLD: u32 = 3;
+/// How long a closing session may take to send its queued messages.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+/// Larger than any valid message on the subscribed topics. A larger message is dropped.
+const DEFAULT_MAX_RECEIVED_BYTES: usize = 16 * 1024;
+/// The size limit of a sent message, including its topic. The state of a host with 256 guests and their
+/// backups needs about half of this.
 pub const MAX_SENT_BYTES: usize = 1 << 20;
 
 /// How to reach a broker.
 pub struct SessionSettings {
-    /// Where it listens.
+    /// The broker's address.
     pub broker: Broker,
-    /// The client id: two sessions with one id throw each other out.
+    /// The client ID. Two sessions with the same ID keep disconnecting each other.
     pub client_id: String,
-    /// The files' part of it.
+    /// The login and the TLS configuration.
     pub credentials: BrokerCredentials,
     /// An idle connection is tested this often; a silent broker is given up after twice as long.
     pub keep_alive: Duration,
@@ -53,8 +57,7 @@ pub struct SessionSettings {
 }
 
 impl SessionSettings {
-    /// The alarm if another client seems to use the same id.
-    fn rival(&self) -> String {
+    fn duplicate_id_message(&self) -> String {
         format!(
             "the broker keeps closing this connection, because another client also uses the id {}. Give each cluster at this broker its own \
              name, and run only one agent on each host",
@@ -62,12 +65,12 @@ impl SessionSettings {
         )
     }
 
-    fn connection(&self, heard_max: usize) -> (AsyncClient, MqttConnection) {
+    fn new_connection(&self, max_received_bytes: usize) -> (AsyncClient, MqttConnection) {
         let mut options = MqttOptions::new(self.client_id.as_str(), &self.broker.host, self.broker.port);
         options
             .set_keep_alive(self.keep_alive)
             .set_clean_session(true)
-            .set_max_packet_size(heard_max, MAX_SENT_BYTES);
+            .set_max_packet_size(max_received_bytes, MAX_SENT_BYTES);
         if let Some((user, password)) = &self.credentials.login {
             options.set_credentials(user.as_str(), password.as_str());
         }
@@ -81,34 +84,37 @@ impl SessionSettings {
         }
     }
 
-    /// Logs in once, for a command that has to know why this fails.
+    /// Logs in once without retrying, so that a command can report why the login fails.
     pub async fn test_login(&self) -> Result<(), ConnectionError> {
+        let (_, mut connection) = self.new_connection(DEFAULT_MAX_RECEIVED_BYTES);
         // The first event is the broker's answer to the login.
-        self.connection(HEARD_MAX).1.poll().await.map(drop)
+        connection.poll().await.map(drop)
     }
 }
 
-/// Whether the session stands, for whoever wants to know. After a reload the one before may still be ending.
+/// The connection state of the newest session, shared with the rest of the process. After a reload, the
+/// previous session may still be shutting down, so only the newest one can update this.
 #[derive(Debug, Default)]
 pub struct SessionStatus {
     connected: AtomicBool,
-    latest: Mutex<Latest>,
+    latest: Mutex<LatestSession>,
 }
 
-/// The session begun last, and why it does not stand.
+/// The sequence number of the newest session, and the reason why it is not working.
 #[derive(Debug, Default)]
-struct Latest {
+struct LatestSession {
     number: u64,
-    trouble: Option<String>,
+    failure: Option<String>,
 }
 
-/// One session's own say in [`SessionStatus`]: what a replaced one says changes nothing.
-pub struct Own<'session> {
-    session: &'session SessionStatus,
+/// One session's handle for updating a [`SessionStatus`]. Updates from a replaced session are ignored.
+pub struct StatusReporter<'status> {
+    status: &'status SessionStatus,
     number: u64,
     connected: Cell<bool>,
-    /// The last message that was dropped. A broker sends it again after each connect if it was retained.
-    too_large: RefCell<Option<OversizedMessage>>,
+    /// The last message that was dropped for its size. The broker resends a retained message after each
+    /// reconnect, and it should be logged only once.
+    last_oversized: RefCell<Option<OversizedMessage>>,
 }
 
 impl SessionStatus {
@@ -117,85 +123,91 @@ impl SessionStatus {
         self.connected.load(Relaxed)
     }
 
-    /// Why it does not stand.
+    /// Why the session is not working, if it is not.
     pub fn failure(&self) -> Option<String> {
-        self.latest.lock().ok().and_then(|latest| latest.trouble.clone())
+        self.latest.lock().ok().and_then(|latest| latest.failure.clone())
     }
 
-    /// A new session takes the place of the one before.
-    pub fn begin_session(&self) -> Own<'_> {
+    /// Registers a new session, which replaces the previous one.
+    pub fn begin_session(&self) -> StatusReporter<'_> {
         let number = self.latest.lock().map_or(0, |mut latest| {
             latest.number += 1;
             latest.number
         });
-        Own { session: self, number, connected: Cell::new(false), too_large: RefCell::default() }
-    }
-}
-
-impl Own<'_> {
-    fn is_connected(&self) -> bool {
-        self.connected.get()
-    }
-
-    /// Says how it stands: `None`, it does.
-    pub fn set_failure(&self, trouble: Option<String>) {
-        self.tell(trouble.is_none(), trouble);
-    }
-
-    fn tell(&self, connected: bool, trouble: Option<String>) {
-        self.connected.set(connected);
-        if let Ok(mut latest) = self.session.latest.lock()
-            && latest.number == self.number
-        {
-            self.session.connected.store(connected, Relaxed);
-            latest.trouble = trouble;
+        StatusReporter {
+            status: self,
+            number,
+            connected: Cell::new(false),
+            last_oversized: RefCell::default(),
         }
     }
 }
 
-/// The two directions of a session.
+impl StatusReporter<'_> {
+    fn is_connected(&self) -> bool {
+        self.connected.get()
+    }
+
+    /// Reports that the session has failed, or with `None` that it is connected.
+    pub fn set_failure(&self, failure: Option<String>) {
+        self.set_state(failure.is_none(), failure);
+    }
+
+    fn set_state(&self, connected: bool, failure: Option<String>) {
+        self.connected.set(connected);
+        if let Ok(mut latest) = self.status.latest.lock()
+            && latest.number == self.number
+        {
+            self.status.connected.store(connected, Relaxed);
+            latest.failure = failure;
+        }
+    }
+}
+
+/// Publishes the outgoing messages of a session, and processes its incoming ones.
 pub trait SessionHandler {
     /// The type of the messages that the rest of the process hands over.
     type Outgoing;
 
-    /// The largest message that is heard.
-    const MAX_RECEIVED_BYTES: usize = HEARD_MAX;
+    /// The size limit of a received message.
+    const MAX_RECEIVED_BYTES: usize = DEFAULT_MAX_RECEIVED_BYTES;
 
-    /// The topic to listen on.
+    /// The topic to subscribe to.
     fn topic(&self) -> Option<&str>;
 
-    /// The broker accepted the connection (again).
+    /// Called each time that the broker accepts a connection.
     fn on_connected(&mut self, client: &AsyncClient);
 
-    /// Publishes one message; full or lost, it is dropped.
-    fn publish(&mut self, out: Self::Outgoing, client: &AsyncClient);
+    /// Publishes one message. The message is dropped if the queue is full or the connection is lost.
+    fn publish(&mut self, message: Self::Outgoing, client: &AsyncClient);
 
-    /// A message arrived on the topic.
+    /// Called for each message that arrives on the topic.
     fn on_message(&mut self, publish: Publish);
 
-    /// A message on the topic was dropped, because no message of ours is so large.
+    /// Called when a message on the topic is dropped because it exceeds [`Self::MAX_RECEIVED_BYTES`].
     fn on_oversized_message(&mut self) {}
 
-    /// The connection is no more.
+    /// Called when the connection is lost, or an attempt to connect fails.
     fn on_disconnected(&mut self) {}
 
-    /// Handed over while there is no connection.
-    fn queue_offline(&mut self, _out: Self::Outgoing) {}
+    /// Called instead of [`Self::publish`] while there is no connection. By default, the message is dropped.
+    fn queue_offline(&mut self, _message: Self::Outgoing) {}
 
-    /// The oldest message that was published without one has this packet identifier, 0 if none.
-    fn on_sent(&mut self, _packet: u16) {}
+    /// Called when a published message is sent, in the order of publication. The packet identifier is 0 if
+    /// the message has none.
+    fn on_sent(&mut self, _packet_id: u16) {}
 
-    /// The broker acknowledged the message with this packet identifier.
-    fn on_acknowledged(&mut self, _packet: u16) {}
+    /// Called when the broker acknowledges the message with this packet identifier.
+    fn on_acknowledged(&mut self, _packet_id: u16) {}
 
-    /// After anything was sent or heard.
+    /// Called after each incoming packet has been handled.
     fn after_event(&mut self) {}
 }
 
-/// How long to wait after so many failed attempts in a row. A host that lives on the witness's word kills its workloads 3 s after
-/// it has lost that: a broker that is restarted must be noticed at once.
-const fn pause(failed: u32) -> Duration {
-    match failed {
+/// The delay before the next connection attempt. The first delays are short, because a host whose quorum
+/// depends on the witness kills its workloads 3 s after losing it, and so must notice a restarted broker quickly.
+const fn backoff(failed_attempts: u32) -> Duration {
+    match failed_attempts {
         0 => Duration::from_millis(100),
         1 => Duration::from_millis(200),
         2..=100 => Duration::from_millis(300),
@@ -206,88 +218,109 @@ const fn pause(failed: u32) -> Duration {
 /// Keeps a session up until `outbox` closes.
 pub async fn run_session<T: SessionHandler>(
     settings: SessionSettings,
-    session: &SessionStatus,
+    status: &SessionStatus,
     mut outbox: mpsc::Receiver<T::Outgoing>,
-    talk: T,
+    handler: T,
 ) {
-    let talk = RefCell::new(talk);
-    let (mut failed, mut thrown_out) = (0, 0u32);
-    let session = &session.begin_session();
-    session.set_failure(Some("not connected yet".to_owned()));
+    let handler = RefCell::new(handler);
+    let mut failed_attempts = 0;
+    let mut short_connections = 0u32;
+    let status = &status.begin_session();
+    status.set_failure(Some("not connected yet".to_owned()));
+
     loop {
-        // A new client each time: requests queued for the old connection must not come out of the new one.
-        let (client, mut events) = settings.connection(T::MAX_RECEIVED_BYTES);
-        let rival = (thrown_out >= THROWN_OUT).then(|| settings.rival());
-        let began = Instant::now();
-        let trouble = tokio::select! {
-            trouble = listen(&mut events, &client, session, &talk, rival.as_deref()) => trouble,
-            () = forward(&mut outbox, &client, session, &talk) => {
-                let connected = session.is_connected();
-                session.set_failure(Some("closed".to_owned()));
+        // Use a new client each time, so that requests queued for the old connection are not sent on the new one.
+        let (client, mut connection) = settings.new_connection(T::MAX_RECEIVED_BYTES);
+        let duplicate_id_warning = if short_connections >= DUPLICATE_ID_THRESHOLD {
+            Some(settings.duplicate_id_message())
+        } else {
+            None
+        };
+        let started_at = Instant::now();
+        let failure = tokio::select! {
+            failure = listen(&mut connection, &client, status, &handler, duplicate_id_warning.as_deref()) => failure,
+            () = forward(&mut outbox, &client, status, &handler) => {
+                let connected = status.is_connected();
+                status.set_failure(Some("closed".to_owned()));
                 if !connected {
-                    // Polled now it would connect, and throw out the session that took its place.
+                    // Polling now would connect, and so disconnect the session that has replaced this one.
                     return;
                 }
-                // With a goodbye the broker would keep the last will to itself, and what is retained would go on saying
-                // that all is well.
+                // A clean disconnect makes the broker discard the last will. The retained status would
+                // then keep saying that this host is healthy.
                 if settings.last_will.is_none() {
                     drop(client.try_disconnect());
                 }
-                // Queued messages go out first, and acknowledgements come in.
-                let last = listen(&mut events, &client, session, &talk, None);
-                drop(tokio::time::timeout(FLUSH, last).await);
+                // Keep polling for a moment, to send the queued messages and receive their acknowledgements.
+                let flush = listen(&mut connection, &client, status, &handler, None);
+                drop(tokio::time::timeout(FLUSH_TIMEOUT, flush).await);
                 return;
             }
         };
-        talk.borrow_mut().on_disconnected();
-        if session.is_connected() {
-            failed = 0;
-            thrown_out = if began.elapsed() < STANDS { thrown_out.saturating_add(1) } else { 0 };
-            tracing::warn!(broker = %settings.broker, session = settings.client_id, "connection to the broker lost: {trouble}");
-        } else if failed == 0 {
-            tracing::warn!(broker = %settings.broker, session = settings.client_id, "cannot connect to the broker: {trouble}");
+
+        handler.borrow_mut().on_disconnected();
+        if status.is_connected() {
+            failed_attempts = 0;
+            short_connections = if started_at.elapsed() < STABLE_CONNECTION_AGE {
+                short_connections.saturating_add(1)
+            } else {
+                0
+            };
+            tracing::warn!(broker = %settings.broker, session = settings.client_id, "connection to the broker lost: {failure}");
+        } else if failed_attempts == 0 {
+            tracing::warn!(broker = %settings.broker, session = settings.client_id, "cannot connect to the broker: {failure}");
         }
-        session.set_failure(Some(if thrown_out >= THROWN_OUT { settings.rival() } else { trouble }));
-        let wait = tokio::time::sleep(jittered(pause(failed)).max(events.reconnect_delay()));
+        let suspects_duplicate_id = short_connections >= DUPLICATE_ID_THRESHOLD;
+        status.set_failure(Some(if suspects_duplicate_id {
+            settings.duplicate_id_message()
+        } else {
+            failure
+        }));
+
+        let wait = tokio::time::sleep(jittered(backoff(failed_attempts)).max(connection.reconnect_delay()));
         tokio::select! {
             () = wait => {}
-            () = pass_over(&mut outbox, &talk) => {
-                session.set_failure(Some("closed".to_owned()));
+            () = queue_while_offline(&mut outbox, &handler) => {
+                status.set_failure(Some("closed".to_owned()));
                 return;
             }
         }
-        failed = failed.saturating_add(1);
+        failed_attempts = failed_attempts.saturating_add(1);
     }
 }
 
-/// Handles what the connection yields until it fails; says why it did.
+/// Handles the connection's events until it fails, and returns the reason. `duplicate_id_warning` stays in
+/// the status until the connection has proved stable.
 async fn listen<T: SessionHandler>(
-    events: &mut MqttConnection,
+    connection: &mut MqttConnection,
     client: &AsyncClient,
-    session: &Own<'_>,
-    talk: &RefCell<T>,
-    rival: Option<&str>,
+    status: &StatusReporter<'_>,
+    handler: &RefCell<T>,
+    duplicate_id_warning: Option<&str>,
 ) -> String {
-    let began = Instant::now();
-    let mut rival = rival.map(str::to_owned);
+    let started_at = Instant::now();
+    let mut duplicate_id_warning = duplicate_id_warning.map(str::to_owned);
     loop {
-        if rival.is_some() && session.is_connected() && began.elapsed() >= STANDS {
-            rival = None;
-            session.set_failure(None);
+        if duplicate_id_warning.is_some()
+            && status.is_connected()
+            && started_at.elapsed() >= STABLE_CONNECTION_AGE
+        {
+            duplicate_id_warning = None;
+            status.set_failure(None);
         }
-        let packet = match events.poll().await {
+        let packet = match connection.poll().await {
             Ok(MqttEvent::Incoming(packet)) => packet,
             Ok(MqttEvent::TooLarge(message)) => {
-                talk.borrow_mut().on_oversized_message();
-                if session.too_large.borrow().as_ref() != Some(&message) {
+                handler.borrow_mut().on_oversized_message();
+                if status.last_oversized.borrow().as_ref() != Some(&message) {
                     tracing::warn!("{message}");
-                    session.too_large.replace(Some(message));
+                    status.last_oversized.replace(Some(message));
                 }
                 continue;
             }
             Ok(MqttEvent::Outgoing(outgoing)) => {
                 if let Outgoing::Publish(packet) = outgoing {
-                    talk.borrow_mut().on_sent(packet);
+                    handler.borrow_mut().on_sent(packet);
                 }
                 continue;
             }
@@ -295,23 +328,23 @@ async fn listen<T: SessionHandler>(
         };
         match packet {
             Packet::ConnAck(_) => {
-                let mut talk = talk.borrow_mut();
+                let mut handler = handler.borrow_mut();
                 // rumqttc does not subscribe again by itself.
-                if let Some(topic) = talk.topic()
+                if let Some(topic) = handler.topic()
                     && let Err(error) = client.try_subscribe(topic, QoS::AtMostOnce)
                 {
                     return format!("cannot subscribe: {error}");
                 }
-                session.tell(true, rival.clone());
-                talk.on_connected(client);
+                status.set_state(true, duplicate_id_warning.clone());
+                handler.on_connected(client);
             }
             Packet::SubAck(ack) if ack.return_codes.contains(&SubscribeReasonCode::Failure) => {
                 return "the broker rejected the subscription. Check the broker's access list".to_owned();
             }
-            Packet::Publish(publish) => talk.borrow_mut().on_message(publish),
-            Packet::PubAck(ack) => talk.borrow_mut().on_acknowledged(ack.pkid),
+            Packet::Publish(publish) => handler.borrow_mut().on_message(publish),
+            Packet::PubAck(ack) => handler.borrow_mut().on_acknowledged(ack.pkid),
             Packet::Disconnect => return "the broker closed the connection".to_owned(),
-            // Pings are rumqttc's own business; the rest is never sent to a client.
+            // rumqttc handles pings itself, and the other packets need no action.
             mqttbytes::v4::Packet::Connect(_)
             | Packet::SubAck(_)
             | Packet::PubRec(_)
@@ -323,31 +356,34 @@ async fn listen<T: SessionHandler>(
             | Packet::PingReq
             | Packet::PingResp => {}
         }
-        talk.borrow_mut().after_event();
+        handler.borrow_mut().after_event();
     }
 }
 
-/// Says what comes out of `outbox` while connected and has it kept else; ends when the outbox closes.
+/// Passes each message from `outbox` to the handler, to be published or queued. Returns when `outbox` closes.
 async fn forward<T: SessionHandler>(
     outbox: &mut mpsc::Receiver<T::Outgoing>,
     client: &AsyncClient,
-    session: &Own<'_>,
-    talk: &RefCell<T>,
+    status: &StatusReporter<'_>,
+    handler: &RefCell<T>,
 ) {
-    while let Some(out) = outbox.recv().await {
-        let mut talk = talk.borrow_mut();
-        if session.is_connected() { talk.publish(out, client) } else { talk.queue_offline(out) }
+    while let Some(message) = outbox.recv().await {
+        let mut handler = handler.borrow_mut();
+        if status.is_connected() { handler.publish(message, client) } else { handler.queue_offline(message) }
     }
 }
 
-/// While the broker is disconnected, hands each message of `outbox` to `talk`, which keeps it for later.
-async fn pass_over<T: SessionHandler>(outbox: &mut mpsc::Receiver<T::Outgoing>, talk: &RefCell<T>) {
-    while let Some(out) = outbox.recv().await {
-        talk.borrow_mut().queue_offline(out);
+/// Passes each message from `outbox` to the handler's offline queue. Returns when `outbox` closes.
+async fn queue_while_offline<T: SessionHandler>(
+    outbox: &mut mpsc::Receiver<T::Outgoing>,
+    handler: &RefCell<T>,
+) {
+    while let Some(message) = outbox.recv().await {
+        handler.borrow_mut().queue_offline(message);
     }
 }
 
-/// Between half of `wait` and one and a half: hosts that lost the broker together do not come back in step.
+/// Scales `wait` by a random factor between 0.5 and 1.5, so that hosts do not all reconnect at once.
 fn jittered(wait: Duration) -> Duration {
     let random = std::collections::hash_map::RandomState::new().build_hasher().finish();
     let thousandths = u32::try_from(random % 1000).unwrap_or(0);
@@ -363,9 +399,9 @@ mod tests {
 
     use super::*;
 
-    struct Silent;
+    struct NoopHandler;
 
-    impl SessionHandler for Silent {
+    impl SessionHandler for NoopHandler {
         type Outgoing = ();
 
         fn topic(&self) -> Option<&str> {
@@ -379,7 +415,7 @@ mod tests {
         fn on_message(&mut self, _: Publish) {}
     }
 
-    fn cluster_at(port: u16) -> Cluster {
+    fn cluster_with_broker_port(port: u16) -> Cluster {
         let text = format!(
             "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
              [telemetry]\nbroker = \"mqtt://127.0.0.1:{port}\"\n\
@@ -400,32 +436,33 @@ mod tests {
         }
     }
 
-    /// Two clusters of one name at one broker.
+    /// This happens when two clusters with the same name use one broker.
     #[test]
     #[ignore = "needs mosquitto"]
-    fn two_clients_of_one_name_are_told_of_each_other() {
+    fn two_clients_with_one_id_both_report_the_duplicate() {
         run_async(async {
             let broker = palisade_testing::broker::TestBroker::start(None);
-            let cluster = cluster_at(broker.port);
-            let (one, other) = (SessionStatus::default(), SessionStatus::default());
-            let rivals = [&one, &other].map(|session| {
-                let (out, outbox) = mpsc::channel::<()>(1);
-                (out, run_session(settings(&cluster), session, outbox, Silent))
+            let cluster = cluster_with_broker_port(broker.port);
+            let first_status = SessionStatus::default();
+            let second_status = SessionStatus::default();
+            let sessions = [&first_status, &second_status].map(|session| {
+                let (sender, outbox) = mpsc::channel::<()>(1);
+                (sender, run_session(settings(&cluster), session, outbox, NoopHandler))
             });
-            let told = |session: &SessionStatus| {
+            let reports_duplicate = |session: &SessionStatus| {
                 session
                     .failure()
-                    .is_some_and(|trouble| trouble.contains("another client also uses the id test"))
+                    .is_some_and(|failure| failure.contains("another client also uses the id test"))
             };
-            let both = async {
-                while !(told(&one) && told(&other)) {
+            let both_report_duplicate = async {
+                while !(reports_duplicate(&first_status) && reports_duplicate(&second_status)) {
                     tokio::task::yield_now().await;
                 }
             };
-            let [(a, first), (b, second)] = rivals;
+            let [(first_sender, first), (second_sender, second)] = sessions;
             let done = async {
-                both.await;
-                drop((a, b));
+                both_report_duplicate.await;
+                drop((first_sender, second_sender));
             };
             tokio::join!(first, second, done);
         });
@@ -434,20 +471,20 @@ mod tests {
     #[test]
     fn a_replaced_session_never_marks_the_new_one_closed() {
         run_async(async {
-            // Nobody listens there any more: the session fails, and waits.
+            // The listener is closed at once, so the session fails to connect and backs off.
             let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-            let cluster = cluster_at(port);
+            let cluster = cluster_with_broker_port(port);
             let settings = settings(&cluster);
             let session = SessionStatus::default();
-            let (out, outbox) = mpsc::channel(1);
-            let old = run_session(settings, &session, outbox, Silent);
+            let (sender, outbox) = mpsc::channel(1);
+            let old = run_session(settings, &session, outbox, NoopHandler);
             let reload = async {
-                while session.failure().is_none_or(|trouble| trouble == "not connected yet") {
+                while session.failure().is_none_or(|failure| failure == "not connected yet") {
                     tokio::task::yield_now().await;
                 }
                 let new = session.begin_session();
                 new.set_failure(None);
-                drop(out);
+                drop(sender);
                 new
             };
             let ((), new) = tokio::join!(old, reload);
@@ -457,12 +494,12 @@ mod tests {
         });
     }
 
-    /// The restart of a broker and the longest wait together stay well below the grace of 3 s.
+    /// A broker's restart plus one backoff delay must stay well below the grace period of 3 s.
     #[test]
-    fn half_a_minute_of_attempts_comes_fast() {
-        let fast: Duration = (0..=100).map(pause).sum();
-        assert!((0..=100).all(|failed| pause(failed) <= Duration::from_millis(300)));
-        assert!(fast >= Duration::from_secs(30) && pause(101) == BACKOFF_MAX);
+    fn backoff_stays_short_for_half_a_minute() {
+        let fast: Duration = (0..=100).map(backoff).sum();
+        assert!((0..=100).all(|failed_attempts| backoff(failed_attempts) <= Duration::from_millis(300)));
+        assert!(fast >= Duration::from_secs(30) && backoff(101) == BACKOFF_MAX);
     }
 
     #[test]

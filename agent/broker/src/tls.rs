@@ -1,5 +1,6 @@
-//! How to know a broker, and to be known by it: TLS 1.2 or 1.3 with the configured CA alone. Neither the system's own CAs nor
-//! anything less is ever believed.
+//! Builds the TLS configuration for a broker connection, with an optional client certificate.
+//!
+//! Only TLS 1.2 and 1.3 are allowed, and only the configured CAs are trusted, never those of the system.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,40 +16,40 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 use zeroize::Zeroizing;
 
-/// Certificates that one file may hold: a chain, or a CA that is being replaced (SAFE-12).
+/// A limit on the certificates in one file (SAFE-12). It leaves room for a chain, or for a CA rotation.
 const CERTIFICATES_MAX: usize = 16;
 
-/// A fault in the files for TLS with a broker. It names only the path of a key (SAFE-6).
+/// An error in the TLS files for a broker. Errors contain the location of a key, never its content (SAFE-6).
 #[derive(Debug)]
 pub enum TlsError {
     /// A file cannot be read.
     Read {
-        /// Which one.
+        /// The file's path.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It holds no certificate in PEM form, or too many.
+    /// A file contains no PEM certificate, or too many.
     Certificates {
-        /// Which one.
+        /// The file's path.
         path: PathBuf,
-        /// How many it holds.
+        /// The number of certificates in the file.
         found: usize,
     },
-    /// One of its certificates is none.
+    /// A certificate is invalid.
     Certificate {
-        /// Which file.
+        /// The file that contains the certificate.
         path: PathBuf,
-        /// The fault.
+        /// What is wrong with the certificate.
         error: String,
     },
     /// The key cannot be read.
     UnreadableKey(secret::SecretError),
-    /// The key is none, or not this certificate's.
+    /// The key is invalid, or does not match the certificate.
     Key {
-        /// Where it lies.
+        /// Where the key is stored.
         reference: String,
-        /// The fault.
+        /// What is wrong with the key.
         error: String,
     },
 }
@@ -71,31 +72,32 @@ impl std::fmt::Display for TlsError {
 
 impl std::error::Error for TlsError {}
 
-/// Reads everything that `tls` names, and takes it into `print`, which tells whether a reload changed any of it.
-pub fn load(tls: &BrokerTls, print: &mut digest::Context) -> Result<Arc<ClientConfig>, TlsError> {
-    let not_a_ca =
+/// Loads the files that `tls` names. Their contents are added to `fingerprint`, so that the caller can detect
+/// whether a reload changed them.
+pub fn load(tls: &BrokerTls, fingerprint: &mut digest::Context) -> Result<Arc<ClientConfig>, TlsError> {
+    let invalid_ca =
         |error: rustls::Error| TlsError::Certificate { path: tls.ca.clone(), error: error.to_string() };
-    let builder = believing(certificates(&tls.ca, print)?).map_err(not_a_ca)?;
+    let builder = builder_trusting(read_certificates(&tls.ca, fingerprint)?).map_err(invalid_ca)?;
     let Some((path, reference)) = tls.client_identity() else {
         return Ok(Arc::new(builder.with_no_client_auth()));
     };
-    let chain = certificates(path, print)?;
+    let chain = read_certificates(path, fingerprint)?;
     let secret = secret::load(reference).map_err(TlsError::UnreadableKey)?;
     let pem = Zeroizing::new(secret.into_bytes());
-    print.update(&pem);
-    let bad = |error: String| TlsError::Key { reference: reference.to_string(), error };
-    // SAFE-6: the reader's own words may quote the file.
+    fingerprint.update(&pem);
+    let invalid_key = |error: String| TlsError::Key { reference: reference.to_string(), error };
+    // SAFE-6: discard the parser's error, because it may quote the key.
     let key = PrivateKeyDer::from_pem_slice(&pem)
-        .map_err(|_| bad("the file has no private key in PEM format".to_owned()))?;
+        .map_err(|_| invalid_key("the file has no private key in PEM format".to_owned()))?;
     let config = builder.with_client_auth_cert(chain, key).map_err(|error| {
         let error = error.to_string();
-        bad(explain_client_cert_error(&error).map_or(error, str::to_owned))
+        invalid_key(explain_client_cert_error(&error).map_or(error, str::to_owned))
     });
     config.map(Arc::new)
 }
 
-/// Believes a broker whose certificate one of these CAs has signed, and no other.
-fn believing(
+/// Starts a configuration that trusts only certificates signed by one of `cas`.
+fn builder_trusting(
     cas: Vec<CertificateDer<'static>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
     let mut roots = RootCertStore::empty();
@@ -105,20 +107,24 @@ fn believing(
     Ok(builder.with_root_certificates(roots))
 }
 
-/// Trusts a CA that is not in its file yet. `None`: this is not a certificate in PEM form.
+/// Builds a configuration that trusts a CA which has not been saved to a file yet. Returns `None` if `pem`
+/// contains no valid certificate.
 pub fn from_ca_pem(pem: &[u8]) -> Option<Arc<ClientConfig>> {
     let cas = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok()?;
     let cas: Vec<_> = cas.into_iter().map(CertificateDer::into_owned).collect();
-    if cas.is_empty() { None } else { Some(Arc::new(believing(cas).ok()?.with_no_client_auth())) }
+    if cas.is_empty() { None } else { Some(Arc::new(builder_trusting(cas).ok()?.with_no_client_auth())) }
 }
 
-fn certificates(path: &Path, print: &mut digest::Context) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn read_certificates(
+    path: &Path,
+    fingerprint: &mut digest::Context,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let pem = std::fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })?;
-    print.update(&pem);
-    let bad = |error: String| TlsError::Certificate { path: path.to_owned(), error };
+    fingerprint.update(&pem);
+    let invalid_certificate = |error: String| TlsError::Certificate { path: path.to_owned(), error };
     let found: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(&pem).map(|found| found.map(CertificateDer::into_owned)).collect();
-    let found = found.map_err(|error| bad(error.to_string()))?;
+    let found = found.map_err(|error| invalid_certificate(error.to_string()))?;
     if !(1..=CERTIFICATES_MAX).contains(&found.len()) {
         return Err(TlsError::Certificates { path: path.to_owned(), found: found.len() });
     }
@@ -138,9 +144,9 @@ mod tests {
     use super::*;
     use crate::{BrokerCredentials, SessionHandler, SessionSettings, SessionStatus, run_session};
 
-    struct Silent;
+    struct NoopHandler;
 
-    impl SessionHandler for Silent {
+    impl SessionHandler for NoopHandler {
         type Outgoing = ();
 
         fn topic(&self) -> Option<&str> {
@@ -154,7 +160,7 @@ mod tests {
         fn on_message(&mut self, _: Publish) {}
     }
 
-    /// A configuration that reaches the broker so, as its `[witness]` and as its `[telemetry]`.
+    /// A configuration that uses this broker address and these TLS lines for both `[witness]` and `[telemetry]`.
     fn cluster(address: &str, tls: &str) -> Cluster {
         let text = format!(
             "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
@@ -166,15 +172,15 @@ mod tests {
         Cluster::parse(&text, "t").unwrap_or_else(|error| panic!("{error}"))
     }
 
-    fn secret(ca: &TestCa, name: &str) {
+    fn make_private(ca: &TestCa, name: &str) {
         std::fs::set_permissions(ca.file_path(name), std::fs::Permissions::from_mode(0o600)).unwrap();
     }
 
-    fn names(ca: &TestCa, client: Option<&str>) -> String {
+    fn tls_settings(ca: &TestCa, client: Option<&str>) -> String {
         let mut text = format!("ca = \"{}\"\n", ca.file_path("ca.pem").display());
         if let Some(client) = client {
-            let (certificate, key) =
-                (ca.file_path(&format!("{client}.pem")), ca.file_path(&format!("{client}.key")));
+            let certificate = ca.file_path(&format!("{client}.pem"));
+            let key = ca.file_path(&format!("{client}.key"));
             text += &format!(
                 "certificate = \"{}\"\nkey = {{ file = \"{}\" }}\n",
                 certificate.display(),
@@ -184,14 +190,16 @@ mod tests {
         text
     }
 
-    /// Why the session does not stand; `None`, it does.
-    fn outcome(address: &str, tls: &str) -> Option<String> {
+    /// Runs a session, and returns why it fails, or `None` if it connects.
+    fn connection_failure(address: &str, tls: &str) -> Option<String> {
         let cluster = cluster(address, tls);
         let broker = cluster.witness.as_ref().unwrap().broker.clone();
         assert_eq!(Some(&broker), cluster.telemetry.as_ref().map(|telemetry| &telemetry.broker));
-        let mut print = digest::Context::new(&digest::SHA256);
-        let tls =
-            broker.tls.as_ref().map(|tls| load(tls, &mut print).unwrap_or_else(|error| panic!("{error}")));
+        let mut fingerprint = digest::Context::new(&digest::SHA256);
+        let tls = broker
+            .tls
+            .as_ref()
+            .map(|tls| load(tls, &mut fingerprint).unwrap_or_else(|error| panic!("{error}")));
         let settings = SessionSettings {
             broker,
             client_id: "test".to_owned(),
@@ -202,32 +210,35 @@ mod tests {
         };
         run_async(async {
             let session = SessionStatus::default();
-            let (out, outbox) = mpsc::channel(1);
+            let (sender, outbox) = mpsc::channel(1);
             let watch = async {
                 loop {
-                    let trouble = session.failure();
-                    // Refused is a broker that is not up yet.
-                    let early =
-                        |trouble: &String| trouble == "not connected yet" || trouble.contains("refused");
-                    if session.is_connected() || trouble.as_ref().is_some_and(|trouble| !early(trouble)) {
-                        drop(out);
-                        return trouble;
+                    let failure = session.failure();
+                    // A refused connection only means that the broker has not started yet.
+                    let is_too_early =
+                        |failure: &String| failure == "not connected yet" || failure.contains("refused");
+                    if session.is_connected()
+                        || failure.as_ref().is_some_and(|failure| !is_too_early(failure))
+                    {
+                        drop(sender);
+                        return failure;
                     }
                     tokio::task::yield_now().await;
                 }
             };
-            let ((), trouble) = tokio::join!(run_session(settings, &session, outbox, Silent), watch);
-            trouble
+            let ((), failure) = tokio::join!(run_session(settings, &session, outbox, NoopHandler), watch);
+            failure
         })
     }
 
     #[test]
     #[ignore = "needs openssl and mosquitto"]
-    fn only_the_broker_of_the_ca_is_believed_and_only_a_host_of_the_ca_is_let_in() {
-        let (ours, others) = (TestCa::new(), TestCa::new());
+    fn broker_and_client_both_need_a_certificate_from_the_ca() {
+        let ours = TestCa::new();
+        let others = TestCa::new();
         for ca in [&ours, &others] {
             ca.sign("a", "DNS:a");
-            secret(ca, "a.key");
+            make_private(ca, "a.key");
         }
         ours.sign("broker", "IP:127.0.0.1");
         ours.sign_v1("old");
@@ -243,31 +254,43 @@ mod tests {
             );
             (TestBroker::start_with_config(&config, port), port)
         };
-        let ((_broker, port), (_old, old)) = (broker("broker"), broker("old"));
+        let (_broker, port) = broker("broker");
+        let (_old_broker, old_port) = broker("old");
         let address = format!("mqtts://127.0.0.1:{port}");
-        assert_eq!(outcome(&address, &names(&ours, Some("a"))), None, "the right ones on both sides");
-        let refused = |address: &str, tls: &str, why: &str| {
-            let trouble = outcome(address, tls).unwrap_or_else(|| panic!("let in: {address}"));
-            assert!(trouble.contains(why), "{address}: {trouble}");
+        assert_eq!(
+            connection_failure(&address, &tls_settings(&ours, Some("a"))),
+            None,
+            "the right ones on both sides"
+        );
+        let assert_refused = |address: &str, tls: &str, expected: &str| {
+            let failure = connection_failure(address, tls).unwrap_or_else(|| panic!("let in: {address}"));
+            assert!(failure.contains(expected), "{address}: {failure}");
         };
-        refused(&address, &names(&others, Some("a")), "invalid peer certificate");
-        refused(&format!("mqtts://localhost:{port}"), &names(&ours, Some("a")), "certificate");
-        // The broker refuses: its alert, or a connection that ends.
-        refused(&address, &names(&ours, None), "");
-        refused(&format!("mqtts://127.0.0.1:{old}"), &names(&ours, Some("a")), "is X.509 version 1");
-        // Never in clear to a port with TLS.
-        refused(&format!("mqtt://127.0.0.1:{port}"), "", "");
+        assert_refused(&address, &tls_settings(&others, Some("a")), "invalid peer certificate");
+        assert_refused(&format!("mqtts://localhost:{port}"), &tls_settings(&ours, Some("a")), "certificate");
+        // Without a client certificate, the broker sends an alert or just closes the connection.
+        assert_refused(&address, &tls_settings(&ours, None), "");
+        assert_refused(
+            &format!("mqtts://127.0.0.1:{old_port}"),
+            &tls_settings(&ours, Some("a")),
+            "is X.509 version 1",
+        );
+        // A plaintext connection to a TLS port must fail.
+        assert_refused(&format!("mqtt://127.0.0.1:{port}"), "", "");
     }
 
     #[test]
     #[ignore = "needs openssl and mosquitto"]
-    fn safe_6_what_cannot_be_used_is_named_and_no_key_is_shown() {
+    fn safe_6_errors_name_the_unusable_file_and_never_show_the_key() {
         let ca = TestCa::new();
         ca.sign("a", "DNS:a");
         ca.sign("b", "DNS:b");
-        ["a.key", "b.key"].iter().for_each(|name| secret(&ca, name));
-        let fails = |client: &str, cert: &str| {
-            let text = names(&ca, Some(client)).replace(&format!("/{client}.pem"), &format!("/{cert}"));
+        for name in ["a.key", "b.key"] {
+            make_private(&ca, name);
+        }
+        let load_error = |client: &str, cert: &str| {
+            let text =
+                tls_settings(&ca, Some(client)).replace(&format!("/{client}.pem"), &format!("/{cert}"));
             let cluster = cluster("mqtts://h", &text);
             let tls = cluster
                 .telemetry
@@ -276,15 +299,27 @@ mod tests {
                 .unwrap();
             load(&tls, &mut digest::Context::new(&digest::SHA256)).unwrap_err().to_string()
         };
-        assert!(fails("a", "b.pem").contains("`key` does not belong to"), "{}", fails("a", "b.pem"));
+        assert!(
+            load_error("a", "b.pem").contains("`key` does not belong to"),
+            "{}",
+            load_error("a", "b.pem")
+        );
         ca.sign_v1("old");
-        assert!(fails("a", "old.pem").contains("`certificate` is X.509"), "{}", fails("a", "old.pem"));
-        assert!(fails("a", "none.pem").contains("none.pem: No such file"), "{}", fails("a", "none.pem"));
-        assert!(fails("a", "a.key").contains("0 certificates"), "{}", fails("a", "a.key"));
+        assert!(
+            load_error("a", "old.pem").contains("`certificate` is X.509"),
+            "{}",
+            load_error("a", "old.pem")
+        );
+        assert!(
+            load_error("a", "none.pem").contains("none.pem: No such file"),
+            "{}",
+            load_error("a", "none.pem")
+        );
+        assert!(load_error("a", "a.key").contains("0 certificates"), "{}", load_error("a", "a.key"));
         std::fs::write(ca.file_path("a.key"), "hunter2 is not a key").unwrap();
-        let error = fails("a", "a.pem");
+        let error = load_error("a", "a.pem");
         assert!(error.contains("no private key in PEM format") && !error.contains("hunter2"), "{error}");
         std::fs::set_permissions(ca.file_path("a.key"), std::fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(fails("a", "a.pem").contains("a.key"), "readable by all");
+        assert!(load_error("a", "a.pem").contains("a.key"), "readable by all");
     }
 }
