@@ -1,6 +1,8 @@
-//! SAFE-14: the only module that deletes a file, or renames one over another. Both take an [`OwnedPath`], which only the check of an [`OwnershipCheck`] makes.
+//! Deletes files and renames over them, after checking that they belong to Palisade.
 //!
-//! A file that fails the check stays, and the caller gets an error. [`set_aside`] frees its name instead.
+//! Palisade must never destroy data that it does not own (SAFE-14), so no other module may do either. Both
+//! operations need an [`OwnedPath`], which only an [`OwnershipCheck`] can produce. A file that fails the check
+//! is left in place, and the caller gets an error. [`set_aside`] can move such a file out of the way.
 #![expect(clippy::disallowed_methods, reason = "this is the one place")]
 
 use std::ffi::CString;
@@ -22,22 +24,23 @@ use crate::time::checked_since_epoch;
 /// Only Palisade writes below these folders.
 const PRIVATE_FOLDERS: [&str; 4] =
     ["/run/palisade", "/var/lib/palisade", "/var/lib/palisade-scratch", "/var/cache/palisade"];
-/// Work that must lie on another file system has this in its name, or lies in a folder that has.
+/// Marks Palisade's working files outside its private folders, such as those that must be on a certain file
+/// system. The marker is part of the name of the file, or of a folder above it.
 pub const WORK_NAME_MARKER: &str = ".palisade-";
-/// The work folder for a new copy of a database, whose name is older than [`WORK_NAME_MARKER`].
+/// The working folder for a new database replica. This name predates [`WORK_NAME_MARKER`].
 pub const NEW_REPLICA_FOLDER: &str = "palisade-new";
-/// No file that is known by its content is larger (SAFE-12).
-const CONTENT_MAX: u64 = 64 << 10;
+/// The size limit of a file that is recognised by its content, which bounds memory use (SAFE-12).
+const MAX_CONTENT_BYTES: u64 = 64 << 10;
 
-/// A check of ownership. `agent/DESTROYING.md` lists all of them.
+/// A way to prove that a path belongs to Palisade. `agent/DESTROYING.md` lists all implementations.
 pub trait OwnershipCheck {
     /// Whether the file or folder at this path is provably Palisade's to destroy.
     fn owns(&self, path: &Path) -> bool;
 
-    /// Checks a path. One at which nothing exists passes, because nothing can be lost there.
+    /// Checks the ownership of `path`. A path that does not exist passes, because nothing can be lost there.
     ///
     /// # Errors
-    /// The path has something that is not Palisade's. Like those of the system, the error does not name it.
+    /// The file is not Palisade's, or cannot be inspected. The error does not include the path.
     fn claim(&self, path: &Path) -> io::Result<OwnedPath> {
         match path.symlink_metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -55,15 +58,15 @@ pub trait OwnershipCheck {
     /// Checks a path, and [removes](OwnedPath::remove) its file.
     ///
     /// # Errors
-    /// Those of both steps.
+    /// The check or the removal fails.
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.claim(path)?.remove()
     }
 
-    /// Checks a path, and [removes all](OwnedPath::remove_all) that is there.
+    /// Checks a path, and [removes it recursively](OwnedPath::remove_all).
     ///
     /// # Errors
-    /// Those of both steps.
+    /// The check or the removal fails.
     fn remove_all(&self, path: &Path) -> io::Result<()> {
         self.claim(path)?.remove_all()
     }
@@ -81,99 +84,105 @@ impl OwnedPath {
     /// Removes a file, but never a folder. It also succeeds if the file is missing.
     ///
     /// # Errors
-    /// The error of the system, which does not name the file.
+    /// An I/O error, without the path.
     pub fn remove(self) -> io::Result<()> {
-        if self.exists { fs::remove_file(&self.path).or_else(unless_missing) } else { Ok(()) }
+        if self.exists { fs::remove_file(&self.path).or_else(ignore_not_found) } else { Ok(()) }
     }
 
     /// Removes a file, or a folder with its content. Nothing behind a link is removed.
     ///
     /// # Errors
-    /// A file system is mounted in the folder, or the error of the system. Neither names the folder.
+    /// A file system is mounted inside the folder, or an I/O error occurs. The error does not include the path.
     pub fn remove_all(self) -> io::Result<()> {
-        if !self.exists || !self.path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        if !self.exists || !self.path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
             return self.remove();
         }
         let folder = self.path.canonicalize()?;
-        if let Some(Mount { mount_point: point, .. }) =
+        if let Some(Mount { mount_point, .. }) =
             mounts()?.iter().find(|mount| mount.mount_point.starts_with(&folder))
         {
-            let why = format!(
+            let message = format!(
                 "it was not removed, because a file system is mounted at {}. Unmount it",
-                point.display()
+                mount_point.display()
             );
-            return Err(io::Error::new(ErrorKind::ResourceBusy, why));
+            return Err(io::Error::new(ErrorKind::ResourceBusy, message));
         }
-        fs::remove_dir_all(&self.path).or_else(unless_missing)
+        fs::remove_dir_all(&self.path).or_else(ignore_not_found)
     }
 
-    /// Gives this path to another file, in one step.
+    /// Atomically renames `new` to this path. A file that has appeared since the check of a free path is kept.
     ///
     /// # Errors
-    /// The error of the system, which names neither file.
+    /// An I/O error, without either path.
     pub fn replace_with(self, new: &Path) -> io::Result<()> {
         if self.exists { fs::rename(new, &self.path) } else { rename_no_replace(new, &self.path) }
     }
 }
 
-/// Owns what lies in a folder that only Palisade writes, and its work under [`WORK_NAME_MARKER`].
+/// Accepts paths inside Palisade's private folders, and working files that have [`WORK_NAME_MARKER`].
 #[derive(Clone, Copy, Debug)]
 pub struct PrivateFiles;
 
 impl OwnershipCheck for PrivateFiles {
     fn owns(&self, path: &Path) -> bool {
-        // A `..` may lead out of whatever comes before it.
-        let names: Vec<_> = path.iter().rev().take_while(|name| *name != "..").collect();
+        // A `..` can lead out of whatever precedes it, so only the components after the last one count.
+        let trailing_names: Vec<_> = path.iter().rev().take_while(|name| *name != "..").collect();
+        let has_parent_component = trailing_names.len() != path.iter().count();
+
         let is_below = |folder: &&str| path.parent().is_some_and(|parent| parent.starts_with(folder));
-        (names.len() == path.iter().count() && PRIVATE_FOLDERS.iter().any(is_below))
-            || names
-                .iter()
-                .any(|name| *name == NEW_REPLICA_FOLDER || name.to_string_lossy().contains(WORK_NAME_MARKER))
+        let is_in_private_folder = !has_parent_component && PRIVATE_FOLDERS.iter().any(is_below);
+        let is_working_file = trailing_names
+            .iter()
+            .any(|name| *name == NEW_REPLICA_FOLDER || name.to_string_lossy().contains(WORK_NAME_MARKER));
+        is_in_private_folder || is_working_file
     }
 }
 
-/// Owns the one file that had this identity when Palisade made it.
+/// Accepts exactly one file, which is identified by the inode and birth time that Palisade created it with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreatedFile {
-    /// The number of the device is left out, because it can change at a reboot.
+    /// The device number is not stored, because it can change at a reboot.
     inode: u64,
-    /// A file system gives the number of a deleted file to the next one. Not all of them know this time.
+    /// Tells the file from a later one that reuses its inode number. Not all file systems record a birth time.
     born_ns: Option<u64>,
 }
 
 impl CreatedFile {
-    /// Call this right after the file was made.
+    /// Records the identity of a file. Call this right after creating the file.
     ///
     /// # Errors
-    /// The error of the system, which does not name the file.
+    /// An I/O error, without the path.
     pub fn from_path(path: &Path) -> io::Result<Self> {
-        let found = path.symlink_metadata()?;
-        let born = found.created().ok().and_then(checked_since_epoch);
-        Ok(Self { inode: found.ino(), born_ns: born.and_then(|born| born.as_nanos().try_into().ok()) })
+        let metadata = path.symlink_metadata()?;
+        let born = metadata.created().ok().and_then(checked_since_epoch);
+        Ok(Self { inode: metadata.ino(), born_ns: born.and_then(|born| born.as_nanos().try_into().ok()) })
     }
 }
 
 impl OwnershipCheck for CreatedFile {
     fn owns(&self, path: &Path) -> bool {
-        Self::from_path(path).is_ok_and(|present| present == *self)
+        Self::from_path(path).is_ok_and(|current| current == *self)
     }
 }
 
-/// Owns a small file whose content this function knows as Palisade's.
+/// Accepts a small file if the given function recognises its content as Palisade's.
 #[derive(Clone, Copy, Debug)]
 pub struct KnownContent<F: Fn(&[u8]) -> bool>(pub F);
 
 impl<F: Fn(&[u8]) -> bool> OwnershipCheck for KnownContent<F> {
     fn owns(&self, path: &Path) -> bool {
-        // SAFE-6: it may be a key, and a growing buffer would leave copies.
-        let mut content = Zeroizing::new(Vec::with_capacity(CONTENT_MAX as usize + 1));
-        path.metadata().is_ok_and(|found| found.is_file() && found.len() <= CONTENT_MAX)
-            && File::open(path).and_then(|file| file.take(CONTENT_MAX).read_to_end(&mut content)).is_ok()
+        // SAFE-6: the file may hold a key. Allocate once, because a growing buffer would leave unwiped copies.
+        let mut content = Zeroizing::new(Vec::with_capacity(MAX_CONTENT_BYTES as usize + 1));
+        path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() <= MAX_CONTENT_BYTES)
+            && File::open(path)
+                .and_then(|file| file.take(MAX_CONTENT_BYTES).read_to_end(&mut content))
+                .is_ok()
             && (self.0)(&content)
     }
 }
 
-/// Owns a file or folder that was just copied to this path, if all of it has arrived there.
+/// Accepts a file or folder that has just been copied to the given path, if the copy is complete. Only file
+/// types and sizes are compared.
 #[derive(Clone, Copy, Debug)]
 pub struct CopiedFile<'a>(pub &'a Path);
 
@@ -182,27 +191,26 @@ impl OwnershipCheck for CopiedFile<'_> {
         let (Ok(original), Ok(copy)) = (path.symlink_metadata(), self.0.symlink_metadata()) else {
             return false;
         };
-        let has_arrived = |entry: Result<fs::DirEntry, ReadError>| {
+        let is_copied = |entry: Result<fs::DirEntry, ReadError>| {
             entry.is_ok_and(|entry| CopiedFile(&self.0.join(entry.file_name())).owns(&entry.path()))
         };
-        (original.dev(), original.ino()) != (copy.dev(), copy.ino())
-            && original.file_type() == copy.file_type()
-            && match original.is_dir() {
-                true => entries(path).all(has_arrived),
-                false => original.len() == copy.len(),
-            }
+        let is_same_file = (original.dev(), original.ino()) == (copy.dev(), copy.ino());
+        if is_same_file || original.file_type() != copy.file_type() {
+            return false;
+        }
+        if original.is_dir() { entries(path).all(is_copied) } else { original.len() == copy.len() }
     }
 }
 
-/// Owns what holds no data: a socket, a pipe, a link or an empty file.
+/// Accepts files that hold no data: sockets, pipes, symbolic links and empty files.
 #[derive(Clone, Copy, Debug)]
 pub struct DatalessFile;
 
 impl OwnershipCheck for DatalessFile {
     fn owns(&self, path: &Path) -> bool {
-        let is_empty = |found: Metadata| {
-            let kind = found.file_type();
-            kind.is_socket() || kind.is_fifo() || kind.is_symlink() || (kind.is_file() && found.len() == 0)
+        let is_empty = |metadata: Metadata| {
+            let kind = metadata.file_type();
+            kind.is_socket() || kind.is_fifo() || kind.is_symlink() || (kind.is_file() && metadata.len() == 0)
         };
         path.symlink_metadata().is_ok_and(is_empty)
     }
@@ -211,30 +219,31 @@ impl OwnershipCheck for DatalessFile {
 /// Removes a folder only if it is empty.
 ///
 /// # Errors
-/// The error of the system, which does not name the folder.
+/// An I/O error, without the path.
 pub fn remove_empty_folder(folder: &Path) -> io::Result<()> {
     fs::remove_dir(folder)
 }
 
-/// Renames to a free name. It never replaces a file.
+/// Renames a file, and fails if `to` already exists.
 ///
 /// # Errors
-/// [`ErrorKind::AlreadyExists`], or another error of the system. It names neither file.
+/// [`ErrorKind::AlreadyExists`] or another I/O error, without either path.
 pub fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
-    let (old, new) = (CString::new(from.as_os_str().as_bytes())?, CString::new(to.as_os_str().as_bytes())?);
-    let here = libc::AT_FDCWD;
-    // SAFETY: both names end with a zero. musl has no function for this system call.
-    let done = unsafe {
-        libc::syscall(libc::SYS_renameat2, here, old.as_ptr(), here, new.as_ptr(), libc::RENAME_NOREPLACE)
+    let old = CString::new(from.as_os_str().as_bytes())?;
+    let new = CString::new(to.as_os_str().as_bytes())?;
+    let cwd = libc::AT_FDCWD;
+    // SAFETY: both paths are NUL-terminated. The raw system call is used because musl has no wrapper for it.
+    let status = unsafe {
+        libc::syscall(libc::SYS_renameat2, cwd, old.as_ptr(), cwd, new.as_ptr(), libc::RENAME_NOREPLACE)
     };
-    match Errno::result(done) {
-        // NFS does not know the flag.
+    match Errno::result(status) {
+        // NFS does not support `RENAME_NOREPLACE`.
         Err(Errno::EINVAL) if to.symlink_metadata().is_err() => fs::rename(from, to),
-        done => Ok(done.map(drop)?),
+        result => Ok(result.map(drop)?),
     }
 }
 
-/// The first of NAME, NAME.1, NAME.2 and so on at which nothing exists.
+/// Returns the first of NAME, NAME.1, NAME.2 and so on that does not exist.
 #[must_use]
 pub fn unused_path(path: &Path) -> PathBuf {
     let numbered = (1..u32::MAX).map(|number| path.with_added_extension(number.to_string()));
@@ -242,23 +251,27 @@ pub fn unused_path(path: &Path) -> PathBuf {
     names.find(|name| name.symlink_metadata().is_err()).unwrap_or_else(|| path.to_owned())
 }
 
-/// Frees a name. Returns where its file is now, if there was one: at NAME.previous, with a number if that is taken.
+/// Renames a file to NAME.previous, with a number appended if that exists. Returns the new path, or `None`
+/// if there was no file.
 ///
 /// # Errors
-/// The error of the system, which does not name the file.
+/// An I/O error, without the path.
 pub fn set_aside(path: &Path) -> io::Result<Option<PathBuf>> {
     let aside = unused_path(&path.with_added_extension("previous"));
-    rename_no_replace(path, &aside)
-        .map(|()| Some(aside))
-        .or_else(|error| unless_missing(error).map(|()| None))
+    match rename_no_replace(path, &aside) {
+        Ok(()) => Ok(Some(aside)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
-/// For [`crate::file::replace`] and [`crate::staged`], whose callers have named the file as theirs to write.
+/// Renames over `path` without an ownership check. This is only for [`crate::file::replace`] and
+/// [`crate::staged`], whose callers explicitly ask for that file to be written.
 pub(crate) fn overwrite(new: &Path, path: &Path) -> io::Result<()> {
     fs::rename(new, path)
 }
 
-fn unless_missing(error: io::Error) -> io::Result<()> {
+fn ignore_not_found(error: io::Error) -> io::Result<()> {
     if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
@@ -292,43 +305,48 @@ mod tests {
     #[test]
     fn safe_14_no_owner_destroys_a_file_that_has_taken_the_place_of_ours() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        let (file, copy, new) = (at("file"), at("copy"), at("new"));
-        [&file, &copy, &new].iter().for_each(|path| fs::write(path, "ours").unwrap());
-        let made = CreatedFile::from_path(&file).unwrap();
+        let path_to = |name: &str| dir.path().join(name);
+        let [file, copy, new] = ["file", "copy", "new"].map(path_to);
+        for path in [&file, &copy, &new] {
+            fs::write(path, "ours").unwrap();
+        }
+        let created = CreatedFile::from_path(&file).unwrap();
         let content = KnownContent(|content: &[u8]| content == b"ours");
-        assert!(made.owns(&file) && content.owns(&file) && CopiedFile(&copy).owns(&file));
-        rename_no_replace(&file, &at("moved")).unwrap();
+        assert!(created.owns(&file) && content.owns(&file) && CopiedFile(&copy).owns(&file));
+        rename_no_replace(&file, &path_to("moved")).unwrap();
         fs::write(&file, "foreign").unwrap();
-        fs::create_dir(at(".palisade-work")).unwrap();
+        fs::create_dir(path_to(".palisade-work")).unwrap();
         let owners: [&dyn OwnershipCheck; 6] =
-            [&made, &content, &CopiedFile(&copy), &CopiedFile(&file), &DatalessFile, &PrivateFiles];
+            [&created, &content, &CopiedFile(&copy), &CopiedFile(&file), &DatalessFile, &PrivateFiles];
         for owner in owners {
-            for path in [file.clone(), at(".palisade-work/../file")] {
+            for path in [file.clone(), path_to(".palisade-work/../file")] {
                 assert!(
                     owner.remove(&path).is_err()
                         && owner.remove_all(&path).is_err()
                         && owner.claim(&path).is_err()
                 );
             }
-            owner.remove(&at("missing")).unwrap();
+            owner.remove(&path_to("missing")).unwrap();
         }
         // A file that appears after the check.
-        let [first, second] = [(); 2].map(|()| PrivateFiles.claim(&at("late")).unwrap());
-        fs::write(at("late"), "foreign").unwrap();
+        let [first, second] = [(); 2].map(|()| PrivateFiles.claim(&path_to("late")).unwrap());
+        fs::write(path_to("late"), "foreign").unwrap();
         assert!(
             first.remove_all().is_ok()
                 && second.replace_with(&new).is_err()
                 && rename_no_replace(&new, &file).is_err()
         );
-        assert_eq!([file, at("late")].map(|path| fs::read_to_string(path).unwrap()), ["foreign"; 2]);
+        assert_eq!([file, path_to("late")].map(|path| fs::read_to_string(path).unwrap()), ["foreign"; 2]);
     }
 
     #[test]
     fn a_folder_counts_as_copied_only_with_all_its_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to) = (dir.path().join("from"), dir.path().join("to"));
-        [&from, &to].iter().for_each(|folder| fs::create_dir_all(folder.join("deep")).unwrap());
+        let from = dir.path().join("from");
+        let to = dir.path().join("to");
+        for folder in [&from, &to] {
+            fs::create_dir_all(folder.join("deep")).unwrap();
+        }
         fs::write(from.join("deep/file"), "whole").unwrap();
         for (arrived, is_copied) in [("who", false), ("whole", true)] {
             fs::write(to.join("deep/file"), arrived).unwrap();
@@ -351,14 +369,19 @@ mod tests {
     #[ignore = "needs root"]
     fn safe_14_nothing_behind_a_link_or_a_mount_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let (work, foreign) = (dir.path().join(".palisade-work"), dir.path().join("foreign"));
-        let point = work.join("a disk");
-        [&point, &foreign].iter().for_each(|folder| fs::create_dir_all(folder).unwrap());
+        let work = dir.path().join(".palisade-work");
+        let foreign = dir.path().join("foreign");
+        let mount_point = work.join("a disk");
+        for folder in [&mount_point, &foreign] {
+            fs::create_dir_all(folder).unwrap();
+        }
         fs::write(foreign.join("file"), "foreign").unwrap();
         symlink(&foreign, work.join("link")).unwrap();
-        assert!(Command::new("mount").arg("--bind").args([&foreign, &point]).status().unwrap().success());
+        assert!(
+            Command::new("mount").arg("--bind").args([&foreign, &mount_point]).status().unwrap().success()
+        );
         let refused = PrivateFiles.remove_all(&work);
-        assert!(Command::new("umount").arg(&point).status().unwrap().success());
+        assert!(Command::new("umount").arg(&mount_point).status().unwrap().success());
         assert!(refused.is_err_and(|error| error.kind() == ErrorKind::ResourceBusy));
         PrivateFiles.remove_all(&work).unwrap();
         assert!(!work.exists() && foreign.join("file").exists());

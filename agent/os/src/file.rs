@@ -1,7 +1,8 @@
-//! Reads files and folders, and replaces a file in one step: a reader finds the old content or the new one, never a part.
+//! Reads files and folders, and replaces files atomically, so that a reader never sees partial content.
 //!
-//! The content is written to a new file in the same folder, which then takes the name. No symbolic link is followed at either name, so
-//! root may write into the folder of another user. To keep a link, pass the path of its target.
+//! The content is written to a temporary file in the same folder, which is then renamed. Symbolic links are
+//! not followed at either name, so root can safely write into another user's folder. To keep a link, pass the
+//! path of its target.
 
 mod read;
 
@@ -19,14 +20,15 @@ pub use read::{
 
 use crate::destroy::{OwnershipCheck as _, PrivateFiles, overwrite};
 
-/// The beginning of the name of a new file. The rest is different for each call, because several processes may replace a file at once.
-const TEMPORARY: &str = ".palisade-new-";
-/// So many names are tried. A name is taken only if a process with the same id was killed, or runs on another host that shares the folder.
-const NAMES_MAX: usize = 16;
-/// A new file of this age was left by a process that was killed.
+/// The prefix of temporary files. A process ID and a counter follow, so that concurrent writers do not clash.
+const TEMPORARY_PREFIX: &str = ".palisade-new-";
+/// How many temporary names are tried. A name is only taken if a process with the same ID was killed, or
+/// runs on another host that shares the folder.
+const MAX_NAME_ATTEMPTS: usize = 16;
+/// A temporary file of this age is assumed to have been left by a killed process.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// So many entries of a folder are searched for such files.
-const ENTRIES_MAX: usize = 1000;
+/// How many entries of a folder are searched for abandoned temporary files.
+const MAX_SCANNED_ENTRIES: usize = 1000;
 
 /// What the new content must survive once [`replace`] has returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,17 +59,18 @@ pub enum FileAccess {
     },
 }
 
-/// Gives a file this content. The folder must exist.
+/// Atomically creates or replaces a file. Its folder must exist.
 ///
 /// # Errors
-/// The error of the system, which does not name the file. The file has its old content, unless only the last wait for the disk has failed.
-pub fn replace(path: &Path, content: &[u8], access: FileAccess, survives: Durability) -> io::Result<()> {
+/// An I/O error, without the path. The file keeps its old content, unless only the final sync has failed.
+pub fn replace(path: &Path, content: &[u8], access: FileAccess, durability: Durability) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let (temporary, file) = create_in(folder, access)?;
-    let replaced = fill(file, content, access, survives).and_then(|()| overwrite(&temporary, path));
-    // A part of the content would take room on a disk that may be full.
+    let (temporary, file) = create_temporary(folder, access)?;
+    let replaced =
+        write_content(file, content, access, durability).and_then(|()| overwrite(&temporary, path));
+    // Remove a partly written file, because the disk may be full.
     replaced.inspect_err(|_| drop(PrivateFiles.remove(&temporary)))?;
-    match survives {
+    match durability {
         Durability::ProcessCrash => Ok(()),
         Durability::PowerFailure => {
             remove_abandoned(folder);
@@ -76,45 +79,51 @@ pub fn replace(path: &Path, content: &[u8], access: FileAccess, survives: Durabi
     }
 }
 
-/// Puts the name of a file before an error about it.
+/// Returns a function for `map_err` that prefixes an error with `path`.
 pub fn with_path<E: Display>(path: &Path) -> impl Fn(E) -> String + use<E> {
     let path = path.display().to_string();
     move |error| format!("{path}: {error}")
 }
 
-/// Waits until the names in a folder are on the disk.
+/// Syncs a folder, so that the creations, renames and deletions in it survive a power failure.
 ///
 /// # Errors
-/// The error of the system, which does not name the folder.
+/// An I/O error, without the path.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECTORY).open(folder)?.sync_all()
 }
 
-/// Whether a file with this name is the unfinished work of [`replace`]. A program that lists a folder skips such a file.
+/// Whether `name` is that of a temporary file of [`replace`]. Code that lists a folder should skip such files.
 #[must_use]
 pub fn is_temporary(name: &str) -> bool {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
-    let numbers = name.strip_prefix(TEMPORARY).and_then(|rest| rest.split_once('-'));
+    let numbers = name.strip_prefix(TEMPORARY_PREFIX).and_then(|rest| rest.split_once('-'));
     numbers.is_some_and(|(process, call)| is_number(process) && is_number(call))
 }
 
-fn create_in(folder: &Path, access: FileAccess) -> io::Result<(PathBuf, File)> {
+fn create_temporary(folder: &Path, access: FileAccess) -> io::Result<(PathBuf, File)> {
     static CALLS: AtomicU32 = AtomicU32::new(0);
     // SAFE-6: no other user can open the file before it has its owner and its mode.
     let mode = if access == FileAccess::Umask { 0o666 } else { 0o600 };
-    for _ in 0..NAMES_MAX {
+    for _ in 0..MAX_NAME_ATTEMPTS {
         let call = CALLS.fetch_add(1, Ordering::Relaxed);
-        let path = folder.join(format!("{TEMPORARY}{}-{call}", std::process::id()));
+        let path = folder.join(format!("{TEMPORARY_PREFIX}{}-{call}", std::process::id()));
         match OpenOptions::new().write(true).create_new(true).mode(mode).open(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             opened => return opened.map(|file| (path, file)),
         }
     }
-    let why = format!("no name is free for a temporary file. Remove the files {TEMPORARY}* in its folder");
-    Err(io::Error::new(io::ErrorKind::AlreadyExists, why))
+    let message =
+        format!("no name is free for a temporary file. Remove the files {TEMPORARY_PREFIX}* in its folder");
+    Err(io::Error::new(io::ErrorKind::AlreadyExists, message))
 }
 
-fn fill(mut file: File, content: &[u8], access: FileAccess, survives: Durability) -> io::Result<()> {
+fn write_content(
+    mut file: File,
+    content: &[u8],
+    access: FileAccess,
+    durability: Durability,
+) -> io::Result<()> {
     file.write_all(content)?;
     match access {
         FileAccess::Private | FileAccess::Umask => {}
@@ -126,7 +135,7 @@ fn fill(mut file: File, content: &[u8], access: FileAccess, survives: Durability
             fchown(&file, Some(uid), None)?;
         }
     }
-    match survives {
+    match durability {
         Durability::ProcessCrash => Ok(()),
         Durability::PowerFailure => file.sync_all(),
     }
@@ -137,8 +146,8 @@ fn remove_abandoned(folder: &Path) {
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
         entry.file_name().to_str().is_some_and(is_temporary) && age().is_some_and(|age| age > ABANDONED_AFTER)
     };
-    for entry in entries(folder).take(ENTRIES_MAX).flatten().filter(is_abandoned) {
-        // After a failure, here or in the listing, the next call tries again.
+    for entry in entries(folder).take(MAX_SCANNED_ENTRIES).flatten().filter(is_abandoned) {
+        // Errors are ignored, here and in the listing, because the next call tries again.
         drop(PrivateFiles.remove(&entry.path()));
     }
 }
@@ -154,7 +163,8 @@ mod tests {
     #[ignore = "needs root"]
     fn the_file_gets_its_owner_and_mode_and_a_link_is_not_followed() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, target) = (folder.path().join("file"), folder.path().join("target"));
+        let path = folder.path().join("file");
+        let target = folder.path().join("target");
         fs::write(&target, "kept").unwrap();
         symlink(&target, &path).unwrap();
         for (access, expected) in [
@@ -192,14 +202,14 @@ mod tests {
     #[test]
     fn no_temporary_file_stays_after_an_error_or_a_kill() {
         let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
-        fs::create_dir(at("folder")).unwrap();
-        assert!(replace(&at("folder"), b"new", FileAccess::Private, Durability::ProcessCrash).is_err());
+        let path_to = |name: &str| folder.path().join(name);
+        fs::create_dir(path_to("folder")).unwrap();
+        assert!(replace(&path_to("folder"), b"new", FileAccess::Private, Durability::ProcessCrash).is_err());
         for old in [".palisade-new-0-1", ".palisade-new-notes"] {
-            File::create(at(old)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            File::create(path_to(old)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
         }
-        File::create(at(".palisade-new-0-2")).unwrap();
-        replace(&at("file"), b"new", FileAccess::Private, Durability::PowerFailure).unwrap();
+        File::create(path_to(".palisade-new-0-2")).unwrap();
+        replace(&path_to("file"), b"new", FileAccess::Private, Durability::PowerFailure).unwrap();
         assert_eq!(
             list_names(folder.path()).unwrap(),
             [".palisade-new-0-2", ".palisade-new-notes", "file", "folder"]

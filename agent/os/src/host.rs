@@ -1,4 +1,4 @@
-//! What the kernel tells about this host: its boot, its processes and its file systems.
+//! Reads information about this host from the kernel: its boot ID, its processes and its mounts.
 
 use std::ffi::OsString;
 use std::fs;
@@ -10,13 +10,13 @@ use nix::sys::statfs::statfs;
 
 use crate::file::{self, ReadError};
 
-/// The kernel's name for this boot.
+/// The file that holds the kernel's random ID for the current boot.
 pub const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// The mounts that this process sees.
 pub const MOUNTINFO_PATH: &str = "/proc/self/mountinfo";
 /// File systems that several hosts can mount at the same time (`f_type` of `statfs`, from linux/magic.h and the kernel's sources): 9p, AFS,
 /// Ceph, CIFS, SMB2, FUSE (such as GlusterFS), GFS2, Lustre, NFS and OCFS2.
-const SHARED: [u32; 10] = [
+const SHARED_FS_MAGICS: [u32; 10] = [
     0x0102_1997,
     0x5346_414f,
     0x00c3_6400,
@@ -32,13 +32,13 @@ const SHARED: [u32; 10] = [
 /// A mounted file system, or a part of one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mount {
-    /// The kernel's number for it.
+    /// The kernel's mount ID.
     pub id: u64,
-    /// Such as `8:1`. It is the same for all mounts of a file system.
+    /// The device number, such as `8:1`. All mounts of one file system share it.
     pub device: String,
-    /// The part of the file system that it shows.
+    /// The folder within the file system that is the root of this mount.
     pub root: PathBuf,
-    /// Where it is mounted.
+    /// Where the file system is mounted.
     pub mount_point: PathBuf,
     /// Such as `ext4` or `autofs`.
     pub fs_type: String,
@@ -46,11 +46,11 @@ pub struct Mount {
     pub source: PathBuf,
     /// Whether this mount was made read-only.
     pub is_read_only: bool,
-    /// Whether the file system takes no writes at any of its mounts. The kernel also does this after an error.
+    /// Whether the file system itself is read-only, at all its mounts. The kernel also sets this after an error.
     pub is_fs_read_only: bool,
 }
 
-/// A text that is different after each reboot.
+/// Returns an ID that changes with each boot.
 ///
 /// # Errors
 /// /proc cannot be read.
@@ -64,11 +64,11 @@ pub fn boot_id() -> Result<String, ReadError> {
 /// # Errors
 /// /proc cannot be read.
 pub fn process_ids() -> Result<Vec<i32>, ReadError> {
-    let mut all = Vec::new();
+    let mut pids = Vec::new();
     for entry in file::entries(Path::new("/proc")) {
-        all.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
+        pids.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
     }
-    Ok(all)
+    Ok(pids)
 }
 
 /// A file in /proc/PID, such as `cmdline`. It is empty if the process has ended, or is hidden from this user.
@@ -89,14 +89,14 @@ pub fn read_process_file(pid: i32, name: &str) -> Result<String, ReadError> {
 /// Whether a path lies on a kind of file system that several hosts can mount at the same time.
 ///
 /// # Errors
-/// The path is missing, or its file system does not tell.
+/// The path is missing, or `statfs` fails.
 pub fn is_on_shared_fs(path: &Path) -> Result<bool, ReadError> {
-    let found = statfs(path).map_err(|errno| ReadError::with_path(path)(errno.into()))?;
+    let stats = statfs(path).map_err(|errno| ReadError::with_path(path)(errno.into()))?;
     #[allow(clippy::unnecessary_cast, reason = "it is 32 bits wide, whatever type the C library gives it")]
-    Ok(SHARED.contains(&(found.filesystem_type().0 as u32)))
+    Ok(SHARED_FS_MAGICS.contains(&(stats.filesystem_type().0 as u32)))
 }
 
-/// All mounts that this process sees, a later one above an earlier one.
+/// Lists the mounts that this process sees. A later mount covers an earlier one at the same path.
 ///
 /// # Errors
 /// /proc cannot be read.
@@ -110,50 +110,50 @@ pub fn mounts() -> Result<Vec<Mount>, ReadError> {
 /// # Errors
 /// The file exists, and cannot be read.
 pub fn fstab_mount_points() -> Result<Vec<PathBuf>, ReadError> {
-    let point = |line: &[u8]| {
-        let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
-        fields.next().filter(|source| !source.starts_with(b"#"))?;
-        fields.next().filter(|point| point.starts_with(b"/")).map(unescaped)
-    };
-    let text = file::read_if_exists(Path::new("/etc/fstab"))?.unwrap_or_default();
-    Ok(text.split(|byte| *byte == b'\n').filter_map(point).collect())
+    let fstab = file::read_if_exists(Path::new("/etc/fstab"))?.unwrap_or_default();
+    Ok(fstab.split(|byte| *byte == b'\n').filter_map(parse_fstab_mount_point).collect())
+}
+
+fn parse_fstab_mount_point(line: &[u8]) -> Option<PathBuf> {
+    let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+    let is_comment = fields.next()?.starts_with(b"#");
+    let mount_point = fields.next()?;
+    if is_comment || !mount_point.starts_with(b"/") {
+        return None;
+    }
+    Some(unescape_path(mount_point))
 }
 
 /// Reads the text of [`MOUNTINFO_PATH`] (proc_pid_mountinfo(5)), with lines such as
 /// `36 35 98:0 /part /mnt/a\040b rw,noatime master:1 - ext4 /dev/root rw`
 #[must_use]
 pub fn parse_mounts(text: &[u8]) -> Vec<Mount> {
-    let mount = |line: &[u8]| {
-        let mut fields = line.split(|byte| *byte == b' ');
-        let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
-        let device = String::from_utf8_lossy(fields.nth(1)?).into_owned();
-        let (root, point) = (unescaped(fields.next()?), unescaped(fields.next()?));
-        let is_read_only = has_read_only(fields.next()?);
-        let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
-        let kind = String::from_utf8_lossy(fields.next()?).into_owned();
-        let source = fields.next().map(unescaped).unwrap_or_default();
-        let refuses_writes = fields.next().is_some_and(has_read_only);
-        Some(Mount {
-            id,
-            device,
-            root,
-            mount_point: point,
-            fs_type: kind,
-            source,
-            is_read_only,
-            is_fs_read_only: refuses_writes,
-        })
-    };
-    text.split(|byte| *byte == b'\n').filter_map(mount).collect()
+    text.split(|byte| *byte == b'\n').filter_map(parse_mount).collect()
 }
 
-/// Since Linux 6.15, ext4 has an option of its own for what an error has done.
-fn has_read_only(options: &[u8]) -> bool {
+fn parse_mount(line: &[u8]) -> Option<Mount> {
+    let mut fields = line.split(|byte| *byte == b' ');
+    let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
+    let device = String::from_utf8_lossy(fields.nth(1)?).into_owned();
+    let root = unescape_path(fields.next()?);
+    let mount_point = unescape_path(fields.next()?);
+    let is_read_only = has_read_only_option(fields.next()?);
+
+    // A variable number of optional fields follows, ended by a hyphen.
+    let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
+    let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
+    let source = fields.next().map(unescape_path).unwrap_or_default();
+    let is_fs_read_only = fields.next().is_some_and(has_read_only_option);
+    Some(Mount { id, device, root, mount_point, fs_type, source, is_read_only, is_fs_read_only })
+}
+
+/// Since Linux 6.15, ext4 shows `emergency_ro` instead of `ro` if an error has made it read-only.
+fn has_read_only_option(options: &[u8]) -> bool {
     options.split(|byte| *byte == b',').any(|option| option == b"ro" || option == b"emergency_ro")
 }
 
-/// A space, a tab, a newline and a backslash are written as three octal digits.
-fn unescaped(field: &[u8]) -> PathBuf {
+/// Decodes the octal escapes, such as `\040`, that stand for spaces, tabs, newlines and backslashes.
+fn unescape_path(field: &[u8]) -> PathBuf {
     let mut pieces = field.split(|byte| *byte == b'\\');
     let mut path = pieces.next().unwrap_or_default().to_vec();
     for piece in pieces {
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_point_may_have_any_name() {
+    fn mount_points_are_unescaped_and_invalid_lines_are_skipped() {
         let mounts = parse_mounts(
             b"36 35 98:0 /part /mnt/a\\040b\\134c rw master:1 shared:2 - ext4 /dev/root ro,errors=remount-ro\nnonsense\n",
         );
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn this_host_has_a_boot_and_a_proc_of_its_own() {
+    fn boot_id_and_the_proc_mount_are_readable() {
         assert_eq!(boot_id().unwrap().len(), 36);
         assert!(mounts().unwrap().iter().any(|mount| mount.fs_type == "proc"));
         assert!(!is_on_shared_fs(Path::new("/proc")).unwrap());

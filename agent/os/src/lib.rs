@@ -1,6 +1,7 @@
-//! What every program of Palisade asks of the operating system: running a program, reading the host, replacing or deleting a file, reading
-//! a secret, waiting, and loading `cluster.toml`. All functions block, so the agent's run loop calls none that waits for a disk or a
-//! program.
+//! Operating system helpers that all of Palisade's programs share: running programs, inspecting the host,
+//! replacing and deleting files, reading secrets, polling, and loading `cluster.toml`.
+//!
+//! All functions are blocking. The agent's run loop must not call any that waits for a disk or a program.
 
 pub mod config_file;
 pub mod destroy;
@@ -14,10 +15,11 @@ pub mod systemd;
 pub mod time;
 pub mod wait;
 
-/// SAFE-6: keys and passwords are in this process's memory, so it leaves no core dump, not to a pipe either (which ignores the
-/// limit). Programs that it starts have a memory of their own.
+/// Prevents core dumps of this process, because its memory holds keys and passwords (SAFE-6).
+///
+/// The size limit alone is not enough, because the kernel ignores it when it pipes a dump to a program.
 pub fn disable_core_dumps() {
-    // Neither is refused to a process for itself; `LimitCORE=0` in the unit stays in any case.
+    // A process may always do both to itself, and the unit also sets `LimitCORE=0`.
     let _ = nix::sys::prctl::set_dumpable(false);
     let _ = nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_CORE, 0, 0);
 }
@@ -26,7 +28,7 @@ pub fn disable_core_dumps() {
 mod tests {
     use std::process::Command;
 
-    /// Not a test by itself: a process of its own, because it is for the whole process.
+    /// The child process of `safe_6_no_core_dump_is_left`, which must not change the test runner's own limits.
     #[test]
     fn the_process_that_keeps_its_memory() {
         if std::env::var_os("PALISADE_TEST_MEMORY").is_none() {

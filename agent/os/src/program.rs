@@ -1,5 +1,6 @@
-//! Runs a program and waits for it. Each call names its time limit. [`stdout`] needs the exit status 0, and the other functions leave
-//! its meaning to the caller.
+//! Runs external programs with a time limit, and collects their output.
+//!
+//! [`stdout`] treats a non-zero exit status as an error. The other functions leave the status to the caller.
 
 mod isolation;
 mod running;
@@ -16,74 +17,76 @@ use std::{fmt, io};
 pub use isolation::{ProcessGroupGuard, reset_environment};
 pub use running::{OutputStream, ProcessGroup, RunningProgram};
 
-/// The most bytes that [`output`] keeps of each stream, and the most bytes of a line (SAFE-12). Some tools write a whole list in one line.
+/// The limit on each stream that [`output`] collects, and on each line of [`stream_lines`], so that memory
+/// use is bounded (SAFE-12). It is high because some tools print a whole list on one line.
 pub const OUTPUT_MAX: usize = 64 << 20;
 
-/// The message about a failed program has so many of its first lines of errors, and as many of its last ones. Either may have the cause.
+/// An error message quotes this many lines from each end of the standard error. Either may hold the cause.
 const SHOWN_LINES: usize = 4;
-/// So many characters of each line are shown.
+/// Each quoted line is truncated to this length.
 const SHOWN_CHARS: usize = 400;
-/// SAFE-6: nothing that follows one of these in an argument, or in a line of errors, is shown. `drbdadm` repeats a command that has failed.
-const BEFORE_SECRET: [&str; 2] = ["secret=", "password="];
+/// SAFE-6: whatever follows one of these markers is redacted, both in arguments and in the standard error,
+/// because `drbdadm` echoes a command that has failed.
+const SECRET_MARKERS: [&str; 2] = ["secret=", "password="];
 
 /// How long a program may run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeLimit {
-    /// The program is ended after this time.
+    /// The program is killed after this time.
     After(Duration),
     /// The work grows with the data, has a limit of its own, or would be harmed by an interruption.
     Unlimited,
 }
 
 impl TimeLimit {
-    /// For a question that a program of this host answers at once, unless something hangs.
+    /// For a local query that is answered at once, unless something hangs.
     pub const QUICK_QUERY: Self = Self::After(Duration::from_secs(120));
 }
 
-/// Why a program has no result.
+/// A failure to run a program.
 #[derive(Debug)]
 pub struct ProgramError {
     /// The program, as the command names it.
     pub program: String,
-    /// What has happened.
+    /// What went wrong.
     pub kind: ProgramErrorKind,
 }
 
-/// What has happened to a program without a result.
+/// The ways in which running a program can fail.
 #[derive(Debug)]
 pub enum ProgramErrorKind {
-    /// It could not be started.
+    /// The program could not be started.
     NotStarted(io::Error),
-    /// It was ended at this time limit.
+    /// The program was killed at this time limit.
     TimedOut(Duration),
-    /// Its standard output is larger than [`OUTPUT_MAX`].
+    /// The standard output is larger than [`OUTPUT_MAX`].
     TooMuchOutput,
-    /// Its output or its exit status could not be read.
+    /// The output or the exit status could not be read.
     ResultUnreadable(io::Error),
-    /// It has ended with a status other than 0. Only [`stdout`] takes that for an error.
+    /// The program exited with a non-zero status. Only [`stdout`] treats that as an error.
     Failed {
         /// The program with its arguments, without secrets.
         command: String,
-        /// Its exit status, and both of its outputs.
+        /// The exit status and both output streams.
         output: Box<ProgramOutput>,
     },
 }
 
 impl fmt::Display for ProgramError {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let program = &self.program;
         match &self.kind {
             ProgramErrorKind::NotStarted(error) | ProgramErrorKind::ResultUnreadable(error) => {
-                write!(to, "{program}: {error}")
+                write!(f, "{program}: {error}")
             }
             ProgramErrorKind::TimedOut(limit) => {
-                write!(to, "{program}: no result after {} s", limit.as_secs_f32())
+                write!(f, "{program}: no result after {} s", limit.as_secs_f32())
             }
             ProgramErrorKind::TooMuchOutput => {
-                write!(to, "{program}: the answer is larger than {} MiB", OUTPUT_MAX >> 20)
+                write!(f, "{program}: the answer is larger than {} MiB", OUTPUT_MAX >> 20)
             }
             ProgramErrorKind::Failed { output, .. } => {
-                write!(to, "{program}: {} ({})", output.errors(), output.status)
+                write!(f, "{program}: {} ({})", output.stderr_summary(), output.status)
             }
         }
     }
@@ -97,73 +100,78 @@ impl From<ProgramError> for String {
     }
 }
 
-/// How a program has ended, and what it has printed.
+/// The exit status and output of a finished program.
 #[derive(Debug)]
 pub struct ProgramOutput {
     /// The program, as the command names it.
     pub program: String,
-    /// Its exit status.
+    /// The exit status.
     pub status: ExitStatus,
-    /// Its standard output.
+    /// The standard output, with invalid UTF-8 replaced.
     pub stdout: String,
-    /// Its standard error.
+    /// The standard error, with invalid UTF-8 replaced.
     pub stderr: String,
 }
 
 impl ProgramOutput {
-    /// The standard error in one line.
-    fn errors(&self) -> String {
-        let own_name = format!("{}: ", self.program.rsplit('/').next().unwrap_or_default());
-        let lines = self.stderr.lines().map(|line| line.strip_prefix(&own_name).unwrap_or(line).trim());
+    /// Condenses the standard error into one line, without secrets.
+    fn stderr_summary(&self) -> String {
+        let name_prefix = format!("{}: ", self.program.rsplit('/').next().unwrap_or_default());
+        let lines = self.stderr.lines().map(|line| line.strip_prefix(&name_prefix).unwrap_or(line).trim());
         let mut lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
         if lines.len() > 2 * SHOWN_LINES {
             lines.splice(SHOWN_LINES..lines.len() - SHOWN_LINES, ["..."]);
         }
-        let short = |line: &&str| without_secret(line).chars().take(SHOWN_CHARS).collect::<String>();
+        let redact_and_truncate =
+            |line: &&str| redact_secret(line).chars().take(SHOWN_CHARS).collect::<String>();
         if lines.is_empty() {
             "no message".to_owned()
         } else {
-            lines.iter().map(short).collect::<Vec<_>>().join(" ")
+            lines.iter().map(redact_and_truncate).collect::<Vec<_>>().join(" ")
         }
     }
 }
 
-/// Runs a program as [`output`] does, and returns its standard output. It has to end with status 0. It speaks English: `LC_ALL` is `C`,
-/// unless the command sets or removes that variable.
+/// Runs a program as [`output`] does, and returns its standard output. Sets `LC_ALL=C` to get English
+/// messages, unless `command` already sets or removes that variable.
 ///
 /// # Errors
-/// The program has no result, or has ended with another status.
+/// As for [`output`], or the exit status is not 0.
 pub fn stdout(command: &mut Command, limit: TimeLimit) -> Result<String, ProgramError> {
     if command.get_envs().all(|(name, _)| name != "LC_ALL") {
         command.env("LC_ALL", "C");
     }
-    let ended = output(command, limit)?;
-    if ended.status.success() {
-        return Ok(ended.stdout);
+    let finished = output(command, limit)?;
+    if finished.status.success() {
+        return Ok(finished.stdout);
     }
     Err(ProgramError {
         program: name(command),
-        kind: ProgramErrorKind::Failed { command: shown(command), output: Box::new(ended) },
+        kind: ProgramErrorKind::Failed {
+            command: redacted_command_line(command),
+            output: Box::new(finished),
+        },
     })
 }
 
 /// Runs a program without input in [`ProcessGroup::Shared`], and returns what it has printed.
 ///
 /// # Errors
-/// The program has no result. An exit status other than 0 is a result.
+/// The program cannot be started, times out, or prints too much. A non-zero exit status is not an error.
 pub fn output(command: &mut Command, limit: TimeLimit) -> Result<ProgramOutput, ProgramError> {
     let program = name(command);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-    let mut keep = |stream, bytes: &[u8]| {
-        let kept = if stream == OutputStream::Stdout { &mut stdout } else { &mut stderr };
-        if kept.len() <= OUTPUT_MAX {
-            kept.extend_from_slice(bytes);
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
+    let mut collect = |stream, bytes: &[u8]| {
+        let buffer = if stream == OutputStream::Stdout { &mut stdout } else { &mut stderr };
+        if buffer.len() <= OUTPUT_MAX {
+            buffer.extend_from_slice(bytes);
         }
     };
     let status = RunningProgram::start(command, ProcessGroup::Shared)
-        .and_then(|running| running.wait::<ProgramError>(limit, &mut || Ok(()), &mut keep));
-    log(command, &status);
+        .and_then(|running| running.wait::<ProgramError>(limit, &mut || Ok(()), &mut collect));
+    log_result(command, &status);
     let status = status?;
     if stdout.len() > OUTPUT_MAX {
         return Err(ProgramError { program, kind: ProgramErrorKind::TooMuchOutput });
@@ -172,7 +180,8 @@ pub fn output(command: &mut Command, limit: TimeLimit) -> Result<ProgramOutput, 
     Ok(ProgramOutput { program, status, stdout, stderr })
 }
 
-/// Runs a program, and hands on each line that it prints. A line that is longer than [`OUTPUT_MAX`] comes in pieces.
+/// Runs a program, and passes each line that it prints to `on_line`. A line that is longer than
+/// [`OUTPUT_MAX`] is passed in pieces.
 ///
 /// # Errors
 /// As for [`RunningProgram::wait`].
@@ -181,31 +190,32 @@ pub fn stream_lines<E: From<ProgramError>>(
     input: Stdio,
     group: ProcessGroup,
     limit: TimeLimit,
-    may_go_on: &mut dyn FnMut() -> Result<(), E>,
-    line: &mut dyn FnMut(OutputStream, &str),
+    check_cancelled: &mut dyn FnMut() -> Result<(), E>,
+    on_line: &mut dyn FnMut(OutputStream, &str),
 ) -> Result<ExitStatus, E> {
     command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-    let mut split = |stream, bytes: &[u8]| {
-        let begun = if stream == OutputStream::Stdout { &mut stdout } else { &mut stderr };
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
+    let mut split_lines = |stream, bytes: &[u8]| {
+        let partial_line = if stream == OutputStream::Stdout { &mut stdout } else { &mut stderr };
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            begun.extend_from_slice(piece);
-            if begun.pop_if(|last| *last == b'\n').is_some() || begun.len() >= OUTPUT_MAX {
-                line(stream, &String::from_utf8_lossy(begun));
-                begun.clear();
+            partial_line.extend_from_slice(piece);
+            if partial_line.pop_if(|last| *last == b'\n').is_some() || partial_line.len() >= OUTPUT_MAX {
+                on_line(stream, &String::from_utf8_lossy(partial_line));
+                partial_line.clear();
             }
         }
     };
-    let status = RunningProgram::start(command, group)?.wait(limit, may_go_on, &mut split)?;
+    let status = RunningProgram::start(command, group)?.wait(limit, check_cancelled, &mut split_lines)?;
     for (stream, last) in [(OutputStream::Stdout, stdout), (OutputStream::Stderr, stderr)] {
         if !last.is_empty() {
-            line(stream, &String::from_utf8_lossy(&last));
+            on_line(stream, &String::from_utf8_lossy(&last));
         }
     }
     Ok(status)
 }
 
-/// A program with these arguments.
+/// Builds a command from a program and its arguments.
 #[must_use]
 pub fn command(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
@@ -213,11 +223,11 @@ pub fn command(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// A program with its arguments, as the configuration has it.
+/// Builds a command from an argument vector, whose first element is the program.
 #[must_use]
-pub fn command_from_argv(words: &[String]) -> Command {
-    let mut command = Command::new(words.first().map_or("", String::as_str));
-    command.args(words.iter().skip(1));
+pub fn command_from_argv(argv: &[String]) -> Command {
+    let mut command = Command::new(argv.first().map_or("", String::as_str));
+    command.args(argv.iter().skip(1));
     command
 }
 
@@ -227,37 +237,41 @@ pub fn name(command: &Command) -> String {
     command.get_program().to_string_lossy().into_owned()
 }
 
-/// The file of a program, which is looked for in PATH and in /usr/sbin unless it has a slash.
+/// Finds an executable by searching `PATH` and `/usr/sbin`. An absolute path is only checked.
 #[must_use]
 pub fn find(program: &str) -> Option<PathBuf> {
-    let is_program = |path: &PathBuf| match path.metadata() {
+    let is_executable = |path: &PathBuf| match path.metadata() {
         Ok(file) => file.is_file() && file.mode() & 0o111 != 0,
-        // The scheduler may not enter the folders of other users.
+        // The job scheduler cannot enter other users' folders, so assume that a program there exists.
         Err(error) => error.kind() == io::ErrorKind::PermissionDenied && program.contains('/'),
     };
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
         .chain([PathBuf::from("/usr/sbin")])
         .map(|folder| folder.join(program))
-        .find(is_program)
+        .find(is_executable)
 }
 
-/// With `PALISADE_LOG=debug`, says on the standard error how a command has ended.
-fn log(command: &Command, status: &Result<ExitStatus, ProgramError>) {
+/// With `PALISADE_LOG=debug` or `trace`, logs the result of a command to the standard error.
+fn log_result(command: &Command, status: &Result<ExitStatus, ProgramError>) {
     let level = std::env::var("PALISADE_LOG").unwrap_or_default().to_lowercase();
     if ["debug", "trace"].contains(&level.as_str()) {
-        let ended = status.as_ref().map_or_else(ProgramError::to_string, ExitStatus::to_string);
-        // A keeper outlives the reader of its errors.
-        drop(writeln!(io::stderr(), "DEBUG `{}`: {ended}", shown(command)));
+        let result = status.as_ref().map_or_else(ProgramError::to_string, ExitStatus::to_string);
+        // `eprintln!` would panic in a database's supervisor, which outlives the reader of its standard error.
+        drop(writeln!(io::stderr(), "DEBUG `{}`: {result}", redacted_command_line(command)));
     }
 }
 
-fn shown(command: &Command) -> String {
-    let arguments = command.get_args().map(|argument| without_secret(&argument.to_string_lossy()));
+fn redacted_command_line(command: &Command) -> String {
+    let arguments = command.get_args().map(|argument| redact_secret(&argument.to_string_lossy()));
     [name(command)].into_iter().chain(arguments).collect::<Vec<_>>().join(" ")
 }
 
-fn without_secret(text: &str) -> String {
-    let end = BEFORE_SECRET.iter().filter_map(|mark| Some(text.find(mark)? + mark.len())).min();
-    end.and_then(|end| text.get(..end)).map_or_else(|| text.to_owned(), |start| format!("{start}(secret)"))
+fn redact_secret(text: &str) -> String {
+    let secret_start =
+        SECRET_MARKERS.iter().filter_map(|marker| Some(text.find(marker)? + marker.len())).min();
+    match secret_start.and_then(|index| text.get(..index)) {
+        Some(visible) => format!("{visible}(secret)"),
+        None => text.to_owned(),
+    }
 }

@@ -1,6 +1,8 @@
-//! Replaces files on several hosts together: each host first gets the new version, then takes it, and can go back until all have it.
+//! Replaces a file in stages, so that several hosts can change it together.
 //!
-//! The versions lie in a private folder beside the file, because an administrator's own copies are called NAME.old and NAME.new too.
+//! Each host first stages the new version, and then commits it. A host can roll back until all have committed.
+//! The versions are kept in a private folder beside the file, because names such as NAME.old and NAME.new may
+//! be in use for an administrator's own copies.
 
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -14,14 +16,14 @@ use crate::destroy::{
 };
 use crate::file::{self, Durability, FileAccess, sync_folder};
 
-/// It exists only while a file beside it is being replaced.
-const FOLDER: &str = ".palisade-push";
-/// The version that waits to be taken.
+/// This folder exists only while a file beside it is being replaced.
+const STAGING_FOLDER: &str = ".palisade-push";
+/// The extension of the staged version.
 const NEW: &str = "new";
-/// The version that the file had before.
+/// The extension of the version from before the commit.
 const OLD: &str = "old";
-/// A copy of the version that was taken. By it, a later edit of the file is noticed.
-const TAKEN: &str = "taken";
+/// The extension of a copy of the committed version, which is kept to detect later edits of the file.
+const COMMITTED: &str = "taken";
 
 /// A file that is being replaced.
 pub struct StagedFile(PathBuf);
@@ -33,50 +35,54 @@ impl StagedFile {
         Self(fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()))
     }
 
-    /// Stores the new version on the disk, and returns its place. The umask does not change its `mode`.
+    /// Writes and syncs the new version, and returns its path. The umask does not affect `mode`.
     ///
     /// # Errors
-    /// The error of the system, which does not name the file.
+    /// An I/O error, without the path.
     pub fn stage(&self, content: &[u8], mode: u32) -> io::Result<PathBuf> {
         self.discard_new();
         fs::create_dir_all(self.parent())?;
         DirBuilder::new().recursive(true).mode(0o700).create(self.folder())?;
-        let path = self.version(NEW);
+        let path = self.version_path(NEW);
         let mut new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
         new.write_all(content)?;
         new.set_permissions(Permissions::from_mode(mode))?;
         new.sync_all().map(|()| path)
     }
 
-    /// The place of the new version, if one waits.
+    /// The path of the staged version, if there is one.
     #[must_use]
     pub fn new_version(&self) -> Option<PathBuf> {
-        Some(self.version(NEW)).filter(|new| new.exists())
+        let new = self.version_path(NEW);
+        if new.exists() { Some(new) } else { None }
     }
 
-    /// The place of the version to which [`Self::roll_back`] would return. There is none if the file was edited since it was replaced.
+    /// The path of the version that [`Self::roll_back`] would restore. There is none if the file has been
+    /// edited since the commit.
     #[must_use]
     pub fn previous_version(&self) -> Option<PathBuf> {
         let read = |path: &Path| fs::read(path).ok().map(Zeroizing::new);
-        let is_unchanged = read(&self.version(TAKEN)).is_some_and(|taken| Some(taken) == read(&self.0));
-        Some(self.version(OLD)).filter(|old| is_unchanged && old.exists())
+        let is_unchanged =
+            read(&self.version_path(COMMITTED)).is_some_and(|taken| Some(taken) == read(&self.0));
+        let old = self.version_path(OLD);
+        if is_unchanged && old.exists() { Some(old) } else { None }
     }
 
-    /// Gives the file its new version, if one waits. The name stands for a whole file at every moment.
+    /// Atomically replaces the file with the staged version, if there is one.
     ///
     /// # Errors
-    /// The error of the system, which does not name the file.
+    /// An I/O error, without the path.
     pub fn commit(&self) -> io::Result<()> {
         let Some(new) = self.new_version() else { return Ok(()) };
-        // After an interrupted run, the agents still use the previous version that it has left.
+        // Keep a previous version that an interrupted run has left, because the agents still use that one.
         if self.previous_version().is_none() {
             self.remove(&[OLD]);
             if self.0.exists() {
-                fs::hard_link(&self.0, self.version(OLD))?;
+                fs::hard_link(&self.0, self.version_path(OLD))?;
             }
         }
         file::replace(
-            &self.version(TAKEN),
+            &self.version_path(COMMITTED),
             &Zeroizing::new(fs::read(&new)?),
             FileAccess::Private,
             Durability::PowerFailure,
@@ -88,20 +94,21 @@ impl StagedFile {
     /// Returns to the previous version, if there is one.
     ///
     /// # Errors
-    /// The error of the system, which does not name the file.
+    /// An I/O error, without the path.
     pub fn roll_back(&self) -> io::Result<()> {
         if let Some(old) = self.previous_version() {
             overwrite(&old, &self.0)?;
             sync_folder(self.parent())?;
         }
-        self.remove(&[NEW, OLD, TAKEN]);
+        self.remove(&[NEW, OLD, COMMITTED]);
         Ok(())
     }
 
-    /// Keeps the previous version as NAME.previous, and returns whether there was one. A file that has this name gets a number.
+    /// Saves the previous version as NAME.previous, and returns whether there was one. An existing file of
+    /// that name is renamed to a numbered one.
     ///
     /// # Errors
-    /// The error of the system, which does not name the file.
+    /// An I/O error, without the path.
     pub fn keep_previous(&self) -> io::Result<bool> {
         let Some(old) = self.previous_version() else { return Ok(false) };
         let kept = self.0.with_added_extension("previous");
@@ -111,18 +118,20 @@ impl StagedFile {
         rename_no_replace(&old, &kept).map(|()| true)
     }
 
-    /// Drops the new version, which no host is to take.
+    /// Discards the staged version.
     pub fn discard_new(&self) {
         self.remove(&[NEW]);
     }
 
-    /// Drops the previous version, once every agent uses the new one.
+    /// Discards the previous version. Call this once every agent uses the new one.
     pub fn discard_previous(&self) {
-        self.remove(&[OLD, TAKEN]);
+        self.remove(&[OLD, COMMITTED]);
     }
 
     fn remove(&self, versions: &[&str]) {
-        versions.iter().for_each(|version| drop(PrivateFiles.remove(&self.version(version))));
+        for version in versions {
+            drop(PrivateFiles.remove(&self.version_path(version)));
+        }
         drop(remove_empty_folder(&self.folder()));
     }
 
@@ -131,11 +140,11 @@ impl StagedFile {
     }
 
     fn folder(&self) -> PathBuf {
-        self.parent().join(FOLDER)
+        self.parent().join(STAGING_FOLDER)
     }
 
-    fn version(&self, version: &str) -> PathBuf {
-        self.folder().join(self.0.file_name().unwrap_or_default()).with_added_extension(version)
+    fn version_path(&self, extension: &str) -> PathBuf {
+        self.folder().join(self.0.file_name().unwrap_or_default()).with_added_extension(extension)
     }
 }
 
@@ -148,13 +157,17 @@ mod tests {
     fn files(folder: &Path) -> BTreeMap<String, String> {
         let entries = crate::file::entries(folder).map(|entry| entry.unwrap());
         entries
-            .map(|one| {
-                (one.file_name().into_string().unwrap(), fs::read_to_string(one.path()).unwrap_or_default())
+            .map(|entry| {
+                (
+                    entry.file_name().into_string().unwrap(),
+                    fs::read_to_string(entry.path()).unwrap_or_default(),
+                )
             })
             .collect()
     }
 
-    /// Each sequence of three steps after a file was taken, beside files of an administrator under each name that was ever used for a version.
+    /// Tries every sequence of three steps after a commit. An administrator has files under each name that
+    /// Palisade has ever used for a version.
     #[test]
     fn no_sequence_of_steps_harms_or_uses_the_files_of_an_administrator() {
         const STEPS: usize = 6;
@@ -162,7 +175,9 @@ mod tests {
         for sequence in 0..STEPS.pow(3) {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path().join("key");
-            foreign.iter().for_each(|name| fs::write(folder.path().join(name), name).unwrap());
+            for name in foreign {
+                fs::write(folder.path().join(name), name).unwrap();
+            }
             fs::write(&path, "first").unwrap();
             let file = StagedFile::new(&path);
             for step in [0, 1, sequence % STEPS, sequence / STEPS % STEPS, sequence / STEPS / STEPS] {
@@ -185,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_run_returns_to_the_file_of_before_an_interrupted_one_unless_that_was_edited_since() {
+    fn roll_back_also_undoes_an_interrupted_run_unless_the_file_was_edited_since() {
         for (edit, expected) in [(None, "first"), (Some("edited"), "edited")] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path().join("key");
@@ -193,7 +208,9 @@ mod tests {
             let file = StagedFile::new(&path);
             let push = |text: &str| file.stage(text.as_bytes(), 0o600).and_then(|_| file.commit()).unwrap();
             push("interrupted");
-            edit.iter().for_each(|text| fs::write(&path, text).unwrap());
+            if let Some(text) = edit {
+                fs::write(&path, text).unwrap();
+            }
             assert_eq!(file.previous_version().is_some(), edit.is_none());
             push("rejected");
             file.roll_back().unwrap();

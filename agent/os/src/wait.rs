@@ -1,15 +1,16 @@
-//! Waits for a state that no event announces, by reading it again and again.
+//! Waits for a condition by polling, where no event announces it.
 
 use std::time::{Duration, Instant};
 
-/// What one reading says.
+/// The result of one poll.
 #[derive(Debug)]
 pub enum PollResult<T> {
     /// The state is reached.
     Done(T),
-    /// With the state so far. A reading that has failed is pending too, because the program that answers may be restarting.
+    /// The state is not reached yet. Contains a description of the current state. A failed poll also counts
+    /// as pending, because the polled program may be restarting.
     Pending(String),
-    /// With the state so far, and the bytes that are still to be done. The time limit begins anew whenever they are fewer than before.
+    /// Like `Pending`, with the number of bytes that remain. Each new minimum restarts the time limit.
     PendingBytes(String, u64),
     /// The state will not be reached, for this reason.
     Failed(String),
@@ -20,32 +21,35 @@ pub enum PollResult<T> {
 pub enum WaitError {
     /// The reason of [`PollResult::Failed`].
     Failed(String),
-    /// The time is over. With the last state.
+    /// The time limit has passed. Contains the description of the last state.
     TimedOut(String),
 }
 
-/// Reads at this interval until a state is reached, has failed, or has made no progress for `limit`. It reads at least once.
+/// Calls `poll` every `interval` until it succeeds, fails, or has made no progress for `limit`. It is called
+/// at least once.
 ///
 /// # Errors
 /// Why the state was not reached.
 pub fn until<T>(
     limit: Duration,
     interval: Duration,
-    mut read: impl FnMut() -> PollResult<T>,
+    mut poll: impl FnMut() -> PollResult<T>,
 ) -> Result<T, WaitError> {
-    let (mut progressed, mut least) = (Instant::now(), u64::MAX);
+    let mut last_progress = Instant::now();
+    let mut fewest_bytes = u64::MAX;
     loop {
-        let state = match read() {
+        let state = match poll() {
             PollResult::Done(done) => return Ok(done),
-            PollResult::Failed(why) => return Err(WaitError::Failed(why)),
-            PollResult::PendingBytes(_, bytes) if bytes < least => {
-                (least, progressed) = (bytes, Instant::now());
+            PollResult::Failed(reason) => return Err(WaitError::Failed(reason)),
+            PollResult::PendingBytes(_, bytes) if bytes < fewest_bytes => {
+                fewest_bytes = bytes;
+                last_progress = Instant::now();
                 pause(interval);
                 continue;
             }
             PollResult::Pending(state) | PollResult::PendingBytes(state, _) => state,
         };
-        if progressed.elapsed() >= limit {
+        if last_progress.elapsed() >= limit {
             return Err(WaitError::TimedOut(state));
         }
         pause(interval);
@@ -53,15 +57,17 @@ pub fn until<T>(
 }
 
 /// Whether a condition comes true within `limit`.
-pub fn until_true(limit: Duration, interval: Duration, mut is_so: impl FnMut() -> bool) -> bool {
-    until(limit, interval, || if is_so() { PollResult::Done(()) } else { PollResult::Pending(String::new()) })
-        .is_ok()
+pub fn until_true(limit: Duration, interval: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    until(limit, interval, || {
+        if condition() { PollResult::Done(()) } else { PollResult::Pending(String::new()) }
+    })
+    .is_ok()
 }
 
-/// The pause of a loop that works at an interval, or has more than one time limit.
+/// Sleeps. This is for loops that [`until`] does not fit, such as periodic work or several time limits.
 #[expect(clippy::disallowed_methods, reason = "this is the one place")]
-pub fn pause(time: Duration) {
-    std::thread::sleep(time);
+pub fn pause(duration: Duration) {
+    std::thread::sleep(duration);
 }
 
 #[cfg(test)]
@@ -70,10 +76,8 @@ mod tests {
 
     #[test]
     fn only_progress_extends_the_time() {
-        let (behind, pending) = (
-            |bytes| PollResult::PendingBytes("behind".to_owned(), bytes),
-            || PollResult::Pending("pending".to_owned()),
-        );
+        let behind = |bytes| PollResult::PendingBytes("behind".to_owned(), bytes);
+        let pending = || PollResult::Pending("pending".to_owned());
         for (limit, readings, expected) in [
             (Duration::ZERO, vec![PollResult::Done(())], Ok(())),
             (

@@ -1,7 +1,8 @@
-//! The copy of the last configuration that this host has accepted. It takes the place of an invalid `cluster.toml`, so that a typo
-//! does not keep the cluster down after the next boot.
+//! Keeps a copy of the last configuration that this host accepted. The copy is used if `cluster.toml` is
+//! invalid, so that a typo does not keep the cluster down after the next boot.
 //!
-//! The copy never takes the place of a valid file or of a missing one. SAFE-6: like `cluster.toml`, it only names the files of the secrets.
+//! The copy never replaces a valid file or a missing one. It contains no secrets (SAFE-6), because a
+//! configuration only refers to the files that hold them.
 
 use std::io;
 use std::path::Path;
@@ -12,61 +13,61 @@ use super::{CONFIG_PATH, is_example, load_with_text, read_text};
 use crate::destroy::{OwnershipCheck as _, PrivateFiles};
 use crate::file::{self, Durability, FileAccess};
 
-/// The place of the copy.
+/// The path of the copy.
 pub const ACCEPTED_CONFIG_PATH: &str = "/var/lib/palisade/last-accepted.toml";
-/// The text of the `cluster.toml` with which the agent could not start in this boot. Only the agent can tell whether the secrets that a file
-/// names are usable, so other programs learn it from here.
-const REJECTED: &str = "/run/palisade/rejected.toml";
+/// Holds the text of a `cluster.toml` that the agent has rejected since the last boot. Only the agent can
+/// tell whether the secrets that a configuration refers to are usable, so other programs learn it from here.
+const REJECTED_CONFIG_PATH: &str = "/run/palisade/rejected.toml";
 
 /// A configuration that a program can work with.
 #[derive(Debug)]
 pub struct UsableConfig {
     /// The content of the file, or else of the copy.
     pub config: ConfigWithText,
-    /// The fault of the file, if the copy has taken its place.
+    /// What is wrong with the file, if the copy is used instead.
     pub file_error: Option<String>,
 }
 
 /// Loads a configuration for a program that only reads it. If `path` is this host's `cluster.toml` and is invalid, the copy is loaded.
 ///
 /// # Errors
-/// The fault of the file, if the copy cannot take its place.
+/// The error in the file, if the copy cannot be used instead.
 pub fn load_usable(path: &Path) -> Result<UsableConfig, String> {
     if path != Path::new(CONFIG_PATH) {
-        return load_with_text(path).map(|written| UsableConfig { config: written, file_error: None });
+        return load_with_text(path).map(|config| UsableConfig { config, file_error: None });
     }
-    choose(path, Path::new(ACCEPTED_CONFIG_PATH), Path::new(REJECTED))
+    load_file_or_copy(path, Path::new(ACCEPTED_CONFIG_PATH), Path::new(REJECTED_CONFIG_PATH))
 }
 
-fn choose(path: &Path, copy: &Path, rejected: &Path) -> Result<UsableConfig, String> {
+fn load_file_or_copy(path: &Path, copy: &Path, rejected: &Path) -> Result<UsableConfig, String> {
     let loaded = load_with_text(path);
-    let fault = match &loaded {
-        Ok(written) if read_text(rejected).is_ok_and(|text| text == written.text()) => {
+    let file_error = match &loaded {
+        Ok(config) if read_text(rejected).is_ok_and(|text| text == config.text()) => {
             format!(
                 "{}: the agent has rejected this file, and `palisade check config` shows why",
                 path.display()
             )
         }
-        Ok(_) => return loaded.map(|written| UsableConfig { config: written, file_error: None }),
-        Err(fault) => fault.clone(),
+        Ok(_) => return loaded.map(|config| UsableConfig { config, file_error: None }),
+        Err(error) => error.clone(),
     };
-    match substitute_from(copy, path) {
-        Some(written) => Ok(UsableConfig { config: written, file_error: Some(fault) }),
-        None => loaded.map(|written| UsableConfig { config: written, file_error: None }),
+    match load_fallback(copy, path) {
+        Some(config) => Ok(UsableConfig { config, file_error: Some(file_error) }),
+        None => loaded.map(|config| UsableConfig { config, file_error: None }),
     }
 }
 
-/// The copy, if it may take the place of the invalid file at `path`.
+/// Loads the copy, if it may be used instead of the invalid file at `path`.
 #[must_use]
 pub fn fallback_for(path: &Path) -> Option<ConfigWithText> {
-    substitute_from(Path::new(ACCEPTED_CONFIG_PATH), path)
+    load_fallback(Path::new(ACCEPTED_CONFIG_PATH), path)
 }
 
-fn substitute_from(copy: &Path, path: &Path) -> Option<ConfigWithText> {
+fn load_fallback(copy: &Path, path: &Path) -> Option<ConfigWithText> {
     if is_missing(path) {
         return None;
     }
-    // Without a readable copy, the caller reports the fault of the file, which is the one to correct.
+    // An error in the copy is discarded. The caller reports the error in the file, which is the one to fix.
     load_with_text(copy).ok()
 }
 
@@ -80,10 +81,10 @@ pub fn is_missing(path: &Path) -> bool {
     }
 }
 
-/// Makes `text` the content of the copy. Waits for the disk.
+/// Saves `text` as the copy, and syncs it to disk.
 ///
 /// # Errors
-/// The error of the system, which does not name the file. The previous copy is then deleted if possible, because it is outdated.
+/// An I/O error, without the path. The previous copy is then deleted if possible, because it is outdated.
 pub fn save(text: &str) -> io::Result<()> {
     if read_text(Path::new(ACCEPTED_CONFIG_PATH)).is_ok_and(|copy| copy == text) {
         return Ok(());
@@ -97,10 +98,10 @@ pub fn save(text: &str) -> io::Result<()> {
     .inspect_err(|_| drop(delete()))
 }
 
-/// Deletes the copy, if there is one. Waits for the disk.
+/// Deletes the copy, if there is one, and syncs its folder.
 ///
 /// # Errors
-/// The error of the system, which does not name the file.
+/// An I/O error, without the path.
 pub fn delete() -> io::Result<()> {
     let path = Path::new(ACCEPTED_CONFIG_PATH);
     if !path.try_exists()? {
@@ -113,17 +114,22 @@ pub fn delete() -> io::Result<()> {
 /// Tells other programs that the agent has started with the copy, because it cannot use the file with this text.
 ///
 /// # Errors
-/// The error of the system, which does not name the file.
+/// An I/O error, without the path.
 pub fn mark_rejected(text: &str) -> io::Result<()> {
-    file::replace(Path::new(REJECTED), text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
+    file::replace(
+        Path::new(REJECTED_CONFIG_PATH),
+        text.as_bytes(),
+        FileAccess::Private,
+        Durability::ProcessCrash,
+    )
 }
 
-/// Takes [`mark_rejected`] back.
+/// Undoes [`mark_rejected`].
 ///
 /// # Errors
-/// The error of the system, which does not name the file.
+/// An I/O error, without the path.
 pub fn clear_rejected() -> io::Result<()> {
-    PrivateFiles.remove(Path::new(REJECTED))
+    PrivateFiles.remove(Path::new(REJECTED_CONFIG_PATH))
 }
 
 #[cfg(test)]
@@ -132,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    fn text(name: &str) -> String {
+    fn config_named(name: &str) -> String {
         format!(
             "[cluster]\nname = \"{name}\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n[[host]]\nid = 0\nname = \"a\"\n\
              machine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.1:7411\"]\n"
@@ -141,7 +147,8 @@ mod tests {
 
     #[test]
     fn the_copy_replaces_only_an_invalid_file() {
-        let (valid, refused) = (text("new"), text("refused"));
+        let valid = config_named("new");
+        let refused = config_named("refused");
         let typo = format!("{valid}mail = ops@example.org\n");
         let cases: [(Option<&[u8]>, Option<&str>); 8] = [
             (Some(valid.as_bytes()), Some("new")),
@@ -156,24 +163,24 @@ mod tests {
         for (content, expected) in cases {
             let folder = tempfile::tempdir().unwrap();
             let [path, copy, rejected] = ["file", "copy", "rejected"].map(|name| folder.path().join(name));
-            fs::write(&copy, text("copy")).unwrap();
+            fs::write(&copy, config_named("copy")).unwrap();
             fs::write(&rejected, &refused).unwrap();
             if let Some(content) = content {
                 fs::write(&path, content).unwrap();
             }
-            let usable = choose(&path, &copy, &rejected).ok();
+            let usable = load_file_or_copy(&path, &copy, &rejected).ok();
             assert_eq!(usable.as_ref().map(|usable| usable.config.cluster().name.as_str()), expected);
             assert_eq!(usable.is_some_and(|usable| usable.file_error.is_some()), expected == Some("copy"));
         }
     }
 
     #[test]
-    fn a_damaged_copy_does_not_hide_the_fault_of_the_file() {
+    fn a_damaged_copy_does_not_hide_the_error_in_the_file() {
         let folder = tempfile::tempdir().unwrap();
         let [path, copy, rejected] = ["file", "copy", "rejected"].map(|name| folder.path().join(name));
         fs::write(&path, "\n[cluster\n").unwrap();
         fs::write(&copy, "nonsense").unwrap();
-        let fault = choose(&path, &copy, &rejected).unwrap_err();
-        assert!(fault.starts_with(&format!("{}:2:", path.display())), "{fault}");
+        let file_error = load_file_or_copy(&path, &copy, &rejected).unwrap_err();
+        assert!(file_error.starts_with(&format!("{}:2:", path.display())), "{file_error}");
     }
 }

@@ -1,16 +1,19 @@
-//! Reads files and folders. Only "not found" is empty: a disk that fails, or a folder that may not be read, is an error (STYLE 6).
+//! Reads files and folders, with errors that include the path.
+//!
+//! Only a missing file or folder counts as empty. Any other failure, such as a bad disk or a denied
+//! permission, is an error, so that callers do not mistake "unknown" for "nothing there" (STYLE 6).
 
 use std::fmt;
 use std::fs::{self, DirEntry};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// A reading that has failed.
+/// An I/O error, with the path that could not be read.
 #[derive(Debug)]
 pub struct ReadError {
     /// The file or the folder.
     pub path: PathBuf,
-    /// The error of the system.
+    /// The underlying error.
     pub error: io::Error,
 }
 
@@ -19,34 +22,34 @@ impl ReadError {
         move |error| Self { path: path.to_owned(), error }
     }
 
-    /// For `or_else`, where what this user may not read does not matter. The caller says why.
+    /// For `or_else`: treats a denied permission as an empty result. The caller should explain why that is safe.
     ///
     /// # Errors
     /// Any other failure.
     pub fn default_if_denied<T: Default>(self) -> Result<T, Self> {
-        self.empty_if(ErrorKind::PermissionDenied)
+        self.default_if(ErrorKind::PermissionDenied)
     }
 
-    /// For `or_else`, where a file may lie among the folders.
+    /// For `or_else`: treats a file that was found in place of a folder as an empty result.
     ///
     /// # Errors
     /// Any other failure.
     pub fn default_if_not_folder<T: Default>(self) -> Result<T, Self> {
-        self.empty_if(ErrorKind::NotADirectory)
+        self.default_if(ErrorKind::NotADirectory)
     }
 
-    fn empty_if_missing<T: Default>(self) -> Result<T, Self> {
-        self.empty_if(ErrorKind::NotFound)
+    fn default_if_missing<T: Default>(self) -> Result<T, Self> {
+        self.default_if(ErrorKind::NotFound)
     }
 
-    fn empty_if<T: Default>(self, kind: ErrorKind) -> Result<T, Self> {
+    fn default_if<T: Default>(self, kind: ErrorKind) -> Result<T, Self> {
         if self.error.kind() == kind { Ok(T::default()) } else { Err(self) }
     }
 }
 
 impl fmt::Display for ReadError {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{}: {}", self.path.display(), self.error)
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.path.display(), self.error)
     }
 }
 
@@ -64,18 +67,18 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// The paths in a folder, in the order of their names. A missing folder has none.
+/// Lists the paths in a folder, sorted by name. A missing folder counts as empty.
 ///
 /// # Errors
 /// The folder cannot be read to its end, or is a file.
 pub fn list(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
     let paths: Result<Vec<PathBuf>, ReadError> = entries(folder).map(|entry| Ok(entry?.path())).collect();
-    let mut paths = paths.or_else(ReadError::empty_if_missing)?;
+    let mut paths = paths.or_else(ReadError::default_if_missing)?;
     paths.sort();
     Ok(paths)
 }
 
-/// The names of what [`list`] finds. Bytes that are not UTF-8 are replaced.
+/// Like [`list`], but returns only the file names. Invalid UTF-8 is replaced.
 ///
 /// # Errors
 /// As for [`list`].
@@ -84,27 +87,27 @@ pub fn list_names(folder: &Path) -> Result<Vec<String>, ReadError> {
     Ok(list(folder)?.iter().map(name).collect())
 }
 
-/// The entries of a folder one by one, for a folder that must exist, or that may be very large. If it cannot be opened, the only item is
-/// that error.
+/// Iterates over a folder that must exist, or that may be very large. If the folder cannot be opened, that
+/// error is the only item.
 #[expect(clippy::disallowed_methods, reason = "this is the one place")]
 pub fn entries(folder: &Path) -> impl Iterator<Item = Result<DirEntry, ReadError>> + use<> {
-    let (found, failure) = match fs::read_dir(folder) {
-        Ok(found) => (Some(found), None),
+    let (opened, open_error) = match fs::read_dir(folder) {
+        Ok(opened) => (Some(opened), None),
         Err(error) => (None, Some(Err(error))),
     };
     let folder = folder.to_owned();
-    failure
+    open_error
         .into_iter()
-        .chain(found.into_iter().flatten())
+        .chain(opened.into_iter().flatten())
         .map(move |entry| entry.map_err(ReadError::with_path(&folder)))
 }
 
-/// The content of a file. `None`: it is missing.
+/// Reads a file, or returns `None` if it is missing.
 ///
 /// # Errors
 /// Any other failure.
 pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, ReadError> {
-    fs::read(path).map(Some).map_err(ReadError::with_path(path)).or_else(ReadError::empty_if_missing)
+    fs::read(path).map(Some).map_err(ReadError::with_path(path)).or_else(ReadError::default_if_missing)
 }
 
 /// The text of a file, which is empty if the file is missing. Bytes that are not UTF-8 are replaced.
@@ -115,19 +118,19 @@ pub fn read_text_or_empty(path: &Path) -> Result<String, ReadError> {
     Ok(String::from_utf8_lossy(&read_if_exists(path)?.unwrap_or_default()).into_owned())
 }
 
-/// Where a link leads. `None`: it is missing, or is not a link.
+/// Returns the target of a symbolic link, or `None` if `path` is missing or is not a link.
 ///
 /// # Errors
 /// Any other failure.
 pub fn link_target(path: &Path) -> Result<Option<PathBuf>, ReadError> {
     let target = fs::read_link(path).map(Some).map_err(ReadError::with_path(path));
-    target.or_else(ReadError::empty_if_missing).or_else(|error| error.empty_if(ErrorKind::InvalidInput))
+    target.or_else(ReadError::default_if_missing).or_else(|error| error.default_if(ErrorKind::InvalidInput))
 }
 
 /// Whether there is something at a path. Links are followed.
 ///
 /// # Errors
-/// The system cannot tell.
+/// The path cannot be inspected, so the answer is unknown.
 pub fn exists(path: &Path) -> Result<bool, ReadError> {
     path.try_exists().map_err(ReadError::with_path(path))
 }
@@ -142,7 +145,7 @@ mod tests {
     fn only_what_is_missing_is_empty() {
         let folder = tempfile::tempdir().unwrap();
         let [file, link, missing] = ["file", "loop", "missing"].map(|name| folder.path().join(name));
-        // Not even root can read through it.
+        // A link to itself makes reading fail even for root.
         symlink(&link, &link).unwrap();
         fs::write(&file, b"caf\xe9").unwrap();
         assert_eq!(list(folder.path()).unwrap(), [file.clone(), link.clone()]);

@@ -1,4 +1,5 @@
-//! A program that runs: how its output is read, and how it is ended together with the programs that it has started.
+//! Supervises a running program: reads its output, enforces its time limit, and kills it together with the
+//! processes that it has started.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -15,28 +16,29 @@ use nix::unistd::Pid;
 
 use super::{ProgramError, ProgramErrorKind, TimeLimit};
 
-/// The caller is asked this often whether the program may go on.
+/// How often the caller is asked whether to cancel the program.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A program without an open pipe wakes no reader when it ends. It is polled after a part of the time since its last output, within these
-/// limits.
+/// Once its pipes are closed, a program's exit wakes nobody and has to be polled for. The interval is a
+/// quarter of the time since the last output, within these limits.
 const EXIT_POLL_MIN: Duration = Duration::from_millis(1);
 const EXIT_POLL_MAX: Duration = Duration::from_millis(50);
 /// The time for a program to remove its locks after SIGINT.
-const CLEAN_UP: Duration = Duration::from_secs(5);
-/// The bytes that are read at once, which is the usual size of a pipe.
-const CHUNK: usize = 64 << 10;
-/// So many reads empty the largest pipe. Further output after the end of a program is that of its children.
-const LAST_READS_MAX: usize = 64;
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The default capacity of a pipe.
+const READ_BUFFER_BYTES: usize = 64 << 10;
+/// Enough reads to empty the largest pipe. Any further output comes from the program's children.
+const MAX_READS_AFTER_EXIT: usize = 64;
 
-/// The process group of a program, which decides what ends together with the program.
+/// The process group of a program, which decides what is killed together with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProcessGroup {
     /// The caller's group: a signal to that group, such as Ctrl-C, reaches the program too. A time limit kills only the program itself.
     Shared,
-    /// A group of its own, which a time limit kills as a whole. A server that the program leaves behind goes on.
+    /// A new group, which is killed as a whole at the time limit. After a normal exit, a daemon that the
+    /// program has started keeps running.
     Own,
-    /// A group of its own, of which nothing outlives the program. The program dies with the calling thread. At a time limit the group
-    /// first gets SIGINT, because restic 0.14 and virtnbdbackup clean up only at that signal.
+    /// A new group, which is killed when the program exits. The program dies with the calling thread. At the
+    /// time limit, the group first gets SIGINT, because restic 0.14 and virtnbdbackup clean up only on that signal.
     TiedToCaller,
 }
 
@@ -49,22 +51,22 @@ pub enum OutputStream {
     Stderr,
 }
 
-/// A program that was started. It goes on if this value is dropped.
+/// A started program. Dropping this value does not stop it.
 #[derive(Debug)]
 #[must_use]
 pub struct RunningProgram {
     child: Child,
     program: String,
     group: ProcessGroup,
-    begun: Instant,
+    started_at: Instant,
     /// The pipes that are still open.
     pipes: Vec<(OutputStream, File)>,
-    /// The pipes are closed after so many bytes.
+    /// The pipes are closed once more than this many bytes have been read.
     output_max: usize,
 }
 
 impl RunningProgram {
-    /// Starts a program with the input and the outputs that the command names.
+    /// Starts a program, with the standard streams that `command` specifies.
     ///
     /// # Errors
     /// [`ProgramErrorKind::NotStarted`].
@@ -87,30 +89,30 @@ impl RunningProgram {
             child,
             program,
             group,
-            begun: Instant::now(),
+            started_at: Instant::now(),
             pipes: stdout.into_iter().chain(stderr).collect(),
             output_max: usize::MAX,
         })
     }
 
-    /// Closes its pipes after about so many bytes, so that a program with an endless output gets SIGPIPE.
+    /// Closes the pipes after about `output_max` bytes, so that a program with endless output gets SIGPIPE.
     pub fn with_output_max(self, output_max: usize) -> Self {
         Self { output_max, ..self }
     }
 
-    /// Its process id.
+    /// The process ID.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// The moment of its start.
+    /// When the program was started.
     #[must_use]
     pub fn started_at(&self) -> Instant {
-        self.begun
+        self.started_at
     }
 
-    /// Its exit status, once it has ended.
+    /// Returns the exit status if the program has exited, without blocking.
     ///
     /// # Errors
     /// [`ProgramErrorKind::ResultUnreadable`].
@@ -118,26 +120,25 @@ impl RunningProgram {
         self.child.try_wait().map_err(|error| self.error(ProgramErrorKind::ResultUnreadable(error)))
     }
 
-    /// Whether it has not ended yet.
+    /// Whether the program is known to be still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Sends a signal to its own group, or else to the program.
+    /// Sends a signal to the program's group, or only to the program if it shares the caller's group.
     pub fn signal(&mut self, signal: Signal) {
         let Ok(id) = i32::try_from(self.child.id()).map(Pid::from_raw) else { return };
-        // It is no error that nothing is left to get the signal.
+        // An error only means that no process is left to receive the signal.
         let _ = match self.group {
             ProcessGroup::Own | ProcessGroup::TiedToCaller => killpg(id, signal),
-            // After its end, its id may belong to another process.
-            ProcessGroup::Shared => match self.is_running() {
-                true => kill(id, signal),
-                false => Ok(()),
-            },
+            ProcessGroup::Shared => {
+                // Once the program has been reaped, its ID may belong to another process.
+                if self.is_running() { kill(id, signal) } else { Ok(()) }
+            }
         };
     }
 
-    /// Kills it, and waits until the kernel has ended it.
+    /// Kills the program, and waits for it to exit.
     pub fn kill(&mut self) {
         self.signal(Signal::SIGKILL);
         // The program itself may have left its group.
@@ -145,29 +146,32 @@ impl RunningProgram {
         drop(self.child.wait());
     }
 
-    /// Waits for its end, and hands on what it writes to its pipes. `may_go_on` is called twice a second.
+    /// Waits for the program to exit, and passes what it prints to `output`. `check_cancelled` is called twice
+    /// a second, and cancels the program by returning an error.
     ///
     /// # Errors
-    /// The time limit has passed, or `may_go_on` has returned this error. The program has been ended.
+    /// The time limit has passed, `check_cancelled` has failed, or the result cannot be read.
+    /// A program that was still running is killed first.
     pub fn wait<E: From<ProgramError>>(
         mut self,
         limit: TimeLimit,
-        may_go_on: &mut dyn FnMut() -> Result<(), E>,
+        check_cancelled: &mut dyn FnMut() -> Result<(), E>,
         output: &mut dyn FnMut(OutputStream, &[u8]),
     ) -> Result<ExitStatus, E> {
-        let mut buffer = vec![0; CHUNK];
-        let status =
-            self.follow(limit, may_go_on, &mut buffer, output).inspect_err(|_| self.end(&mut buffer))?;
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
+        let status = self
+            .read_until_exit(limit, check_cancelled, &mut buffer, output)
+            .inspect_err(|_| self.terminate(&mut buffer))?;
         if self.group == ProcessGroup::TiedToCaller {
             self.signal(Signal::SIGKILL);
         }
-        for _ in 0..LAST_READS_MAX {
+        for _ in 0..MAX_READS_AFTER_EXIT {
             if !self.read(Duration::ZERO, &mut buffer, output)? {
                 break;
             }
         }
         if self.group != ProcessGroup::TiedToCaller {
-            // A server that the program has left behind would die of SIGPIPE at its next output.
+            // Keep draining the pipes, or a daemon that the program has started would die of SIGPIPE.
             for (_, mut pipe) in self.pipes {
                 drop(std::thread::Builder::new().spawn(move || io::copy(&mut pipe, &mut io::sink())));
             }
@@ -175,48 +179,53 @@ impl RunningProgram {
         Ok(status)
     }
 
-    fn follow<E: From<ProgramError>>(
+    fn read_until_exit<E: From<ProgramError>>(
         &mut self,
         limit: TimeLimit,
-        may_go_on: &mut dyn FnMut() -> Result<(), E>,
+        check_cancelled: &mut dyn FnMut() -> Result<(), E>,
         buffer: &mut [u8],
         output: &mut dyn FnMut(OutputStream, &[u8]),
     ) -> Result<ExitStatus, E> {
-        let (mut asked, mut last_output) = (Instant::now(), Instant::now());
-        let (mut exited, mut bytes_read): (Option<Instant>, usize) = (None, 0);
+        let mut last_cancel_check = Instant::now();
+        let mut last_output = Instant::now();
+        let mut exited_at: Option<Instant> = None;
+        let mut bytes_read: usize = 0;
         loop {
-            let mut timeout = POLL_INTERVAL.saturating_sub(asked.elapsed());
+            let mut timeout = POLL_INTERVAL.saturating_sub(last_cancel_check.elapsed());
             if let Some(status) = self.try_wait()? {
                 // A child such as `tee` may still pass on the last lines, or may hold the pipes open for ever.
-                if self.pipes.is_empty() || exited.get_or_insert_with(Instant::now).elapsed() >= POLL_INTERVAL
+                if self.pipes.is_empty()
+                    || exited_at.get_or_insert_with(Instant::now).elapsed() >= POLL_INTERVAL
                 {
                     return Ok(status);
                 }
             } else if let TimeLimit::After(limit) = limit {
-                let left = limit.checked_sub(self.begun.elapsed());
-                timeout = timeout.min(left.ok_or_else(|| self.error(ProgramErrorKind::TimedOut(limit)))?);
+                let remaining = limit.checked_sub(self.started_at.elapsed());
+                timeout =
+                    timeout.min(remaining.ok_or_else(|| self.error(ProgramErrorKind::TimedOut(limit)))?);
             }
             if self.pipes.is_empty() {
                 timeout = timeout.min((last_output.elapsed() / 4).min(EXIT_POLL_MAX));
             }
-            let mut counted = |stream, bytes: &[u8]| {
+            let mut count_and_forward = |stream, bytes: &[u8]| {
                 bytes_read = bytes_read.saturating_add(bytes.len());
                 output(stream, bytes);
             };
-            if self.read(timeout.max(EXIT_POLL_MIN), buffer, &mut counted)? {
+            if self.read(timeout.max(EXIT_POLL_MIN), buffer, &mut count_and_forward)? {
                 last_output = Instant::now();
             }
             if bytes_read > self.output_max {
                 self.pipes.clear();
             }
-            if asked.elapsed() >= POLL_INTERVAL {
-                may_go_on()?;
-                asked = Instant::now();
+            if last_cancel_check.elapsed() >= POLL_INTERVAL {
+                check_cancelled()?;
+                last_cancel_check = Instant::now();
             }
         }
     }
 
-    /// Waits for output or for the end of a pipe. Returns whether one of them has come.
+    /// Waits for output or for a pipe to close, and reads once from each pipe that is ready. Returns `false`
+    /// on a timeout.
     fn read(
         &mut self,
         timeout: Duration,
@@ -249,13 +258,14 @@ impl RunningProgram {
         Ok(true)
     }
 
-    fn end(&mut self, buffer: &mut [u8]) {
+    /// Kills the program. A group that is tied to the caller first gets time to clean up.
+    fn terminate(&mut self, buffer: &mut [u8]) {
         if self.group == ProcessGroup::TiedToCaller {
             self.signal(Signal::SIGINT);
-            let interrupted = Instant::now();
+            let interrupted_at = Instant::now();
             // The pipes close when all programs of the group have ended.
             while (!self.pipes.is_empty() || self.is_running())
-                && interrupted.elapsed() < CLEAN_UP
+                && interrupted_at.elapsed() < CLEAN_UP_TIMEOUT
                 && self.read(EXIT_POLL_MAX, buffer, &mut |_, _| {}).is_ok()
             {}
         }
