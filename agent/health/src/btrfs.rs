@@ -1,4 +1,4 @@
-//! The devices of each mounted Btrfs (btrfs(5), "SYSFS INTERFACE").
+//! Checks each mounted Btrfs file system for missing devices and device errors (btrfs(5), "SYSFS INTERFACE").
 
 use super::disk_use::{Disk, DiskUse};
 use super::{
@@ -6,14 +6,16 @@ use super::{
 };
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
-    let mut items = Vec::new();
+    let mut parts = Vec::new();
     let disk_use = DiskUse::new(host);
     for (uuid, folder) in host.list_sysfs("fs/btrfs", "")? {
         let devices = list_entries(&folder.join("devinfo"), "")?;
         if devices.is_empty() {
             continue;
         }
-        let (mut missing, mut errors, mut is_replacing) = (0, 0_u64, false);
+        let mut missing = 0;
+        let mut errors = 0_u64;
+        let mut is_replacing = false;
         for (_, device) in &devices {
             missing += usize::from(read_attribute(device, "missing")? == "1");
             is_replacing |= read_attribute(device, "replace_target")? == "1";
@@ -22,27 +24,35 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                 .filter_map(|word| word.parse::<u64>().ok())
                 .sum::<u64>();
         }
-        let (label, short) = (read_attribute(&folder, "label")?, uuid.get(..8).unwrap_or(&uuid));
-        let name = format!("Btrfs {}", if label.is_empty() { short } else { &label });
+
+        let label = read_attribute(&folder, "label")?;
+        let short_uuid = uuid.get(..8).unwrap_or(&uuid);
+        let name = format!("Btrfs {}", if label.is_empty() { short_uuid } else { &label });
         let value = format!("{} of {} devices", devices.len() - missing, devices.len());
-        let item = PartReading::ok(PartGroup::Storage, &name, &value).with_id(&format!("btrfs {short}"));
-        let name = item.name.clone();
-        let item = match () {
-            () if missing > usize::from(is_replacing) => item.with_lost_redundancy(true).with_finding(
+        let mut part =
+            PartReading::ok(PartGroup::Storage, &name, &value).with_id(&format!("btrfs {short_uuid}"));
+        let name = part.name.clone();
+
+        // A running replacement accounts for one missing device, and for the errors.
+        if missing > usize::from(is_replacing) {
+            let message = format!(
+                "{name} lacks {missing} of its {} devices. The next one that fails can lose its data",
+                devices.len()
+            );
+            part = part.with_lost_redundancy(true).with_finding(
                 PartHealth::Fault,
                 &missing.to_string(),
-                &format!("{name} lacks {missing} of its {} devices. The next one that fails can lose its data", devices.len()),
-            ),
-            () if errors > 0 && !is_replacing => item.with_finding(
-                PartHealth::Warning,
-                &errors.to_string(),
-                &format!("{name} has counted {errors} errors of its devices. One may be failing: see `btrfs device stats`"),
-            ),
-            () => item,
-        };
-        items.push(disk_use.mark(item, Disk::Btrfs(&folder)));
+                &message,
+            );
+        } else if errors > 0 && !is_replacing {
+            let message = format!(
+                "{name} has counted {errors} errors of its devices. One may be failing: see `btrfs device stats`"
+            );
+            part = part.with_finding(PartHealth::Warning, &errors.to_string(), &message);
+        }
+        parts.push(disk_use.mark(part, Disk::Btrfs(&folder)));
     }
-    Ok(items)
+    Ok(parts)
 }
 
 #[cfg(test)]

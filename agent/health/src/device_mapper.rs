@@ -1,5 +1,5 @@
-//! Paths to shared storage, and the RAIDs and thin pools of LVM, by `dmsetup status` (Documentation/admin-guide/device-mapper). The paths of
-//! NVMe, which needs no device mapper, are in sysfs.
+//! Checks multipath devices, and LVM's RAIDs and thin pools, by parsing `dmsetup status`
+//! (Documentation/admin-guide/device-mapper). NVMe has its own multipathing, which is read from sysfs.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,26 @@ use palisade_os::{file, program};
 
 use super::disk_use::{Disk, DiskUse};
 use super::{
-    HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, SpaceLimits, TOOL_TIMEOUT,
-    list_entries, read_attribute, tool_command, with_fill_level,
+    FillLevel, HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, SpaceLimits,
+    TOOL_TIMEOUT, list_entries, read_attribute, tool_command, with_fill_level,
 };
 
+/// One path to shared storage.
+struct StoragePath {
+    device: String,
+    is_working: bool,
+}
+
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
-    let mut items = nvme_paths(host)?;
+    let mut parts = read_nvme_subsystems(host)?;
     let mapped_devices = host.list_sysfs("block", "dm-")?;
     if mapped_devices.is_empty() {
-        return Ok(items);
+        return Ok(parts);
     }
     // Without --noflush, a thin pool would write its metadata for each reading.
     let status =
         program::stdout(&mut tool_command("dmsetup", "dmsetup", &["status", "--noflush"])?, TOOL_TIMEOUT)?;
-    let device = |number: &str| {
+    let device_name = |number: &str| {
         let target = file::link_target(&host.sysfs.join("dev/block").join(number)).ok().flatten();
         target
             .and_then(|path| Some(path.file_name()?.to_str()?.to_owned()))
@@ -30,7 +36,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let disk_use = DiskUse::new(host);
     let mut folders_by_name = BTreeMap::new();
     for line in status.lines() {
-        let Some(item) = target(line, host.request.space_limits, &device) else { continue };
+        let Some(part) = judge_target(line, host.request.space_limits, &device_name) else { continue };
         // Most hosts have only plain volumes, whose names need not be read.
         if folders_by_name.is_empty() {
             for (_, folder) in &mapped_devices {
@@ -38,97 +44,106 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                 folders_by_name.insert(read_attribute(folder, "dm/name").unwrap_or_default(), folder);
             }
         }
-        items.push(match line.split_once(": ").and_then(|(name, _)| folders_by_name.get(name)) {
-            Some(folder) => disk_use.mark(item, Disk::BlockDevice(folder)),
-            None => item,
+        parts.push(match line.split_once(": ").and_then(|(name, _)| folders_by_name.get(name)) {
+            Some(folder) => disk_use.mark(part, Disk::BlockDevice(folder)),
+            None => part,
         });
     }
-    Ok(items)
+    Ok(parts)
 }
 
-/// A line is `NAME: START LENGTH TARGET STATUS...`. `device` names a block device by its number.
-fn target(line: &str, limits: SpaceLimits, device: &dyn Fn(&str) -> String) -> Option<PartReading> {
+/// Judges one line of `dmsetup status`, which has the form `NAME: START LENGTH TARGET STATUS...`. Returns
+/// `None` for a target type that is not checked. `device_name` resolves a device number such as `8:16`.
+fn judge_target(
+    line: &str,
+    limits: SpaceLimits,
+    device_name: &dyn Fn(&str) -> String,
+) -> Option<PartReading> {
     let (name, rest) = line.split_once(": ")?;
     match rest.split_whitespace().skip(2).collect::<Vec<_>>().as_slice() {
         ["multipath", status @ ..] => {
-            // A path is its device's number, followed by A for active or F for failed.
+            // Each path is listed as a device number, followed by A for active or F for failed.
             let paths = status.windows(2).filter_map(|pair| match pair {
                 [number, state @ ("A" | "F")] if number.contains(':') => {
-                    Some((device(number), *state == "A"))
+                    Some(StoragePath { device: device_name(number), is_working: *state == "A" })
                 }
                 _ => None,
             });
-            Some(with_paths(&format!("multipath device {name}"), &paths.collect::<Vec<_>>()).with_id(name))
+            Some(judge_paths(&format!("multipath device {name}"), &paths.collect::<Vec<_>>()).with_id(name))
         }
-        ["raid", level, _, disks, ..] => {
-            let failed = disks.matches(['D', '-']).count();
-            let item = PartReading::ok(
-                PartGroup::Storage,
-                name,
-                &format!("{level}, {} of {} disks", disks.len() - failed, disks.len()),
-            );
-            let what = format!(
-                "the RAID {} lacks {failed} of its {} disks. The array is degraded",
-                item.name,
-                disks.len()
-            );
-            Some(if failed > 0 {
-                item.with_lost_redundancy(failed < disks.len()).with_finding(PartHealth::Fault, disks, &what)
-            } else {
-                item
-            })
-        }
-        ["thin-pool", status @ ..] => Some(thin_pool(name.trim_end_matches("-tpool"), status, limits)),
+        ["raid", level, _, disk_states, ..] => Some(judge_raid(name, level, disk_states)),
+        ["thin-pool", status @ ..] => Some(judge_thin_pool(name.trim_end_matches("-tpool"), status, limits)),
         _ => None,
     }
 }
 
-fn with_paths(name: &str, paths: &[(String, bool)]) -> PartReading {
-    let failed: Vec<&str> = paths.iter().filter(|(_, works)| !works).map(|(path, _)| path.as_str()).collect();
-    let working = paths.len() - failed.len();
-    let item = PartReading::ok(PartGroup::Storage, name, &format!("{working} of {} paths", paths.len()));
-    let item = PartReading { link_count: Some(paths.len()), ..item };
-    let lost =
-        if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
-    let what = match working {
-        0 => format!("has no working path{lost}. This host cannot reach that storage"),
-        // A device may have been set up with one path. If the kernel has removed another one, the agent notices that by `link_count`.
-        _ if failed.is_empty() => return item,
-        1 => format!("has only one path{lost}. It has no spare path"),
-        _ => format!("has {working} of its {} paths{lost}", paths.len()),
-    };
-    let what = format!("the {} {what}", item.name);
-    item.with_lost_redundancy(working > 0).with_finding(PartHealth::Fault, &working.to_string(), &what)
+/// `disk_states` has one character for each disk. `D` means failed, and `-` means missing.
+fn judge_raid(name: &str, level: &str, disk_states: &str) -> PartReading {
+    let total = disk_states.len();
+    let failed = disk_states.matches(['D', '-']).count();
+    let part =
+        PartReading::ok(PartGroup::Storage, name, &format!("{level}, {} of {} disks", total - failed, total));
+    if failed == 0 {
+        return part;
+    }
+    let message =
+        format!("the RAID {} lacks {failed} of its {} disks. The array is degraded", part.name, total);
+    part.with_lost_redundancy(failed < total).with_finding(PartHealth::Fault, disk_states, &message)
 }
 
-/// `TRANSACTION USED/TOTAL USED/TOTAL ROOT MODE ...`, with the metadata first. A pool that has failed says only that.
-fn thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> PartReading {
-    let blocks = |at: usize| {
-        let (used, total) = status.get(at)?.split_once('/')?;
-        used.parse::<u64>().ok().zip(total.parse::<u64>().ok())
+fn judge_paths(name: &str, paths: &[StoragePath]) -> PartReading {
+    let failed: Vec<&str> =
+        paths.iter().filter(|path| !path.is_working).map(|path| path.device.as_str()).collect();
+    let working = paths.len() - failed.len();
+    let part = PartReading::ok(PartGroup::Storage, name, &format!("{working} of {} paths", paths.len()));
+    let part = PartReading { link_count: Some(paths.len()), ..part };
+    let failed_list =
+        if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
+    let problem = match working {
+        0 => format!("has no working path{failed_list}. This host cannot reach that storage"),
+        // A single path may be intended. If the kernel has removed a path, the agent sees `link_count` drop.
+        _ if failed.is_empty() => return part,
+        1 => format!("has only one path{failed_list}. It has no spare path"),
+        _ => format!("has {working} of its {} paths{failed_list}", paths.len()),
     };
-    let percent = |(used, total): (u64, u64)| used.saturating_mul(100) / total.max(1);
-    let value = blocks(1)
-        .zip(blocks(2))
-        .map(|(metadata, data)| format!("data {} %, metadata {} %", percent(data), percent(metadata)));
-    let mut item =
-        PartReading::ok(PartGroup::Storage, &format!("thin pool {name}"), &value.unwrap_or_default())
-            .with_id(name);
-    let subject = format!("the {}", item.name);
+    let message = format!("the {} {problem}", part.name);
+    part.with_lost_redundancy(working > 0).with_finding(PartHealth::Fault, &working.to_string(), &message)
+}
+
+/// `status` has the form `TRANSACTION USED/TOTAL USED/TOTAL ROOT MODE ...`, where the first pair counts
+/// metadata blocks and the second data blocks. The status of a failed pool is only `Fail`.
+fn judge_thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> PartReading {
+    let fill_level_at = |index: usize| {
+        let (used, total) = status.get(index)?.split_once('/')?;
+        Some(FillLevel { used: used.parse().ok()?, total: total.parse().ok()? })
+    };
+    let metadata = fill_level_at(1);
+    let data = fill_level_at(2);
+    let summary = match (data, metadata) {
+        (Some(data), Some(metadata)) => {
+            format!("data {} %, metadata {} %", data.percent(), metadata.percent())
+        }
+        _ => String::new(),
+    };
+
+    let mut part = PartReading::ok(PartGroup::Storage, &format!("thin pool {name}"), &summary).with_id(name);
+    let subject = format!("the {}", part.name);
     let consequence = "When it is full, its volumes take no writes";
-    for (at, metric, subject) in
-        [(2, "pool", format!("{subject} is")), (1, "metadata", format!("the metadata of {subject} is"))]
-    {
-        if let Some(blocks) = blocks(at) {
-            item = with_fill_level(item, &format!("{metric} {name}"), blocks, limits, &subject, consequence);
+    for (level, metric, subject) in [
+        (data, "pool", format!("{subject} is")),
+        (metadata, "metadata", format!("the metadata of {subject} is")),
+    ] {
+        if let Some(level) = level {
+            part = with_fill_level(part, &format!("{metric} {name}"), level, limits, &subject, consequence);
         }
     }
+
     match status.get(4) {
-        Some(&"rw") if !status.contains(&"needs_check") => item,
+        Some(&"rw") if !status.contains(&"needs_check") => part,
         Some(&"out_of_data_space") => {
-            item.with_finding(PartHealth::Fault, "full", &format!("{subject} has run out of space"))
+            part.with_finding(PartHealth::Fault, "full", &format!("{subject} has run out of space"))
         }
-        _ => item.with_finding(
+        _ => part.with_finding(
             PartHealth::Fault,
             "failed",
             &format!("{subject} has failed, is read-only, or needs a repair. See `journalctl -k`"),
@@ -136,24 +151,25 @@ fn thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> PartReading {
     }
 }
 
-/// A local drive has one controller, and is checked by SMART.
-fn nvme_paths(host: &HostCheckContext) -> HostCheckResult {
-    let mut items = Vec::new();
+/// Checks the paths of NVMe over Fabrics. Local PCIe drives are left to the SMART check.
+fn read_nvme_subsystems(host: &HostCheckContext) -> HostCheckResult {
+    let mut parts = Vec::new();
     for (_, subsystem) in host.list_sysfs("class/nvme-subsystem", "")? {
         let mut paths = Vec::new();
         for (name, controller) in list_entries(&subsystem, "nvme")? {
             if !["", "pcie"].contains(&read_attribute(&controller, "transport")?.as_str())
                 && read_attribute(&controller, "cntrltype")? != "discovery"
             {
-                paths.push((name, read_attribute(&controller, "state")? == "live"));
+                let is_working = read_attribute(&controller, "state")? == "live";
+                paths.push(StoragePath { device: name, is_working });
             }
         }
         if !paths.is_empty() {
             let name = read_attribute(&subsystem, "subsysnqn")?;
-            items.push(with_paths(&format!("NVMe subsystem {name}"), &paths).with_id(&name));
+            parts.push(judge_paths(&format!("NVMe subsystem {name}"), &paths).with_id(&name));
         }
     }
-    Ok(items)
+    Ok(parts)
 }
 
 #[cfg(test)]
@@ -181,12 +197,12 @@ mod tests {
             ("thin-pool Fail", "x fault"),
             ("linear", ""),
         ] {
-            let item = target(
+            let part = judge_target(
                 &format!("x: 0 2048 {status}"),
                 SpaceLimits { warning_permille: 900, fault_permille: 990 },
                 &str::to_owned,
             );
-            assert_eq!(format_states(item.as_slice()), expected, "{status}");
+            assert_eq!(format_states(part.as_slice()), expected, "{status}");
         }
     }
 

@@ -1,4 +1,6 @@
-//! The bytes and inodes of each file system that holds data.
+//! Checks the free bytes and inodes of each file system that holds data, and that it still answers.
+//!
+//! `statvfs` can block forever on a network file system, so it is called in threads that can be left behind.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,14 +15,14 @@ use palisade_os::sync;
 
 use super::disk_use::{Disk, DiskUse};
 use super::{
-    HostCheckContext, HostCheckResult, LockOutcome, PartGroup, PartHealth, PartReading, SpaceLimits,
-    with_fill_level,
+    FillLevel, HostCheckContext, HostCheckError, HostCheckResult, LockOutcome, PartGroup, PartHealth,
+    PartReading, SpaceLimits, with_fill_level,
 };
 
-pub(super) const LOCAL: [&str; 9] =
+pub(super) const LOCAL_FS_TYPES: [&str; 9] =
     ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "jfs"];
-/// Each of these may hang by itself.
-const SHARED: [&str; 11] = [
+/// Network and cluster file systems. Each mount of these can hang independently of the others.
+const SHARED_FS_TYPES: [&str; 11] = [
     "nfs",
     "nfs4",
     "cifs",
@@ -33,83 +35,101 @@ const SHARED: [&str; 11] = [
     "lustre",
     "virtiofs",
 ];
-/// What is mounted here is the system's, or there for a moment.
-const ELSE: [&str; 7] =
+/// Mounts at or below these folders belong to the system, or are short-lived.
+const IGNORED_FOLDERS: [&str; 7] =
     ["/boot", "/run", "/tmp", "/snap", "/media", "/var/lib/palisade", "/var/cache/palisade"];
-/// What is mounted below these belongs to one container. A disk that is mounted at one of them holds the volumes of all.
-const CONTAINERS: [&str; 3] = ["/var/lib/docker", "/var/lib/containers", "/var/lib/kubelet"];
-/// The most file systems (SAFE-12).
-const FILE_SYSTEMS_MAX: usize = 128;
-/// A file system that takes longer does not answer.
+/// A mount below one of these folders belongs to a single container, and is ignored. A mount at the folder
+/// itself holds the volumes of all containers, and is checked.
+const CONTAINER_FOLDERS: [&str; 3] = ["/var/lib/docker", "/var/lib/containers", "/var/lib/kubelet"];
+/// Bounds the work and the size of the result (SAFE-12).
+const MAX_FILE_SYSTEMS: usize = 128;
+/// A file system that does not answer within this time counts as hanging.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
-    let all = host::mounts()?;
-    let mounts: Vec<&Mount> = data_mounts(&all, &host.request.writable_folders)
+    let all_mounts = host::mounts()?;
+    let mounts: Vec<&Mount> = data_mounts(&all_mounts, &host.request.writable_folders)
         .into_iter()
         .filter(|mount| !mount.is_read_only)
         .collect();
-    // A thread for each file system that may hang by itself, and one for all others.
-    let mut lanes: BTreeMap<&str, Vec<(usize, PathBuf)>> = BTreeMap::new();
-    for (at, mount) in mounts.iter().enumerate() {
-        let lane = if SHARED.contains(&mount.fs_type.as_str()) { &mount.device } else { "local" };
-        lanes.entry(lane).or_default().push((at, mount.mount_point.clone()));
+    let answers = read_usage_in_threads(host, &mounts)?;
+
+    let current_mounts = host::mounts()?;
+    let mut parts = Vec::new();
+    let disk_use = DiskUse::new(host);
+    for (index, mount) in mounts.iter().enumerate() {
+        let is_still_mounted = current_mounts.iter().any(|current| current.id == mount.id);
+        if !is_still_mounted {
+            continue;
+        }
+        let part = PartReading::ok(PartGroup::Storage, &mount.mount_point.display().to_string(), "");
+        let name = part.name.clone();
+        let is_probed = host
+            .request
+            .probed_paths
+            .iter()
+            .filter_map(|path| containing_mount(&all_mounts, path))
+            .any(|probed| probed.device == mount.device);
+        let part = match answers.get(&index) {
+            Some(Ok(usage)) => with_usage(part, &mount.fs_type, usage, host.request.space_limits, is_probed),
+            // An NFS share with `root_squash`, or a user's private mount.
+            Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
+                part.not_checked(&format!("{name}: {error}"))
+            }
+            Some(Err(error)) => part.with_finding(
+                PartHealth::Fault,
+                "error",
+                &format!("the file system {name} cannot be read: {error}"),
+            ),
+            None if SHARED_FS_TYPES.contains(&mount.fs_type.as_str()) => part.with_finding(
+                PartHealth::Fault,
+                "hangs",
+                &format!("the file system {name} does not answer. Whatever uses it hangs"),
+            ),
+            None => part.not_checked(&format!("{name}: it, or another local file system, does not answer")),
+        };
+        parts.push(disk_use.mark(part, Disk::FileSystem(mount)));
     }
-    let (sender, answers) = mpsc::channel();
-    for (lane, points) in &lanes {
-        let LockOutcome::Acquired(lock) = host.lock(&format!("space-{lane}"))? else { continue };
-        let (sender, points) = (sender.clone(), points.clone());
+    Ok(parts)
+}
+
+/// Returns the results by index into `mounts`. A file system that does not answer in time has no entry.
+fn read_usage_in_threads(
+    host: &HostCheckContext,
+    mounts: &[&Mount],
+) -> Result<BTreeMap<usize, io::Result<Usage>>, HostCheckError> {
+    // Each shared file system gets its own thread, and all others share one.
+    let mut groups: BTreeMap<&str, Vec<(usize, PathBuf)>> = BTreeMap::new();
+    for (index, mount) in mounts.iter().enumerate() {
+        let group = if SHARED_FS_TYPES.contains(&mount.fs_type.as_str()) { &mount.device } else { "local" };
+        groups.entry(group).or_default().push((index, mount.mount_point.clone()));
+    }
+
+    let (sender, receiver) = mpsc::channel();
+    for (group, mount_points) in groups {
+        // If the lock is taken, a thread from an earlier round still hangs on this group.
+        let LockOutcome::Acquired(lock) = host.lock(&format!("space-{group}"))? else { continue };
+        let sender = sender.clone();
         let reader = thread::spawn(move || {
-            // The round may be over.
-            points.into_iter().for_each(|(at, point)| drop(sender.send((at, usage(&point)))));
+            for (index, mount_point) in mount_points {
+                // Sending fails if the check has stopped waiting.
+                drop(sender.send((index, read_usage(&mount_point))));
+            }
             drop(lock);
         });
         sync::lock(&host.leftover_threads).push(reader);
     }
     drop(sender);
-    let end = Instant::now() + ANSWER_TIMEOUT;
-    let answers: BTreeMap<usize, io::Result<Usage>> =
-        std::iter::from_fn(|| answers.recv_timeout(end.saturating_duration_since(Instant::now())).ok())
-            .collect();
-    // It may have been unmounted meanwhile.
-    let still = host::mounts()?;
-    let mut items = Vec::new();
-    let disk_use = DiskUse::new(host);
-    for (at, mount) in
-        mounts.iter().enumerate().filter(|(_, mount)| still.iter().any(|still| still.id == mount.id))
-    {
-        let item = PartReading::ok(PartGroup::Storage, &mount.mount_point.display().to_string(), "");
-        let name = item.name.clone();
-        let is_probed = host
-            .request
-            .probed_paths
-            .iter()
-            .filter_map(|path| containing_mount(&all, path))
-            .any(|probed| probed.device == mount.device);
-        let item = match answers.get(&at) {
-            Some(Ok(usage)) => with_usage(item, &mount.fs_type, usage, host.request.space_limits, is_probed),
-            // A share that is not for root, or a mount of a user.
-            Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
-                item.not_checked(&format!("{name}: {error}"))
-            }
-            Some(Err(error)) => item.with_finding(
-                PartHealth::Fault,
-                "error",
-                &format!("the file system {name} cannot be read: {error}"),
-            ),
-            None if SHARED.contains(&mount.fs_type.as_str()) => item.with_finding(
-                PartHealth::Fault,
-                "hangs",
-                &format!("the file system {name} does not answer. Whatever uses it hangs"),
-            ),
-            None => item.not_checked(&format!("{name}: it, or another local file system, does not answer")),
-        };
-        items.push(disk_use.mark(item, Disk::FileSystem(mount)));
+
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let mut answers = BTreeMap::new();
+    while let Ok((index, usage)) = receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        answers.insert(index, usage);
     }
-    Ok(items)
+    Ok(answers)
 }
 
-/// The mount on which a path lies, by its name alone: a look at the path could hang.
+/// Finds the mount that contains `path`. Only names are compared, because accessing the path could hang.
 pub(super) fn containing_mount<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     mounts
         .iter()
@@ -117,35 +137,28 @@ pub(super) fn containing_mount<'a>(mounts: &'a [Mount], path: &Path) -> Option<&
         .max_by_key(|mount| mount.mount_point.components().count())
 }
 
-/// One mount of each file system that is made for data, or that holds one of these paths.
-pub(super) fn data_mounts<'a>(mounts: &'a [Mount], data: &[PathBuf]) -> Vec<&'a Mount> {
-    let named: Vec<&Mount> = data
+/// Chooses one mount for each file system that is meant for data, or that holds one of `data_paths`.
+pub(super) fn data_mounts<'a>(mounts: &'a [Mount], data_paths: &[PathBuf]) -> Vec<&'a Mount> {
+    let required: Vec<&Mount> = data_paths
         .iter()
         .filter_map(|path| containing_mount(mounts, path))
         .filter(|mount| mount.fs_type != "autofs")
         .collect();
-    let mut others: Vec<&Mount> = mounts
+    let mut candidates: Vec<&Mount> = mounts
         .iter()
-        .filter(|mount| LOCAL.iter().chain(&SHARED).any(|kind| *kind == mount.fs_type))
-        .filter(|mount| {
-            !ELSE.iter().any(|folder| mount.mount_point.starts_with(folder))
-                && !CONTAINERS
-                    .iter()
-                    .any(|folder| mount.mount_point.parent().is_some_and(|above| above.starts_with(folder)))
-                && !mount.mount_point.iter().any(|name| name == ".zfs")
-        })
-        .take(FILE_SYSTEMS_MAX * FILE_SYSTEMS_MAX)
+        .filter(|mount| is_meant_for_data(mount))
+        .take(MAX_FILE_SYSTEMS * MAX_FILE_SYSTEMS)
         .collect();
-    others.sort_by_key(|mount| (mount.is_read_only, mount.mount_point.components().count()));
+    // Of several mounts of one file system, prefer a writable one with a short path.
+    candidates.sort_by_key(|mount| (mount.is_read_only, mount.mount_point.components().count()));
+
+    // The required file systems come first, so that the limit does not exclude them.
+    let is_on_required_fs = |mount: &&&Mount| required.iter().any(|other| other.device == mount.device);
     let mut chosen: Vec<&Mount> = Vec::new();
-    let is_named = |mount: &&Mount| named.iter().any(|named| named.device == mount.device);
-    for mount in
-        others.iter().copied().filter(is_named).chain(named.iter().copied()).chain(others.iter().copied())
-    {
-        // A later mount may hide it.
-        if chosen.len() < FILE_SYSTEMS_MAX
+    for &mount in candidates.iter().filter(is_on_required_fs).chain(&required).chain(&candidates) {
+        if chosen.len() < MAX_FILE_SYSTEMS
             && chosen.iter().all(|known| known.device != mount.device)
-            && containing_mount(mounts, &mount.mount_point).is_some_and(|top| top.id == mount.id)
+            && is_visible(mounts, mount)
         {
             chosen.push(mount);
         }
@@ -154,58 +167,76 @@ pub(super) fn data_mounts<'a>(mounts: &'a [Mount], data: &[PathBuf]) -> Vec<&'a 
     chosen
 }
 
-/// Each pair is the used part and the whole.
+fn is_meant_for_data(mount: &Mount) -> bool {
+    let path = &mount.mount_point;
+    let has_data_fs_type =
+        LOCAL_FS_TYPES.iter().chain(&SHARED_FS_TYPES).any(|fs_type| *fs_type == mount.fs_type);
+    let is_ignored = IGNORED_FOLDERS.iter().any(|folder| path.starts_with(folder));
+    let belongs_to_container =
+        CONTAINER_FOLDERS.iter().any(|folder| path.parent().is_some_and(|parent| parent.starts_with(folder)));
+    let is_zfs_snapshot = path.iter().any(|name| name == ".zfs");
+    has_data_fs_type && !is_ignored && !belongs_to_container && !is_zfs_snapshot
+}
+
+/// Whether no later mount hides `mount`.
+fn is_visible(mounts: &[Mount], mount: &Mount) -> bool {
+    containing_mount(mounts, &mount.mount_point).is_some_and(|top| top.id == mount.id)
+}
+
 struct Usage {
-    bytes: (u64, u64),
-    inodes: (u64, u64),
+    bytes: FillLevel,
+    inodes: FillLevel,
 }
 
-/// As in `df`, the space that is reserved for root is not part of the whole.
+/// As in `df`, the total does not include the space that is reserved for root.
 #[allow(clippy::useless_conversion, reason = "the numbers have 32 bits on some machines")]
-fn usage(point: &Path) -> io::Result<Usage> {
-    let room = statvfs(point)?;
-    // XFS still tells its room after an error has shut it down.
-    fs::metadata(point)?;
-    let bytes = |blocks| u64::from(blocks).saturating_mul(room.fragment_size().into());
-    let used = bytes(room.blocks().saturating_sub(room.blocks_free()));
-    let inodes = (room.files().saturating_sub(room.files_free()).into(), room.files().into());
-    Ok(Usage { bytes: (used, used.saturating_add(bytes(room.blocks_available()))), inodes })
+fn read_usage(mount_point: &Path) -> io::Result<Usage> {
+    let stats = statvfs(mount_point)?;
+    // `statvfs` still succeeds on an XFS that has shut down after an error, but `stat` fails.
+    fs::metadata(mount_point)?;
+    let to_bytes = |blocks| u64::from(blocks).saturating_mul(stats.fragment_size().into());
+    let used = to_bytes(stats.blocks().saturating_sub(stats.blocks_free()));
+    Ok(Usage {
+        bytes: FillLevel { used, total: used.saturating_add(to_bytes(stats.blocks_available())) },
+        inodes: FillLevel {
+            used: stats.files().saturating_sub(stats.files_free()).into(),
+            total: stats.files().into(),
+        },
+    })
 }
 
-/// `is_probed`: a probe raises the alarm about its bytes.
+/// Adds the fill levels of bytes and inodes. If `is_probed`, a probe already raises an alarm about the bytes,
+/// so only a finding about the inodes needs an alarm from this check.
 fn with_usage(
-    item: PartReading,
-    kind: &str,
-    Usage { bytes, inodes }: &Usage,
+    part: PartReading,
+    fs_type: &str,
+    usage: &Usage,
     limits: SpaceLimits,
     is_probed: bool,
 ) -> PartReading {
-    let name = item.name.clone();
-    let item = PartReading {
-        value: format!("{} % of {}", bytes.0.saturating_mul(100) / bytes.1.max(1), format_size(bytes.1)),
-        ..item
-    };
-    let item = with_fill_level(
-        item,
+    let name = part.name.clone();
+    let value = format!("{} % of {}", usage.bytes.percent(), format_size(usage.bytes.total));
+    let part = with_fill_level(
+        PartReading { value, ..part },
         &format!("disk {name}"),
-        *bytes,
+        usage.bytes,
         limits,
         &format!("the file system {name} is"),
         "When it is full, its workloads fail",
     );
-    // It has no limit on inodes, and may report that none is free.
-    let inodes = if kind == "fuse.ceph-fuse" { (0, 0) } else { *inodes };
-    let of_bytes = item.finding_key.clone();
-    let subject = format!("the table of inodes of {name} is");
-    let item = with_fill_level(
-        item,
+    let key_without_inodes = part.finding_key.clone();
+
+    // Ceph has no limit on inodes, but its FUSE client may report that none is free.
+    let inodes = if fs_type == "fuse.ceph-fuse" { FillLevel { used: 0, total: 0 } } else { usage.inodes };
+    let part = with_fill_level(
+        part,
         &format!("inodes {name}"),
         inodes,
         limits,
-        &subject,
+        &format!("the table of inodes of {name} is"),
         "When it is full, no file can be created",
     );
-    PartReading { is_alarm_redundant: is_probed && item.finding_key == of_bytes, ..item }
+    PartReading { is_alarm_redundant: is_probed && part.finding_key == key_without_inodes, ..part }
 }
 
 #[cfg(test)]
@@ -240,10 +271,9 @@ mod tests {
 
     #[test]
     fn ceph_does_not_run_out_of_inodes() {
-        let (usage, limits) = (
-            Usage { bytes: (1, 1000), inodes: (52, 52) },
-            SpaceLimits { warning_permille: 900, fault_permille: 990 },
-        );
+        let usage =
+            Usage { bytes: FillLevel { used: 1, total: 1000 }, inodes: FillLevel { used: 52, total: 52 } };
+        let limits = SpaceLimits { warning_permille: 900, fault_permille: 990 };
         let state = |kind| {
             with_usage(PartReading::ok(PartGroup::Storage, "/srv", ""), kind, &usage, limits, false).state
         };
@@ -252,21 +282,24 @@ mod tests {
 
     #[test]
     fn bytes_and_inodes_have_the_same_limits_and_one_alarm() {
-        for (bytes, inodes, is_probed, state, has_alarm) in [
+        for (used_bytes, (used_inodes, total_inodes), is_probed, state, has_alarm) in [
             (900, (900, 1000), false, PartHealth::Ok, true),
             (901, (0, 0), false, PartHealth::Warning, true),
             (991, (0, 0), true, PartHealth::Fault, false),
             (950, (980, 1000), true, PartHealth::Warning, true),
         ] {
-            let usage = Usage { bytes: (bytes, 1000), inodes };
-            let item = with_usage(
+            let usage = Usage {
+                bytes: FillLevel { used: used_bytes, total: 1000 },
+                inodes: FillLevel { used: used_inodes, total: total_inodes },
+            };
+            let part = with_usage(
                 PartReading::ok(PartGroup::Storage, "/srv", ""),
                 "ext4",
                 &usage,
                 SpaceLimits { warning_permille: 900, fault_permille: 990 },
                 is_probed,
             );
-            assert_eq!((item.state, !item.is_alarm_redundant), (state, has_alarm), "{item:?}");
+            assert_eq!((part.state, !part.is_alarm_redundant), (state, has_alarm), "{part:?}");
         }
     }
 }

@@ -10,15 +10,15 @@ use palisade_client::health::disks_file;
 use palisade_os::file::{self, ReadError};
 use palisade_os::host::{self, Mount};
 
-use super::disk_space::{LOCAL, containing_mount};
+use super::disk_space::{LOCAL_FS_TYPES, containing_mount};
 use super::{HostCheckContext, MeasureKind, PartReading, list_entries, read_attribute};
 
 /// Every workload needs the file systems that hold these folders.
 const SYSTEM_FOLDERS: [&str; 5] = ["/", "/etc", "/usr", "/var", "/var/log"];
-/// Services, containers and libvirt keep their data here by default, without a word in the configuration.
+/// Services, containers and libvirt keep their data here by default, without the configuration naming it.
 const SERVICE_DATA: &str = "/var/lib";
-/// The most symbolic links in one path, and the most layers of block devices (SAFE-12).
-const DEPTH_MAX: u32 = 8;
+/// The limit on symbolic links in one path, and on layers of block devices. It bounds the recursion (SAFE-12).
+const MAX_DEPTH: u32 = 8;
 
 /// A disk, at the level at which a check sees it.
 #[derive(Clone, Copy)]
@@ -28,16 +28,16 @@ pub(super) enum Disk<'a> {
     BlockDevice(&'a Path),
     /// The folder of an NVMe controller in sysfs.
     NvmeController(&'a Path),
-    /// The folder of a Btrfs in sysfs.
+    /// The folder of a Btrfs file system in sysfs.
     Btrfs(&'a Path),
     /// The name of a pool.
     ZfsPool(&'a str),
 }
 
-/// Tells which disks are in use. The mounts are read at the first question, so a check without findings costs nothing more.
+/// Decides which disks are in use. The mounts are read lazily, so that a check without findings stays cheap.
 pub(super) struct DiskUse<'a> {
     host: &'a HostCheckContext,
-    /// `None`: the use of the disks cannot be found out.
+    /// Holds `None` if it cannot be determined which disks are in use.
     mounts: OnceCell<Option<MountUse>>,
 }
 
@@ -48,7 +48,7 @@ impl<'a> DiskUse<'a> {
 
     /// Marks the reading of `disk` if no workload uses that disk.
     pub(super) fn mark(&self, reading: PartReading, disk: Disk<'_>) -> PartReading {
-        // The agent adds findings of its own, about lost paths and about growth.
+        // The agent derives further findings from link counts and from the growth of fill levels.
         let may_raise_alarm = reading.state.is_finding()
             || reading.link_count.is_some()
             || reading.measurements.iter().any(|measure| measure.kind == MeasureKind::FillPercent);
@@ -67,7 +67,7 @@ struct MountUse {
 }
 
 impl MountUse {
-    /// `None`: the mounts, or the disks of a guest, are not known.
+    /// Returns `None` if the mounts, or the disks of any guest, are unknown.
     fn read(host: &HostCheckContext) -> Option<Self> {
         let request = &host.request;
         let mut data_paths = [request.writable_folders.as_slice(), &request.workload_paths].concat();
@@ -82,10 +82,10 @@ impl MountUse {
         data_paths.push(SERVICE_DATA.into());
         let mut used: Vec<&Mount> = Vec::new();
         for path in SYSTEM_FOLDERS.iter().map(Path::new).chain(probed_paths.iter().map(PathBuf::as_path)) {
-            used.extend(containing_mount(&all, &resolve_links(&all, path, DEPTH_MAX)));
+            used.extend(containing_mount(&all, &resolve_links(&all, path, MAX_DEPTH)));
         }
         for path in &data_paths {
-            let path = resolve_links(&all, path, DEPTH_MAX);
+            let path = resolve_links(&all, path, MAX_DEPTH);
             used.extend(containing_mount(&all, &path));
             // A folder with data may have further disks mounted inside.
             if path.parent().is_some() {
@@ -99,9 +99,9 @@ impl MountUse {
     fn is_unused(&self, disk: Disk<'_>) -> Result<bool, ReadError> {
         match disk {
             Disk::FileSystem(mount) => Ok(!self.used_devices.contains(&mount.device)),
-            Disk::BlockDevice(folder) => self.is_device_unused(folder, DEPTH_MAX),
+            Disk::BlockDevice(folder) => self.is_device_unused(folder, MAX_DEPTH),
             Disk::NvmeController(folder) => {
-                self.are_devices_unused(&list_entries(folder, "nvme")?, DEPTH_MAX)
+                self.are_devices_unused(&list_entries(folder, "nvme")?, MAX_DEPTH)
             }
             Disk::Btrfs(folder) => {
                 let members = file::list_names(&folder.join("devices"))?;
@@ -153,7 +153,7 @@ fn is_mounted_from(mount: &Mount, device_name: &str) -> bool {
     mount.source == Path::new("/dev").join(device_name)
 }
 
-/// Follows the symbolic links in a path. Only local file systems are asked, because a share may hang.
+/// Follows the symbolic links in a path. Only local file systems are accessed, because a share may hang.
 fn resolve_links(mounts: &[Mount], path: &Path, links_left: u32) -> PathBuf {
     let mut resolved = PathBuf::new();
     let mut components = path.components();
@@ -163,9 +163,10 @@ fn resolve_links(mounts: &[Mount], path: &Path, links_left: u32) -> PathBuf {
             continue;
         }
         resolved.push(component);
-        let is_inside_local = containing_mount(mounts, &resolved)
-            .is_some_and(|mount| mount.mount_point != resolved && LOCAL.contains(&mount.fs_type.as_str()));
-        // A link that cannot be read leads a workload nowhere either.
+        let is_inside_local = containing_mount(mounts, &resolved).is_some_and(|mount| {
+            mount.mount_point != resolved && LOCAL_FS_TYPES.contains(&mount.fs_type.as_str())
+        });
+        // An unreadable link can be ignored, because a workload cannot follow it either.
         if is_inside_local
             && links_left > 0
             && let Ok(Some(target)) = file::link_target(&resolved)

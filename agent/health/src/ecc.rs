@@ -1,4 +1,5 @@
-//! Memory errors since the boot, as the kernel's EDAC counts them (Documentation/ABI/testing/sysfs-devices-edac).
+//! Checks the memory errors that the kernel's EDAC subsystem has counted since boot
+//! (Documentation/ABI/testing/sysfs-devices-edac).
 
 use std::path::Path;
 
@@ -9,8 +10,13 @@ use super::{
     list_entries, read_attribute,
 };
 
+struct ErrorCounts {
+    corrected: u32,
+    uncorrected: u32,
+}
+
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
-    let mut items = Vec::new();
+    let mut parts = Vec::new();
     for (controller, folder) in host.list_sysfs("devices/system/edac/mc", "mc")? {
         let modules = [list_entries(&folder, "dimm")?, list_entries(&folder, "rank")?].concat();
         for (place, module) in &modules {
@@ -20,52 +26,57 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             } else {
                 format!("memory module {label}")
             };
-            items.push(
-                item(&name, counts(module, "dimm_ce_count", "dimm_ue_count")?)
-                    .with_id(&format!("{controller} {place}")),
-            );
+            let counts = read_counts(module, "dimm_ce_count", "dimm_ue_count")?;
+            parts.push(judge_memory(&name, &counts).with_id(&format!("{controller} {place}")));
         }
-        // The controller cannot always tell the module.
-        let rest = match modules.is_empty() {
-            true => counts(&folder, "ce_count", "ue_count")?,
-            false => counts(&folder, "ce_noinfo_count", "ue_noinfo_count")?,
+
+        // The controller cannot always attribute an error to a module.
+        let unattributed = if modules.is_empty() {
+            read_counts(&folder, "ce_count", "ue_count")?
+        } else {
+            read_counts(&folder, "ce_noinfo_count", "ue_noinfo_count")?
         };
-        if modules.is_empty() || rest != (0, 0) {
-            items.push(item(&format!("the memory at controller {controller}"), rest).with_id(&controller));
+        if modules.is_empty() || unattributed.corrected > 0 || unattributed.uncorrected > 0 {
+            let name = format!("the memory at controller {controller}");
+            parts.push(judge_memory(&name, &unattributed).with_id(&controller));
         }
     }
-    if items.is_empty() {
+    if parts.is_empty() {
         return Err("the kernel counts no memory errors: the memory has no ECC, or no EDAC driver is loaded"
             .to_owned()
             .into());
     }
-    Ok(items)
+    Ok(parts)
 }
 
-fn counts(folder: &Path, corrected: &str, uncorrected: &str) -> Result<(u32, u32), HostCheckError> {
+fn read_counts(
+    folder: &Path,
+    corrected_file: &str,
+    uncorrected_file: &str,
+) -> Result<ErrorCounts, HostCheckError> {
     let count = |name| {
         read_attribute(folder, name)?
             .parse()
             .map_err(|_| HostCheckError::from(format!("{}: no count in {name}", folder.display())))
     };
-    Ok((count(corrected)?, count(uncorrected)?))
+    Ok(ErrorCounts { corrected: count(corrected_file)?, uncorrected: count(uncorrected_file)? })
 }
 
-fn item(name: &str, (corrected, uncorrected): (u32, u32)) -> PartReading {
+fn judge_memory(name: &str, &ErrorCounts { corrected, uncorrected }: &ErrorCounts) -> PartReading {
     let value = if corrected == 0 { "no errors".to_owned() } else { format!("{corrected} corrected errors") };
-    let item = PartReading::ok(PartGroup::Memory, name, &value).with_measurement(
+    let part = PartReading::ok(PartGroup::Memory, name, &value).with_measurement(
         &format!("{name} errors"),
         corrected.into(),
         MeasureKind::CorrectedErrors,
     );
     if uncorrected == 0 {
-        return item;
+        return part;
     }
-    let what = format!("{} has had uncorrectable errors. The next one may crash the host", item.name);
-    PartReading { tracking: PartTracking::ErrorCounter, ..item }.with_finding(
+    let message = format!("{} has had uncorrectable errors. The next one may crash the host", part.name);
+    PartReading { tracking: PartTracking::ErrorCounter, ..part }.with_finding(
         PartHealth::HostFailing,
         &uncorrected.to_string(),
-        &what,
+        &message,
     )
 }
 
@@ -76,16 +87,16 @@ mod tests {
 
     #[test]
     fn an_uncorrectable_error_is_found_with_or_without_its_module() {
-        let read = |of_module, without_module| {
+        let read = |module_errors, unattributed_errors| {
             let files = [
                 ("dimm0/dimm_ce_count", "3"),
-                ("dimm0/dimm_ue_count", of_module),
+                ("dimm0/dimm_ue_count", module_errors),
                 ("ce_noinfo_count", "0"),
-                ("ue_noinfo_count", without_module),
+                ("ue_noinfo_count", unattributed_errors),
             ];
             let files = files.map(|(name, count)| (format!("devices/system/edac/mc/mc0/{name}"), count));
             read(&fake_host(&files.each_ref().map(|(name, count)| (name.as_str(), *count))).1)
-                .map(|items| format_states(&items))
+                .map(|parts| format_states(&parts))
         };
         assert_eq!(read("0", "0").unwrap(), "mc0-dimm0 ok");
         assert_eq!(read("1", "0").unwrap(), "mc0-dimm0 failing");

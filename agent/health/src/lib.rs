@@ -1,8 +1,9 @@
-//! `palisade read-health`: one round of the checks that each host runs on its own parts. The agent starts it, and confirms what it finds
-//! (`palisade_client::health`).
+//! Implements `palisade read-health`, which runs one round of checks on this host's hardware, storage and
+//! services. The agent starts it, and confirms its findings over several rounds (`palisade_client::health`).
 //!
-//! Each check is one file and one line in `CHECKS`. It finds its parts by itself, lets the kernel or the field's tool judge them, and
-//! changes nothing. Each runs in a thread of its own, under a lock: one that hangs delays no other, and is not begun a second time.
+//! Each check has one module and one entry in `CHECKS`. A check discovers its *parts*, such as drives or fans,
+//! relies on the kernel or the standard tool to judge them, and changes nothing. Each check runs in its own
+//! thread under a file lock, so one that hangs neither delays the others nor is started a second time.
 
 mod bmc;
 mod btrfs;
@@ -37,20 +38,20 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_os::sync;
 use palisade_os::time::duration_ms;
 
-/// A tool that takes longer is ended.
+/// An external tool is killed after this time.
 const TOOL_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(40));
-/// A check that has run for longer counts as not checked.
-const HANGS_AFTER: Duration = Duration::from_secs(60);
-/// SAFE-12: the longest request.
-const REQUEST_MAX: u64 = 1 << 20;
+/// A check that has been running for this long is reported as "not checked".
+const HANG_THRESHOLD: Duration = Duration::from_secs(60);
+/// The size limit of the agent's request, which bounds memory use (SAFE-12).
+const MAX_REQUEST_BYTES: u64 = 1 << 20;
 
 struct Check {
     name: &'static str,
     level: ProbeLevel,
-    /// The groups that are not checked if it fails.
+    /// The groups that are reported as "not checked" if the check fails.
     groups: &'static [PartGroup],
-    /// It runs in one of so many intervals of its level.
-    intervals: u64,
+    /// The check's interval is this multiple of the interval of its level.
+    interval_multiplier: u64,
     read: fn(&HostCheckContext) -> HostCheckResult,
 }
 
@@ -58,10 +59,10 @@ const fn check(
     name: &'static str,
     level: ProbeLevel,
     groups: &'static [PartGroup],
-    intervals: u64,
+    interval_multiplier: u64,
     read: fn(&HostCheckContext) -> HostCheckResult,
 ) -> Check {
-    Check { name, level, groups, intervals, read }
+    Check { name, level, groups, interval_multiplier, read }
 }
 
 const CHECKS: &[Check] = &[
@@ -96,22 +97,22 @@ fn track_as_arrays(parts: Vec<PartReading>) -> Vec<PartReading> {
     parts.into_iter().map(|part| PartReading { tracking: health::PartTracking::Array, ..part }).collect()
 }
 
-/// The parts that a check has found. A host that has none of the kind has an empty list.
+/// The parts that a check has found. The list is empty if the host has no parts of that kind.
 type HostCheckResult = Result<Vec<PartReading>, HostCheckError>;
 
 /// Why a check has no result.
 #[derive(Debug)]
 struct HostCheckError {
     reason: String,
-    /// The next attempt waits at least so long.
+    /// The minimum delay before the next attempt.
     retry_delay: Duration,
-    /// The failure itself, if it is a fault of a part.
+    /// Set if the failure is itself a finding about a part, such as a BMC that has stopped answering.
     part_fault: Option<Box<PartReading>>,
 }
 
 impl From<String> for HostCheckError {
-    fn from(why: String) -> Self {
-        Self { reason: why, retry_delay: Duration::ZERO, part_fault: None }
+    fn from(reason: String) -> Self {
+        Self { reason, retry_delay: Duration::ZERO, part_fault: None }
     }
 }
 
@@ -130,13 +131,13 @@ impl From<program::ProgramError> for HostCheckError {
 /// What the checks of a round share.
 struct HostCheckContext {
     request: HostCheckRequest,
-    /// Where sysfs is.
+    /// The mount point of sysfs, which tests replace.
     sysfs: PathBuf,
     /// For locks, and for what a check keeps until the next boot.
     runtime_dir: PathBuf,
-    /// Threads that a check has left behind. The program stays for them, and so keeps their locks.
+    /// Threads that may outlive their check. The process waits for them, so that their locks stay held.
     leftover_threads: Mutex<Vec<JoinHandle<()>>>,
-    /// The check of the BMC leaves this for its result, also if it fails.
+    /// The BMC check stores its progress here, so that it reaches the agent even if the check fails.
     bmc_progress: Mutex<Option<BmcProgress>>,
 }
 
@@ -148,73 +149,87 @@ struct HostCheckContext {
 pub fn run() -> Result<(), String> {
     let agent =
         UnixStream::from(io::stdin().as_fd().try_clone_to_owned().map_err(|error| error.to_string())?);
-    let mut request = String::new();
-    let read = io::BufReader::new(&agent).take(REQUEST_MAX).read_line(&mut request);
-    let round = read.ok().and_then(|_| serde_json::from_str(&request).ok());
-    let round = round.ok_or("only the agent runs this command. To see its results, run `palisade health`")?;
+    let mut line = String::new();
+    let bytes_read = io::BufReader::new(&agent).take(MAX_REQUEST_BYTES).read_line(&mut line);
+    let (Ok(_), Ok(request)) = (bytes_read, serde_json::from_str(&line)) else {
+        return Err("only the agent runs this command. To see its results, run `palisade health`".to_owned());
+    };
     let host = HostCheckContext {
-        request: round,
+        request,
         sysfs: "/sys".into(),
         runtime_dir: health::STATE_FOLDER.into(),
         leftover_threads: Mutex::default(),
         bmc_progress: Mutex::default(),
     };
+
     let agent = Mutex::new(agent);
     let send = |mut line: Vec<u8>| {
         line.push(b'\n');
-        // An agent that has ended needs no answer.
+        // Writing fails if the agent has exited, and then nobody needs the answer.
         drop(sync::lock(&agent).write_all(&line));
     };
     send(Vec::new());
     thread::scope(|scope| {
-        for check in
-            CHECKS.iter().filter(|check| !host.request.skipped_checks.iter().any(|name| name == check.name))
-        {
-            scope.spawn(|| host.run(check).and_then(|result| serde_json::to_vec(&result).ok()).map(send));
+        for check in CHECKS {
+            if host.request.skipped_checks.iter().any(|name| name == check.name) {
+                continue;
+            }
+            scope.spawn(|| {
+                if let Some(result) = host.run(check)
+                    && let Ok(json) = serde_json::to_vec(&result)
+                {
+                    send(json);
+                }
+            });
         }
     });
+
+    // End the round for the agent first, because a leftover thread may hang for a long time.
     drop(sync::into_inner(agent).shutdown(std::net::Shutdown::Write));
-    for straggler in sync::into_inner(host.leftover_threads) {
-        drop(straggler.join());
+    for thread in sync::into_inner(host.leftover_threads) {
+        drop(thread.join());
     }
     Ok(())
 }
 
 impl HostCheckContext {
-    /// `None`: an earlier round is still at it.
+    /// Runs one check. Returns `None` if an earlier round is still running it, and it does not count as hanging.
     fn run(&self, check: &Check) -> Option<CheckResult> {
         let reading = match self.lock(check.name) {
             Ok(LockOutcome::Acquired(_lock)) => (check.read)(self),
-            Ok(LockOutcome::TakenFor(time)) if time < HANGS_AFTER => return None,
-            Ok(LockOutcome::TakenFor(time)) => Err(format!(
+            Ok(LockOutcome::HeldFor(duration)) if duration < HANG_THRESHOLD => return None,
+            Ok(LockOutcome::HeldFor(duration)) => Err(format!(
                 "the check `{}` has not ended after {}",
                 check.name,
-                palisade_client::format_duration(duration_ms(time))
+                palisade_client::format_duration(duration_ms(duration))
             )
             .into()),
-            Err(why) => Err(why),
+            Err(error) => Err(error),
         };
         let interval = if check.level == ProbeLevel::Capacity {
             self.request.capacity_interval_ms
         } else {
             self.request.interval_ms
         };
-        let (every_ms, is_complete) = (interval.saturating_mul(check.intervals), reading.is_ok());
-        let (items, pause) = match reading {
-            Ok(items) => (items, Duration::ZERO),
-            Err(HostCheckError { reason: why, retry_delay: pause, part_fault: fault }) => {
-                let unread = |group: &PartGroup| {
-                    PartReading::ok(*group, &format!("{} {}", check.name, group.name()), "").not_checked(&why)
+        let is_complete = reading.is_ok();
+        let (parts, retry_delay) = match reading {
+            Ok(parts) => (parts, Duration::ZERO),
+            Err(HostCheckError { reason, retry_delay, part_fault }) => {
+                let not_checked = |group: &PartGroup| {
+                    PartReading::ok(*group, &format!("{} {}", check.name, group.name()), "")
+                        .not_checked(&reason)
                 };
-                (check.groups.iter().map(unread).chain(fault.map(|fault| *fault)).collect(), pause)
+                let mut parts: Vec<PartReading> = check.groups.iter().map(not_checked).collect();
+                parts.extend(part_fault.map(|fault| *fault));
+                (parts, retry_delay)
             }
         };
         Some(CheckResult {
             check: check.name.to_owned(),
             level: check.level,
-            next_run_in_ms: every_ms.max(duration_ms(pause)),
+            next_run_in_ms: interval.saturating_mul(check.interval_multiplier).max(duration_ms(retry_delay)),
             is_complete,
-            parts: items,
+            parts,
             bmc_progress: if check.name == health::BMC_CHECK {
                 sync::lock(&self.bmc_progress).take()
             } else {
@@ -223,19 +238,20 @@ impl HostCheckContext {
         })
     }
 
+    /// Tries to take a lock that is shared between rounds. The file's modification time records when it was taken.
     fn lock(&self, name: &str) -> Result<LockOutcome, HostCheckError> {
         let path = self.runtime_dir.join(format!("{name}.lock"));
-        let turn = || {
+        let try_lock = || {
             let file = File::options().write(true).create(true).truncate(false).open(&path)?;
             match file.try_lock() {
                 Ok(()) => file.set_modified(SystemTime::now()).map(|()| LockOutcome::Acquired(file)),
                 Err(TryLockError::WouldBlock) => {
-                    Ok(LockOutcome::TakenFor(file.metadata()?.modified()?.elapsed().unwrap_or_default()))
+                    Ok(LockOutcome::HeldFor(file.metadata()?.modified()?.elapsed().unwrap_or_default()))
                 }
                 Err(TryLockError::Error(error)) => Err(error),
             }
         };
-        Ok(turn().map_err(file::with_path(&path))?)
+        Ok(try_lock().map_err(file::with_path(&path))?)
     }
 
     /// The entries of a folder in sysfs whose names begin with `prefix`, each with its name.
@@ -245,10 +261,10 @@ impl HostCheckContext {
 }
 
 enum LockOutcome {
-    /// Until the file is closed.
+    /// The lock is held until the file is closed.
     Acquired(File),
-    /// An earlier round has had it for so long.
-    TakenFor(Duration),
+    /// An earlier round has been holding the lock for this long.
+    HeldFor(Duration),
 }
 
 fn list_entries(folder: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError> {
@@ -259,7 +275,7 @@ fn list_entries(folder: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>, R
     Ok(names.map(|name| (name.clone(), folder.join(name))).collect())
 }
 
-/// An attribute in sysfs. It is empty if this kernel, or this device, does not have it.
+/// Reads a sysfs attribute. The result is empty if this kernel or device does not have it.
 fn read_attribute(folder: &Path, name: &str) -> Result<String, ReadError> {
     Ok(file::read_text_or_empty(&folder.join(name))
         .or_else(ReadError::default_if_not_folder)?
@@ -267,7 +283,7 @@ fn read_attribute(folder: &Path, name: &str) -> Result<String, ReadError> {
         .to_owned())
 }
 
-/// A tool of a package that the host may lack.
+/// Builds a command for an optional tool. If it is missing, the error says which package to install.
 fn tool_command(name: &str, package: &str, arguments: &[&str]) -> Result<Command, HostCheckError> {
     let path =
         program::find(name).ok_or_else(|| format!("{name} is missing. Install the package {package}"))?;
@@ -276,11 +292,26 @@ fn tool_command(name: &str, package: &str, arguments: &[&str]) -> Result<Command
     Ok(command)
 }
 
-/// Adds how full one resource of a part is. `subject` begins a sentence, such as "the inodes of /srv are".
+/// How much of a resource is used, in any unit.
+#[derive(Clone, Copy)]
+struct FillLevel {
+    used: u64,
+    total: u64,
+}
+
+impl FillLevel {
+    /// The used share, rounded down.
+    fn percent(self) -> u64 {
+        self.used.saturating_mul(100) / self.total.max(1)
+    }
+}
+
+/// Records the fill level of one resource of a part, and adds a finding if it exceeds `limits`. `subject`
+/// begins the finding's sentence, such as "the file system /srv is".
 fn with_fill_level(
-    item: PartReading,
+    part: PartReading,
     metric: &str,
-    (used, total): (u64, u64),
+    FillLevel { used, total }: FillLevel,
     limits: SpaceLimits,
     subject: &str,
     consequence: &str,
@@ -288,19 +319,16 @@ fn with_fill_level(
     // The casts lose nothing that a percentage shows.
     let percent = 100.0 * used as f64 / total as f64;
     let permille = (percent * 10.0) as u32;
-    // A limit of 100 % says that fullness does not matter here.
-    let item = item.with_measurement(
-        metric,
-        percent,
-        if limits.warning_permille < 1000 { MeasureKind::FillPercent } else { MeasureKind::Plain },
-    );
-    let state = match () {
-        () if total == 0 || permille <= limits.warning_permille => return item,
-        () if permille > limits.fault_permille => PartHealth::Fault,
-        () => PartHealth::Warning,
-    };
-    // An acceptance ends at the next 5 %.
-    item.with_finding(
+    // A warning limit of 100 % means that the fill level is only recorded.
+    let kind = if limits.warning_permille < 1000 { MeasureKind::FillPercent } else { MeasureKind::Plain };
+    let part = part.with_measurement(metric, percent, kind);
+    if total == 0 || permille <= limits.warning_permille {
+        return part;
+    }
+
+    let state = if permille > limits.fault_permille { PartHealth::Fault } else { PartHealth::Warning };
+    // The key changes every 5 %, so a finding that an operator has accepted returns if the level keeps rising.
+    part.with_finding(
         state,
         &format!("{metric} {}", permille / 50),
         &format!("{subject} {} % full. {consequence}", permille / 10),
@@ -316,12 +344,12 @@ fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostCheckContext) {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, format!("{content}\n")).unwrap();
     }
-    let round = HostCheckRequest {
+    let request = HostCheckRequest {
         space_limits: SpaceLimits { warning_permille: 900, fault_permille: 990 },
         ..HostCheckRequest::default()
     };
     let host = HostCheckContext {
-        request: round,
+        request,
         sysfs: folder.path().into(),
         runtime_dir: folder.path().into(),
         leftover_threads: Mutex::default(),
@@ -332,8 +360,8 @@ fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostCheckContext) {
 
 /// Each part as `id state`, for tests.
 #[cfg(test)]
-fn format_states(items: &[PartReading]) -> String {
-    items.iter().map(|item| format!("{} {}", item.id, item.state.name())).collect::<Vec<_>>().join(", ")
+fn format_states(parts: &[PartReading]) -> String {
+    parts.iter().map(|part| format!("{} {}", part.id, part.state.name())).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -341,14 +369,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_that_hangs_is_not_begun_again_and_a_missing_tool_does_not_pass() {
+    fn a_hanging_check_is_not_restarted_and_a_missing_tool_does_not_pass() {
         let (_folder, host) = fake_host(&[]);
         let check = check("x", ProbeLevel::Readiness, &[PartGroup::Drives], 1, |_| {
             tool_command("no-such-tool", "tools", &[]).map(|_| Vec::new())
         });
         let Ok(LockOutcome::Acquired(lock)) = host.lock("x") else { panic!() };
         assert_eq!(host.run(&check), None);
-        lock.set_modified(SystemTime::now() - 2 * HANGS_AFTER).unwrap();
+        lock.set_modified(SystemTime::now() - 2 * HANG_THRESHOLD).unwrap();
         let finding = || {
             let result = host.run(&check).unwrap();
             assert_eq!(

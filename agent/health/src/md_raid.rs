@@ -1,4 +1,4 @@
-//! The kernel's software RAID (Documentation/admin-guide/md.rst).
+//! Checks the kernel's software RAID arrays through sysfs (Documentation/admin-guide/md.rst).
 
 use std::path::Path;
 
@@ -11,28 +11,28 @@ use super::{
 };
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
-    let mut items = Vec::new();
+    let mut parts = Vec::new();
     let disk_use = DiskUse::new(host);
     for (name, device) in host.list_sysfs("block", "md")? {
-        let item = array(&name, &device.join("md"))?;
-        items.extend(item.map(|item| disk_use.mark(item, Disk::BlockDevice(&device))));
+        let part = read_array(&name, &device.join("md"))?;
+        parts.extend(part.map(|part| disk_use.mark(part, Disk::BlockDevice(&device))));
     }
-    Ok(items)
+    Ok(parts)
 }
 
-/// `None`: it has no redundancy to lose, or only describes other arrays.
-fn array(name: &str, md: &Path) -> Result<Option<PartReading>, HostCheckError> {
-    let item = PartReading::ok(PartGroup::Storage, name, "");
+/// Returns `None` for an array without redundancy, and for a container that only describes other arrays.
+fn read_array(name: &str, md: &Path) -> Result<Option<PartReading>, HostCheckError> {
+    let part = PartReading::ok(PartGroup::Storage, name, "");
     match read_attribute(md, "array_state")?.as_str() {
         "broken" => {
-            return Ok(Some(item.with_finding(
+            return Ok(Some(part.with_finding(
                 PartHealth::Fault,
                 "broken",
                 &format!("the RAID {name} has failed. Its data cannot be used"),
             )));
         }
         "inactive" if !read_attribute(md, "metadata_version")?.starts_with("external:") => {
-            return Ok(Some(item.with_finding(
+            return Ok(Some(part.with_finding(
                 PartHealth::Warning,
                 "inactive",
                 &format!("the RAID {name} has not started, and may lack disks"),
@@ -41,64 +41,103 @@ fn array(name: &str, md: &Path) -> Result<Option<PartReading>, HostCheckError> {
         _ => {}
     }
     let Ok(degraded) = read_attribute(md, "degraded")?.parse::<usize>() else { return Ok(None) };
-    // During a reshape, the old number follows in brackets.
+    // During a reshape, the previous number of disks follows in parentheses.
     let disks: usize =
         read_attribute(md, "raid_disks")?.split(' ').next().and_then(|disks| disks.parse().ok()).unwrap_or(0);
-    let (level, action) = (read_attribute(md, "level")?, read_attribute(md, "sync_action")?);
-    let (mut failed, mut rebuilt) = (Vec::new(), 0);
-    for (member, folder) in list_entries(md, "dev-")? {
-        let state = read_attribute(&folder, "state")?;
-        let is = |flag| state.split(',').any(|one| one == flag);
-        if is("faulty") {
-            failed.push(member.trim_start_matches("dev-").to_owned());
-        } else if !is("in_sync")
-            && !is("journal")
-            && !is("replacement")
-            && read_attribute(&folder, "slot")? != "none"
-        {
-            rebuilt += 1;
-        }
-    }
-    let missing = degraded.saturating_sub(rebuilt);
-    let work = if ["idle", ""].contains(&action.as_str()) {
+    let level = read_attribute(md, "level")?;
+    let action = read_attribute(md, "sync_action")?;
+    let members = read_members(md)?;
+
+    let activity = if ["idle", ""].contains(&action.as_str()) {
         String::new()
     } else {
         format!(", {action} in progress")
     };
-    let value = format!("{level}, {} of {disks} disks{work}", disks.saturating_sub(degraded));
-    let item = PartReading::ok(PartGroup::Storage, name, &value);
-    // The kernel's number can change at a boot.
+    let value = format!("{level}, {} of {disks} disks{activity}", disks.saturating_sub(degraded));
+    let mut part = PartReading::ok(PartGroup::Storage, name, &value);
+    // Identify the array by its UUID, because a name such as `md127` can change at a reboot.
     let uuid = read_attribute(md, "uuid")?;
-    let item = match uuid.get(..8).filter(|start| *start != "00000000") {
-        Some(start) => item.with_id(&format!("md {start}")),
-        None => item,
-    };
-    let tolerated_losses = match level.as_str() {
+    if let Some(prefix) = uuid.get(..8)
+        && prefix != "00000000"
+    {
+        part = part.with_id(&format!("md {prefix}"));
+    }
+
+    Ok(Some(judge_array(part, &Array { name, level, disks, degraded, members })))
+}
+
+struct Array<'a> {
+    name: &'a str,
+    level: String,
+    /// The number of disks in the complete array.
+    disks: usize,
+    /// The number of disks that are missing or still being rebuilt.
+    degraded: usize,
+    members: Members,
+}
+
+#[derive(Default)]
+struct Members {
+    failed: Vec<String>,
+    rebuilding: usize,
+}
+
+fn read_members(md: &Path) -> Result<Members, HostCheckError> {
+    let mut members = Members::default();
+    for (member, folder) in list_entries(md, "dev-")? {
+        let state = read_attribute(&folder, "state")?;
+        let has_flag = |wanted| state.split(',').any(|flag| flag == wanted);
+        if has_flag("faulty") {
+            members.failed.push(member.trim_start_matches("dev-").to_owned());
+        } else if !has_flag("in_sync")
+            && !has_flag("journal")
+            && !has_flag("replacement")
+            && read_attribute(&folder, "slot")? != "none"
+        {
+            members.rebuilding += 1;
+        }
+    }
+    Ok(members)
+}
+
+fn judge_array(part: PartReading, array: &Array<'_>) -> PartReading {
+    let Array { name, disks, degraded, .. } = *array;
+    let failed = &array.members.failed;
+    let missing = degraded.saturating_sub(array.members.rebuilding);
+    let tolerated_losses = match array.level.as_str() {
         "raid1" => disks.saturating_sub(1),
         "raid6" => 2,
         _ => 1,
     };
-    let has_lost_data = degraded > tolerated_losses && level != "raid10";
-    let consequence = match () {
-        () if has_lost_data => "Its data is lost",
-        () if degraded < tolerated_losses => "The RAID can survive the loss of one more disk",
-        () => "The next disk that fails can lose its data",
-    };
-    let named =
-        if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
-    Ok(Some(match () {
-        () if missing > 0 => item.with_lost_redundancy(!has_lost_data).with_finding(
+    // Whether RAID 10 survives several losses depends on which disks are lost.
+    let has_lost_data = degraded > tolerated_losses && array.level != "raid10";
+
+    let failed_list =
+        if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(failed)) };
+    if missing > 0 {
+        let consequence = if has_lost_data {
+            "Its data is lost"
+        } else if degraded < tolerated_losses {
+            "The RAID can survive the loss of one more disk"
+        } else {
+            "The next disk that fails can lose its data"
+        };
+        part.with_lost_redundancy(!has_lost_data).with_finding(
             PartHealth::Fault,
             &missing.to_string(),
-            &format!("the RAID {name} lacks {missing} of its {disks} disks{named}. {consequence}"),
-        ),
-        () if !failed.is_empty() => item.with_finding(
+            &format!("the RAID {name} lacks {missing} of its {disks} disks{failed_list}. {consequence}"),
+        )
+    } else if !failed.is_empty() {
+        part.with_finding(
             PartHealth::Warning,
             &failed.len().to_string(),
-            &format!("the RAID {name} has put a spare in the place of a disk{named}. Replace that disk"),
-        ),
-        () => item,
-    }))
+            &format!(
+                "the RAID {name} has put a spare in the place of a disk{failed_list}. Replace that disk"
+            ),
+        )
+    } else {
+        part
+    }
 }
 
 #[cfg(test)]

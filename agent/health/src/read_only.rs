@@ -1,4 +1,4 @@
-//! File systems that have turned read-only, or that have errors.
+//! Finds file systems that have become read-only, and ext file systems that have recorded errors.
 
 use palisade_os::{file, host};
 
@@ -7,26 +7,29 @@ use super::disk_use::{Disk, DiskUse};
 use super::{HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, read_attribute};
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
-    let (mounts, mut items) = (host::mounts()?, Vec::new());
+    let mounts = host::mounts()?;
+    let mut parts = Vec::new();
     let disk_use = DiskUse::new(host);
     for mount in data_mounts(&mounts, &host.request.writable_folders) {
-        let point = mount.mount_point.display().to_string();
-        let item = PartReading::ok(PartGroup::Storage, &point, "").with_id(&format!("read-only:{point}"));
+        let mount_point = mount.mount_point.display().to_string();
+        let part = PartReading::ok(PartGroup::Storage, &mount_point, "")
+            .with_id(&format!("read-only:{mount_point}"));
         let holds_data = host
             .request
             .writable_folders
             .iter()
             .filter_map(|path| containing_mount(&mounts, path))
             .any(|holder| holder.device == mount.device);
-        // An administrator makes the mount read-only too. After an error, the kernel does not.
+        // If an administrator made the file system read-only, the mount is read-only too. After an error,
+        // the kernel leaves the mount's flag unchanged.
         if mount.is_fs_read_only && (holds_data || !mount.is_read_only) {
             let how = if mount.is_read_only { "is mounted" } else { "has turned" };
-            let what = format!(
+            let message = format!(
                 "the file system {} {how} read-only. It takes no writes: see `journalctl -k`",
-                item.name
+                part.name
             );
-            items.push(
-                disk_use.mark(item.with_finding(PartHealth::Fault, "", &what), Disk::FileSystem(mount)),
+            parts.push(
+                disk_use.mark(part.with_finding(PartHealth::Fault, "", &message), Disk::FileSystem(mount)),
             );
         } else if mount.fs_type.starts_with("ext") {
             // In some kernels, among them those of Debian 12 and 13, this count is the only sign that ext4 takes no writes.
@@ -37,14 +40,14 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                 "errors_count",
             )?;
             if !["", "0"].contains(&errors.as_str()) {
-                let what = format!(
+                let message = format!(
                     "the file system {} has had errors, and may take no writes. Check it with `e2fsck`",
-                    item.name
+                    part.name
                 );
-                let item = item.with_finding(PartHealth::Fault, &errors, &what);
-                items.push(disk_use.mark(item, Disk::FileSystem(mount)));
+                let part = part.with_finding(PartHealth::Fault, &errors, &message);
+                parts.push(disk_use.mark(part, Disk::FileSystem(mount)));
             }
         }
     }
-    Ok(items)
+    Ok(parts)
 }

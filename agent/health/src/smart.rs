@@ -1,4 +1,4 @@
-//! The host's own drives, by `smartctl --json` (smartctl(8)). A drive that sleeps is not woken.
+//! Checks the host's local drives with `smartctl --json` (smartctl(8)), without waking a drive that sleeps.
 
 mod warnings;
 
@@ -12,8 +12,8 @@ use super::{
     TOOL_TIMEOUT, list_entries, read_attribute, tool_command,
 };
 
-/// The most drives (SAFE-12).
-const DRIVES_MAX: usize = 128;
+/// Bounds the work and the size of the result (SAFE-12).
+const MAX_DRIVES: usize = 128;
 /// The bits of NVMe's critical warning (NVM Express Base Specification, "SMART / Health Information").
 const NVME_WARNINGS: [&str; 5] = [
     "has used up its spare blocks",
@@ -24,33 +24,34 @@ const NVME_WARNINGS: [&str; 5] = [
 ];
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
-    let (local, remote) = devices(host)?;
-    if local == 0 {
+    let drives = list_drives(host)?;
+    if drives.local_count == 0 {
         return Ok(Vec::new());
     }
     let scan = smartctl(&["--scan"])?;
-    let mut items: Vec<PartReading> = Vec::new();
+    let mut parts: Vec<PartReading> = Vec::new();
     let disk_use = DiskUse::new(host);
-    for device in scan.get("devices").and_then(Value::as_array).into_iter().flatten().take(DRIVES_MAX) {
-        let [path, kind] = ["/name", "/type"].map(|field| word(device, field));
+    for device in scan.get("devices").and_then(Value::as_array).into_iter().flatten().take(MAX_DRIVES) {
+        let [path, kind] = ["/name", "/type"].map(|field| string_at(device, field));
         let name = path.trim_start_matches("/dev/");
-        if remote.iter().any(|remote| remote == name) {
+        if drives.external.iter().any(|external| external == name) {
             continue;
         }
         let controller = host.sysfs.join("class/nvme").join(name);
         let block_device = host.sysfs.join("block").join(name);
         // The path of a drive behind a RAID controller does not tell which volumes the drive belongs to.
-        let mark = |item| match kind {
-            "nvme" => disk_use.mark(item, Disk::NvmeController(&controller)),
-            _ if kind.contains(',') => item,
-            _ => disk_use.mark(item, Disk::BlockDevice(&block_device)),
+        let mark = |part| match kind {
+            "nvme" => disk_use.mark(part, Disk::NvmeController(&controller)),
+            _ if kind.contains(',') => part,
+            _ => disk_use.mark(part, Disk::BlockDevice(&block_device)),
         };
-        if let Some(item) = given_up(host, name)? {
-            items.push(mark(item));
+        if let Some(part) = read_if_disabled(host, name)? {
+            parts.push(mark(part));
             continue;
         }
         let is_removable = is_removable(host, name)?;
-        // The scan opens no drive, and so calls a SATA drive `scsi`. To let smartctl find that out could wake the drive.
+        // The scan opens no drive, so it reports a SATA drive as `scsi`. Letting smartctl detect the type
+        // could wake the drive.
         let is_sata = kind == "scsi" && read_attribute(&block_device, "device/vendor")? == "ATA";
         let kind = if is_sata { "sat" } else { kind };
         let is_behind_controller = kind.contains(',');
@@ -61,46 +62,54 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             arguments.push("--log=error");
         }
         arguments.extend(["--device", kind, path]);
-        let item = match smartctl(&arguments) {
-            Ok(report) => mark(drive(name, &report)),
-            Err(HostCheckError { reason: why, .. }) => {
-                PartReading::ok(PartGroup::Drives, name, "").not_checked(&format!("{name}: {why}"))
+        let part = match smartctl(&arguments) {
+            Ok(report) => mark(judge_drive(name, &report)),
+            Err(HostCheckError { reason, .. }) => {
+                PartReading::ok(PartGroup::Drives, name, "").not_checked(&format!("{name}: {reason}"))
             }
         };
-        let item = if is_removable { PartReading { tracking: PartTracking::Plain, ..item } } else { item };
+        let part = if is_removable { PartReading { tracking: PartTracking::Plain, ..part } } else { part };
         // A drive may be reachable in two ways.
-        if items.iter().all(|known| known.id != item.id) {
-            items.push(item);
+        if parts.iter().all(|known| known.id != part.id) {
+            parts.push(part);
         }
     }
-    Ok(items)
+    Ok(parts)
 }
 
-/// How many drives this host has itself, and the names of those on a SAN, whose array watches them.
-fn devices(host: &HostCheckContext) -> Result<(usize, Vec<String>), HostCheckError> {
-    let (mut local, mut remote) = (0, Vec::new());
+#[derive(Default)]
+struct DriveList {
+    local_count: usize,
+    /// The drives that are not checked: those on a SAN, whose array monitors them, and those on USB.
+    external: Vec<String>,
+}
+
+fn list_drives(host: &HostCheckContext) -> Result<DriveList, HostCheckError> {
+    let mut drives = DriveList::default();
     for (name, device) in host.list_sysfs("block", "sd")? {
-        let way = file::link_target(&device)?.unwrap_or_default().to_string_lossy().into_owned();
-        // USB is also how a BMC offers its virtual media.
-        match ["/session", "/rport-", "/usb"].iter().any(|step| way.contains(step)) {
-            true => remote.push(name),
-            false => local += 1,
+        let device_path = file::link_target(&device)?.unwrap_or_default().to_string_lossy().into_owned();
+        // These mark iSCSI, Fibre Channel and USB. A BMC's virtual media are also attached through USB.
+        if ["/session", "/rport-", "/usb"].iter().any(|marker| device_path.contains(marker)) {
+            drives.external.push(name);
+        } else {
+            drives.local_count += 1;
         }
     }
     for (name, controller) in list_entries(&host.sysfs.join("class/nvme"), "nvme")? {
-        match read_attribute(&controller, "transport")? == "pcie" {
-            true => local += 1,
-            false => remote.push(name),
+        if read_attribute(&controller, "transport")? == "pcie" {
+            drives.local_count += 1;
+        } else {
+            drives.external.push(name);
         }
     }
-    Ok((local, remote))
+    Ok(drives)
 }
 
 /// Whether the drive is made to be unplugged, such as a cartridge, or a drive on Thunderbolt or USB.
 fn is_removable(host: &HostCheckContext, name: &str) -> Result<bool, HostCheckError> {
     let disk = host.sysfs.join("block").join(name);
     let controller = host.sysfs.join("class/nvme").join(name);
-    // A USB disk may have been plugged in after `devices` has looked.
+    // A USB disk may have been plugged in since `list_drives` ran.
     let is_on_usb = std::fs::read_link(&disk).is_ok_and(|path| path.to_string_lossy().contains("/usb"));
     // The kernel also calls each drive in a hot-swap bay of a SATA controller removable.
     let is_sata = read_attribute(&disk, "device/vendor")? == "ATA";
@@ -109,101 +118,116 @@ fn is_removable(host: &HostCheckContext, name: &str) -> Result<bool, HostCheckEr
         || read_attribute(&controller, "device/removable")? == "removable")
 }
 
-/// A drive that the kernel has disabled. smartctl cannot open it, and so finds no fault.
-fn given_up(host: &HostCheckContext, name: &str) -> Result<Option<PartReading>, HostCheckError> {
-    let is_so = read_attribute(&host.sysfs.join("class/nvme").join(name), "state")? == "dead"
+/// Returns a fault if the kernel has disabled the drive. smartctl cannot open such a drive, so it finds nothing.
+fn read_if_disabled(host: &HostCheckContext, name: &str) -> Result<Option<PartReading>, HostCheckError> {
+    let is_disabled = read_attribute(&host.sysfs.join("class/nvme").join(name), "state")? == "dead"
         || read_attribute(&host.sysfs.join("block").join(name), "device/state")? == "offline";
-    let item = PartReading {
+    if !is_disabled {
+        return Ok(None);
+    }
+    let part = PartReading {
         tracking: PartTracking::Unidentified,
         ..PartReading::ok(PartGroup::Drives, name, "offline")
     };
-    let what = format!("the drive {} is offline. Its data cannot be used: see `journalctl -k`", item.name);
-    Ok(is_so.then(|| item.with_finding(PartHealth::Fault, "offline", &what)))
+    let message = format!("the drive {} is offline. Its data cannot be used: see `journalctl -k`", part.name);
+    Ok(Some(part.with_finding(PartHealth::Fault, "offline", &message)))
 }
 
-/// Its exit status is a set of findings, which the JSON has too.
+/// Runs smartctl and parses its report. The exit status is ignored, because it only repeats the findings.
 fn smartctl(arguments: &[&str]) -> Result<Value, HostCheckError> {
-    let ended = program::output(
+    let output = program::output(
         tool_command("smartctl", "smartmontools", &["--json"])?.args(arguments),
         TOOL_TIMEOUT,
     )?;
-    serde_json::from_str(&ended.stdout)
-        .map_err(|_| format!("smartctl prints no JSON ({}). It needs version 7", ended.status).into())
+    serde_json::from_str(&output.stdout)
+        .map_err(|_| format!("smartctl prints no JSON ({}). It needs version 7", output.status).into())
 }
 
-fn word<'a>(value: &'a Value, pointer: &str) -> &'a str {
+fn string_at<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-fn drive(device: &str, report: &Value) -> PartReading {
-    let number = |pointer: &str| report.pointer(pointer).and_then(Value::as_u64);
+fn judge_drive(device: &str, report: &Value) -> PartReading {
     let model = ["/model_name", "/scsi_model_name"]
         .into_iter()
-        .map(|field| word(report, field))
-        .find(|model| !model.is_empty());
-    let (model, serial) = (model.unwrap_or("unknown model"), word(report, "/serial_number"));
-    let degrees = warnings::temperature(report);
-    let worn = warnings::wear_percent(report);
-    let value = [
-        Some(model.to_owned()),
-        degrees.map(|degrees| format!("{degrees} °C")),
-        worn.map(|worn| format!("{worn} % worn")),
-    ];
-    let mut item = PartReading::ok(
-        PartGroup::Drives,
-        device,
-        &value.into_iter().flatten().collect::<Vec<_>>().join(", "),
-    );
-    let flag = |pointer: &str| report.pointer(pointer).and_then(Value::as_bool);
-    // A volume of a RAID controller passes without a look at its drives. Those of HPE even claim to have SMART.
-    let is_volume =
-        flag("/smart_support/available") == Some(false) || model.to_lowercase().contains("logical volume");
-    let Some(has_passed) = flag("/smart_status/passed").filter(|has_passed| !(*has_passed && is_volume))
-    else {
-        let why = Some(word(report, "/smartctl/messages/0/string")).filter(|why| !why.is_empty());
-        if why.is_some_and(|why| why.contains("STANDBY") || why.contains("SLEEP")) {
-            item.tracking = PartTracking::Unidentified;
-        }
-        return item.not_checked(&format!(
-            "{device}: {}",
-            sanitize_device_text(why.unwrap_or("it has no SMART, or is a volume of a RAID controller"))
-        ));
+        .map(|field| string_at(report, field))
+        .find(|model| !model.is_empty())
+        .unwrap_or("unknown model");
+    let serial = string_at(report, "/serial_number");
+    let temperature = warnings::temperature(report);
+    let wear = warnings::wear_percent(report);
+
+    let mut summary = vec![model.to_owned()];
+    summary.extend(temperature.map(|degrees| format!("{degrees} °C")));
+    summary.extend(wear.map(|percent| format!("{percent} % worn")));
+    let mut part = PartReading::ok(PartGroup::Drives, device, &summary.join(", "));
+
+    let Some(has_passed) = health_test_result(report, model) else {
+        return without_health_test(part, device, report);
     };
     if !serial.is_empty() {
-        item = item.with_id(serial);
-        item.tracking = PartTracking::Installed;
+        part = part.with_id(serial);
+        part.tracking = PartTracking::Installed;
     }
     let measurements = [
-        (format!("temperature drive {device}"), degrees.map(u64::from)),
-        (format!("wear drive {device}"), worn),
+        (format!("temperature drive {device}"), temperature.map(u64::from)),
+        (format!("wear drive {device}"), wear),
         (format!("reallocated drive {device} sectors"), warnings::reallocated_sectors(report)),
     ];
     for (metric, value) in measurements {
         if let Some(value) = value {
-            item = item.with_measurement(&metric, value as f64, MeasureKind::Plain);
+            part = part.with_measurement(&metric, value as f64, MeasureKind::Plain);
         }
     }
+
     let subject = sanitize_device_text(&format!("the drive {device} ({model}, serial number {serial})"));
-    if !has_passed {
-        let bits = number("/nvme_smart_health_information_log/critical_warning").unwrap_or(0);
-        let warnings: Vec<&str> = (0..)
-            .zip(NVME_WARNINGS)
-            .filter(|(bit, _)| bits >> bit & 1 == 1)
-            .map(|(_, words)| words)
-            .collect();
-        let what = if warnings.is_empty() {
-            "is about to fail, by its own health test".to_owned()
-        } else {
-            warnings.join(" and ")
-        };
-        let advice = if bits == 0b10 { "Check its cooling" } else { "Replace it" };
-        return item.with_finding(
-            PartHealth::Fault,
-            &bits.to_string(),
-            &format!("{subject} {what}. {advice}"),
-        );
+    if has_passed {
+        warnings::add_to(part, &subject, report)
+    } else {
+        with_failed_health_test(part, &subject, report)
     }
-    warnings::add_to(item, &subject, report)
+}
+
+/// Whether the drive has passed its own health test, or `None` if there is no meaningful result.
+fn health_test_result(report: &Value, model: &str) -> Option<bool> {
+    let flag = |pointer: &str| report.pointer(pointer).and_then(Value::as_bool);
+    let has_passed = flag("/smart_status/passed")?;
+    // A RAID controller's volume passes without its drives being examined. HPE's even claim to support SMART.
+    let is_raid_volume =
+        flag("/smart_support/available") == Some(false) || model.to_lowercase().contains("logical volume");
+    if has_passed && is_raid_volume { None } else { Some(has_passed) }
+}
+
+fn without_health_test(mut part: PartReading, device: &str, report: &Value) -> PartReading {
+    let message = string_at(report, "/smartctl/messages/0/string");
+    // A sleeping drive does not report its serial number.
+    if message.contains("STANDBY") || message.contains("SLEEP") {
+        part.tracking = PartTracking::Unidentified;
+    }
+    let reason =
+        if message.is_empty() { "it has no SMART, or is a volume of a RAID controller" } else { message };
+    part.not_checked(&format!("{device}: {}", sanitize_device_text(reason)))
+}
+
+fn with_failed_health_test(part: PartReading, subject: &str, report: &Value) -> PartReading {
+    const TEMPERATURE_BIT: u64 = 0b10;
+
+    let bits = report
+        .pointer("/nvme_smart_health_information_log/critical_warning")
+        .and_then(Value::as_u64)
+        .unwrap_or(0);
+    let warnings: Vec<&str> = (0..)
+        .zip(NVME_WARNINGS)
+        .filter(|(bit, _)| bits >> bit & 1 == 1)
+        .map(|(_, warning)| warning)
+        .collect();
+    let problem = if warnings.is_empty() {
+        "is about to fail, by its own health test".to_owned()
+    } else {
+        warnings.join(" and ")
+    };
+    let advice = if bits == TEMPERATURE_BIT { "Check its cooling" } else { "Replace it" };
+    part.with_finding(PartHealth::Fault, &bits.to_string(), &format!("{subject} {problem}. {advice}"))
 }
 
 #[cfg(test)]
@@ -221,11 +245,11 @@ mod tests {
             ("block/sda/device/state", "offline"),
             ("block/sdb/device/state", "running"),
         ]);
-        let items: Vec<PartReading> = ["nvme0", "nvme1", "sda", "sdb", "bus/0"]
+        let parts: Vec<PartReading> = ["nvme0", "nvme1", "sda", "sdb", "bus/0"]
             .into_iter()
-            .filter_map(|name| given_up(&host, name).unwrap())
+            .filter_map(|name| read_if_disabled(&host, name).unwrap())
             .collect();
-        assert_eq!(format_states(&items), "nvme0 fault, sda fault");
+        assert_eq!(format_states(&parts), "nvme0 fault, sda fault");
     }
 
     #[test]
@@ -252,12 +276,12 @@ mod tests {
         ] {
             let report = json!({ "scsi_model_name": model, "smart_support": { "available": has_smart },
                 "smart_status": { "passed": passed } });
-            assert_eq!(format_states(&[drive("sda", &report)]), expected, "{report}");
+            assert_eq!(format_states(&[judge_drive("sda", &report)]), expected, "{report}");
         }
     }
 
     #[test]
-    fn the_drive_judges_itself() {
+    fn the_state_follows_the_smart_status_and_bad_sectors() {
         let ata = |passed, name, raw| {
             json!({ "serial_number": "S1", "smart_status": { "passed": passed },
                 "ata_smart_attributes": { "table": [{ "name": name, "raw": { "value": raw } }] } })
@@ -274,7 +298,7 @@ mod tests {
             ),
             (json!({ "serial_number": "S1", "smart_support": { "available": false } }), "sda not checked"),
         ] {
-            assert_eq!(format_states(&[drive("sda", &report)]), expected, "{report}");
+            assert_eq!(format_states(&[judge_drive("sda", &report)]), expected, "{report}");
         }
     }
 }

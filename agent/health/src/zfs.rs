@@ -1,4 +1,5 @@
-//! The imported pools of ZFS, by `zpool` (zpool-list(8), zpool-status(8), zpoolconcepts(7)).
+//! Checks the imported ZFS pools by parsing the output of `zpool` (zpool-list(8), zpool-status(8) and
+//! zpoolconcepts(7)).
 
 use palisade_client::health::sanitize_device_text;
 use palisade_client::{format_size, join_with_and};
@@ -6,8 +7,8 @@ use palisade_os::{file, program};
 
 use super::disk_use::{Disk, DiskUse};
 use super::{
-    HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, SpaceLimits, TOOL_TIMEOUT,
-    tool_command, with_fill_level,
+    FillLevel, HostCheckContext, HostCheckError, HostCheckResult, PartGroup, PartHealth, PartReading,
+    SpaceLimits, TOOL_TIMEOUT, tool_command, with_fill_level,
 };
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
@@ -15,32 +16,28 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     if !file::exists(&host.sysfs.join("module/zfs"))? {
         return Ok(Vec::new());
     }
-    let zpool = |arguments: &[&str]| {
-        Ok::<_, super::HostCheckError>(program::stdout(
-            &mut tool_command("zpool", "zfsutils-linux", arguments)?,
-            TOOL_TIMEOUT,
-        )?)
-    };
-    let mut items = Vec::new();
+    let mut parts = Vec::new();
     let disk_use = DiskUse::new(host);
     for line in zpool(&["list", "-H", "-p", "-o", "name,health,allocated,size"])?.lines() {
         let [name, health, allocated, total] = line.split('\t').collect::<Vec<_>>()[..] else { continue };
-        // A suspended pool may never tell more.
+        // `zpool status` can hang on a suspended pool.
         let status =
             if ["ONLINE", "DEGRADED"].contains(&health) { zpool(&["status", name])? } else { String::new() };
-        let item = pool(
-            name,
-            health,
-            &status,
-            allocated.parse().ok().zip(total.parse().ok()),
-            host.request.space_limits,
-        );
-        items.push(disk_use.mark(item, Disk::ZfsPool(name)));
+        let space = match (allocated.parse(), total.parse()) {
+            (Ok(used), Ok(total)) => Some(FillLevel { used, total }),
+            _ => None,
+        };
+        let part = judge_pool(name, health, &status, space, host.request.space_limits);
+        parts.push(disk_use.mark(part, Disk::ZfsPool(name)));
     }
-    Ok(items)
+    Ok(parts)
 }
 
-/// A line of the tree of devices.
+fn zpool(arguments: &[&str]) -> Result<String, HostCheckError> {
+    Ok(program::stdout(&mut tool_command("zpool", "zfsutils-linux", arguments)?, TOOL_TIMEOUT)?)
+}
+
+/// One line of the device tree that `zpool status` prints.
 struct Device<'a> {
     depth: usize,
     name: &'a str,
@@ -51,71 +48,101 @@ struct Device<'a> {
     is_cache: bool,
 }
 
-fn pool(
+/// The names of a pool's devices that need attention.
+#[derive(Default)]
+struct DeviceProblems<'a> {
+    lost: Vec<&'a str>,
+    replaced_by_spare: Vec<&'a str>,
+    with_errors: Vec<&'a str>,
+    lost_caches: Vec<&'a str>,
+}
+
+fn find_problems<'a>(devices: &[Device<'a>], is_pool_resilvering: bool) -> DeviceProblems<'a> {
+    let mut problems = DeviceProblems::default();
+    for (index, device) in devices.iter().enumerate() {
+        let is_leaf = devices.get(index + 1).is_none_or(|next| next.depth <= device.depth);
+        if !is_leaf {
+            continue;
+        }
+        let parent = devices
+            .iter()
+            .take(index)
+            .rfind(|other| other.depth < device.depth)
+            .map_or("", |parent| parent.name);
+        let is_being_replaced = parent.starts_with("replacing") && is_pool_resilvering;
+
+        if device.is_cache {
+            if device.state != "ONLINE" {
+                problems.lost_caches.push(device.name);
+            }
+        } else if matches!(device.state, "ONLINE" | "AVAIL" | "INUSE") {
+            if device.has_errors && !device.is_resilvering {
+                problems.with_errors.push(device.name);
+            }
+        } else if parent.starts_with("spare-") {
+            problems.replaced_by_spare.push(device.name);
+        } else if !is_being_replaced {
+            problems.lost.push(device.name);
+        }
+    }
+    problems
+}
+
+/// `health` and `space` come from `zpool list`, and `status` is the output of `zpool status`.
+fn judge_pool(
     name: &str,
     health: &str,
     status: &str,
-    space: Option<(u64, u64)>,
+    space: Option<FillLevel>,
     limits: SpaceLimits,
 ) -> PartReading {
-    let devices = devices(status);
-    let (mut lost, mut replaced, mut erring) = (Vec::new(), Vec::new(), Vec::new());
-    let mut lost_caches = Vec::new();
     let is_resilvering = status.contains("resilver in progress") || status.contains(") in progress");
-    for (at, device) in devices.iter().enumerate() {
-        let is_leaf = devices.get(at + 1).is_none_or(|next| next.depth <= device.depth);
-        let parent = devices
-            .iter()
-            .take(at)
-            .rfind(|other| other.depth < device.depth)
-            .map_or("", |parent| parent.name);
-        match device.state {
-            _ if !is_leaf => {}
-            "ONLINE" if device.is_cache => {}
-            _ if device.is_cache => lost_caches.push(device.name),
-            "ONLINE" | "AVAIL" | "INUSE" => {
-                erring.extend((device.has_errors && !device.is_resilvering).then_some(device.name))
-            }
-            _ if parent.starts_with("replacing") && is_resilvering => {}
-            _ if parent.starts_with("spare-") => replaced.push(device.name),
-            _ => lost.push(device.name),
-        }
-    }
+    let DeviceProblems { lost, replaced_by_spare, with_errors, lost_caches } =
+        find_problems(&parse_devices(status), is_resilvering);
+
     let mut value = space
-        .map(|(used, total)| format!(", {} of {} used", format_size(used), format_size(total)))
+        .map(|space| format!(", {} of {} used", format_size(space.used), format_size(space.total)))
         .unwrap_or_default();
     if !lost_caches.is_empty() {
         value += &format!(", without the cache {}", join_with_and(&lost_caches));
     }
-    let mut item = PartReading::ok(
+    let mut part = PartReading::ok(
         PartGroup::Storage,
         &format!("ZFS pool {name}"),
         &format!("{}{value}", health.to_lowercase()),
     )
     .with_id(&format!("zfs {name}"));
-    let subject = format!("the {}", item.name);
-    let mut add = |state, devices: &[&str], what: &str, consequence: &str| {
+
+    let subject = format!("the {}", part.name);
+    let mut report_devices = |state, devices: &[&str], problem: &str, consequence: &str| {
         if !devices.is_empty() {
             let devices = sanitize_device_text(&join_with_and(devices));
-            item = item.clone().with_finding(
+            part = part.clone().with_finding(
                 state,
                 &devices,
-                &format!("{subject} {what} {devices}. {consequence}"),
+                &format!("{subject} {problem} {devices}. {consequence}"),
             );
         }
     };
     let consequence = if health == "ONLINE" { "It has one spare less" } else { "The pool is degraded" };
-    add(PartHealth::Fault, &lost, "lacks the device", consequence);
-    add(PartHealth::Warning, &replaced, "has put a spare in the place of", "Replace that device");
-    add(
+    report_devices(PartHealth::Fault, &lost, "lacks the device", consequence);
+    report_devices(
         PartHealth::Warning,
-        &erring,
+        &replaced_by_spare,
+        "has put a spare in the place of",
+        "Replace that device",
+    );
+    report_devices(
+        PartHealth::Warning,
+        &with_errors,
         "has counted errors of",
         "The device may be failing: see `zpool status`",
     );
-    let is_explained = health == "DEGRADED" && (is_resilvering || !lost.is_empty() || !replaced.is_empty());
+
+    let is_explained =
+        health == "DEGRADED" && (is_resilvering || !lost.is_empty() || !replaced_by_spare.is_empty());
     if health != "ONLINE" && !is_explained {
-        item = item.with_finding(
+        part = part.with_finding(
             PartHealth::Fault,
             health,
             &format!("{subject} is {}. See `zpool status`", sanitize_device_text(&health.to_lowercase())),
@@ -123,9 +150,9 @@ fn pool(
     }
     let has_lost_data =
         status.lines().any(|line| line.starts_with("errors:") && !line.contains("No known data errors"));
-    item.has_lost_redundancy = health == "DEGRADED" && !lost.is_empty() && !has_lost_data;
+    part.has_lost_redundancy = health == "DEGRADED" && !lost.is_empty() && !has_lost_data;
     if has_lost_data {
-        item = item.with_finding(
+        part = part.with_finding(
             PartHealth::Fault,
             "data",
             &format!("{subject} has lost data. `zpool status -v` lists the files"),
@@ -133,24 +160,25 @@ fn pool(
     }
     match space {
         Some(space) => with_fill_level(
-            item,
+            part,
             &format!("pool {name}"),
             space,
             limits,
             &format!("{subject} is"),
             "A full pool takes no writes",
         ),
-        None => item,
+        None => part,
     }
 }
 
-/// The lines between `NAME STATE READ WRITE CKSUM` and the next empty one. Headings such as `spares` have no state.
-fn devices(status: &str) -> Vec<Device<'_>> {
+/// Parses the lines between `NAME STATE READ WRITE CKSUM` and the next empty one. A line without a state is a
+/// heading, such as `spares`.
+fn parse_devices(status: &str) -> Vec<Device<'_>> {
     let lines = status.lines().skip_while(|line| !line.trim_start().starts_with("NAME ")).skip(1);
     let mut devices = Vec::new();
     let mut heading = "";
     for line in lines.take_while(|line| !line.trim().is_empty()) {
-        match device(line, heading == "cache") {
+        match parse_device(line, heading == "cache") {
             Some(device) => devices.push(device),
             None => heading = line.trim(),
         }
@@ -158,9 +186,10 @@ fn devices(status: &str) -> Vec<Device<'_>> {
     devices
 }
 
-fn device(line: &str, is_cache: bool) -> Option<Device<'_>> {
+fn parse_device(line: &str, is_cache: bool) -> Option<Device<'_>> {
     let mut words = line.split_whitespace();
-    let (name, state) = (words.next()?, words.next()?);
+    let name = words.next()?;
+    let state = words.next()?;
     let has_errors =
         words.take(3).any(|count| count.starts_with(|digit: char| digit.is_ascii_digit()) && count != "0");
     Some(Device {
@@ -178,11 +207,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scrub_and_a_resilver_are_no_fault() {
+    fn lost_devices_and_data_are_faults_but_a_scrub_or_resilver_is_not() {
         const REPLACING: &str = "    replacing-1 DEGRADED 0 0 0\n\t      old UNAVAIL 0 0 0  was /dev/sdb1\n\t      sdc ONLINE 0 0 0  (resilvering)";
         const SPARE: &str = "    spare-1 DEGRADED 0 0 0\n\t      sdb FAULTED 3 9 0\n\t      sdc ONLINE 0 0 0\n\tspares\n\t  sdc INUSE currently in use";
         let clean = "No known data errors";
-        for (health, scan, second, errors, state, condition) in [
+        for (health, scan, second_device, errors, state, finding_key) in [
             (
                 "ONLINE",
                 "scrub in progress since Sun",
@@ -231,16 +260,16 @@ mod tests {
         ] {
             let status = format!(
                 "  pool: tank\n state: {health}\n  scan: {scan}\nconfig:\n\n\tNAME STATE READ WRITE CKSUM\n\ttank {health} 0 0 0\n\
-                 \t  mirror-0 {health} 0 0 0\n\t    sda ONLINE 0 0 0\n\t{second}\n\nerrors: {errors}\n"
+                 \t  mirror-0 {health} 0 0 0\n\t    sda ONLINE 0 0 0\n\t{second_device}\n\nerrors: {errors}\n"
             );
-            let item = pool(
+            let part = judge_pool(
                 "tank",
                 health,
                 &status,
-                Some((50, 100)),
+                Some(FillLevel { used: 50, total: 100 }),
                 SpaceLimits { warning_permille: 900, fault_permille: 990 },
             );
-            assert_eq!((item.state, item.finding_key.as_str()), (state, condition), "{status}");
+            assert_eq!((part.state, part.finding_key.as_str()), (state, finding_key), "{status}");
         }
     }
 }

@@ -1,12 +1,12 @@
-//! The warnings about a drive that still passes its own health test: bad blocks, wear and heat.
+//! Warns about bad blocks, wear and heat on a drive that still passes its own health test.
 //!
-//! A drive fails that test very late, often only after thousands of reallocated sectors. The key of a warning names a step, and a higher
-//! number in it is worse.
+//! A drive fails that test very late, often only after thousands of reallocated sectors. The key of a warning
+//! contains a step number that rises as the drive gets worse, so an accepted warning returns at the next step.
 
 use palisade_config::sample::is_plausible_temperature;
 use serde_json::Value;
 
-use super::{PartHealth, PartReading, sanitize_device_text, word};
+use super::{PartHealth, PartReading, sanitize_device_text, string_at};
 
 /// The attributes of ATA that smartd also watches by default: sectors that are pending, and those that are uncorrectable.
 const BAD_SECTORS: [&str; 2] = ["Current_Pending_Sector", "Offline_Uncorrectable"];
@@ -18,8 +18,8 @@ const WEAR_WARNING: u64 = 90;
 const HARD_DISK_HOT: u64 = 60;
 const SSD_HOT: u64 = 70;
 const NVME_HOT: u64 = 80;
-/// A drive that reports a lower limit, in °C, has none.
-const LOWEST_LIMIT: u64 = 40;
+/// A reported limit below this, in °C, is treated as absent.
+const MIN_PLAUSIBLE_LIMIT: u64 = 40;
 
 /// The ATA attributes whose normalised value falls from 100 with wear, by their names in smartmontools' drivedb.h.
 const LIFE_LEFT: [&str; 7] = [
@@ -33,7 +33,7 @@ const LIFE_LEFT: [&str; 7] = [
 ];
 
 /// Adds the warnings. `subject` names the drive at the beginning of a sentence.
-pub(super) fn add_to(mut item: PartReading, subject: &str, report: &Value) -> PartReading {
+pub(super) fn add_to(mut part: PartReading, subject: &str, report: &Value) -> PartReading {
     let mut warnings: Vec<(String, String)> = Vec::new();
     if let Some(errors @ 1..) = unreadable_blocks(report) {
         warnings
@@ -49,35 +49,36 @@ pub(super) fn add_to(mut item: PartReading, subject: &str, report: &Value) -> Pa
     }
     let limit = temperature_limit(report);
     if let Some(degrees) = temperature(report).filter(|degrees| u64::from(*degrees) >= limit) {
-        let words = format!("is too hot ({degrees} °C, with a limit of {limit} °C). Check its cooling");
-        warnings.push(("hot".to_owned(), words));
+        let message = format!("is too hot ({degrees} °C, with a limit of {limit} °C). Check its cooling");
+        warnings.push(("hot".to_owned(), message));
     }
     // The health test ignores attributes of the kind `Old_age`. smartd reports them.
     if warnings.is_empty()
-        && let Some(attribute) = attributes(report).find(|attribute| word(attribute, "/when_failed") == "now")
+        && let Some(attribute) =
+            attributes(report).find(|attribute| string_at(attribute, "/when_failed") == "now")
     {
-        let name = sanitize_device_text(word(attribute, "/name"));
-        let words = format!("reports that {name} has reached its maker's limit. See `smartctl -A`");
-        warnings.push((name, words));
+        let name = sanitize_device_text(string_at(attribute, "/name"));
+        let message = format!("reports that {name} has reached its maker's limit. See `smartctl -A`");
+        warnings.push((name, message));
     }
     let mut subject = subject;
-    for (key, words) in warnings {
-        item = item.with_finding(PartHealth::Warning, &key, &format!("{subject} {words}"));
+    for (key, message) in warnings {
+        part = part.with_finding(PartHealth::Warning, &key, &format!("{subject} {message}"));
         subject = "The drive";
     }
-    item
+    part
 }
 
 /// In °C. `None`: the drive has no thermometer, or a broken one.
 pub(super) fn temperature(report: &Value) -> Option<u32> {
-    let degrees = u32::try_from(number(report, "/temperature/current")?).ok()?;
-    (degrees > 0 && is_plausible_temperature(degrees.into())).then_some(degrees)
+    let degrees = u32::try_from(number_at(report, "/temperature/current")?).ok()?;
+    if degrees > 0 && is_plausible_temperature(degrees.into()) { Some(degrees) } else { None }
 }
 
 /// How much of its rated endurance an SSD has used. The value can exceed 100.
 pub(super) fn wear_percent(report: &Value) -> Option<u64> {
     let mut wear_attributes =
-        attributes(report).filter(|attribute| LIFE_LEFT.contains(&word(attribute, "/name"))).peekable();
+        attributes(report).filter(|attribute| LIFE_LEFT.contains(&string_at(attribute, "/name"))).peekable();
     if wear_attributes.peek().is_some() {
         // smartctl guesses `endurance_used` from these attributes, but also trusts those that a drive leaves at 0.
         return wear_attributes.filter_map(life_left_percent).min().map(|left| 100 - left);
@@ -88,19 +89,19 @@ pub(super) fn wear_percent(report: &Value) -> Option<u64> {
         "/endurance_used/current_percent",
     ]
     .into_iter()
-    .find_map(|pointer| number(report, pointer))
+    .find_map(|pointer| number_at(report, pointer))
 }
 
 fn life_left_percent(attribute: &Value) -> Option<u64> {
-    let value = number(attribute, "/value")?.min(100);
-    match word(attribute, "/name") {
+    let value = number_at(attribute, "/value")?.min(100);
+    match string_at(attribute, "/name") {
         // Attribute 230 of WD and SanDisk has this name too, and rises with wear.
-        "Media_Wearout_Indicator" if number(attribute, "/id") == Some(230) => None,
+        "Media_Wearout_Indicator" if number_at(attribute, "/id") == Some(230) => None,
         // smartctl gives these names also to unknown attributes, which are often 0. The real ones stop at 1.
         "Media_Wearout_Indicator" | "Wear_Leveling_Count" if value == 0 => None,
         // Some drives have the remaining life in the raw value, and the used life in the normalised one.
         "SSD_Life_Left" | "Remaining_Lifetime_Perc" => {
-            Some(value.max(number(attribute, "/raw/value").filter(|raw| *raw <= 100).unwrap_or(0)))
+            Some(value.max(number_at(attribute, "/raw/value").filter(|raw| *raw <= 100).unwrap_or(0)))
         }
         _ => Some(value),
     }
@@ -109,49 +110,49 @@ fn life_left_percent(attribute: &Value) -> Option<u64> {
 /// ATA's reallocated sectors, or SCSI's grown defects.
 pub(super) fn reallocated_sectors(report: &Value) -> Option<u64> {
     let is_count = |attribute: &&Value| {
-        number(attribute, "/id") == Some(5) || word(attribute, "/name") == "Reallocated_Sector_Ct"
+        number_at(attribute, "/id") == Some(5) || string_at(attribute, "/name") == "Reallocated_Sector_Ct"
     };
     let Some(attribute) = attributes(report).find(is_count) else {
-        return number(report, "/scsi_grown_defect_list");
+        return number_at(report, "/scsi_grown_defect_list");
     };
-    let raw = number(attribute, "/raw/value")?;
+    let raw = number_at(attribute, "/raw/value")?;
     // Some drives keep other counters in the upper bytes. smartctl prints those in parentheses.
-    Some(if word(attribute, "/raw/string").contains('(') { raw & 0xffff } else { raw })
+    Some(if string_at(attribute, "/raw/string").contains('(') { raw & 0xffff } else { raw })
 }
 
 fn unreadable_blocks(report: &Value) -> Option<u64> {
-    let of_ata = attributes(report)
-        .filter(|attribute| BAD_SECTORS.contains(&word(attribute, "/name")))
-        .filter_map(|attribute| number(attribute, "/raw/value"));
-    let of_others = [
+    let ata_counts = attributes(report)
+        .filter(|attribute| BAD_SECTORS.contains(&string_at(attribute, "/name")))
+        .filter_map(|attribute| number_at(attribute, "/raw/value"));
+    let other_counters = [
         "/nvme_smart_health_information_log/media_errors",
         "/scsi_error_counter_log/read/total_uncorrected_errors",
         "/scsi_error_counter_log/verify/total_uncorrected_errors",
     ];
-    of_ata.chain(of_others.into_iter().filter_map(|pointer| number(report, pointer))).max()
+    ata_counts.chain(other_counters.into_iter().filter_map(|pointer| number_at(report, pointer))).max()
 }
 
 fn temperature_limit(report: &Value) -> u64 {
-    let reported = |pointer| number(report, pointer).filter(|limit| *limit >= LOWEST_LIMIT);
+    let reported = |pointer| number_at(report, pointer).filter(|limit| *limit >= MIN_PLAUSIBLE_LIMIT);
     if let Some(limit) = reported("/temperature/op_limit_max") {
         return limit;
     }
-    let usual = if report.get("nvme_smart_health_information_log").is_some() {
+    let default_limit = if report.get("nvme_smart_health_information_log").is_some() {
         NVME_HOT
-    } else if number(report, "/rotation_rate") == Some(0) {
+    } else if number_at(report, "/rotation_rate") == Some(0) {
         SSD_HOT
     } else {
         HARD_DISK_HOT
     };
     // The trip temperature of a SCSI drive can be far above what the drive is rated for.
-    reported("/temperature/drive_trip").map_or(usual, |trip| trip.min(usual))
+    reported("/temperature/drive_trip").map_or(default_limit, |trip| trip.min(default_limit))
 }
 
 fn attributes(report: &Value) -> impl Iterator<Item = &Value> {
     report.pointer("/ata_smart_attributes/table").and_then(Value::as_array).into_iter().flatten()
 }
 
-fn number(value: &Value, pointer: &str) -> Option<u64> {
+fn number_at(value: &Value, pointer: &str) -> Option<u64> {
     value.pointer(pointer)?.as_u64()
 }
 
@@ -200,9 +201,9 @@ mod tests {
             (attribute(json!({ "name": "End-to-End_Error", "when_failed": "now" })), "End-to-End_Error"),
             (attribute(json!({ "name": "Airflow_Temperature_Cel", "when_failed": "past" })), ""),
         ] {
-            let item = add_to(PartReading::ok(PartGroup::Drives, "sda", ""), "sda", &report);
+            let part = add_to(PartReading::ok(PartGroup::Drives, "sda", ""), "sda", &report);
             let state = if key.is_empty() { PartHealth::Ok } else { PartHealth::Warning };
-            assert_eq!((item.state, item.finding_key.as_str()), (state, key), "{report}");
+            assert_eq!((part.state, part.finding_key.as_str()), (state, key), "{report}");
         }
     }
 }
