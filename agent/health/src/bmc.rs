@@ -1,7 +1,9 @@
-//! The host's BMC: through the kernel's driver if there is one, and else through the host's fence device.
+//! Checks the sensors and the event log of this host's baseboard management controller (BMC). The BMC is read
+//! through the kernel's IPMI driver if there is one, and otherwise over the network as the host's fence device.
 //!
-//! A fence always comes first. The fence device is read only while this host has a quorum, one question at a time, never with the BMC's
-//! last free sessions, and not for a while after it was slow or has refused the login.
+//! Monitoring must never get in the way of fencing. So the fence device is read only while this host has
+//! quorum, with one request at a time, and never with the BMC's last free sessions. After a timeout or a
+//! refused login, it is left alone for a while.
 
 mod events;
 mod ipmi;
@@ -31,24 +33,26 @@ use tokio::runtime::Runtime;
 use super::{HostCheckContext, HostCheckError, HostCheckResult, PartGroup, PartHealth, PartReading};
 use ipmi::IpmiResponse;
 
-/// For all questions through the driver. The first reading fetches each sensor's description, in small pieces.
-const LOCAL_TIMEOUT: Duration = Duration::from_secs(240);
-/// For the login with the first answer, and for each further answer by IPMI. A BMC that is slower is left to the fences.
+/// Limits a whole reading through the driver. It is long because the first reading fetches every sensor
+/// record in small pieces.
+const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(240);
+/// Limits the IPMI login together with the first response. `ANSWER_TIMEOUT` limits each later response.
+/// A slower BMC is not monitored, so that it stays available for fencing.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const REDFISH_TIMEOUT: Duration = Duration::from_secs(15);
-/// A BMC locks an account after a few wrong logins in a short time, and the fences need that account.
-const AFTER_REFUSAL: Duration = Duration::from_secs(3600);
-/// After any other failure of a fence device.
-const AFTER_FAILURE: Duration = Duration::from_secs(300);
-/// So many sessions must be free beside ours: for the host that fences, and for its successor.
-const SESSIONS_SPARED: u8 = 2;
+/// A BMC locks an account after a few failed logins in a short time, and fencing needs that account.
+const RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(3600);
+/// The delay after any other failure of a fence device.
+const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(300);
+/// How many sessions must stay free besides ours: one for the host that fences, and one for its successor.
+const RESERVED_SESSIONS: u8 = 2;
 /// IPMI 2.0, 22.20.
 const GET_SESSION_INFO: u8 = 0x3d;
 const NO_DRIVER: &str =
     "there is no /dev/ipmi0, which `modprobe -a ipmi_si ipmi_devintf` creates on a server with a BMC";
 
-/// What a reading notes for the later ones of this boot.
+/// The state that is carried from one reading to the next. It is stored in the runtime folder, which a reboot clears.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct BmcCache {
@@ -56,10 +60,10 @@ struct BmcCache {
     sdr_repository: sdr::SdrRepository,
     #[serde(rename = "log")]
     event_log: events::EventLogCursor,
-    /// The ids of the parts that have had a reading. Some BMCs say nothing at all about a supply that is pulled out.
+    /// The IDs of the parts that have had a reading. Some BMCs report nothing about a supply that is pulled out.
     #[serde(rename = "present")]
     seen_part_ids: BTreeSet<String>,
-    /// Those of them whose silence matters after a reboot too: the supplies, and the parts with a finding.
+    /// The seen parts whose absence also matters after a reboot: power supplies, and parts with a finding.
     lasting_part_ids: BTreeSet<String>,
     redfish_log: redfish_log::RedfishLog,
     /// How many of the quick retries after the boot are used up.
@@ -69,7 +73,7 @@ struct BmcCache {
     is_log_read: bool,
 }
 
-/// A part, and its role for the others of its group.
+/// The reading of a part, and how it affects the judgement of the other parts in its group.
 #[derive(Debug)]
 struct BmcPart {
     reading: PartReading,
@@ -80,11 +84,11 @@ struct BmcPart {
 enum SensorRole {
     Plain,
     PowerSupply,
-    /// A bay for a supply, which is empty.
+    /// A power supply bay that is empty.
     EmptySupplyBay,
     /// A sensor without a reading, such as that of an empty socket.
     NoReading,
-    /// It tells of several parts together, such as their redundancy.
+    /// A sensor that covers several parts, such as one for their redundancy.
     Summary,
     /// A drive that is being rebuilt, which explains a degraded array.
     RebuildingDrive,
@@ -92,37 +96,38 @@ enum SensorRole {
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let path = host.runtime_dir.join("bmc.json");
-    // Another version may have written it. Then everything is read anew.
-    let before = file::read_if_exists(&path)?.unwrap_or_default();
-    let mut memory: BmcCache = serde_json::from_slice(&before).unwrap_or_default();
-    memory.recall(&host.request.bmc_memory);
-    let sensed = match (local::device_path(), &host.request.remote_bmc) {
-        (Some(device), _) => read_local(&device, &mut memory),
-        (None, Some((config, name))) => read_remote(config, name, &mut memory),
+    // A cache that cannot be parsed was written by another version. Then everything is read again.
+    let stored_json = file::read_if_exists(&path)?.unwrap_or_default();
+    let mut cache: BmcCache = serde_json::from_slice(&stored_json).unwrap_or_default();
+    cache.restore(&host.request.bmc_memory);
+    let parts = match (local::device_path(), &host.request.remote_bmc) {
+        (Some(device), _) => read_local(&device, &mut cache),
+        (None, Some((config, name))) => read_remote(config, name, &mut cache),
         (None, None) => {
-            memory.is_log_read = true;
+            cache.is_log_read = true;
             Err(format!("{NO_DRIVER}, and `remote_bmc` is false").into())
         }
     };
-    let sensed = memory.retry_soon_after_boot(sensed);
-    if let Ok(sensed) = &sensed {
-        memory.note_lasting_parts(sensed);
+    let parts = cache.retry_soon_after_boot(parts);
+    if let Ok(parts) = &parts {
+        cache.update_lasting_parts(parts);
     }
-    *palisade_os::sync::lock(&host.bmc_progress) = Some(memory.progress());
-    let items = sensed.map(|sensed| combine_part_readings(sensed, &mut memory.seen_part_ids));
-    if let Ok(now) = serde_json::to_vec(&memory)
-        && now != before
+    *palisade_os::sync::lock(&host.bmc_progress) = Some(cache.progress());
+    let readings = parts.map(|parts| combine_part_readings(parts, &mut cache.seen_part_ids));
+    if let Ok(new_json) = serde_json::to_vec(&cache)
+        && new_json != stored_json
     {
-        file::replace(&path, &now, FileAccess::Private, Durability::ProcessCrash)
+        file::replace(&path, &new_json, FileAccess::Private, Durability::ProcessCrash)
             .map_err(file::with_path(&path))?;
     }
-    items
+    readings
 }
 
-fn read_local(path: &Path, memory: &mut BmcCache) -> Result<Vec<BmcPart>, HostCheckError> {
-    let mut device = LocalBmc::open(path, Instant::now() + LOCAL_TIMEOUT).map_err(file::with_path(path))?;
+fn read_local(path: &Path, cache: &mut BmcCache) -> Result<Vec<BmcPart>, HostCheckError> {
+    let mut device =
+        LocalBmc::open(path, Instant::now() + LOCAL_READ_TIMEOUT).map_err(file::with_path(path))?;
     let mut is_silent = false;
-    let mut ask = |question: &Message, lun| match device.query_lun(question, lun) {
+    let mut send = |request: &Message, lun| match device.query_lun(request, lun) {
         Ok(data) => Ok(IpmiResponse::Data(data)),
         Err(local::LocalBmcError::CompletionCode(code)) => Ok(IpmiResponse::Refused(code)),
         Err(error) => {
@@ -130,23 +135,23 @@ fn read_local(path: &Path, memory: &mut BmcCache) -> Result<Vec<BmcPart>, HostCh
             Err(HostCheckError::from(format!("{}: {error}", path.display())))
         }
     };
-    ipmi::read(&mut ask, memory).map_err(|unread| {
-        let what = format!(
+    ipmi::read(&mut send, cache).map_err(|error| {
+        let message = format!(
             "the BMC cannot be read ({}). The other hosts may be unable to fence this one",
-            unread.reason
+            error.reason
         );
         let fault = PartReading {
             fails_bmc_probe: is_silent,
             ..PartReading::ok(PartGroup::Board, ipmi::BMC_PART_NAME, "")
         }
-        .with_finding(PartHealth::Fault, "silent", &what);
-        HostCheckError { part_fault: Some(Box::new(fault)), ..unread }
+        .with_finding(PartHealth::Fault, "silent", &message);
+        HostCheckError { part_fault: Some(Box::new(fault)), ..error }
     })
 }
 
-fn read_remote(config: &Path, name: &str, memory: &mut BmcCache) -> Result<Vec<BmcPart>, HostCheckError> {
-    let written = config_file::accepted::load_usable(config)?.config;
-    let cluster = written.cluster();
+fn read_remote(config: &Path, name: &str, cache: &mut BmcCache) -> Result<Vec<BmcPart>, HostCheckError> {
+    let usable = config_file::accepted::load_usable(config)?;
+    let cluster = usable.config.cluster();
     let me = cluster.host_named(name).map(|host| host.id);
     let mut devices = me.into_iter().flat_map(|me| cluster.devices_of(me));
     let opened = devices.find_map(|device| {
@@ -154,7 +159,7 @@ fn read_remote(config: &Path, name: &str, memory: &mut BmcCache) -> Result<Vec<B
     });
     let Some((device, bmc)) = opened else {
         return Err(HostCheckError {
-            retry_delay: AFTER_FAILURE,
+            retry_delay: RETRY_AFTER_FAILURE,
             ..format!("{NO_DRIVER}, and no fence device of this host is a BMC").into()
         });
     };
@@ -166,72 +171,83 @@ fn read_remote(config: &Path, name: &str, memory: &mut BmcCache) -> Result<Vec<B
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    let sensed = match bmc? {
+
+    let result = match bmc? {
         RemoteBmc::Ipmi(mut bmc) => {
-            let sensed = read_over_lan(&runtime, &mut bmc, memory);
+            let parts = read_over_lan(&runtime, &mut bmc, cache);
             runtime.block_on(bmc.close(ANSWER_TIMEOUT));
-            sensed
+            parts
         }
         RemoteBmc::Redfish(mut bmc) => {
-            let sensed =
-                runtime.block_on(bmc.find_system_path(REDFISH_TIMEOUT)).map_err(unread).and_then(|system| {
+            let parts = runtime
+                .block_on(bmc.find_system_path(REDFISH_TIMEOUT))
+                .map_err(check_error)
+                .and_then(|system_path| {
                     let mut get =
-                        |path: &str| runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(unread);
-                    let mut sensed = redfish::read(&system, &mut get)?;
-                    sensed.extend(memory.redfish_log.read(&system, &mut get));
-                    memory.is_log_read = memory.redfish_log.is_at_end();
-                    Ok(sensed)
+                        |path: &str| runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(check_error);
+                    read_over_redfish(&system_path, &mut get, cache)
                 });
             runtime.block_on(bmc.close(REDFISH_TIMEOUT));
-            sensed
+            parts
         }
     };
-    let sensed = sensed.and_then(|sensed| {
-        match sensed
-            .iter()
-            .all(|one| one.reading.group == PartGroup::Board && one.reading.state == PartHealth::Ok)
-        {
-            true => Err("it has no sensors".to_owned().into()),
-            false => Ok(sensed),
-        }
-    });
-    sensed.map_err(|unread| HostCheckError {
-        reason: format!("the fence device {device}: {}", unread.reason),
-        retry_delay: unread.retry_delay.max(AFTER_FAILURE),
+    result.and_then(require_sensors).map_err(|error| HostCheckError {
+        reason: format!("the fence device {device}: {}", error.reason),
+        retry_delay: error.retry_delay.max(RETRY_AFTER_FAILURE),
         part_fault: None,
     })
+}
+
+/// Rejects a reading that only shows that the BMC itself is alive.
+fn require_sensors(parts: Vec<BmcPart>) -> Result<Vec<BmcPart>, HostCheckError> {
+    if parts.iter().all(|part| part.reading.group == PartGroup::Board && part.reading.state == PartHealth::Ok)
+    {
+        return Err("it has no sensors".to_owned().into());
+    }
+    Ok(parts)
+}
+
+fn read_over_redfish(
+    system_path: &str,
+    get: redfish::GetResource<'_>,
+    cache: &mut BmcCache,
+) -> Result<Vec<BmcPart>, HostCheckError> {
+    let mut parts = redfish::read(system_path, get)?;
+    parts.extend(cache.redfish_log.read(system_path, get));
+    cache.is_log_read = cache.redfish_log.is_at_end();
+    Ok(parts)
 }
 
 fn read_over_lan(
     runtime: &Runtime,
     bmc: &mut IpmiSensors,
-    memory: &mut BmcCache,
+    cache: &mut BmcCache,
 ) -> Result<Vec<BmcPart>, HostCheckError> {
-    let mut timeout = LOGIN_TIMEOUT;
-    let mut ask = |question: &Message, lun| {
-        let within = std::mem::replace(&mut timeout, ANSWER_TIMEOUT);
-        let (code, data) = runtime.block_on(bmc.query(question, lun, within)).map_err(unread)?;
+    let mut next_timeout = LOGIN_TIMEOUT;
+    let mut send = |request: &Message, lun| {
+        let timeout = std::mem::replace(&mut next_timeout, ANSWER_TIMEOUT);
+        let (code, data) = runtime.block_on(bmc.query(request, lun, timeout)).map_err(check_error)?;
         Ok(if code == 0 { IpmiResponse::Data(data) } else { IpmiResponse::Refused(code) })
     };
-    require_spare_sessions(&mut ask)?;
-    ipmi::read(&mut ask, memory)
+    require_spare_sessions(&mut send)?;
+    ipmi::read(&mut send, cache)
 }
 
-fn require_spare_sessions(ask: ipmi::IpmiTransport<'_>) -> Result<(), HostCheckError> {
-    if let IpmiResponse::Data(info) = ask(&Message::new_request(NetFn::App, GET_SESSION_INFO, vec![0]), 0)?
-        && let [_, possible, active, ..] = *info
-        && possible & 0x3f > 0
-        && (possible & 0x3f).saturating_sub(active & 0x3f) < SESSIONS_SPARED
+fn require_spare_sessions(send: ipmi::IpmiTransport<'_>) -> Result<(), HostCheckError> {
+    if let IpmiResponse::Data(info) = send(&Message::new_request(NetFn::App, GET_SESSION_INFO, vec![0]), 0)?
+        && let [_, max_sessions, active_sessions, ..] = *info
+        && max_sessions & 0x3f > 0
+        && (max_sessions & 0x3f).saturating_sub(active_sessions & 0x3f) < RESERVED_SESSIONS
     {
         return Err(HostCheckError {
-            retry_delay: AFTER_REFUSAL,
+            retry_delay: RETRY_AFTER_REFUSAL,
             .."its few free sessions are left to the fences".to_owned().into()
         });
     }
     Ok(())
 }
 
-fn unread(failure: DeviceError) -> HostCheckError {
+fn check_error(failure: DeviceError) -> HostCheckError {
     let is_refusal = matches!(
         failure,
         DeviceError::LoginRefused { .. }
@@ -239,77 +255,102 @@ fn unread(failure: DeviceError) -> HostCheckError {
             | DeviceError::PrivilegeTooLow { .. }
     );
     HostCheckError {
-        retry_delay: if is_refusal { AFTER_REFUSAL } else { Duration::ZERO },
+        retry_delay: if is_refusal { RETRY_AFTER_REFUSAL } else { Duration::ZERO },
         ..failure.to_string().into()
     }
 }
 
-/// What follows from the parts together: whether a spare supply is left, and which findings only repeat another one.
-fn combine_part_readings(mut sensed: Vec<BmcPart>, present: &mut BTreeSet<String>) -> Vec<PartReading> {
-    let is_absent = |one: &BmcPart| matches!(one.role, SensorRole::EmptySupplyBay | SensorRole::NoReading);
-    present.extend(sensed.iter().filter(|one| !is_absent(one)).map(|one| one.reading.id.clone()));
-    sensed.retain(|one| !is_absent(one) || present.contains(&one.reading.id));
-    // The host runs, so a BMC that sees no supply at all is wrong.
-    let sees_supply = sensed.iter().any(|one| one.role == SensorRole::PowerSupply);
-    let working = sensed
-        .iter()
-        .filter(|one| {
-            one.role == SensorRole::PowerSupply && one.reading.state.severity() < PartHealth::Fault.severity()
-        })
-        .count();
-    for one in &mut sensed {
-        if one.role == SensorRole::NoReading || (one.role == SensorRole::EmptySupplyBay && !sees_supply) {
-            one.reading =
-                one.reading.clone().not_checked(&format!("{} has no reading now", one.reading.name));
-        } else if one.role == SensorRole::EmptySupplyBay {
-            one.reading = one.reading.clone().with_finding(
-                PartHealth::Fault,
-                "removed",
-                &format!("{} has been removed", one.reading.name),
-            );
-        }
-        if matches!(one.role, SensorRole::PowerSupply | SensorRole::EmptySupplyBay)
-            && one.reading.state == PartHealth::Fault
-            && working < 2
-        {
-            one.reading.finding += ". The host has no spare supply";
-        }
+impl BmcPart {
+    fn is_absent(&self) -> bool {
+        matches!(self.role, SensorRole::EmptySupplyBay | SensorRole::NoReading)
     }
-    mark_causes_of_lost_redundancy(&mut sensed);
-    let explains = |one: &&BmcPart| {
-        one.role == SensorRole::RebuildingDrive
-            || (one.role != SensorRole::Summary
-                && one.reading.state.severity() >= PartHealth::Fault.severity())
-    };
-    let explained: BTreeSet<PartGroup> =
-        sensed.iter().filter(explains).map(|one| one.reading.group).collect();
-    let is_rebuilding = sensed.iter().any(|one| one.role == SensorRole::RebuildingDrive);
-    let item = |BmcPart { reading: item, role }| match role {
-        SensorRole::Summary if item.group == PartGroup::Drives && is_rebuilding => PartReading {
-            id: item.id,
-            ..PartReading::ok(item.group, &item.name, "its array is being rebuilt")
-        },
-        SensorRole::Summary if item.state != PartHealth::HostFailing => {
-            PartReading { is_alarm_redundant: explained.contains(&item.group), ..item }
-        }
-        SensorRole::Summary
-        | SensorRole::Plain
-        | SensorRole::PowerSupply
-        | SensorRole::EmptySupplyBay
-        | SensorRole::NoReading
-        | SensorRole::RebuildingDrive => item,
-    };
-    sensed.into_iter().map(item).collect()
+
+    fn is_supply_bay(&self) -> bool {
+        matches!(self.role, SensorRole::PowerSupply | SensorRole::EmptySupplyBay)
+    }
+
+    fn has_failed(&self) -> bool {
+        self.reading.state.severity() >= PartHealth::Fault.severity()
+    }
 }
 
-/// The alarm of a failed part stands for that of its group's redundancy, so it has to tell of the loss.
-fn mark_causes_of_lost_redundancy(sensed: &mut [BmcPart]) {
+/// Draws the conclusions that need all parts: which have disappeared, whether a spare power supply is left,
+/// and which findings only repeat another one.
+fn combine_part_readings(mut parts: Vec<BmcPart>, seen_part_ids: &mut BTreeSet<String>) -> Vec<PartReading> {
+    // An absent part matters only if it has been seen before. Otherwise it is just an empty socket.
+    seen_part_ids.extend(parts.iter().filter(|part| !part.is_absent()).map(|part| part.reading.id.clone()));
+    parts.retain(|part| !part.is_absent() || seen_part_ids.contains(&part.reading.id));
+
+    report_absent_parts(&mut parts);
+    report_missing_spare_supply(&mut parts);
+    mark_causes_of_lost_redundancy(&mut parts);
+    resolve_summaries(parts)
+}
+
+fn report_absent_parts(parts: &mut [BmcPart]) {
+    // The host is running, so a BMC that sees no supply at all is wrong.
+    let sees_any_supply = parts.iter().any(|part| part.role == SensorRole::PowerSupply);
+    for part in parts.iter_mut().filter(|part| part.is_absent()) {
+        let name = &part.reading.name;
+        part.reading = if part.role == SensorRole::EmptySupplyBay && sees_any_supply {
+            part.reading.clone().with_finding(
+                PartHealth::Fault,
+                "removed",
+                &format!("{name} has been removed"),
+            )
+        } else {
+            part.reading.clone().not_checked(&format!("{name} has no reading now"))
+        };
+    }
+}
+
+fn report_missing_spare_supply(parts: &mut [BmcPart]) {
+    let working_supplies =
+        parts.iter().filter(|part| part.role == SensorRole::PowerSupply && !part.has_failed()).count();
+    if working_supplies >= 2 {
+        return;
+    }
+    for part in parts {
+        if part.is_supply_bay() && part.reading.state == PartHealth::Fault {
+            part.reading.finding += ". The host has no spare supply";
+        }
+    }
+}
+
+/// Suppresses the alarm of a summary sensor if another part of its group explains it.
+fn resolve_summaries(parts: Vec<BmcPart>) -> Vec<PartReading> {
+    let explains_summary = |part: &&BmcPart| {
+        part.role == SensorRole::RebuildingDrive || (part.role != SensorRole::Summary && part.has_failed())
+    };
+    let explained_groups: BTreeSet<PartGroup> =
+        parts.iter().filter(explains_summary).map(|part| part.reading.group).collect();
+    let is_rebuilding = parts.iter().any(|part| part.role == SensorRole::RebuildingDrive);
+
+    let resolve = |BmcPart { reading, role }| {
+        if role != SensorRole::Summary {
+            reading
+        } else if reading.group == PartGroup::Drives && is_rebuilding {
+            PartReading {
+                id: reading.id,
+                ..PartReading::ok(reading.group, &reading.name, "its array is being rebuilt")
+            }
+        } else if reading.state == PartHealth::HostFailing {
+            reading
+        } else {
+            PartReading { is_alarm_redundant: explained_groups.contains(&reading.group), ..reading }
+        }
+    };
+    parts.into_iter().map(resolve).collect()
+}
+
+/// A failed part's alarm replaces that of its group's redundancy sensor, so it must also report that loss.
+fn mark_causes_of_lost_redundancy(parts: &mut [BmcPart]) {
     let degraded_groups: BTreeSet<PartGroup> =
-        sensed.iter().filter(|one| one.reading.has_lost_redundancy).map(|one| one.reading.group).collect();
-    for one in sensed.iter_mut().filter(|one| one.reading.state == PartHealth::Fault) {
-        // The host runs, so a supply that has failed was not its only one.
-        let is_supply = matches!(one.role, SensorRole::PowerSupply | SensorRole::EmptySupplyBay);
-        let is_cause = one.role != SensorRole::Summary && degraded_groups.contains(&one.reading.group);
-        one.reading.has_lost_redundancy |= is_supply || is_cause;
+        parts.iter().filter(|part| part.reading.has_lost_redundancy).map(|part| part.reading.group).collect();
+    for part in parts.iter_mut().filter(|part| part.reading.state == PartHealth::Fault) {
+        // The host is running, so a failed supply cannot have been its only one.
+        let is_supply = part.is_supply_bay();
+        let is_cause = part.role != SensorRole::Summary && degraded_groups.contains(&part.reading.group);
+        part.reading.has_lost_redundancy |= is_supply || is_cause;
     }
 }

@@ -1,7 +1,8 @@
-//! The new entries of the BMC's event log, by IPMI. Many servers tell a memory error only there, and in no sensor.
+//! Reads the new entries of the BMC's system event log (SEL) through IPMI. Many servers report a memory error
+//! only there, and not through a sensor. Section numbers refer to the IPMI 2.0 specification.
 //!
-//! The position in the log is the last entry that was read, and does not depend on the BMC's clock, which is often not set. The very first
-//! reading starts at the end of the log, because its entries may be years old.
+//! The position in the log is remembered as the last entry that was read, because the BMC's clock is often not
+//! set. The very first reading starts at the end of the log, because older entries may be years old.
 
 pub(super) mod meaning;
 #[cfg(test)]
@@ -17,17 +18,17 @@ use meaning::EventKind;
 
 /// IPMI 2.0, 31.5.
 const GET_SEL_ENTRY: u8 = 0x43;
-const FIRST: u16 = 0;
-const LAST: u16 = 0xffff;
-/// The most entries that one round reads (SAFE-12). The next round goes on there.
-const ENTRIES_MAX: usize = 256;
-/// A renumbered entry is looked for at so many lower ids (SAFE-12).
-const RENUMBERED_MAX: u16 = 64;
+const FIRST_ENTRY_ID: u16 = 0;
+const LAST_ENTRY_ID: u16 = 0xffff;
+/// Bounds the work of one round (SAFE-12). The next round continues where this one stopped.
+const MAX_ENTRIES_PER_ROUND: usize = 256;
+/// How many lower IDs are searched for a renumbered entry, which bounds the work of a round (SAFE-12).
+const MAX_RENUMBERING_DISTANCE: u16 = 64;
 /// "System event record" (32.1).
 const SYSTEM_EVENT: u8 = 0x02;
-/// Records of this type and above have no time (32.3).
-const WITHOUT_TIME: u8 = 0xe0;
-/// Times up to this one count from the start of the BMC, whose clock is not set (37.1).
+/// Records of this type and above have no timestamp (32.3).
+const FIRST_TYPE_WITHOUT_TIME: u8 = 0xe0;
+/// Timestamps up to this value count from the start of the BMC, because its clock is not set (37.1).
 const UNSET_CLOCK_MAX: u32 = 0x2000_0000;
 /// The bytes of an entry (32.1).
 const ENTRY_BYTES: u64 = 16;
@@ -56,9 +57,9 @@ pub(super) struct EventLogCursor {
     oldest: Option<Entry>,
     /// Whether entries were left for the next round.
     has_unread_entries: bool,
-    /// After `newest` has vanished, the log is read from its beginning. Entries up to this time are not new then.
+    /// If `newest` vanishes, the log is read again from its beginning. Entries up to this time then count as old.
     known_until: u32,
-    /// In such a reading, entries below this id are not new either.
+    /// While the log is read again, entries below this ID also count as old.
     known_below_id: u16,
     /// Whether the full log has been seen to overwrite its oldest entry.
     is_circular: bool,
@@ -75,19 +76,19 @@ impl EventLogCursor {
         !self.has_unread_entries
     }
 
-    /// The log itself, and the findings in it.
+    /// Reads the new entries. Returns a part for the log itself, and one for each finding.
     pub(super) fn read(
         &mut self,
-        ask: IpmiTransport<'_>,
+        send: IpmiTransport<'_>,
         info: LogInfo,
     ) -> Result<Vec<BmcPart>, HostCheckError> {
         if info.entries == 0 {
-            self.note_end();
+            self.mark_fully_read();
         } else if self.has_begun {
-            self.read_new_entries(ask, info)?;
+            self.read_new_entries(send, info)?;
         } else {
-            let newest = read_entry(ask, LAST)?.ok_or_else(invalid_response)?.1;
-            self.oldest = read_oldest(ask)?;
+            let newest = read_entry(send, LAST_ENTRY_ID)?.ok_or_else(invalid_response)?.1;
+            self.oldest = read_oldest(send)?;
             self.newest = Some(newest);
         }
         self.has_begun = true;
@@ -96,23 +97,23 @@ impl EventLogCursor {
         Ok(parts.map(|reading| BmcPart { reading, role: SensorRole::Plain }).collect())
     }
 
-    fn read_new_entries(&mut self, ask: IpmiTransport<'_>, info: LogInfo) -> Result<(), HostCheckError> {
+    fn read_new_entries(&mut self, send: IpmiTransport<'_>, info: LogInfo) -> Result<(), HostCheckError> {
         let mut next = match self.newest {
-            Some(newest) => self.find_next_id(ask, newest, info)?,
-            None => FIRST,
+            Some(newest) => self.find_next_id(send, newest, info)?,
+            None => FIRST_ENTRY_ID,
         };
-        if next != LAST {
-            let oldest = read_oldest(ask)?;
+        if next != LAST_ENTRY_ID {
+            let oldest = read_oldest(send)?;
             self.is_circular |= info.is_full() && self.oldest.is_some() && oldest != self.oldest;
             self.oldest = oldest;
         }
-        for _ in 0..ENTRIES_MAX {
-            if next == LAST {
+        for _ in 0..MAX_ENTRIES_PER_ROUND {
+            if next == LAST_ENTRY_ID {
                 break;
             }
             self.has_unread_entries = true;
             // The log has changed meanwhile, so the next round looks for the position again.
-            let Some((after, entry)) = read_entry(ask, next)? else { return Ok(()) };
+            let Some((next_id, entry)) = read_entry(send, next)? else { return Ok(()) };
             if let Some(new) = entry.finding()
                 && !self.is_known(entry)
             {
@@ -120,41 +121,41 @@ impl EventLogCursor {
                 self.events.push(entry);
             }
             self.newest = Some(entry);
-            next = after;
+            next = next_id;
         }
-        if next == LAST {
-            self.note_end();
+        if next == LAST_ENTRY_ID {
+            self.mark_fully_read();
         }
         Ok(())
     }
 
-    /// The id of the entry that follows `newest`, or [`FIRST`] if the log no longer has `newest`.
+    /// Returns the ID of the entry that follows `newest`, or [`FIRST_ENTRY_ID`] if `newest` is gone from the log.
     fn find_next_id(
         &mut self,
-        ask: IpmiTransport<'_>,
+        send: IpmiTransport<'_>,
         newest: Entry,
         info: LogInfo,
     ) -> Result<u16, HostCheckError> {
-        if let Some((after, entry)) = read_entry(ask, newest.id())?
+        if let Some((next_id, entry)) = read_entry(send, newest.id())?
             && entry == newest
         {
-            return Ok(after);
+            return Ok(next_id);
         }
-        if self.oldest.is_some() && read_oldest(ask)? == self.oldest {
+        if self.oldest.is_some() && read_oldest(send)? == self.oldest {
             // The log was neither cleared nor overwritten, so an operator has deleted the entry.
             self.known_below_id = newest.id();
         } else if info.is_full() {
             // Some circular logs renumber their entries whenever they drop the oldest one.
-            for id in (1..newest.id()).rev().take(RENUMBERED_MAX.into()) {
-                let Some((after, entry)) = read_entry(ask, id)? else { break };
+            for id in (1..newest.id()).rev().take(MAX_RENUMBERING_DISTANCE.into()) {
+                let Some((next_id, entry)) = read_entry(send, id)? else { break };
                 if entry.content() == newest.content() {
                     self.newest = Some(entry);
-                    return Ok(after);
+                    return Ok(next_id);
                 }
             }
             self.known_until = self.known_until.max(newest.time());
         }
-        Ok(FIRST)
+        Ok(FIRST_ENTRY_ID)
     }
 
     fn is_known(&self, entry: Entry) -> bool {
@@ -162,13 +163,14 @@ impl EventLogCursor {
             || (entry.time() > UNSET_CLOCK_MAX && entry.time() <= self.known_until)
     }
 
-    fn note_end(&mut self) {
+    fn mark_fully_read(&mut self) {
         self.has_unread_entries = false;
         self.known_until = 0;
         self.known_below_id = 0;
     }
 
-    /// IPMI does not say whether a log is circular, and a circular log is full all the time. So only a sign of lost events counts.
+    /// Whether the log is full and discards new events. IPMI does not say whether a log is circular, and a
+    /// circular log is always full, so further evidence is needed.
     fn drops_events(&self, info: LogInfo) -> bool {
         let has_lost_its_start = self
             .oldest
@@ -180,8 +182,8 @@ impl EventLogCursor {
 
 impl LogInfo {
     fn is_full(self) -> bool {
-        let taken = u64::from(self.entries) * ENTRY_BYTES;
-        is_full(taken, taken + u64::from(self.bytes_free))
+        let used_bytes = u64::from(self.entries) * ENTRY_BYTES;
+        is_full(used_bytes, used_bytes + u64::from(self.bytes_free))
     }
 }
 
@@ -189,7 +191,7 @@ pub(super) fn is_full(used: u64, capacity: u64) -> bool {
     used.saturating_mul(100) / capacity.max(1) >= FULL_PERCENT
 }
 
-/// The log itself as a part.
+/// Builds the reading of the event log itself, with a warning if it discards new events.
 pub(super) fn log_part(entries: u32, drops_events: bool) -> PartReading {
     let part = PartReading::ok(PartGroup::Board, "event log", &format!("{entries} entries"))
         .with_measurement("bmc event log entries", entries.into(), MeasureKind::Plain);
@@ -217,10 +219,10 @@ impl Entry {
 
     fn time(self) -> u32 {
         let [_, _, kind, first, second, third, fourth, ..] = self.0;
-        if kind < WITHOUT_TIME { u32::from_le_bytes([first, second, third, fourth]) } else { 0 }
+        if kind < FIRST_TYPE_WITHOUT_TIME { u32::from_le_bytes([first, second, third, fourth]) } else { 0 }
     }
 
-    /// `None`: the entry has a format of the vendor.
+    /// Returns `None` for an entry in a vendor's own format.
     fn kind(self) -> Option<EventKind> {
         let [_, _, SYSTEM_EVENT, .., sensor_type, _, event_type, data, _, _] = self.0 else { return None };
         Some(EventKind { sensor_type, event_type, offset: data & 0x0f })
@@ -232,20 +234,20 @@ impl Entry {
     }
 }
 
-fn read_oldest(ask: IpmiTransport<'_>) -> Result<Option<Entry>, HostCheckError> {
-    Ok(read_entry(ask, FIRST)?.map(|(_, entry)| entry))
+fn read_oldest(send: IpmiTransport<'_>) -> Result<Option<Entry>, HostCheckError> {
+    Ok(read_entry(send, FIRST_ENTRY_ID)?.map(|(_, entry)| entry))
 }
 
-/// The id of the next entry, and this one. `None`: the log does not have it.
-fn read_entry(ask: IpmiTransport<'_>, id: u16) -> Result<Option<(u16, Entry)>, HostCheckError> {
+/// Returns the ID of the following entry together with entry `id`, or `None` if there is no such entry.
+fn read_entry(send: IpmiTransport<'_>, id: u16) -> Result<Option<(u16, Entry)>, HostCheckError> {
     let [low, high] = id.to_le_bytes();
-    match ask(&Message::new_request(NetFn::Storage, GET_SEL_ENTRY, vec![0, 0, low, high, 0, 0xff]), 0)? {
+    match send(&Message::new_request(NetFn::Storage, GET_SEL_ENTRY, vec![0, 0, low, high, 0, 0xff]), 0)? {
         IpmiResponse::Data(data) => {
             let (next, entry) = data.split_first_chunk::<2>().ok_or_else(invalid_response)?;
             Ok(Some((u16::from_le_bytes(*next), Entry(*entry.first_chunk().ok_or_else(invalid_response)?))))
         }
         IpmiResponse::Refused(NOT_PRESENT) => Ok(None),
-        // A BMC that is busy must not make old entries look new.
+        // Any other refusal is an error. Treating it as a missing entry would make old entries look new.
         IpmiResponse::Refused(code) => {
             Err(format!("the BMC does not read its event log: completion code {code:#04x}").into())
         }

@@ -8,24 +8,25 @@ use serde::{Deserialize, Serialize};
 
 use super::events::EventLogCursor;
 use super::redfish_log::LogPosition;
-use super::{AFTER_FAILURE, BmcCache, BmcPart, HostCheckError, SensorRole};
+use super::{BmcCache, BmcPart, HostCheckError, RETRY_AFTER_FAILURE, SensorRole};
 
-/// A BMC is often busy after a boot, while failback waits for its log. So the first failures are followed by this short pause.
+/// The delay after the first failures following a boot. It is short because a BMC is often busy then, and
+/// failback waits for its event log.
 const QUICK_RETRY_DELAY: Duration = Duration::from_secs(30);
-const QUICK_RETRIES_MAX: u8 = 8;
+const MAX_QUICK_RETRIES: u8 = 8;
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct LastingMemory {
+struct LastingState {
     ipmi_log: EventLogCursor,
     redfish_log: Option<LogPosition>,
     part_ids: BTreeSet<String>,
 }
 
 impl BmcCache {
-    /// Takes over the memory of an earlier boot. What this boot has noted is newer, and so is kept.
-    pub(super) fn recall(&mut self, stored: &str) {
-        let Ok(stored) = serde_json::from_str::<LastingMemory>(stored) else { return };
+    /// Restores the state from an earlier boot, except where this boot has already recorded something newer.
+    pub(super) fn restore(&mut self, stored: &str) {
+        let Ok(stored) = serde_json::from_str::<LastingState>(stored) else { return };
         if !self.event_log.has_begun() {
             self.event_log = stored.ipmi_log;
         }
@@ -39,7 +40,7 @@ impl BmcCache {
     }
 
     /// A supply that was pulled out, or a failed fan without a reading, must not look like an empty socket after a reboot.
-    pub(super) fn note_lasting_parts(&mut self, parts: &[BmcPart]) {
+    pub(super) fn update_lasting_parts(&mut self, parts: &[BmcPart]) {
         for BmcPart { reading, role } in parts {
             if *role == SensorRole::PowerSupply || reading.state.is_finding() {
                 self.lasting_part_ids.insert(reading.id.clone());
@@ -49,17 +50,18 @@ impl BmcCache {
         }
     }
 
-    /// Shortens the pause after a failed reading, until the log has been read in this boot. A refused login keeps its long pause.
+    /// Shortens the delay after a failed reading, until the log has been read in this boot. A refused login
+    /// keeps its long delay.
     pub(super) fn retry_soon_after_boot(
         &mut self,
         mut result: Result<Vec<BmcPart>, HostCheckError>,
     ) -> Result<Vec<BmcPart>, HostCheckError> {
         if !self.is_log_pending() {
-            self.quick_retries = QUICK_RETRIES_MAX;
+            self.quick_retries = MAX_QUICK_RETRIES;
         }
         if let Err(error) = &mut result
-            && error.retry_delay == AFTER_FAILURE
-            && self.quick_retries < QUICK_RETRIES_MAX
+            && error.retry_delay == RETRY_AFTER_FAILURE
+            && self.quick_retries < MAX_QUICK_RETRIES
         {
             self.quick_retries += 1;
             error.retry_delay = QUICK_RETRY_DELAY;
@@ -73,12 +75,12 @@ impl BmcCache {
     }
 
     pub(super) fn progress(&self) -> BmcProgress {
-        let lasting = LastingMemory {
+        let lasting = LastingState {
             ipmi_log: self.event_log.clone(),
             redfish_log: self.redfish_log.position.clone(),
             part_ids: self.lasting_part_ids.clone(),
         };
-        let memory = if lasting == LastingMemory::default() {
+        let memory = if lasting == LastingState::default() {
             String::new()
         } else {
             serde_json::to_string(&lasting).unwrap_or_default()

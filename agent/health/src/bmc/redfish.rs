@@ -1,5 +1,7 @@
-//! One reading of a BMC by Redfish. The service judges each part in its `Status` (DSP0268, "Status"), and its limits never raise an alarm:
-//! some makers publish wrong ones.
+//! Reads the state of a host's parts from a BMC through Redfish.
+//!
+//! Each part is judged by the `Status` that the service gives it (DSP0268, "Status"). Thresholds alone never
+//! raise an alarm, because some vendors publish wrong ones.
 
 use palisade_config::sample::is_plausible_temperature;
 use serde_json::Value;
@@ -9,8 +11,8 @@ use super::sensor_interpretation::{
 };
 use super::{BmcPart, HostCheckError, PartGroup, PartHealth, PartReading, SensorRole};
 
-/// The most resources of one reading (SAFE-12). A service needs about a second for each.
-const RESOURCES_MAX: usize = 48;
+/// Bounds the requests of one reading (SAFE-12). A service needs about a second for each.
+const MAX_RESOURCES: usize = 48;
 
 /// Up to this temperature in °C, an alarm is not about heat.
 const COLD_MAX: f64 = 25.0;
@@ -20,11 +22,11 @@ const HYSTERESIS_MAX: f64 = 10.0;
 /// No server has a higher voltage, even at its input.
 const VOLTS_MAX: f64 = 600.0;
 
-/// Reads a resource. `None`: the service does not have it.
-pub(super) type Get<'a> = &'a mut dyn FnMut(&str) -> Result<Option<Value>, HostCheckError>;
+/// Fetches the resource at a path. Returns `None` if the service does not have it.
+pub(super) type GetResource<'a> = &'a mut dyn FnMut(&str) -> Result<Option<Value>, HostCheckError>;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+enum PartKind {
     Supply,
     Voltage,
     Fan,
@@ -36,81 +38,89 @@ enum Kind {
     System,
 }
 
-struct Service<'a> {
-    get: Get<'a>,
-    left: usize,
-    found: Vec<BmcPart>,
+/// The `Health` values of Redfish, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Ok,
+    Warning,
+    Critical,
 }
 
-/// `system` is the path of this host's ComputerSystem.
-pub(super) fn read(system: &str, get: Get<'_>) -> Result<Vec<BmcPart>, HostCheckError> {
-    let system = get(system)?.unwrap_or_default();
-    let mut service = Service { get, left: RESOURCES_MAX, found: Vec::new() };
-    service.add(Kind::Memory, "the memory", field(&system, "MemorySummary"));
-    service.add(Kind::Processors, "the processor", field(&system, "ProcessorSummary"));
+struct ServiceReader<'a> {
+    get: GetResource<'a>,
+    requests_left: usize,
+    parts: Vec<BmcPart>,
+}
+
+/// `system_path` is the path of this host's ComputerSystem.
+pub(super) fn read(system_path: &str, get: GetResource<'_>) -> Result<Vec<BmcPart>, HostCheckError> {
+    let system = get(system_path)?.unwrap_or_default();
+    let mut service = ServiceReader { get, requests_left: MAX_RESOURCES, parts: Vec::new() };
+    service.add(PartKind::Memory, "the memory", field(&system, "MemorySummary"));
+    service.add(PartKind::Processors, "the processor", field(&system, "ProcessorSummary"));
     let chassis =
         service.follow(entries(field(field(&system, "Links"), "Chassis")).next().unwrap_or(&Value::Null))?;
-    service.power(&chassis)?;
-    service.cooling(&chassis)?;
+    service.read_power(&chassis)?;
+    service.read_cooling(&chassis)?;
     for storage in service.members(field(&system, "Storage"))? {
-        service.add(Kind::Storage, &format!("the storage {}", name(&storage)), &storage);
+        service.add(PartKind::Storage, &format!("the storage {}", name(&storage)), &storage);
     }
-    // On some servers, this is the only sign of a part that the standard does not know.
-    let is_explained = service.found.iter().any(|one| one.reading.state.is_finding());
+    // On some servers, the system's own status is the only sign of a failed vendor-specific part.
+    let is_explained = service.parts.iter().any(|known| known.reading.state.is_finding());
     if !is_explained {
-        service.add(Kind::System, "the server", &system);
+        service.add(PartKind::System, "the server", &system);
     }
-    Ok(service.found)
+    Ok(service.parts)
 }
 
-impl Service<'_> {
-    /// Since 2020, a service may have a resource for each part in the place of `Power` and `Thermal`.
-    fn power(&mut self, chassis: &Value) -> Result<(), HostCheckError> {
+impl ServiceReader<'_> {
+    /// Since 2020, a service may offer `PowerSubsystem` and `ThermalSubsystem` instead of `Power` and `Thermal`.
+    fn read_power(&mut self, chassis: &Value) -> Result<(), HostCheckError> {
         let power = self.follow(field(chassis, "Power"))?;
         if power.is_null() {
             let subsystem = self.follow(field(chassis, "PowerSubsystem"))?;
             let supplies = self.members(field(&subsystem, "PowerSupplies"))?;
-            self.add_all(Kind::Supply, &supplies.into());
-            self.add_all(Kind::Redundancy(PartGroup::Power), field(&subsystem, "PowerSupplyRedundancy"));
+            self.add_all(PartKind::Supply, &supplies.into());
+            self.add_all(PartKind::Redundancy(PartGroup::Power), field(&subsystem, "PowerSupplyRedundancy"));
         }
-        self.add_all(Kind::Supply, field(&power, "PowerSupplies"));
-        self.add_all(Kind::Redundancy(PartGroup::Power), field(&power, "Redundancy"));
-        self.add_all(Kind::Voltage, field(&power, "Voltages"));
+        self.add_all(PartKind::Supply, field(&power, "PowerSupplies"));
+        self.add_all(PartKind::Redundancy(PartGroup::Power), field(&power, "Redundancy"));
+        self.add_all(PartKind::Voltage, field(&power, "Voltages"));
         Ok(())
     }
 
-    fn cooling(&mut self, chassis: &Value) -> Result<(), HostCheckError> {
+    fn read_cooling(&mut self, chassis: &Value) -> Result<(), HostCheckError> {
         let thermal = self.follow(field(chassis, "Thermal"))?;
         if thermal.is_null() {
             let subsystem = self.follow(field(chassis, "ThermalSubsystem"))?;
             let fans = self.members(field(&subsystem, "Fans"))?;
-            self.add_all(Kind::Fan, &fans.into());
+            self.add_all(PartKind::Fan, &fans.into());
             let metrics = self.follow(field(&subsystem, "ThermalMetrics"))?;
             for reading in entries(field(&metrics, "TemperatureReadingsCelsius")) {
-                let sensor = self.at(field(reading, "DataSourceUri"))?;
-                self.add(Kind::Temperature, name(&sensor), &sensor);
+                let sensor = self.fetch(field(reading, "DataSourceUri"))?;
+                self.add(PartKind::Temperature, name(&sensor), &sensor);
             }
         }
-        self.add_all(Kind::Temperature, field(&thermal, "Temperatures"));
-        self.add_all(Kind::Fan, field(&thermal, "Fans"));
-        self.add_all(Kind::Redundancy(PartGroup::Cooling), field(&thermal, "Redundancy"));
+        self.add_all(PartKind::Temperature, field(&thermal, "Temperatures"));
+        self.add_all(PartKind::Fan, field(&thermal, "Fans"));
+        self.add_all(PartKind::Redundancy(PartGroup::Cooling), field(&thermal, "Redundancy"));
         Ok(())
     }
 
     fn follow(&mut self, link: &Value) -> Result<Value, HostCheckError> {
-        self.at(field(link, "@odata.id"))
+        self.fetch(field(link, "@odata.id"))
     }
 
-    fn at(&mut self, path: &Value) -> Result<Value, HostCheckError> {
+    fn fetch(&mut self, path: &Value) -> Result<Value, HostCheckError> {
         let Some(path) = path.as_str() else { return Ok(Value::Null) };
-        if self.left == 0 {
-            let item = PartReading::ok(PartGroup::Board, "further parts", "")
+        if self.requests_left == 0 {
+            let reading = PartReading::ok(PartGroup::Board, "further parts", "")
                 .not_checked("the BMC has more parts than one reading covers");
-            self.found.retain(|one| one.reading.id != item.id);
-            self.found.push(BmcPart { reading: item, role: SensorRole::Plain });
+            self.parts.retain(|known| known.reading.id != reading.id);
+            self.parts.push(BmcPart { reading, role: SensorRole::Plain });
             return Ok(Value::Null);
         }
-        self.left -= 1;
+        self.requests_left -= 1;
         Ok((self.get)(path)?.unwrap_or_default())
     }
 
@@ -119,132 +129,161 @@ impl Service<'_> {
         entries(field(&collection, "Members")).map(|member| self.follow(member)).collect()
     }
 
-    fn add_all(&mut self, kind: Kind, parts: &Value) {
-        let unnamed = if kind == Kind::Voltage { "" } else { "redundancy" };
+    fn add_all(&mut self, kind: PartKind, parts: &Value) {
+        let default_name = if kind == PartKind::Voltage { "" } else { "redundancy" };
         for (number, part) in (1..).zip(entries(parts)) {
-            let name = Some(name(part)).filter(|name| !name.is_empty()).unwrap_or(unnamed);
-            // HPE gives all supplies one name.
-            let has_number = name.contains(|letter: char| letter.is_ascii_digit());
-            let name = match kind == Kind::Supply {
-                true if !has_number => format!("power supply {number}"),
-                true if !name.to_lowercase().contains("supply") => format!("power supply {name}"),
-                true | false => name.to_owned(),
-            };
-            self.add(kind, &name, part);
+            let name = if name(part).is_empty() { default_name } else { name(part) };
+            if kind == PartKind::Supply {
+                self.add(kind, &supply_name(name, number), part);
+            } else {
+                self.add(kind, name, part);
+            }
         }
     }
 
-    fn add(&mut self, kind: Kind, name: &str, part: &Value) {
-        self.found.extend(sensed(kind, name, part).filter(|_| !name.is_empty()));
+    /// Judges a part and records it, unless it has no name.
+    fn add(&mut self, kind: PartKind, name: &str, part: &Value) {
+        if !name.is_empty() {
+            self.parts.extend(judge_part(kind, name, part));
+        }
     }
 }
 
-/// `None`: the part is not there.
-fn sensed(kind: Kind, name: &str, part: &Value) -> Option<BmcPart> {
-    let status = field(part, "Status");
-    let word = |name| field(status, name).as_str().unwrap_or_default().to_lowercase();
-    let severity = |health: String| ["ok", "warning", "critical"].iter().position(|known| *known == health);
-    let health = [word("Health"), word("HealthRollup"), status.as_str().unwrap_or_default().to_lowercase()]
-        .into_iter()
-        .filter_map(severity)
-        .max();
-    let (group, role) = match kind {
-        Kind::Supply => (PartGroup::Power, SensorRole::PowerSupply),
-        Kind::Voltage => (PartGroup::Power, SensorRole::Plain),
-        Kind::Fan | Kind::Temperature => (PartGroup::Cooling, SensorRole::Plain),
-        Kind::Redundancy(group) => (group, SensorRole::Summary),
-        Kind::Memory => (PartGroup::Memory, SensorRole::Plain),
-        Kind::Storage => (PartGroup::Drives, SensorRole::Plain),
-        Kind::Processors | Kind::System => (PartGroup::Board, SensorRole::Plain),
+/// Makes the name of a power supply unique and recognisable. HPE gives all supplies the same name.
+fn supply_name(name: &str, number: usize) -> String {
+    if !name.contains(|c: char| c.is_ascii_digit()) {
+        format!("power supply {number}")
+    } else if !name.to_lowercase().contains("supply") {
+        format!("power supply {name}")
+    } else {
+        name.to_owned()
+    }
+}
+
+impl PartKind {
+    fn group_and_role(self) -> (PartGroup, SensorRole) {
+        match self {
+            Self::Supply => (PartGroup::Power, SensorRole::PowerSupply),
+            Self::Voltage => (PartGroup::Power, SensorRole::Plain),
+            Self::Fan | Self::Temperature => (PartGroup::Cooling, SensorRole::Plain),
+            Self::Redundancy(group) => (group, SensorRole::Summary),
+            Self::Memory => (PartGroup::Memory, SensorRole::Plain),
+            Self::Storage => (PartGroup::Drives, SensorRole::Plain),
+            Self::Processors | Self::System => (PartGroup::Board, SensorRole::Plain),
+        }
+    }
+}
+
+/// Returns the worst health in a `Status`. Some services use a plain string instead of an object.
+fn parse_health(status: &Value) -> Option<Health> {
+    let parse = |value: &Value| match value.as_str()?.to_lowercase().as_str() {
+        "ok" => Some(Health::Ok),
+        "warning" => Some(Health::Warning),
+        "critical" => Some(Health::Critical),
+        _ => None,
     };
-    let item = PartReading::ok(group, name, "no fault").with_id(name.trim_start_matches("the "));
-    match word("State").as_str() {
-        "absent" if kind == Kind::Supply => {
-            return Some(BmcPart { reading: item, role: SensorRole::EmptySupplyBay });
+    [field(status, "Health"), field(status, "HealthRollup"), status].into_iter().filter_map(parse).max()
+}
+
+/// Returns the numeric reading of a part, if it has one, and its unit.
+fn measured_value(kind: PartKind, part: &Value) -> (Option<f64>, &'static str) {
+    let number = |names: &[&str]| names.iter().find_map(|name| field(part, name).as_f64());
+    match kind {
+        PartKind::Temperature => (number(&["ReadingCelsius", "Reading"]), "°C"),
+        PartKind::Voltage => (number(&["ReadingVolts"]), "V"),
+        PartKind::Fan if field(part, "ReadingUnits") == "Percent" => (number(&["Reading"]), "%"),
+        PartKind::Fan => (number(&["Reading", "ReadingRPM"]), "rpm"),
+        PartKind::Supply
+        | PartKind::Redundancy(_)
+        | PartKind::Memory
+        | PartKind::Processors
+        | PartKind::Storage
+        | PartKind::System => (None, ""),
+    }
+}
+
+/// Returns `None` if the part is absent, and its absence does not matter.
+fn judge_part(kind: PartKind, name: &str, part: &Value) -> Option<BmcPart> {
+    let status = field(part, "Status");
+    let state = field(status, "State").as_str().unwrap_or_default().to_lowercase();
+    let (group, role) = kind.group_and_role();
+    let mut reading = PartReading::ok(group, name, "no fault").with_id(name.trim_start_matches("the "));
+    match state.as_str() {
+        "absent" if kind == PartKind::Supply => {
+            return Some(BmcPart { reading, role: SensorRole::EmptySupplyBay });
         }
         // Pulling a failed fan out must not end its alarm.
-        "absent" | "disabled" if kind == Kind::Fan => {
-            return Some(BmcPart { reading: item, role: SensorRole::NoReading });
+        "absent" | "disabled" if kind == PartKind::Fan => {
+            return Some(BmcPart { reading, role: SensorRole::NoReading });
         }
-        // A supply without input power may be disabled too.
-        "absent" | "disabled" if kind != Kind::Supply => return None,
+        // A disabled supply is still judged, because it may have lost its input power.
+        "absent" | "disabled" if kind != PartKind::Supply => return None,
         _ => {}
     }
-    let number = |names: &[&str]| names.iter().find_map(|name| field(part, name).as_f64());
-    let (value, unit) = match kind {
-        Kind::Temperature => (number(&["ReadingCelsius", "Reading"]), "°C"),
-        Kind::Voltage => (number(&["ReadingVolts"]), "V"),
-        Kind::Fan if field(part, "ReadingUnits") == "Percent" => (number(&["Reading"]), "%"),
-        Kind::Fan => (number(&["Reading", "ReadingRPM"]), "rpm"),
-        Kind::Supply
-        | Kind::Redundancy(_)
-        | Kind::Memory
-        | Kind::Processors
-        | Kind::Storage
-        | Kind::System => (None, ""),
-    };
-    let is_offline = word("State") == "unavailableoffline";
-    let is_in_alarm = health.is_some_and(|health| health > 0);
-    if is_in_alarm && is_sensor_broken(kind, part, value, is_offline, health == Some(2)) {
+
+    let health = parse_health(status);
+    let (value, unit) = measured_value(kind, part);
+    let is_offline = state == "unavailableoffline";
+    let is_critical = health == Some(Health::Critical);
+    let is_in_alarm = is_critical || health == Some(Health::Warning);
+    if is_in_alarm && is_sensor_broken(kind, part, value, is_offline, is_critical) {
         let value = if is_offline { None } else { value };
-        return Some(BmcPart { reading: with_broken_sensor(item, value, unit), role });
+        return Some(BmcPart { reading: with_broken_sensor(reading, value, unit), role });
     }
-    if is_offline && matches!(kind, Kind::Temperature | Kind::Voltage) {
-        return Some(BmcPart { reading: item, role: SensorRole::NoReading });
+    if is_offline && matches!(kind, PartKind::Temperature | PartKind::Voltage) {
+        return Some(BmcPart { reading, role: SensorRole::NoReading });
     }
-    let item = if value.is_some() {
-        with_value(item, value, unit, number(&["UpperThresholdCritical"]))
-    } else {
-        item
-    };
-    let is_critical = match health {
-        None => return Some(BmcPart { reading: item, role: SensorRole::NoReading }),
-        Some(0) => return Some(BmcPart { reading: item, role }),
-        Some(health) => health == 2,
-    };
-    let state = if is_critical { PartHealth::Fault } else { PartHealth::Warning };
-    let (state, words) = match kind {
-        Kind::Temperature | Kind::Fan | Kind::Voltage => {
-            // A temperature is also critical if the room is too cold.
-            let is_hot = kind == Kind::Temperature && value.is_some_and(|degrees| degrees > COLD_MAX);
-            let item = with_crossed_limit(
-                item,
-                kind == Kind::Fan,
-                if is_hot { CrossedLimit::UpperTemperature } else { CrossedLimit::Unspecified },
-                is_critical,
-            );
-            // The probe may drain the host, which a sensor without a reading must not cause.
-            let fails_bmc_probe = is_critical && value.is_some();
-            return Some(BmcPart { reading: PartReading { fails_bmc_probe, ..item }, role });
+
+    if value.is_some() {
+        reading = with_value(reading, value, unit, field(part, "UpperThresholdCritical").as_f64());
+    }
+    Some(match health {
+        None => BmcPart { reading, role: SensorRole::NoReading },
+        Some(Health::Ok) => BmcPart { reading, role },
+        Some(Health::Warning | Health::Critical) => {
+            BmcPart { reading: with_alarm(reading, kind, value, is_critical), role }
         }
-        Kind::Memory if is_critical => (PartHealth::HostFailing, format!("is critical. {MAY_CRASH_WARNING}")),
-        Kind::Supply if is_critical => (state, "has failed, or has no input power".to_owned()),
-        Kind::Redundancy(_) => (state, "is lost or reduced".to_owned()),
-        Kind::Supply | Kind::Memory | Kind::Processors | Kind::Storage | Kind::System => (
-            state,
-            format!(
-                "is rated {} by the BMC, whose web page tells more",
-                if is_critical { "critical" } else { "with a warning" }
-            ),
-        ),
+    })
+}
+
+/// Adds the finding for a part that the service rates as warning or critical.
+fn with_alarm(reading: PartReading, kind: PartKind, value: Option<f64>, is_critical: bool) -> PartReading {
+    let state = if is_critical { PartHealth::Fault } else { PartHealth::Warning };
+    let (state, description) = match kind {
+        PartKind::Temperature | PartKind::Fan | PartKind::Voltage => {
+            // A temperature is also rated critical if the room is too cold.
+            let is_hot = kind == PartKind::Temperature && value.is_some_and(|degrees| degrees > COLD_MAX);
+            let limit = if is_hot { CrossedLimit::UpperTemperature } else { CrossedLimit::Unspecified };
+            let reading = with_crossed_limit(reading, kind == PartKind::Fan, limit, is_critical);
+            // A failed probe may drain the host, which a sensor without a reading must not cause.
+            return PartReading { fails_bmc_probe: is_critical && value.is_some(), ..reading };
+        }
+        PartKind::Memory if is_critical => {
+            (PartHealth::HostFailing, format!("is critical. {MAY_CRASH_WARNING}"))
+        }
+        PartKind::Supply if is_critical => (state, "has failed, or has no input power".to_owned()),
+        PartKind::Redundancy(_) => (state, "is lost or reduced".to_owned()),
+        PartKind::Supply | PartKind::Memory | PartKind::Processors | PartKind::Storage | PartKind::System => {
+            let rating = if is_critical { "critical" } else { "with a warning" };
+            (state, format!("is rated {rating} by the BMC, whose web page tells more"))
+        }
     };
-    let what = format!("{} {words}", item.name);
-    let item = item.with_lost_redundancy(matches!(kind, Kind::Redundancy(_)));
-    Some(BmcPart { reading: item.with_finding(state, "", &what), role })
+    let message = format!("{} {description}", reading.name);
+    reading.with_lost_redundancy(matches!(kind, PartKind::Redundancy(_))).with_finding(state, "", &message)
 }
 
 /// Whether the alarm of a sensor is about the sensor itself. OpenBMC rates a sensor as critical if it cannot read it.
 fn is_sensor_broken(
-    kind: Kind,
+    kind: PartKind,
     part: &Value,
     value: Option<f64>,
     is_offline: bool,
     is_critical: bool,
 ) -> bool {
-    if kind == Kind::Voltage {
+    if kind == PartKind::Voltage {
         return is_offline || value.is_some_and(|volts| volts.abs() > VOLTS_MAX);
     }
-    if kind != Kind::Temperature {
+    if kind != PartKind::Temperature {
         return false;
     }
     let Some(degrees) = value else { return true };
@@ -257,13 +296,13 @@ fn is_sensor_broken(
     is_critical && degrees > COLD_MAX && limit.is_some_and(|limit| degrees + HYSTERESIS_MAX < limit)
 }
 
-/// Services differ in the case of some names, such as `HealthRollUp`.
+/// Looks up a property regardless of case, because services differ in names such as `HealthRollUp`.
 pub(super) fn field<'a>(resource: &'a Value, name: &str) -> &'a Value {
     let mut fields = resource.as_object().into_iter().flatten();
     fields.find(|(known, _)| known.eq_ignore_ascii_case(name)).map_or(&Value::Null, |(_, value)| value)
 }
 
-/// Some services write a single object in the place of a list.
+/// Iterates over the objects in a list. Some services send a single object instead of a list.
 pub(super) fn entries(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().map_or(std::slice::from_ref(list), Vec::as_slice).iter().filter(|entry| entry.is_object())
 }

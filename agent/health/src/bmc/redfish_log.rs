@@ -1,4 +1,4 @@
-//! The new entries of the BMC's event log, by Redfish (DSP0268, "LogService" and "LogEntry").
+//! Reads the new entries of the BMC's event log through Redfish (DSP0268, "LogService" and "LogEntry").
 //!
 //! Services list their entries from the oldest or from the newest, in pages, and some list only links. So each reading walks back from the
 //! newest entry until it meets a known one. The very first reading starts at the end of the log.
@@ -14,24 +14,24 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::events::{is_full, log_part};
-use super::redfish::{Get, entries, field};
+use super::redfish::{GetResource, entries, field};
 use super::{BmcPart, HostCheckError, PartGroup, PartReading, SensorRole};
 
 /// The names of the log with the hardware's events, the most specific first: those of HPE, Lenovo, Dell and others, Supermicro, and OpenBMC.
 const LOG_NAMES: [&str; 8] =
     ["iml", "platformlog", "standardlog", "sel", "log1", "eventlog", "systemlog", "log"];
-/// The most pages, and the most entries that are only links, of one reading (SAFE-12).
-const PAGES_MAX: usize = 32;
-const LINKS_MAX: usize = 32;
-/// The position consists of so many entries, because an operator may delete the newest ones.
-const MARKS_MAX: usize = 4;
-/// The rounds without a reading of the log, after a failure and after a search that has found no log.
+/// Bounds on the requests of one reading (SAFE-12): for pages, and for entries that are listed only as links.
+const MAX_PAGES: usize = 32;
+const MAX_LINKS: usize = 32;
+/// The position is remembered as several entries, because an operator may delete the newest ones.
+const MAX_MARKS: usize = 4;
+/// How many rounds skip the log after a failure, and after a search that has found no log.
 const PAUSE_AFTER_FAILURE: u32 = 5;
 const PAUSE_WITHOUT_LOG: u32 = 120;
 /// An earlier `Created` comes from a clock that is not set.
 const FIRST_VALID_YEAR: &str = "2010";
 
-/// What one boot knows about the log.
+/// The state of the log reader, which is kept until the next reboot.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RedfishLog {
@@ -46,7 +46,7 @@ pub(super) struct RedfishLog {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct LogService {
     entries_path: String,
-    /// The number of entries at which the log stops. `None`: it is circular, or does not say.
+    /// The number of entries at which the log stops. `None` if it is circular, or does not say.
     capacity: Option<u64>,
 }
 
@@ -86,8 +86,9 @@ impl RedfishLog {
         self.failure.is_none()
     }
 
-    /// The log itself, and the findings in it. A log that cannot be read does not hide the sensors.
-    pub(super) fn read(&mut self, system_path: &str, get: Get<'_>) -> Vec<BmcPart> {
+    /// Returns a part for the log itself, and one for each finding. A failure is reported as a part, so that it
+    /// does not discard the sensor readings.
+    pub(super) fn read(&mut self, system_path: &str, get: GetResource<'_>) -> Vec<BmcPart> {
         let mut parts = Vec::new();
         if self.paused_rounds > 0 {
             self.paused_rounds -= 1;
@@ -110,8 +111,12 @@ impl RedfishLog {
         parts.into_iter().map(|reading| BmcPart { reading, role: SensorRole::Plain }).collect()
     }
 
-    /// `None`: the BMC has no log.
-    fn read_log(&mut self, system_path: &str, get: Get<'_>) -> Result<Option<PartReading>, HostCheckError> {
+    /// Returns the reading of the log itself, or `None` if the BMC has no log.
+    fn read_log(
+        &mut self,
+        system_path: &str,
+        get: GetResource<'_>,
+    ) -> Result<Option<PartReading>, HostCheckError> {
         if self.service.is_none() {
             self.service = find_service(system_path, get)?;
         }
@@ -137,7 +142,7 @@ impl RedfishLog {
 
 impl LogPosition {
     /// Fetches the pages from the known position to the newest entry.
-    fn list(&self, get: Get<'_>, is_first_reading: bool) -> Result<Listing, HostCheckError> {
+    fn list(&self, get: GetResource<'_>, is_first_reading: bool) -> Result<Listing, HostCheckError> {
         let has_position = |page: &Value| {
             self.marks.first().is_some_and(|mark| members(page).any(|entry| id_of(entry) == mark.id))
         };
@@ -152,7 +157,7 @@ impl LogPosition {
             Some(page) => page,
             None => {
                 path.clone_from(&self.entries_path);
-                require(get, &path)?
+                get_required(get, &path)?
             }
         };
         let is_newest_first = !is_from_last_page && is_descending(&page);
@@ -161,16 +166,19 @@ impl LogPosition {
         for pages in 1.. {
             listed.extend(members(&page).cloned());
             let has_enough =
-                is_newest_first && (is_first_reading || has_position(&page) || pages == PAGES_MAX);
+                is_newest_first && (is_first_reading || has_position(&page) || pages == MAX_PAGES);
             // Some services link to a further page from each page, even from an empty one.
             let is_last =
                 members(&page).next().is_none() || total.is_some_and(|total| listed.len() as u64 >= total);
-            let next = field(&page, "Members@odata.nextLink").as_str().filter(|next| *next != path);
-            let Some(next) = next.filter(|_| !has_enough && !is_last).map(str::to_owned) else { break };
-            if pages == PAGES_MAX {
+            if has_enough || is_last {
+                break;
+            }
+            let next_link = field(&page, "Members@odata.nextLink").as_str().filter(|next| *next != path);
+            let Some(next) = next_link.map(str::to_owned) else { break };
+            if pages == MAX_PAGES {
                 return Err("it is too long to be read. Clear it on the BMC's web page".to_owned().into());
             }
-            page = require(get, &next)?;
+            page = get_required(get, &next)?;
             if members(&page).next().is_some() {
                 path = next;
             }
@@ -187,33 +195,33 @@ impl LogPosition {
     fn advance(
         &mut self,
         listing: Listing,
-        get: Get<'_>,
+        get: GetResource<'_>,
         is_first_reading: bool,
     ) -> Result<(), HostCheckError> {
-        let most = if is_first_reading { MARKS_MAX } else { usize::MAX };
+        let limit = if is_first_reading { MAX_MARKS } else { usize::MAX };
         let mut new_entries = Vec::new();
-        let mut links_left = LINKS_MAX;
+        let mut links_left = MAX_LINKS;
         let mut has_met_mark = false;
-        for mut entry in listing.newest_first.into_iter().take(most) {
-            if let Some(path) =
-                link(&entry).filter(|_| field(&entry, "Id").is_null() && field(&entry, "Message").is_null())
-            {
+        for mut entry in listing.newest_first.into_iter().take(limit) {
+            let is_only_link = field(&entry, "Id").is_null() && field(&entry, "Message").is_null();
+            if is_only_link && let Some(path) = link(&entry) {
                 if links_left == 0 {
                     break;
                 }
                 links_left -= 1;
-                entry = require(get, path)?;
+                entry = get_required(get, path)?;
             }
-            has_met_mark = self.marks.contains(&EntryMark::of(&entry));
+            has_met_mark = self.marks.contains(&EntryMark::from_entry(&entry));
             if has_met_mark {
                 break;
             }
             new_entries.push(entry);
         }
-        let marks: Vec<EntryMark> = new_entries.iter().take(MARKS_MAX).map(EntryMark::of).collect();
-        if !has_met_mark && let Some(at) = new_entries.iter().position(|entry| self.is_renumbered_mark(entry))
+        let marks: Vec<EntryMark> = new_entries.iter().take(MAX_MARKS).map(EntryMark::from_entry).collect();
+        if !has_met_mark
+            && let Some(index) = new_entries.iter().position(|entry| self.is_renumbered_mark(entry))
         {
-            new_entries.truncate(at);
+            new_entries.truncate(index);
         }
         if !is_first_reading {
             for finding in new_entries.iter().rev().filter_map(meaning::finding) {
@@ -222,14 +230,14 @@ impl LogPosition {
             }
         }
         self.marks.splice(0..0, marks);
-        self.marks.truncate(MARKS_MAX);
+        self.marks.truncate(MAX_MARKS);
         self.page_path = listing.page_path;
         Ok(())
     }
 
     /// Some circular logs renumber their entries whenever they drop the oldest one.
     fn is_renumbered_mark(&self, entry: &Value) -> bool {
-        let EntryMark { created, message, repeats, .. } = EntryMark::of(entry);
+        let EntryMark { created, message, repeats, .. } = EntryMark::from_entry(entry);
         created.as_str() >= FIRST_VALID_YEAR
             && self
                 .marks
@@ -239,7 +247,7 @@ impl LogPosition {
 }
 
 impl EntryMark {
-    fn of(entry: &Value) -> Self {
+    fn from_entry(entry: &Value) -> Self {
         Self {
             id: id_of(entry),
             created: sanitize_device_text(text(entry, "Created")),
@@ -250,7 +258,7 @@ impl EntryMark {
 }
 
 /// Looks among the logs of the system, and then among those of its BMC.
-fn find_service(system_path: &str, get: Get<'_>) -> Result<Option<LogService>, HostCheckError> {
+fn find_service(system_path: &str, get: GetResource<'_>) -> Result<Option<LogService>, HostCheckError> {
     let system = get(system_path)?.unwrap_or_default();
     let manager = entries(field(field(&system, "Links"), "ManagedBy")).next().unwrap_or(&Value::Null);
     let manager = follow(get, manager)?;
@@ -268,7 +276,7 @@ fn find_service(system_path: &str, get: Get<'_>) -> Result<Option<LogService>, H
             }
             let stops_when_full = text(&log, "OverWritePolicy").eq_ignore_ascii_case("NeverOverWrites");
             let capacity =
-                field(&log, "MaxNumberOfRecords").as_u64().filter(|most| stops_when_full && *most > 0);
+                field(&log, "MaxNumberOfRecords").as_u64().filter(|limit| stops_when_full && *limit > 0);
             return Ok(Some(LogService { entries_path: entries_path.to_owned(), capacity }));
         }
     }
@@ -315,19 +323,19 @@ fn link(resource: &Value) -> Option<&str> {
     field(resource, "@odata.id").as_str()
 }
 
-/// The id of a resource, which is also the last step of a link to it.
+/// The ID of a resource. For a bare link, this is the last segment of its path.
 fn id_of(resource: &Value) -> String {
-    let last_step = || link(resource)?.trim_end_matches('/').rsplit('/').next();
-    sanitize_device_text(field(resource, "Id").as_str().or_else(last_step).unwrap_or_default())
+    let last_segment = || link(resource)?.trim_end_matches('/').rsplit('/').next();
+    sanitize_device_text(field(resource, "Id").as_str().or_else(last_segment).unwrap_or_default())
 }
 
-fn follow(get: Get<'_>, resource: &Value) -> Result<Value, HostCheckError> {
+fn follow(get: GetResource<'_>, resource: &Value) -> Result<Value, HostCheckError> {
     match link(resource) {
         Some(path) => Ok(get(path)?.unwrap_or_default()),
         None => Ok(Value::Null),
     }
 }
 
-fn require(get: Get<'_>, path: &str) -> Result<Value, HostCheckError> {
+fn get_required(get: GetResource<'_>, path: &str) -> Result<Value, HostCheckError> {
     get(path)?.ok_or_else(|| format!("{} does not exist", sanitize_device_text(path)).into())
 }

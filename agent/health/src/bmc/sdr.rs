@@ -1,5 +1,8 @@
-//! The descriptions of a BMC's sensors: IPMI 2.0, 33 "SDR Repository", 43.1 and 43.2 "Full" and "Compact Sensor Record", and 36.3 "Sensor
-//! Reading Conversion Formula". They are parsed here, because ipmi-rs reads past the end of a short one.
+//! Reads and parses a BMC's sensor data records (SDRs), which describe its sensors.
+//!
+//! They are parsed here because ipmi-rs reads past the end of a short record. Section numbers refer to IPMI 2.0:
+//! see 33 "SDR Repository", 43.1 "Full Sensor Record", 43.2 "Compact Sensor Record", and 36.3 "Sensor Reading
+//! Conversion Formula".
 
 use ipmi_rs_core::connection::{Message, NetFn};
 use serde::{Deserialize, Serialize};
@@ -7,33 +10,33 @@ use serde::{Deserialize, Serialize};
 use super::HostCheckError;
 use super::ipmi::{IpmiResponse, IpmiTransport, invalid_response, request_data};
 
-/// The bytes before what a record's length counts.
-const HEADER: u8 = 5;
-/// The types of records.
+/// The size of a record's header, which the record's length field does not count.
+const HEADER_BYTES: u8 = 5;
+// Record types.
 const FULL: u8 = 0x01;
 const COMPACT: u8 = 0x02;
 /// The address of the BMC. The sensors of the BIOS reuse its numbers, and cannot be read.
-const BMC: u8 = 0x20;
-/// Its readable thresholds: the upper critical one.
+const BMC_ADDRESS: u8 = 0x20;
+/// The bit for the upper critical threshold in the mask of readable thresholds.
 const UPPER_CRITICAL: u8 = 1 << 4;
-/// The longest name.
-const NAME_MAX: usize = 16;
-/// The most records that are looked through (SAFE-12).
-const RECORDS_MAX: usize = 1024;
-/// So much of a record is asked for at once: all of it; and of a BMC that refuses that.
-const PARTS: [u8; 2] = [u8::MAX, 16];
-/// Table G-1.
+/// The maximum length of a sensor's name.
+const MAX_NAME_BYTES: usize = 16;
+/// Bounds the work of reading the repository (SAFE-12).
+const MAX_RECORDS: usize = 1024;
+/// The chunk size for a BMC that refuses to send a whole record at once.
+const SMALL_CHUNK_BYTES: u8 = 16;
+// Commands (table G-1).
 const GET_SDR_INFO: u8 = 0x20;
 const RESERVE_SDR: u8 = 0x22;
 const GET_SDR: u8 = 0x23;
-/// Another reader, such as ipmitool, has made a reservation of its own.
+/// The completion code that results if another reader, such as ipmitool, has made its own reservation.
 const RESERVATION_CANCELLED: u8 = 0xc5;
-const RESERVATIONS_MAX: usize = 8;
+const MAX_RESERVATIONS: usize = 8;
 
-/// The records that were read, for as long as they do not change.
+/// A cache of the BMC's sensor records. They are read again when the repository changes.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct SdrRepository {
-    /// When it was last changed, by its own word, and how many records it has.
+    /// The repository's record count and modification timestamps.
     version: Vec<u8>,
     records: Vec<Vec<u8>>,
 }
@@ -41,32 +44,33 @@ pub(super) struct SdrRepository {
 /// A sensor of the BMC.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct SensorRecord {
-    /// As its maker calls it.
+    /// The name that the vendor has given the sensor.
     pub(super) name: String,
-    /// Whether an earlier sensor has the same name, and whether any other has.
+    /// Whether an earlier sensor has the same name.
     pub(super) has_name_of_earlier_sensor: bool,
+    /// Whether any other sensor has the same name.
     pub(super) has_ambiguous_name: bool,
     pub(super) lun: u8,
     pub(super) number: u8,
-    /// Which of the parts of its kind it belongs to.
+    /// Tells apart parts of the same kind, such as two processors.
     pub(super) entity_instance: u8,
     /// Table 42-3.
     pub(super) sensor_type: u8,
     /// Table 42-1.
     pub(super) reading_type: u8,
-    /// The states that a discrete sensor can have. Some also set other bits.
+    /// The states that a discrete sensor can have. Some sensors also set other bits, which must be ignored.
     pub(super) state_mask: u16,
     base_unit: u8,
-    percentage: bool,
+    is_percentage: bool,
     upper_critical: Option<u8>,
-    /// `None`: its readings are on no straight line, or no numbers.
-    line: Option<Line>,
+    /// `None` if the readings are not numeric, or not linear.
+    conversion: Option<LinearConversion>,
 }
 
 /// y = (m x + b 10^b_exponent) 10^exponent.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Line {
-    format: Format,
+struct LinearConversion {
+    format: RawFormat,
     m: i16,
     b: i16,
     b_exponent: i8,
@@ -74,68 +78,68 @@ struct Line {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Format {
+enum RawFormat {
     Unsigned,
     OnesComplement,
     TwosComplement,
 }
 
 impl SdrRepository {
-    /// The sensors whose meaning is known.
-    pub(super) fn sensors(&mut self, ask: IpmiTransport<'_>) -> Result<Vec<SensorRecord>, HostCheckError> {
-        let info = request_data(ask, &Message::new_request(NetFn::Storage, GET_SDR_INFO, Vec::new()))?;
-        // Free room and operations change nothing that is read here (33.9).
+    /// Returns the supported sensors, and refreshes the cache first if the repository has changed.
+    pub(super) fn sensors(&mut self, send: IpmiTransport<'_>) -> Result<Vec<SensorRecord>, HostCheckError> {
+        let info = request_data(send, &Message::new_request(NetFn::Storage, GET_SDR_INFO, Vec::new()))?;
+        // Leave out the free space and the supported operations, which do not affect the records (33.9).
         let version: Vec<u8> =
             [1..3, 5..13].into_iter().flat_map(|range| info.get(range)).flatten().copied().collect();
         if version != self.version {
-            *self = Self {
-                records: if version.starts_with(&[0, 0]) { Vec::new() } else { records(ask)? },
-                version,
-            };
+            let is_empty = version.starts_with(&[0, 0]);
+            let records = if is_empty { Vec::new() } else { read_records(send)? };
+            *self = Self { version, records };
         }
-        let mut all: Vec<SensorRecord> = self
+        let mut sensors: Vec<SensorRecord> = self
             .records
             .iter()
             .flat_map(|record| SensorRecord::parse(record))
             .filter(super::sensor_interpretation::is_supported)
             .collect();
-        let names: Vec<String> = all.iter().map(|sensor| sensor.name.clone()).collect();
-        for (at, sensor) in all.iter_mut().enumerate() {
-            sensor.has_name_of_earlier_sensor = names.iter().take(at).any(|name| *name == sensor.name);
+        let names: Vec<String> = sensors.iter().map(|sensor| sensor.name.clone()).collect();
+        for (index, sensor) in sensors.iter_mut().enumerate() {
+            sensor.has_name_of_earlier_sensor = names.iter().take(index).any(|name| *name == sensor.name);
             sensor.has_ambiguous_name = sensor.has_name_of_earlier_sensor
-                || names.iter().skip(at + 1).any(|name| *name == sensor.name);
+                || names.iter().skip(index + 1).any(|name| *name == sensor.name);
         }
-        Ok(all)
+        Ok(sensors)
     }
 }
 
-/// Parts of a record are read under a reservation (33.11, 33.12).
-struct Reader<'a> {
-    ask: IpmiTransport<'a>,
+/// Reads records in chunks, which requires a reservation (33.11, 33.12).
+struct RecordReader<'a> {
+    send: IpmiTransport<'a>,
     reservation: [u8; 2],
     reservations: usize,
 }
 
-impl Reader<'_> {
+impl RecordReader<'_> {
     fn reserve(&mut self) -> Result<(), HostCheckError> {
         self.reservations += 1;
         let reservation =
-            request_data(self.ask, &Message::new_request(NetFn::Storage, RESERVE_SDR, Vec::new()))?;
+            request_data(self.send, &Message::new_request(NetFn::Storage, RESERVE_SDR, Vec::new()))?;
         self.reservation = *reservation.first_chunk().ok_or_else(invalid_response)?;
         Ok(())
     }
 
-    /// The id of the next record, and the bytes. `None`: the BMC refuses.
-    fn part(
+    /// Returns the ID of the next record and the requested bytes, or `None` if the BMC refuses or sends a
+    /// different length.
+    fn read_chunk(
         &mut self,
         record: u16,
         offset: u8,
         length: u8,
     ) -> Result<Option<(u16, Vec<u8>)>, HostCheckError> {
         loop {
-            let question = [self.reservation, record.to_le_bytes(), [offset, length]].concat();
-            match (self.ask)(&Message::new_request(NetFn::Storage, GET_SDR, question), 0)? {
-                IpmiResponse::Refused(RESERVATION_CANCELLED) if self.reservations < RESERVATIONS_MAX => {
+            let request = [self.reservation, record.to_le_bytes(), [offset, length]].concat();
+            match (self.send)(&Message::new_request(NetFn::Storage, GET_SDR, request), 0)? {
+                IpmiResponse::Refused(RESERVATION_CANCELLED) if self.reservations < MAX_RESERVATIONS => {
                     self.reserve()?
                 }
                 IpmiResponse::Refused(_) => return Ok(None),
@@ -150,30 +154,33 @@ impl Reader<'_> {
     }
 }
 
-fn records(ask: IpmiTransport<'_>) -> Result<Vec<Vec<u8>>, HostCheckError> {
-    const LAST: u16 = 0xffff;
-    let mut reader = Reader { ask, reservation: [0; 2], reservations: 0 };
+fn read_records(send: IpmiTransport<'_>) -> Result<Vec<Vec<u8>>, HostCheckError> {
+    const LAST_RECORD_ID: u16 = 0xffff;
+    let mut reader = RecordReader { send, reservation: [0; 2], reservations: 0 };
     reader.reserve()?;
-    let (mut records, mut record) = (Vec::new(), 0);
-    let [mut most, little] = PARTS;
-    for _ in 0..RECORDS_MAX {
-        let (next, mut bytes) = reader.part(record, 0, HEADER)?.ok_or_else(invalid_response)?;
+
+    let mut records = Vec::new();
+    let mut record = 0;
+    let mut chunk_bytes = u8::MAX;
+    for _ in 0..MAX_RECORDS {
+        let (next, mut bytes) = reader.read_chunk(record, 0, HEADER_BYTES)?.ok_or_else(invalid_response)?;
         if let [.., FULL | COMPACT, length] = *bytes {
-            let (mut offset, end) = (HEADER, HEADER.saturating_add(length));
+            let mut offset = HEADER_BYTES;
+            let end = HEADER_BYTES.saturating_add(length);
             while offset < end {
-                let length = most.min(end - offset);
-                match reader.part(record, offset, length)? {
+                let length = chunk_bytes.min(end - offset);
+                match reader.read_chunk(record, offset, length)? {
                     Some((_, more)) => {
                         bytes.extend(more);
                         offset += length;
                     }
-                    None if most != little => most = little,
+                    None if chunk_bytes != SMALL_CHUNK_BYTES => chunk_bytes = SMALL_CHUNK_BYTES,
                     None => return Err(invalid_response()),
                 }
             }
             records.push(bytes);
         }
-        if next == LAST {
+        if next == LAST_RECORD_ID {
             break;
         }
         record = next;
@@ -182,67 +189,46 @@ fn records(ask: IpmiTransport<'_>) -> Result<Vec<Vec<u8>>, HostCheckError> {
 }
 
 impl SensorRecord {
-    /// The sensors of a record. A compact one may stand for several. None: they are not the BMC's own, or the record is too short.
+    /// Parses a record into its sensors. A compact record may describe several. The result is empty if the
+    /// sensors are not the BMC's own, or the record is too short.
     pub(super) fn parse(record: &[u8]) -> Vec<Self> {
-        let Some(first) = Self::first(record) else { return Vec::new() };
+        let Some(first) = Self::parse_first(record) else { return Vec::new() };
         let (Some(&COMPACT), Some(&[sharing, numbering])) = (record.get(3), record.get(23..25)) else {
             return vec![first];
         };
-        if sharing & 0x0f < 2 {
+        let sensor_count = sharing & 0x0f;
+        if sensor_count < 2 {
             return vec![first];
         }
-        // A name such as `Drive 15` is that of the first one already.
-        let stem = first.name.trim_end_matches(|letter: char| letter.is_ascii_digit());
-        let from = first
+        // If the name ends in a number, as `Drive 15` does, that is the number of the first sensor.
+        let stem = first.name.trim_end_matches(|c: char| c.is_ascii_digit());
+        let first_suffix = first
             .name
             .get(stem.len()..)
             .and_then(|digits| digits.parse().ok())
             .unwrap_or(u32::from(numbering & 0x7f));
-        let shared = |step: u8| Self {
-            name: format!("{stem}{}", from.saturating_add(step.into())),
+        let nth_sensor = |step: u8| Self {
+            name: format!("{stem}{}", first_suffix.saturating_add(step.into())),
             number: first.number.wrapping_add(step),
             entity_instance: first.entity_instance.wrapping_add(step * (numbering >> 7)),
             ..first.clone()
         };
-        (0..sharing & 0x0f).map(shared).collect()
+        (0..sensor_count).map(nth_sensor).collect()
     }
 
-    fn first(record: &[u8]) -> Option<Self> {
-        let byte = |at: usize| record.get(at).copied();
-        let (is_full, lun, number) = (byte(3)? == FULL, byte(6)? & 0x03, byte(7)?);
+    /// Parses the first sensor of a record. The indexes are the byte numbers of tables 43-1 and 43-2, minus one.
+    fn parse_first(record: &[u8]) -> Option<Self> {
+        let byte = |index: usize| record.get(index).copied();
+        let is_full = byte(3)? == FULL;
+        let lun = byte(6)? & 0x03;
+        let number = byte(7)?;
         // Logical unit 2 is the queue of messages for the host.
-        if byte(5)? != BMC || lun == 2 || !(is_full || byte(3)? == COMPACT) {
+        if byte(5)? != BMC_ADDRESS || lun == 2 || !(is_full || byte(3)? == COMPACT) {
             return None;
         }
-        let format = match byte(20)? >> 6 {
-            0 => Some(Format::Unsigned),
-            1 => Some(Format::OnesComplement),
-            2 => Some(Format::TwosComplement),
-            _ => None,
-        };
-        let (linear, m, m_high, b, b_high, exponents) =
-            (byte(23)? & 0x7f == 0, byte(24)?, byte(25)?, byte(26)?, byte(27)?, byte(29)?);
-        let line = format.filter(|_| linear && is_full).map(|format| Line {
-            format,
-            m: ten_bits(m, m_high),
-            b: ten_bits(b, b_high),
-            b_exponent: four_bits(exponents),
-            exponent: four_bits(exponents >> 4),
-        });
-        let name_at = if is_full { 47 } else { 31 };
-        let packing = byte(name_at)?;
-        let text = record
-            .get(name_at + 1..)?
-            .iter()
-            .take(usize::from(packing & 0x1f).min(NAME_MAX))
-            .take_while(|byte| **byte != 0);
-        let name: String = text.map(|byte| char::from(*byte)).filter(|char| !char.is_control()).collect();
-        // 8-bit ASCII and Latin 1 (43.15); other packings are rare, and named by their number.
-        let name = if packing >> 6 == 3 && !name.trim().is_empty() {
-            name.trim().to_owned()
-        } else {
-            format!("sensor {number}")
-        };
+
+        let name = parse_name(record.get(if is_full { 47 } else { 31 }..)?, number)?;
+        let has_upper_critical = is_full && byte(18)? & UPPER_CRITICAL != 0;
         Some(Self {
             name,
             has_name_of_earlier_sensor: false,
@@ -254,30 +240,29 @@ impl SensorRecord {
             reading_type: byte(13)?,
             state_mask: u16::from_le_bytes([byte(18)?, byte(19)?]),
             base_unit: byte(21)?,
-            percentage: byte(20)? & 1 == 1,
-            upper_critical: byte(37)
-                .filter(|_| is_full && byte(18).is_some_and(|readable| readable & UPPER_CRITICAL != 0)),
-            line,
+            is_percentage: byte(20)? & 1 == 1,
+            upper_critical: if has_upper_critical { byte(37) } else { None },
+            conversion: if is_full { LinearConversion::parse(record) } else { None },
         })
     }
 
-    /// A raw reading in the sensor's unit.
+    /// Converts a raw reading to the sensor's unit.
     pub(super) fn convert_raw(&self, raw: u8) -> Option<f64> {
-        let line = self.line?;
-        let x = match line.format {
-            Format::Unsigned => i16::from(raw),
-            Format::TwosComplement => i16::from(raw.cast_signed()),
-            Format::OnesComplement if raw & 0x80 != 0 => -i16::from(!raw),
-            Format::OnesComplement => i16::from(raw),
+        let conversion = self.conversion?;
+        let x = match conversion.format {
+            RawFormat::Unsigned => i16::from(raw),
+            RawFormat::TwosComplement => i16::from(raw.cast_signed()),
+            RawFormat::OnesComplement if raw & 0x80 != 0 => -i16::from(!raw),
+            RawFormat::OnesComplement => i16::from(raw),
         };
-        let b = f64::from(line.b) * 10f64.powi(line.b_exponent.into());
-        Some((f64::from(line.m) * f64::from(x) + b) * 10f64.powi(line.exponent.into()))
+        let b = f64::from(conversion.b) * 10f64.powi(conversion.b_exponent.into());
+        Some((f64::from(conversion.m) * f64::from(x) + b) * 10f64.powi(conversion.exponent.into()))
     }
 
-    /// In which it is told; empty for the rare ones (43.17).
+    /// The symbol of the sensor's unit, which is empty for rare units (43.17).
     pub(super) fn unit(&self) -> &'static str {
         match self.base_unit {
-            _ if self.percentage => "%",
+            _ if self.is_percentage => "%",
             1 => "°C",
             4 => "V",
             5 => "A",
@@ -287,19 +272,59 @@ impl SensorRecord {
         }
     }
 
-    /// From where on its maker calls it critical.
+    /// The upper critical threshold, in the sensor's unit.
     pub(super) fn upper_critical(&self) -> Option<f64> {
         self.upper_critical.and_then(|raw| self.convert_raw(raw))
     }
 }
 
-/// Signed; the upper two bits are those of the second byte.
-fn ten_bits(low: u8, high: u8) -> i16 {
-    let all = i16::from(high & 0xc0) << 2 | i16::from(low);
-    all << 6 >> 6
+impl LinearConversion {
+    /// Parses the conversion in a full record. Returns `None` if the readings are not numeric, or not linear.
+    fn parse(record: &[u8]) -> Option<Self> {
+        let byte = |index: usize| record.get(index).copied();
+        let format = match byte(20)? >> 6 {
+            0 => RawFormat::Unsigned,
+            1 => RawFormat::OnesComplement,
+            2 => RawFormat::TwosComplement,
+            _ => return None,
+        };
+        let is_linear = byte(23)? & 0x7f == 0;
+        if !is_linear {
+            return None;
+        }
+        let exponents = byte(29)?;
+        Some(Self {
+            format,
+            m: signed_ten_bits(byte(24)?, byte(25)?),
+            b: signed_ten_bits(byte(26)?, byte(27)?),
+            b_exponent: signed_nibble(exponents),
+            exponent: signed_nibble(exponents >> 4),
+        })
+    }
 }
 
-fn four_bits(nibble: u8) -> i8 {
+/// Parses a sensor's name, which starts with a byte for its encoding and length (43.15). Only 8-bit ASCII and
+/// Latin 1 is decoded. Other encodings are rare, and such a sensor is named by its number.
+fn parse_name(field: &[u8], number: u8) -> Option<String> {
+    let (type_and_length, text) = field.split_first()?;
+    let is_latin_1 = type_and_length >> 6 == 3;
+    let length = usize::from(type_and_length & 0x1f).min(MAX_NAME_BYTES);
+    let bytes = text.iter().take(length).take_while(|byte| **byte != 0);
+    let name: String = bytes.map(|byte| char::from(*byte)).filter(|c| !c.is_control()).collect();
+    Some(if is_latin_1 && !name.trim().is_empty() {
+        name.trim().to_owned()
+    } else {
+        format!("sensor {number}")
+    })
+}
+
+/// Sign-extends a 10-bit number, whose upper two bits are the top bits of `high`.
+fn signed_ten_bits(low: u8, high: u8) -> i16 {
+    let unsigned = i16::from(high & 0xc0) << 2 | i16::from(low);
+    unsigned << 6 >> 6
+}
+
+fn signed_nibble(nibble: u8) -> i8 {
     (nibble << 4).cast_signed() >> 4
 }
 
@@ -317,10 +342,12 @@ pub(super) mod tests {
     ];
 
     #[test]
-    fn a_description_says_what_a_reading_is() {
+    fn a_record_gives_the_name_unit_and_conversion() {
         let with = |changes: &[(usize, u8)]| {
             let mut record = RECORD;
-            changes.iter().for_each(|(at, byte)| record[*at] = *byte);
+            for (index, byte) in changes {
+                record[*index] = *byte;
+            }
             SensorRecord::parse(&record).pop()
         };
         let sensor = with(&[]).unwrap();
@@ -335,7 +362,7 @@ pub(super) mod tests {
         assert_eq!(with(&[(18, 0)]).unwrap().upper_critical(), None);
         // The tenth bit of M is a sign.
         assert_eq!(with(&[(24, 0xff), (25, 0xc0)]).unwrap().convert_raw(100), Some(-20.0));
-        // Another controller's, that of the BIOS, another kind of record.
+        // A sensor of another controller, a sensor of the BIOS, and another type of record.
         for other in [(5, 0x2c), (5, 0xb1), (3, 3)] {
             assert_eq!(with(&[other]), None, "{other:?}");
         }
@@ -344,9 +371,9 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_descriptions_or_none(mut record in proptest::collection::vec(any::<u8>(), 0..80), kind in FULL..=COMPACT, reading: [u8; 4]) {
-            for (at, byte) in [(3, kind), (5, BMC)] {
-                if let Some(place) = record.get_mut(at) {
+        fn arbitrary_records_are_parsed_without_panicking(mut record in proptest::collection::vec(any::<u8>(), 0..80), kind in FULL..=COMPACT, reading: [u8; 4]) {
+            for (index, byte) in [(3, kind), (5, BMC_ADDRESS)] {
+                if let Some(place) = record.get_mut(index) {
                     *place = byte;
                 }
             }

@@ -1,7 +1,7 @@
-//! What the reading of a sensor means (IPMI 2.0, 35.14 and tables 42-2 and 42-3).
+//! Turns the reading of an IPMI sensor into the state of a part (IPMI 2.0, 35.14 and tables 42-2 and 42-3).
 //!
-//! Only states that are a fault on every make count. Sound servers report absent parts, an open case and unplugged ports, and their makers
-//! use "asserted" for good and for bad.
+//! Only states that are a fault on every vendor's servers count. Healthy servers report absent parts, an open
+//! case and unplugged ports, and vendors use "asserted" for both good and bad states.
 
 use palisade_client::health::PartHealth::{Fault, HostFailing, Warning};
 use palisade_config::sample::is_plausible_temperature;
@@ -10,7 +10,7 @@ use super::sdr::SensorRecord;
 use super::{BmcPart, PartGroup, PartHealth, PartReading, SensorRole};
 use crate::MeasureKind;
 
-/// The types of readings.
+// Reading types.
 const THRESHOLDS: u8 = 0x01;
 const PREDICTIVE: u8 = 0x04;
 const SEVERITY: u8 = 0x07;
@@ -18,7 +18,7 @@ const AVAILABILITY: u8 = 0x0a;
 const REDUNDANCY: u8 = 0x0b;
 pub(super) const READING_TYPE_SENSOR_SPECIFIC: u8 = 0x6f;
 
-/// The types of sensors.
+// Sensor types.
 const TEMPERATURE: u8 = 0x01;
 const VOLTAGE: u8 = 0x02;
 const CURRENT: u8 = 0x03;
@@ -31,7 +31,7 @@ const MEMORY: u8 = 0x0c;
 const DRIVE: u8 = 0x0d;
 const BATTERY: u8 = 0x29;
 
-/// The offsets of a drive.
+// State offsets of a drive sensor.
 const IN_CRITICAL_ARRAY: u8 = 5;
 const IN_FAILED_ARRAY: u8 = 6;
 const REBUILDING: u8 = 7;
@@ -41,11 +41,11 @@ const TOO_FEW_PARTS: u8 = 5;
 pub(super) const MAY_CRASH_WARNING: &str = "The host may crash at any moment";
 pub(super) const TOO_HOT: &str = "The host may switch itself off";
 
-/// The offset of a state, its meaning, and its words.
+/// For each state that is a finding: its offset, its severity and its description.
 type Meanings = &'static [(u8, PartHealth, &'static str)];
 
-fn meanings(kind: u8, reading_type: u8) -> Meanings {
-    match (reading_type, kind) {
+fn meanings(sensor_type: u8, reading_type: u8) -> Meanings {
+    match (reading_type, sensor_type) {
         (READING_TYPE_SENSOR_SPECIFIC, PROCESSOR) => &[
             (0, HostFailing, "has had an internal error"),
             (1, HostFailing, "has overheated"),
@@ -84,7 +84,7 @@ fn meanings(kind: u8, reading_type: u8) -> Meanings {
             (8, Fault, "could not be rebuilt"),
         ],
         (READING_TYPE_SENSOR_SPECIFIC, BATTERY) => &[(0, Warning, "is low"), (1, Fault, "has failed")],
-        _ if group(kind).is_none() => &[],
+        _ if group(sensor_type).is_none() => &[],
         (PREDICTIVE, _) => &[(1, Warning, "expects to fail")],
         (SEVERITY, _) => &[
             (1, Warning, "reports a warning"),
@@ -107,8 +107,8 @@ fn meanings(kind: u8, reading_type: u8) -> Meanings {
     }
 }
 
-fn group(kind: u8) -> Option<PartGroup> {
-    match kind {
+fn group(sensor_type: u8) -> Option<PartGroup> {
+    match sensor_type {
         TEMPERATURE | FAN | COOLING => Some(PartGroup::Cooling),
         VOLTAGE | CURRENT | SUPPLY | POWER_UNIT => Some(PartGroup::Power),
         MEMORY => Some(PartGroup::Memory),
@@ -118,37 +118,41 @@ fn group(kind: u8) -> Option<PartGroup> {
     }
 }
 
-/// Whether a reading of it can tell anything.
+/// Whether any reading of this sensor can be interpreted.
 pub(super) fn is_supported(sensor: &SensorRecord) -> bool {
     sensor.reading_type == THRESHOLDS || !meanings(sensor.sensor_type, sensor.reading_type).is_empty()
 }
 
-/// `reading` is the answer to Get Sensor Reading. `None`: it is an empty bay for a drive.
+/// Interprets a response to Get Sensor Reading. Returns `None` for an empty drive bay.
 pub(super) fn interpret_reading(sensor: &SensorRecord, reading: &[u8]) -> Option<BmcPart> {
     const SCANNING: u8 = 0x40;
     const UNAVAILABLE: u8 = 0x20;
-    let is_supply = (sensor.sensor_type, sensor.reading_type) == (SUPPLY, READING_TYPE_SENSOR_SPECIFIC);
+    let is_supply = is_power_supply(sensor);
     match *reading {
         [raw, flags, ref states @ ..]
             if flags & (SCANNING | UNAVAILABLE) == SCANNING && !states.is_empty() =>
         {
             let states = states.iter().take(2).rev().fold(0, |all, byte| all << 8 | u16::from(*byte));
             if sensor.reading_type == THRESHOLDS {
-                Some(of_thresholds(sensor, raw, states))
+                Some(judge_threshold_sensor(sensor, raw, states))
             } else {
-                of_states(sensor, states)
+                judge_discrete_sensor(sensor, states)
             }
         }
-        _ if is_supply => of_states(sensor, 0),
+        _ if is_supply => judge_discrete_sensor(sensor, 0),
         _ => Some(part_without_reading(sensor)),
     }
 }
 
-pub(super) fn part_without_reading(sensor: &SensorRecord) -> BmcPart {
-    BmcPart { reading: item(sensor, &label(sensor), ""), role: SensorRole::NoReading }
+fn is_power_supply(sensor: &SensorRecord) -> bool {
+    sensor.sensor_type == SUPPLY && sensor.reading_type == READING_TYPE_SENSOR_SPECIFIC
 }
 
-fn item(sensor: &SensorRecord, name: &str, value: &str) -> PartReading {
+pub(super) fn part_without_reading(sensor: &SensorRecord) -> BmcPart {
+    BmcPart { reading: healthy_part(sensor, &label(sensor), ""), role: SensorRole::NoReading }
+}
+
+fn healthy_part(sensor: &SensorRecord, name: &str, value: &str) -> PartReading {
     let group = group(sensor.sensor_type).unwrap_or(if sensor.unit() == "W" {
         PartGroup::Power
     } else {
@@ -162,41 +166,37 @@ fn item(sensor: &SensorRecord, name: &str, value: &str) -> PartReading {
     PartReading::ok(group, name, value).with_id(&id)
 }
 
-fn of_thresholds(sensor: &SensorRecord, raw: u8, crossed: u16) -> BmcPart {
-    let (value, unit) = (sensor.convert_raw(raw), sensor.unit());
+fn judge_threshold_sensor(sensor: &SensorRecord, raw: u8, crossed: u16) -> BmcPart {
+    let value = sensor.convert_raw(raw);
+    let unit = sensor.unit();
     let name = if sensor.has_name_of_earlier_sensor {
         format!("{} ({})", sensor.name, sensor.number)
     } else {
         sensor.name.clone()
     };
-    // From the lowest bit on: non-critical, critical and non-recoverable below, and the same above.
-    let (below, above) = (crossed & 0b111, crossed >> 3 & 0b111);
+    // Each direction has three bits: non-critical, critical and non-recoverable, from the lowest bit on.
+    let below = crossed & 0b111;
+    let above = crossed >> 3 & 0b111;
+    let mut part = healthy_part(sensor, &name, "");
     if is_threshold_sensor_broken(sensor, raw, below > 0, above > 0) {
-        return BmcPart {
-            reading: with_broken_sensor(item(sensor, &name, ""), value, unit),
-            role: SensorRole::Plain,
-        };
+        return BmcPart { reading: with_broken_sensor(part, value, unit), role: SensorRole::Plain };
     }
-    let item = with_value(item(sensor, &name, ""), value, unit, sensor.upper_critical());
-    let item = PartReading { fails_bmc_probe: (below | above) > 1, ..item };
-    let item = match () {
-        () if below > 0 => {
-            with_crossed_limit(item, sensor.sensor_type == FAN, CrossedLimit::Lower, below > 1)
-        }
-        // A fan at full speed is doing its work.
-        () if above > 0 && sensor.sensor_type != FAN => with_crossed_limit(
-            item,
-            false,
-            if sensor.sensor_type == TEMPERATURE {
-                CrossedLimit::UpperTemperature
-            } else {
-                CrossedLimit::Upper
-            },
-            above > 1,
-        ),
-        () => item,
-    };
-    BmcPart { reading: item, role: SensorRole::Plain }
+
+    part = with_value(part, value, unit, sensor.upper_critical());
+    part.fails_bmc_probe = (below | above) > 1;
+    let is_fan = sensor.sensor_type == FAN;
+    if below > 0 {
+        part = with_crossed_limit(part, is_fan, CrossedLimit::Lower, below > 1);
+    } else if above > 0 && !is_fan {
+        // Fans are excluded because one at full speed is only doing its job.
+        let limit = if sensor.sensor_type == TEMPERATURE {
+            CrossedLimit::UpperTemperature
+        } else {
+            CrossedLimit::Upper
+        };
+        part = with_crossed_limit(part, is_fan, limit, above > 1);
+    }
+    BmcPart { reading: part, role: SensorRole::Plain }
 }
 
 /// Whether a limit is crossed by a reading that a working sensor cannot have.
@@ -219,7 +219,7 @@ fn is_threshold_sensor_broken(sensor: &SensorRecord, raw: u8, is_below: bool, is
 }
 
 /// Reports a sensor whose alarm cannot be true. Nothing is known about the part behind it, so no workload moves for it.
-pub(super) fn with_broken_sensor(item: PartReading, value: Option<f64>, unit: &str) -> PartReading {
+pub(super) fn with_broken_sensor(part: PartReading, value: Option<f64>, unit: &str) -> PartReading {
     let (value, symptom) = match value {
         Some(value) => {
             let value = format!("{value:.0} {unit}").trim_end().to_owned();
@@ -227,29 +227,33 @@ pub(super) fn with_broken_sensor(item: PartReading, value: Option<f64>, unit: &s
         }
         None => ("no reading".to_owned(), "has no valid reading".to_owned()),
     };
-    let what = format!("the sensor {} {symptom}. The sensor is probably broken", item.name);
-    PartReading { value, is_ignored_by_placement: true, ..item }.with_finding(Warning, "broken sensor", &what)
+    let message = format!("the sensor {} {symptom}. The sensor is probably broken", part.name);
+    PartReading { value, is_ignored_by_placement: true, ..part }.with_finding(
+        Warning,
+        "broken sensor",
+        &message,
+    )
 }
 
-/// Adds a number, under its name in the metrics.
+/// Sets the displayed value of a part, and records it as a metric. `critical` is the upper critical threshold.
 pub(super) fn with_value(
-    item: PartReading,
+    part: PartReading,
     value: Option<f64>,
     unit: &str,
     critical: Option<f64>,
 ) -> PartReading {
-    let Some(value) = value else { return PartReading { value: "within its limits".to_owned(), ..item } };
+    let Some(value) = value else { return PartReading { value: "within its limits".to_owned(), ..part } };
     let (metric, kind) = match unit {
         "°C" => (
-            format!("temperature {}", item.name),
+            format!("temperature {}", part.name),
             critical
                 .filter(|limit| *limit > 0.0)
                 .map_or(MeasureKind::Plain, MeasureKind::CriticalTemperature),
         ),
-        unit => (format!("bmc {} {unit}", item.name), MeasureKind::Plain),
+        unit => (format!("bmc {} {unit}", part.name), MeasureKind::Plain),
     };
-    let shown = format!("{} {unit}", (value * 100.0).round() / 100.0).trim_end().to_owned();
-    PartReading { value: shown, ..item }.with_measurement(&metric, value, kind)
+    let formatted = format!("{} {unit}", (value * 100.0).round() / 100.0).trim_end().to_owned();
+    PartReading { value: formatted, ..part }.with_measurement(&metric, value, kind)
 }
 
 /// The limit that a value has crossed.
@@ -263,13 +267,13 @@ pub(super) enum CrossedLimit {
 }
 
 pub(super) fn with_crossed_limit(
-    item: PartReading,
+    part: PartReading,
     is_fan: bool,
-    beyond: CrossedLimit,
+    limit: CrossedLimit,
     is_critical: bool,
 ) -> PartReading {
     let state = if is_critical { Fault } else { Warning };
-    let (state, words, consequence) = match beyond {
+    let (state, description, consequence) = match limit {
         CrossedLimit::UpperTemperature if is_critical => (HostFailing, "is critically hot", TOO_HOT),
         CrossedLimit::UpperTemperature => (state, "is too warm", "Check the cooling"),
         _ if is_fan => (state, "is too slow, or has failed", "The host has less cooling"),
@@ -277,25 +281,26 @@ pub(super) fn with_crossed_limit(
         CrossedLimit::Upper => (state, "is too high", "The part may be failing"),
         CrossedLimit::Unspecified => (state, "is outside its limits", "The part may be failing"),
     };
-    let value = if item.measurements.is_empty() { String::new() } else { format!(" ({})", item.value) };
-    let what = format!("{}{} {words}{value}. {consequence}", if is_fan { "the fan " } else { "" }, item.name);
-    item.with_finding(state, words, &what)
+    let value = if part.measurements.is_empty() { String::new() } else { format!(" ({})", part.value) };
+    let message =
+        format!("{}{} {description}{value}. {consequence}", if is_fan { "the fan " } else { "" }, part.name);
+    part.with_finding(state, description, &message)
 }
 
-fn of_states(sensor: &SensorRecord, states: u16) -> Option<BmcPart> {
+fn judge_discrete_sensor(sensor: &SensorRecord, states: u16) -> Option<BmcPart> {
     // No part is in its first eight states at once. A chip that does not answer reads as all ones.
     if states & 0xff == 0xff {
-        let reading = with_broken_sensor(item(sensor, &label(sensor), ""), None, "");
-        let is_supply = (sensor.sensor_type, sensor.reading_type) == (SUPPLY, READING_TYPE_SENSOR_SPECIFIC);
-        return Some(BmcPart {
-            reading,
-            role: if is_supply { SensorRole::PowerSupply } else { SensorRole::Plain },
-        });
+        let reading = with_broken_sensor(healthy_part(sensor, &label(sensor), ""), None, "");
+        let role = if is_power_supply(sensor) { SensorRole::PowerSupply } else { SensorRole::Plain };
+        return Some(BmcPart { reading, role });
     }
+
     let states = states & 0x7fff & if sensor.state_mask == 0 { u16::MAX } else { sensor.state_mask };
-    let is = |offset: u8| states >> offset & 1 == 1;
-    let asserted: Vec<_> =
-        meanings(sensor.sensor_type, sensor.reading_type).iter().filter(|(offset, ..)| is(*offset)).collect();
+    let is_asserted = |offset: u8| states >> offset & 1 == 1;
+    let mut asserted: Vec<_> = meanings(sensor.sensor_type, sensor.reading_type)
+        .iter()
+        .filter(|(offset, ..)| is_asserted(*offset))
+        .collect();
     let (role, value) = match (sensor.reading_type, sensor.sensor_type) {
         (READING_TYPE_SENSOR_SPECIFIC, SUPPLY) if states & 0x7f == 0 => {
             (SensorRole::EmptySupplyBay, "absent")
@@ -303,67 +308,71 @@ fn of_states(sensor: &SensorRecord, states: u16) -> Option<BmcPart> {
         (READING_TYPE_SENSOR_SPECIFIC, SUPPLY) => (SensorRole::PowerSupply, "present"),
         // An empty bay.
         (READING_TYPE_SENSOR_SPECIFIC, DRIVE) if states == 0 => return None,
-        (READING_TYPE_SENSOR_SPECIFIC, DRIVE) if is(REBUILDING) => {
+        (READING_TYPE_SENSOR_SPECIFIC, DRIVE) if is_asserted(REBUILDING) => {
             (SensorRole::RebuildingDrive, "being rebuilt")
         }
         (READING_TYPE_SENSOR_SPECIFIC, DRIVE) if matches!(asserted[..], [(IN_CRITICAL_ARRAY, ..)]) => {
             (SensorRole::Summary, "present")
         }
-        (REDUNDANCY, _) => (SensorRole::Summary, if is(0) { "redundant" } else { "not redundant" }),
+        (REDUNDANCY, _) => (SensorRole::Summary, if is_asserted(0) { "redundant" } else { "not redundant" }),
         (SEVERITY, SUPPLY | POWER_UNIT) => (SensorRole::Summary, "no fault"),
         _ => (SensorRole::Plain, "no fault"),
     };
-    let mut item = item(sensor, &label(sensor), value);
-    let asserted: Vec<_> = asserted
-        .into_iter()
-        .filter(|(offset, ..)| role != SensorRole::RebuildingDrive || *offset != IN_CRITICAL_ARRAY)
-        .collect();
-    if let Some((_, state, _)) = asserted.iter().max_by_key(|(_, state, _)| state.severity()) {
-        let state = if (sensor.reading_type, *state) == (SEVERITY, Fault)
-            && [MEMORY, TEMPERATURE].contains(&sensor.sensor_type)
-        {
-            HostFailing
-        } else {
-            *state
-        };
-        let words = asserted.iter().map(|(.., words)| *words).collect::<Vec<_>>().join(" and ");
-        let consequence = match (state, sensor.sensor_type) {
-            (HostFailing, TEMPERATURE) => format!(". {TOO_HOT}"),
-            (HostFailing, _) => format!(". {MAY_CRASH_WARNING}"),
-            (Fault, DRIVE) => ". Its array has lost redundancy, or data".to_owned(),
-            (Fault, FAN | COOLING) => ". The host has less cooling".to_owned(),
-            (Fault, SUPPLY | POWER_UNIT) if sensor.reading_type == REDUNDANCY => {
-                ". The host has no spare supply".to_owned()
-            }
-            _ => String::new(),
-        };
-        let what = format!("{} {words}{consequence}", item.name);
-        item.has_lost_redundancy = match (sensor.reading_type, sensor.sensor_type) {
-            (REDUNDANCY, _) => !is(TOO_FEW_PARTS),
-            (READING_TYPE_SENSOR_SPECIFIC, DRIVE) => {
-                is(IN_CRITICAL_ARRAY) && state == Fault && !is(IN_FAILED_ARRAY)
-            }
-            _ => false,
-        };
-        item = item.with_finding(state, &words, &what);
+    if role == SensorRole::RebuildingDrive {
+        // The array is expected to be degraded during a rebuild.
+        asserted.retain(|(offset, ..)| *offset != IN_CRITICAL_ARRAY);
     }
-    Some(BmcPart { reading: item, role })
+
+    let mut part = healthy_part(sensor, &label(sensor), value);
+    let Some(worst) = asserted.iter().map(|(_, state, _)| *state).max_by_key(|state| state.severity()) else {
+        return Some(BmcPart { reading: part, role });
+    };
+    let endangers_host = sensor.reading_type == SEVERITY
+        && worst == Fault
+        && [MEMORY, TEMPERATURE].contains(&sensor.sensor_type);
+    let state = if endangers_host { HostFailing } else { worst };
+    part.has_lost_redundancy = match (sensor.reading_type, sensor.sensor_type) {
+        (REDUNDANCY, _) => !is_asserted(TOO_FEW_PARTS),
+        (READING_TYPE_SENSOR_SPECIFIC, DRIVE) => {
+            is_asserted(IN_CRITICAL_ARRAY) && state == Fault && !is_asserted(IN_FAILED_ARRAY)
+        }
+        _ => false,
+    };
+
+    let description = asserted.iter().map(|(.., description)| *description).collect::<Vec<_>>().join(" and ");
+    let consequence = describe_consequence(sensor, state);
+    let message = format!("{} {description}{consequence}", part.name);
+    Some(BmcPart { reading: part.with_finding(state, &description, &message), role })
 }
 
-/// Such as "power supply 2 (PS2 Status)". Some makers call each sensor "Status".
+/// The sentence to append to the finding of a discrete sensor, with a leading full stop. May be empty.
+fn describe_consequence(sensor: &SensorRecord, state: PartHealth) -> String {
+    match (state, sensor.sensor_type) {
+        (HostFailing, TEMPERATURE) => format!(". {TOO_HOT}"),
+        (HostFailing, _) => format!(". {MAY_CRASH_WARNING}"),
+        (Fault, DRIVE) => ". Its array has lost redundancy, or data".to_owned(),
+        (Fault, FAN | COOLING) => ". The host has less cooling".to_owned(),
+        (Fault, SUPPLY | POWER_UNIT) if sensor.reading_type == REDUNDANCY => {
+            ". The host has no spare supply".to_owned()
+        }
+        _ => String::new(),
+    }
+}
+
+/// Builds a recognisable name, such as "power supply 2 (PS2 Status)". Some vendors call every sensor "Status".
 fn label(sensor: &SensorRecord) -> String {
     let name = &sensor.name;
-    let digits = name.split(|letter: char| !letter.is_ascii_digit()).find(|digits| !digits.is_empty());
+    let digits = name.split(|c: char| !c.is_ascii_digit()).find(|digits| !digits.is_empty());
     let number = digits.map_or_else(|| sensor.entity_instance.to_string(), str::to_owned);
-    let lower = name.to_lowercase();
+    let lowercase_name = name.to_lowercase();
     match (sensor.reading_type, sensor.sensor_type) {
-        (READING_TYPE_SENSOR_SPECIFIC, SUPPLY) if !lower.contains("supply") => {
+        (READING_TYPE_SENSOR_SPECIFIC, SUPPLY) if !lowercase_name.contains("supply") => {
             format!("power supply {number} ({name})")
         }
-        (READING_TYPE_SENSOR_SPECIFIC, PROCESSOR) if !lower.contains("cpu") => {
+        (READING_TYPE_SENSOR_SPECIFIC, PROCESSOR) if !lowercase_name.contains("cpu") => {
             format!("processor {number} ({name})")
         }
-        (READING_TYPE_SENSOR_SPECIFIC, MEMORY) if !lower.contains("mem") => format!("memory {name}"),
+        (READING_TYPE_SENSOR_SPECIFIC, MEMORY) if !lowercase_name.contains("mem") => format!("memory {name}"),
         _ => name.clone(),
     }
 }

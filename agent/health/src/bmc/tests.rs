@@ -1,5 +1,6 @@
-//! Against a fake BMC. Its sensors have the names and states that owners of these servers have published. Their types and offsets follow from
-//! the words of IPMI 2.0, table 42-3, because no report had the raw records.
+//! Tests the BMC check against a fake BMC. The sensors have the names and states that owners of these servers
+//! have published. Their types and offsets are inferred from IPMI 2.0, table 42-3, because no report included
+//! the raw records.
 
 use serde_json::{Value, json};
 
@@ -8,15 +9,15 @@ use super::*;
 
 /// Name, type of sensor, type of reading, and the bits of its states.
 type Sensor = (&'static str, u8, u8, u16);
-/// The sensor has no reading.
-const NONE: u16 = u16::MAX;
+/// A value of the states which means that the sensor has no reading.
+const NO_READING: u16 = u16::MAX;
 
 #[derive(Default)]
 struct FakeBmc {
     /// Each record with the answer to a reading.
     sensors: Vec<(Vec<u8>, Vec<u8>)>,
     log: Vec<[u8; 16]>,
-    memory: BmcCache,
+    cache: BmcCache,
 }
 
 impl FakeBmc {
@@ -34,10 +35,16 @@ impl FakeBmc {
                 [&RECORD[..18], &[0xff, 0x7f, 0xc0], &[0; 10][..]].concat()
             };
             record.extend([0xc0 + u8::try_from(name.len()).unwrap()].into_iter().chain(name.bytes()));
-            (record[3], record[4]) =
-                (if *reading == 1 { 1 } else { 2 }, u8::try_from(record.len() - 5).unwrap());
-            (record[7], record[9], record[12], record[13]) = (number, number + 1, *kind, *reading);
-            (record, [&[100, if *states == NONE { 0xe0 } else { 0xc0 }][..], &states.to_le_bytes()].concat())
+            record[3] = if *reading == 1 { 1 } else { 2 };
+            record[4] = u8::try_from(record.len() - 5).unwrap();
+            record[7] = number;
+            record[9] = number + 1;
+            record[12] = *kind;
+            record[13] = *reading;
+            (
+                record,
+                [&[100, if *states == NO_READING { 0xe0 } else { 0xc0 }][..], &states.to_le_bytes()].concat(),
+            )
         };
         self.sensors = (0..).zip(sensors).map(sensor).collect();
     }
@@ -48,16 +55,16 @@ impl FakeBmc {
     }
 
     fn read(&mut self) -> Vec<PartReading> {
-        let Self { sensors, log, memory } = self;
-        let next = |at: usize, all: usize, first: usize| {
-            if at + 1 < all { u16::try_from(at + 1 + first).unwrap() } else { u16::MAX }.to_le_bytes()
+        let Self { sensors, log, cache } = self;
+        let next = |index: usize, all: usize, first: usize| {
+            if index + 1 < all { u16::try_from(index + 1 + first).unwrap() } else { u16::MAX }.to_le_bytes()
         };
-        let mut ask = |question: &Message, _| {
-            Ok(IpmiResponse::Data(match (question.cmd(), question.data()) {
+        let mut send = |request: &Message, _| {
+            Ok(IpmiResponse::Data(match (request.cmd(), request.data()) {
                 (0x01, []) => vec![0x20, 1, 1, 0, 2, 0x07, 0, 0, 0, 0, 0],
                 (0x20, []) => [&[0x51, u8::try_from(sensors.len()).unwrap()][..], &[0; 12]].concat(),
                 (0x22, []) => vec![1, 0],
-                // As many real ones, it reads only small parts.
+                // Like many real BMCs, this one only sends small chunks of a record.
                 (0x23, [.., length]) if *length > 20 => return Ok(IpmiResponse::Refused(0xca)),
                 (0x23, &[_, _, id, _, from, length]) => {
                     let (id, from) = (usize::from(id), usize::from(from));
@@ -68,25 +75,26 @@ impl FakeBmc {
                     [&[0x51, u8::try_from(log.len()).unwrap(), 0, 0xff, 0xff][..], &[0; 9]].concat()
                 }
                 (0x43, &[_, _, id, ..]) => {
-                    let at = if id == 0xff { log.len() - 1 } else { usize::from(id).saturating_sub(1) };
-                    let Some(entry) = log.get(at) else { return Ok(IpmiResponse::Refused(0xcb)) };
-                    [&next(at, log.len(), 1)[..], entry].concat()
+                    let index = if id == 0xff { log.len() - 1 } else { usize::from(id).saturating_sub(1) };
+                    let Some(entry) = log.get(index) else { return Ok(IpmiResponse::Refused(0xcb)) };
+                    [&next(index, log.len(), 1)[..], entry].concat()
                 }
                 other => panic!("{other:?}"),
             }))
         };
-        let sensed = ipmi::read(&mut ask, memory).unwrap();
-        combine_part_readings(sensed, &mut memory.seen_part_ids)
+        let parts = ipmi::read(&mut send, cache).unwrap();
+        combine_part_readings(parts, &mut cache.seen_part_ids)
     }
 }
 
-fn alarms(items: &[PartReading]) -> Vec<String> {
-    let alarming = items.iter().filter(|item| item.state.is_finding() && !item.is_alarm_redundant);
-    alarming.map(|item| format!("{}: {}", item.state.name(), item.finding)).collect()
+fn alarms(readings: &[PartReading]) -> Vec<String> {
+    let alarming =
+        readings.iter().filter(|reading| reading.state.is_finding() && !reading.is_alarm_redundant);
+    alarming.map(|reading| format!("{}: {}", reading.state.name(), reading.finding)).collect()
 }
 
 #[test]
-fn sound_servers_of_eight_makers_raise_no_alarm() {
+fn healthy_servers_of_eight_vendors_raise_no_alarm() {
     let servers: [(&str, &[Sensor]); 10] = [
         (
             "Dell R740",
@@ -101,7 +109,7 @@ fn sound_servers_of_eight_makers_raise_no_alarm() {
                 ("PS Redundancy", 8, 0x0b, 0x8001),
                 ("Fan Redundancy", 4, 0x0b, 0x8001),
                 ("CMOS Battery", 0x29, 0x6f, 0x8004),
-                ("ROMB Battery", 0x29, 0x6f, NONE),
+                ("ROMB Battery", 0x29, 0x6f, NO_READING),
                 ("Drive 0", 0x0d, 0x6f, 0x8001),
                 ("Drive 15", 0x0d, 0x6f, 0x8000),
                 ("A", 0x0c, 0x6f, 0x8040),
@@ -109,7 +117,11 @@ fn sound_servers_of_eight_makers_raise_no_alarm() {
         ),
         (
             "Dell R620 with one supply",
-            &[("Status", 8, 0x6f, 1), ("Status", 8, 0x6f, NONE), ("PS Redundancy", 8, 0x0b, NONE)],
+            &[
+                ("Status", 8, 0x6f, 1),
+                ("Status", 8, 0x6f, NO_READING),
+                ("PS Redundancy", 8, 0x0b, NO_READING),
+            ],
         ),
         (
             "HPE DL360 Gen10",
@@ -128,7 +140,7 @@ fn sound_servers_of_eight_makers_raise_no_alarm() {
             "HP with one supply",
             &[
                 ("Power Supply 1", 8, 0x6f, 1),
-                ("Power Supply 2", 8, 0x6f, NONE),
+                ("Power Supply 2", 8, 0x6f, NO_READING),
                 ("Power Supplies", 8, 0x0b, 0x8008),
             ],
         ),
@@ -138,7 +150,7 @@ fn sound_servers_of_eight_makers_raise_no_alarm() {
                 ("PS Status", 8, 0x6f, 0x7f01),
                 ("CPU2 Temp", 0xc0, 0x70, 7),
                 ("Chassis Intru", 5, 0x6f, 1),
-                ("FAN2", 4, 1, NONE),
+                ("FAN2", 4, 1, NO_READING),
                 ("BPN-FAN2", 4, 1, 0xc8),
                 ("VBAT", 0x29, 0x6f, 4),
             ],
@@ -186,17 +198,18 @@ fn sound_servers_of_eight_makers_raise_no_alarm() {
         ),
     ];
     for (server, sensors) in servers {
-        let items = FakeBmc::with(sensors).read();
+        let readings = FakeBmc::with(sensors).read();
         assert!(
-            items.len() > 2 && items.iter().all(|item| item.state == PartHealth::Ok),
-            "{server}: {items:?}"
+            readings.len() > 2 && readings.iter().all(|reading| reading.state == PartHealth::Ok),
+            "{server}: {readings:?}"
         );
     }
 }
 
 #[test]
 fn each_fault_has_one_alarm_with_its_consequence() {
-    let (first, lost) = (("PS1 Status", 8, 0x6f, 1), ("PS Redundancy", 8, 0x0b, 2));
+    let first = ("PS1 Status", 8, 0x6f, 1);
+    let lost = ("PS Redundancy", 8, 0x0b, 2);
     let faults: [(&[Sensor], &str); 10] = [
         (
             &[first, ("PS2 Status", 8, 0x6f, 3), lost],
@@ -230,10 +243,10 @@ fn each_fault_has_one_alarm_with_its_consequence() {
 }
 
 #[test]
-fn a_supply_that_is_pulled_out_is_missed() {
+fn a_supply_that_is_pulled_out_raises_an_alarm() {
     let mut bmc = FakeBmc::with(&[("PS1 Status", 8, 0x6f, 1), ("PS2 Status", 8, 0x6f, 1)]);
     bmc.read();
-    bmc.set(&[("PS1 Status", 8, 0x6f, 1), ("PS2 Status", 8, 0x6f, NONE)]);
+    bmc.set(&[("PS1 Status", 8, 0x6f, 1), ("PS2 Status", 8, 0x6f, NO_READING)]);
     assert_eq!(
         alarms(&bmc.read()),
         ["fault: power supply 2 (PS2 Status) has been removed. The host has no spare supply"]
@@ -242,9 +255,9 @@ fn a_supply_that_is_pulled_out_is_missed() {
 
 #[test]
 fn a_sensor_that_falls_silent_is_not_checked() {
-    let mut bmc = FakeBmc::with(&[("PS1", 8, 0x6f, 1), ("FAN1", 4, 1, 0xc3), ("FAN2", 4, 1, NONE)]);
+    let mut bmc = FakeBmc::with(&[("PS1", 8, 0x6f, 1), ("FAN1", 4, 1, 0xc3), ("FAN2", 4, 1, NO_READING)]);
     bmc.read();
-    bmc.set(&[("PS1", 8, 0x6f, NONE), ("FAN1", 4, 1, NONE), ("FAN2", 4, 1, NONE)]);
+    bmc.set(&[("PS1", 8, 0x6f, NO_READING), ("FAN1", 4, 1, NO_READING), ("FAN2", 4, 1, NO_READING)]);
     assert_eq!(crate::format_states(&bmc.read()), "BMC ok, PS1 not checked, FAN1 not checked, event-log ok");
 }
 
@@ -258,8 +271,9 @@ fn one_record_can_describe_many_drives() {
 #[test]
 fn only_an_event_since_the_first_reading_counts() {
     let mut bmc = FakeBmc::default();
-    let failing =
-        |bmc: &mut FakeBmc| bmc.read().iter().filter(|item| item.state == PartHealth::HostFailing).count();
+    let failing = |bmc: &mut FakeBmc| {
+        bmc.read().iter().filter(|reading| reading.state == PartHealth::HostFailing).count()
+    };
     bmc.log(0x0c, 0x6f, 1, 1);
     assert_eq!([failing(&mut bmc), failing(&mut bmc)], [0, 0]);
     // A corrected error, the end of a state, and a supply.
@@ -287,11 +301,11 @@ fn the_last_sessions_are_left_to_the_fences() {
     }
 }
 
-fn by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<PartReading> {
-    combine_part_readings(sensed_by_redfish(system, power, thermal), &mut BTreeSet::new())
+fn read_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<PartReading> {
+    combine_part_readings(read_redfish_parts(system, power, thermal), &mut BTreeSet::new())
 }
 
-fn sensed_by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<BmcPart> {
+fn read_redfish_parts(system: &Value, power: &Value, thermal: &Value) -> Vec<BmcPart> {
     let mut system = system.clone();
     system["Links"] = json!({ "Chassis": [{ "@odata.id": "/c" }] });
     let mut get = |path: &str| {
@@ -318,13 +332,14 @@ fn thermometer(reading: Value, state: &str, health: &str) -> Value {
 }
 
 /// The state of a sensor, and whether a probe of kind `bmc` or the placement reacts to it.
-fn effect(item: &PartReading) -> (PartHealth, bool) {
-    (item.state, item.fails_bmc_probe || !item.is_ignored_by_placement)
+fn effect(reading: &PartReading) -> (PartHealth, bool) {
+    (reading.state, reading.fails_bmc_probe || !reading.is_ignored_by_placement)
 }
 
 #[test]
 fn a_broken_sensor_moves_no_workload_by_redfish() {
-    let (broken, hot) = ((PartHealth::Warning, false), (PartHealth::HostFailing, true));
+    let broken = (PartHealth::Warning, false);
+    let hot = (PartHealth::HostFailing, true);
     for (reading, state, expected) in [
         (Value::Null, "UnavailableOffline", broken),
         (Value::Null, "Enabled", broken),
@@ -339,12 +354,12 @@ fn a_broken_sensor_moves_no_workload_by_redfish() {
         (json!(2), "Enabled", (PartHealth::Fault, true)),
     ] {
         let thermal = json!({ "Temperatures": [thermometer(reading, state, "Critical")] });
-        assert_eq!(effect(&by_redfish(&json!({}), &Value::Null, &thermal)[0]), expected, "{thermal}");
+        assert_eq!(effect(&read_redfish(&json!({}), &Value::Null, &thermal)[0]), expected, "{thermal}");
     }
     let power = json!({ "Voltages": [part("12V", "UnavailableOffline", "Critical")] });
-    assert_eq!(effect(&by_redfish(&json!({}), &power, &Value::Null)[0]), broken);
+    assert_eq!(effect(&read_redfish(&json!({}), &power, &Value::Null)[0]), broken);
     let thermal = json!({ "Fans": [part("Fan 1", "UnavailableOffline", "Critical")] });
-    let fan = &by_redfish(&json!({}), &Value::Null, &thermal)[0];
+    let fan = &read_redfish(&json!({}), &Value::Null, &thermal)[0];
     assert_eq!((fan.state, fan.fails_bmc_probe), (PartHealth::Fault, false));
 }
 
@@ -366,7 +381,7 @@ fn a_broken_sensor_moves_no_workload_by_ipmi() {
 }
 
 #[test]
-fn the_part_that_costs_a_redundancy_says_so() {
+fn the_part_that_causes_a_loss_of_redundancy_is_marked() {
     let cases: [(&[Sensor], bool); 6] = [
         (&[("PS2", 8, 0x6f, 3), ("PS1", 8, 0x6f, 1)], true),
         (&[("PS2", 8, 0x6f, 5), ("PS1", 8, 0x6f, 1)], false),
@@ -381,7 +396,7 @@ fn the_part_that_costs_a_redundancy_says_so() {
 }
 
 #[test]
-fn the_oddities_of_sound_redfish_services_raise_no_alarm() {
+fn the_quirks_of_healthy_redfish_services_raise_no_alarm() {
     let system = json!({ "Status": { "Health": "OK" }, "MemorySummary": { "Status": { "HealthRollUp": "OK" } }, "ProcessorSummary": { "Status": { "Health": null } } });
     let power = json!({
         "PowerControl": [part("", "Disabled", "Critical")],
@@ -393,9 +408,11 @@ fn the_oddities_of_sound_redfish_services_raise_no_alarm() {
         "Temperatures": [{ "Name": "01-Inlet", "ReadingCelsius": 21, "UpperThresholdCritical": 0, "Status": { "Health": "ok" } }, { "Name": "03-CPU 2", "Status": { "State": "Absent" } }],
         "Fans": [{ "FanName": "Fan 1", "Reading": 23, "ReadingUnits": "Percent", "Status": "OK" }],
     });
-    let items = by_redfish(&system, &power, &thermal);
-    let shown: Vec<String> =
-        items.iter().map(|item| format!("{}: {} {}", item.name, item.value, item.state.name())).collect();
+    let readings = read_redfish(&system, &power, &thermal);
+    let shown: Vec<String> = readings
+        .iter()
+        .map(|reading| format!("{}: {} {}", reading.name, reading.value, reading.state.name()))
+        .collect();
     assert_eq!(
         shown,
         [
@@ -410,11 +427,11 @@ fn the_oddities_of_sound_redfish_services_raise_no_alarm() {
 
 #[test]
 fn a_fan_that_is_pulled_out_is_not_checked_by_redfish() {
-    let mut present = BTreeSet::new();
+    let mut seen_part_ids = BTreeSet::new();
     for (state, expected) in [("Absent", ""), ("Enabled", "fan0 ok"), ("Absent", "fan0 not checked")] {
-        let sensed =
-            sensed_by_redfish(&json!({}), &Value::Null, &json!({ "Fans": [part("fan0", state, "OK")] }));
-        assert_eq!(crate::format_states(&combine_part_readings(sensed, &mut present)), expected);
+        let parts =
+            read_redfish_parts(&json!({}), &Value::Null, &json!({ "Fans": [part("fan0", state, "OK")] }));
+        assert_eq!(crate::format_states(&combine_part_readings(parts, &mut seen_part_ids)), expected);
     }
 }
 
@@ -427,7 +444,7 @@ fn redfish_names_each_fault_once() {
         "Redundancy": [part("PS Redundancy", "Enabled", "Critical")],
     });
     assert_eq!(
-        alarms(&by_redfish(
+        alarms(&read_redfish(
             &system,
             &power,
             &json!({ "Temperatures": [thermometer(json!(98), "Enabled", "Critical")] })
@@ -438,7 +455,7 @@ fn redfish_names_each_fault_once() {
             "failing: CPU1 Temp is critically hot (98 °C). The host may switch itself off",
         ]
     );
-    let hidden = by_redfish(&json!({ "Status": { "Health": "Warning" } }), &Value::Null, &Value::Null);
+    let hidden = read_redfish(&json!({ "Status": { "Health": "Warning" } }), &Value::Null, &Value::Null);
     assert_eq!(
         alarms(&hidden),
         ["warning: the server is rated with a warning by the BMC, whose web page tells more"]

@@ -1,4 +1,4 @@
-//! Against a fake event log.
+//! Tests the event log reader against a fake log.
 
 use super::super::BmcCache;
 use super::*;
@@ -53,29 +53,29 @@ impl FakeLog {
 
     fn read(&mut self) -> String {
         let entries = &self.entries;
-        let mut ask = |question: &Message, _| {
-            let at = match u16::from_le_bytes([question.data()[2], question.data()[3]]) {
-                FIRST => Some(0),
-                LAST => Some(entries.len() - 1),
+        let mut send = |request: &Message, _| {
+            let index = match u16::from_le_bytes([request.data()[2], request.data()[3]]) {
+                FIRST_ENTRY_ID => Some(0),
+                LAST_ENTRY_ID => Some(entries.len() - 1),
                 id => entries.iter().position(|entry| Entry(*entry).id() == id),
             };
-            let Some(at) = at else { return Ok(IpmiResponse::Refused(NOT_PRESENT)) };
-            let next = entries.get(at + 1).map_or(LAST, |next| Entry(*next).id());
-            Ok(IpmiResponse::Data([&next.to_le_bytes()[..], &entries[at]].concat()))
+            let Some(index) = index else { return Ok(IpmiResponse::Refused(NOT_PRESENT)) };
+            let next = entries.get(index + 1).map_or(LAST_ENTRY_ID, |next| Entry(*next).id());
+            Ok(IpmiResponse::Data([&next.to_le_bytes()[..], &entries[index]].concat()))
         };
         let info = LogInfo {
             entries: entries.len().try_into().unwrap(),
             bytes_free: (16 * (CAPACITY - entries.len())).try_into().unwrap(),
             has_overflowed: self.has_overflowed,
         };
-        let parts = self.cache.event_log.read(&mut ask, info).unwrap();
+        let parts = self.cache.event_log.read(&mut send, info).unwrap();
         self.cache.is_log_read = self.cache.event_log.is_at_end();
         crate::format_states(&parts.into_iter().map(|part| part.reading).collect::<Vec<_>>())
     }
 
     fn reboot(&mut self) {
         let stored = std::mem::take(&mut self.cache).progress().memory;
-        self.cache.recall(&stored);
+        self.cache.restore(&stored);
     }
 }
 
@@ -109,7 +109,7 @@ fn the_entry_of_a_crash_is_read_after_the_boot_behind_a_flood() {
     log.add(CORRECTED, 1);
     assert!(!log.cache.progress().is_log_pending);
     assert_eq!(log.read(), "event-log ok");
-    log.add(HARMLESS, ENTRIES_MAX);
+    log.add(HARMLESS, MAX_ENTRIES_PER_ROUND);
     log.add(UNCORRECTABLE, 1);
     log.reboot();
     assert_eq!(log.read(), "event-log ok");
@@ -160,10 +160,10 @@ fn an_overflow_is_a_finding_unless_the_log_has_wrapped() {
 }
 
 #[test]
-fn a_supply_is_remembered_over_a_reboot_and_a_sound_fan_is_not() {
+fn a_supply_is_remembered_across_a_reboot_and_a_healthy_fan_is_not() {
     let mut log = FakeLog::default();
     let part = |name, role| BmcPart { reading: PartReading::ok(PartGroup::Power, name, ""), role };
-    log.cache.note_lasting_parts(&[part("PS2", SensorRole::PowerSupply), part("FAN1", SensorRole::Plain)]);
+    log.cache.update_lasting_parts(&[part("PS2", SensorRole::PowerSupply), part("FAN1", SensorRole::Plain)]);
     log.reboot();
     assert_eq!(Vec::from_iter(log.cache.seen_part_ids), ["PS2"]);
 }

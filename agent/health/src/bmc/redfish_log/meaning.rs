@@ -1,15 +1,17 @@
-//! What an entry of a Redfish log means. Each vendor has message ids of its own, so the words of the message decide. The result is the kind
-//! of event that IPMI has for the same error.
+//! Decides which entries of a Redfish log are findings. Each vendor has its own message IDs, so an entry is
+//! classified by keywords in its message, and mapped to the IPMI event for the same error.
 
 use palisade_client::health::{PartReading, sanitize_device_text};
 use serde_json::Value;
 
-use super::super::events::meaning::{BUS, EventKind, MEMORY, PROCESSOR, REDUNDANCY, SEVERITY, SPECIFIC};
+use super::super::events::meaning::{
+    BUS, EventKind, MEMORY, PROCESSOR, REDUNDANCY, SENSOR_SPECIFIC, SEVERITY,
+};
 use super::{field, hpe_field, id_of, repeat_count, text};
 
-/// Words of the end of a state.
+/// Keywords which show that a condition has ended.
 const ENDED: &[&str] = &["deassert", "deasserted", "deassertion", "de asserted", "operating correctly"];
-/// Words of a repair. In a critical entry, they only describe how the host has survived the error.
+/// Keywords of a repair. In a critical entry, they only describe how the host has survived the error.
 const REPAIRED: &[&str] = &["recovered", "repaired"];
 /// Parts with a memory or a processor of their own, whose errors do not crash the host.
 const OTHER_PARTS: &[&str] = &["battery", "drive", "disk", "raid", "smart array", "perc", "flash", "gpu"];
@@ -21,11 +23,11 @@ const CORRECTED: &[&str] = &["correctable", "corrected", "single bit"];
 struct Words(String);
 
 impl Words {
-    fn of(entry: &Value) -> Self {
-        let all =
+    fn from_entry(entry: &Value) -> Self {
+        let combined =
             ["SensorType", "Message", "EntryCode"].map(|name| text(entry, name)).join(" ").to_lowercase();
         let words: Vec<&str> =
-            all.split(|letter: char| !letter.is_alphabetic()).filter(|word| !word.is_empty()).collect();
+            combined.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty()).collect();
         Self(format!(" {} ", words.join(" ")))
     }
 
@@ -34,9 +36,9 @@ impl Words {
     }
 }
 
-/// `None`: the entry does not matter.
+/// Returns the finding for an entry, or `None` if it is harmless.
 pub(super) fn finding(entry: &Value) -> Option<PartReading> {
-    let words = Words::of(entry);
+    let words = Words::from_entry(entry);
     let is_critical = text(entry, "Severity").eq_ignore_ascii_case("critical");
     let is_repaired = hpe_field(entry, "Repaired") == true || (words.has_any(REPAIRED) && !is_critical);
     if words.has_any(ENDED) || is_repaired || field(entry, "Resolved") == true {
@@ -75,22 +77,10 @@ fn kind_by_words(entry: &Value, words: &Words) -> Option<EventKind> {
     }
     let is_uncorrectable = words.has_any(UNCORRECTABLE);
     let is_corrected = !is_uncorrectable && words.has_any(CORRECTED);
-    let specific = |sensor_type, offset| Some(EventKind { sensor_type, event_type: SPECIFIC, offset });
+    let specific = |sensor_type, offset| Some(EventKind { sensor_type, event_type: SENSOR_SPECIFIC, offset });
 
-    let sensor_type =
-        if words.has_any(&["pci", "pcie", "bus", "critical interrupt"]) && !words.has_any(&["dimm"]) {
-            BUS
-        } else if words.has_any(OTHER_PARTS) {
-            return None;
-        } else if words.has_any(&["memory", "dimm", "dimms", "ecc"]) {
-            MEMORY
-        } else if words.has_any(&["cpu", "processor", "machine check", "ierr", "caterr"]) {
-            PROCESSOR
-        } else if words.has_any(&["io error", "i o error"]) {
-            BUS
-        } else {
-            return None;
-        };
+    let sensor_type = sensor_type_by_words(words)?;
+    // The offsets are those of `EventKind::meaning`.
     match sensor_type {
         BUS if is_corrected || words.has_any(&["non fatal", "nonfatal"]) => specific(BUS, 7),
         BUS if words.has_any(&["fatal"]) => specific(BUS, 10),
@@ -120,5 +110,21 @@ fn kind_by_words(entry: &Value, words: &Words) -> Option<EventKind> {
         _ if severity == "critical" => Some(EventKind { sensor_type, event_type: SEVERITY, offset: 2 }),
         _ if severity == "warning" => Some(EventKind { sensor_type, event_type: SEVERITY, offset: 1 }),
         _ => None,
+    }
+}
+
+fn sensor_type_by_words(words: &Words) -> Option<u8> {
+    if words.has_any(&["pci", "pcie", "bus", "critical interrupt"]) && !words.has_any(&["dimm"]) {
+        Some(BUS)
+    } else if words.has_any(OTHER_PARTS) {
+        None
+    } else if words.has_any(&["memory", "dimm", "dimms", "ecc"]) {
+        Some(MEMORY)
+    } else if words.has_any(&["cpu", "processor", "machine check", "ierr", "caterr"]) {
+        Some(PROCESSOR)
+    } else if words.has_any(&["io error", "i o error"]) {
+        Some(BUS)
+    } else {
+        None
     }
 }

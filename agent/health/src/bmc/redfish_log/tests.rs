@@ -1,4 +1,5 @@
-//! Against a fake service. Its messages are written after the vendors' guides, and are not recordings.
+//! Tests the log reader against a fake Redfish service. The messages are modelled on the vendors' guides, and
+//! are not recordings.
 
 use serde_json::json;
 
@@ -32,9 +33,9 @@ impl FakeService {
 
     /// Numbers its entries from 1, as a log does that is cleared or that renumbers.
     fn answer(&self, path: &str) -> Option<Value> {
-        let entry = |at: usize| {
-            let mut entry = self.entries[at].clone();
-            entry["Id"] = (at + 1).to_string().into();
+        let entry = |index: usize| {
+            let mut entry = self.entries[index].clone();
+            entry["Id"] = (index + 1).to_string().into();
             entry
         };
         if let Some(id) = path.strip_prefix("/entries/") {
@@ -46,11 +47,11 @@ impl FakeService {
             if self.is_newest_first {
                 order.reverse();
             }
-            let member = |at: usize| {
+            let member = |index: usize| {
                 if self.lists_only_links {
-                    json!({ "@odata.id": format!("/entries/{}", at + 1) })
+                    json!({ "@odata.id": format!("/entries/{}", index + 1) })
                 } else {
-                    entry(at)
+                    entry(index)
                 }
             };
             let members: Vec<Value> = order.into_iter().skip(skip).take(PAGE_SIZE).map(member).collect();
@@ -154,7 +155,7 @@ fn a_full_log_is_a_finding_only_if_it_does_not_wrap() {
 }
 
 #[test]
-fn the_words_of_an_entry_decide() {
+fn entries_are_classified_by_their_keywords() {
     for (severity, message, expected) in [
         ("Critical", "Uncorrectable Memory Error (Processor 1, DIMM 8)", "event-12.1 failing"),
         ("Warning", "Corrected Memory Error threshold exceeded (Processor 1, DIMM 8)", "event-12.0 warning"),
