@@ -149,7 +149,7 @@ pub(super) fn data_mounts<'a>(mounts: &'a [Mount], data_paths: &[PathBuf]) -> Ve
         .filter(|mount| is_meant_for_data(mount))
         .take(MAX_FILE_SYSTEMS * MAX_FILE_SYSTEMS)
         .collect();
-    // Of several mounts of one file system, prefer a writable one with a short path.
+    // If a file system has several mounts, prefer a writable one with a short path.
     candidates.sort_by_key(|mount| (mount.is_read_only, mount.mount_point.components().count()));
 
     // The required file systems come first, so that the limit does not exclude them.

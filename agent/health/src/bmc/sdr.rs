@@ -1,6 +1,6 @@
 //! Reads and parses a BMC's sensor data records (SDRs), which describe its sensors.
 //!
-//! They are parsed here because ipmi-rs reads past the end of a short record. Section numbers refer to IPMI 2.0:
+//! The parser of ipmi-rs is not used, because it reads past the end of a short record. Numbers refer to IPMI 2.0:
 //! see 33 "SDR Repository", 43.1 "Full Sensor Record", 43.2 "Compact Sensor Record", and 36.3 "Sensor Reading
 //! Conversion Formula".
 

@@ -67,7 +67,8 @@ impl FakeBmc {
                 // Like many real BMCs, this one only sends small chunks of a record.
                 (0x23, [.., length]) if *length > 20 => return Ok(IpmiResponse::Refused(0xca)),
                 (0x23, &[_, _, id, _, from, length]) => {
-                    let (id, from) = (usize::from(id), usize::from(from));
+                    let id = usize::from(id);
+                    let from = usize::from(from);
                     [&next(id, sensors.len(), 0), &sensors[id].0[from..from + usize::from(length)]].concat()
                 }
                 (0x2d, [number]) => sensors[usize::from(*number)].1.clone(),
