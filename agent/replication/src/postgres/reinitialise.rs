@@ -324,11 +324,10 @@ fn save_diverged_writes(
         for entry in file::entries(&wal_folder) {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if is_wal_segment(&name)
-                // The first eight digits are the timeline. If the first segment is unknown, all segments are
-                // saved.
-                && first_segment.as_ref().is_none_or(|first_segment| name.get(..8) == first_segment.get(..8) && name >= *first_segment)
-            {
+            // The first eight digits are the timeline. If the first segment is unknown, all segments are saved.
+            let is_after_divergence =
+                first_segment.as_ref().is_none_or(|first| name.get(..8) == first.get(..8) && name >= *first);
+            if is_wal_segment(&name) && is_after_divergence {
                 fs::copy(entry.path(), folder.join(&name))?;
             }
         }

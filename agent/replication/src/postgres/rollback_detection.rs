@@ -69,10 +69,7 @@ pub(super) fn position_expected_by(peer: ReplicaStatus, local_host: HostId) -> O
 }
 
 /// Returns a host that expects a later position than `own`.
-pub(super) fn host_ahead<'other_host>(
-    expected: &'other_host ExpectedPositions,
-    own: &WalPosition,
-) -> Option<&'other_host str> {
+pub(super) fn host_ahead<'a>(expected: &'a ExpectedPositions, own: &WalPosition) -> Option<&'a str> {
     expected.iter().find(|(_, seen)| own.is_before(seen)).map(|(host, _)| host.as_str())
 }
 

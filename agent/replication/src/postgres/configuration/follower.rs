@@ -228,11 +228,13 @@ fn surplus_files(
     // If the folder cannot be listed, none of its files is removed, which is the safe outcome.
     let included = collect::folder_entries(&folder.join("conf.d")).unwrap_or_default().into_iter();
     let included = included.filter(|path| path.extension().is_some_and(|extension| extension == "conf"));
+    let mut candidates: Vec<PathBuf> = included.collect();
     // If the offer has no access rules, a file from the ledger that is missing in it may be one of those, and
     // has to stay.
-    let previously_shared = ledger.file_digests.keys().filter(|_| offer.access_rules.is_some()).cloned();
-    let candidates =
-        included.chain(previously_shared).chain(files_in_use.iter().map(|path| path.to_path_buf()));
+    if offer.access_rules.is_some() {
+        candidates.extend(ledger.file_digests.keys().cloned());
+    }
+    candidates.extend(files_in_use.iter().map(|path| path.to_path_buf()));
 
     let is_offered = |path: &PathBuf| offer.groups().any(|group| group.files.contains_key(path));
     let is_managed = |path: &PathBuf| {
@@ -240,5 +242,5 @@ fn surplus_files(
             && !path.starts_with(&cluster.data_folder)
             && !is_host_specific(cluster, path)
     };
-    candidates.filter(|path| is_managed(path) && !is_offered(path) && path.is_file()).collect()
+    candidates.into_iter().filter(|path| is_managed(path) && !is_offered(path) && path.is_file()).collect()
 }

@@ -150,7 +150,10 @@ impl ReplicaMachine {
         };
         // A server that has been streaming since its start cannot have been rolled back, so the other hosts
         // need not be asked for positions.
-        let has_streamed = matches!(local_state.server, ServerProcess::Standby { pid, .. } if previous_role.streaming_pid == Some(pid));
+        let has_streamed = matches!(
+            local_state.server,
+            ServerProcess::Standby { pid, .. } if previous_role.streaming_pid == Some(pid)
+        );
         let needs_positions = !has_streamed;
         let phase = if self.settings.supports_ask_others && (needs_positions || full_disk.is_some()) {
             PromotionPhase::QueryingPeers { needs_positions, full_disk }

@@ -143,7 +143,11 @@ impl FakeAgent {
 
     /// Returns the state that other hosts see. A replica without a stored sync set counts as absent.
     fn advertised_state(&self) -> ReplicaState {
-        self.state.filter(|_| self.stored != SyncSet::default()).unwrap_or_default()
+        if self.stored == SyncSet::default() {
+            ReplicaState::default()
+        } else {
+            self.state.unwrap_or_default()
+        }
     }
 
     fn is_in_sync(&self) -> bool {
