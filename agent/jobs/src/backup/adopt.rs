@@ -1,5 +1,11 @@
-//! What only an operator can know: that earlier backups or another repository are this cluster's, and that a smaller size is right.
+//! Applies the decisions about backups that only an operator can make.
+//!
+//! Palisade deletes only snapshots that provably belong to this cluster. By *adopting* other snapshots, or an
+//! unknown repository, an operator declares that they do. An operator can also accept that a backup has
+//! become much smaller, which lets retention resume. Both decisions are recorded in the ledger (the cluster's
+//! shared record of a backup) and in the audit log.
 
+use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use super::ledger::BackupLedger;
@@ -9,31 +15,32 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// What would be adopted in one repository.
+/// A planned adoption in one repository.
 pub struct BackupAdoption<'a> {
     backup: &'a LocalBackup,
     tool: Box<dyn RepositoryTool + 'a>,
     identity: RepositoryIdentity,
-    /// The repository is another one than those that were at its place before.
+    /// Whether the repository differs from all those that were previously found at its location.
     pub is_new_repository: bool,
-    /// The backups that become this cluster's, the oldest first.
+    /// The snapshots to adopt, oldest first.
     pub snapshots: Vec<BackupSnapshot>,
-    /// So many of them are deleted after the next backup.
+    /// The number of snapshots that retention would delete after the adoption.
     pub outdated_count: usize,
 }
 
 impl<'a> BackupAdoption<'a> {
-    /// One for each repository. It takes the backups with these `ids`, or else those of that `cluster`, or else the unclaimed ones.
+    /// Plans an adoption in each repository. The adoption covers the snapshots with the given `ids`. Without
+    /// ids it covers those of `cluster`, and without a cluster the unclaimed ones.
     pub fn for_each_repository(
         backup: &'a LocalBackup,
         ids: &'a [String],
         cluster: Option<&'a str>,
     ) -> impl Iterator<Item = Result<Self, JobError>> {
         let ledger = BackupLedger::read(backup);
-        let is_wanted = move |one: &BackupSnapshot| match (ids, cluster) {
-            ([], None) => one.owner == SnapshotOwner::Unclaimed,
-            ([], Some(cluster)) => one.origin.as_ref().is_some_and(|maker| maker.cluster == cluster),
-            (ids, _) => ids.iter().any(|id| one.matches_id(id)),
+        let is_wanted = move |snapshot: &BackupSnapshot| match (ids, cluster) {
+            ([], None) => snapshot.owner == SnapshotOwner::Unclaimed,
+            ([], Some(cluster)) => snapshot.origin.as_ref().is_some_and(|origin| origin.cluster == cluster),
+            (ids, _) => ids.iter().any(|id| snapshot.matches_id(id)),
         };
         tool::tools_for(backup).into_iter().map(move |tool| {
             let run = JobRun::for_queries();
@@ -41,73 +48,91 @@ impl<'a> BackupAdoption<'a> {
             if identity == RepositoryIdentity::Missing {
                 return Err(repository::missing_message(backup, tool.repository(), &ledger).into());
             }
-            let (mut all, mut snapshots) =
-                (repository::list_snapshots(backup, tool.as_ref(), &ledger, &run)?, Vec::new());
-            for one in all.iter_mut().filter(|one| one.owner != SnapshotOwner::Own && is_wanted(one)) {
-                snapshots.push(one.clone());
-                one.owner = SnapshotOwner::Own;
+
+            let mut all_snapshots = repository::list_snapshots(backup, tool.as_ref(), &ledger, &run)?;
+            let mut snapshots = Vec::new();
+            for snapshot in &mut all_snapshots {
+                if snapshot.owner != SnapshotOwner::Own && is_wanted(snapshot) {
+                    snapshots.push(snapshot.clone());
+                    snapshot.owner = SnapshotOwner::Own;
+                }
             }
+
             let series = ledger.series(backup);
-            let outdated = backup
-                .settings
-                .retention
-                .map_or(0, |keep| retention::find_outdated(&all, &keep, &series, SystemTime::now()).len());
+            let outdated_count = match &backup.settings.retention {
+                Some(policy) => {
+                    retention::find_outdated(&all_snapshots, policy, &series, SystemTime::now()).len()
+                }
+                None => 0,
+            };
             let is_new_repository = !repository::is_known(&identity, backup, tool.repository(), &ledger);
-            Ok(Self { backup, tool, identity, is_new_repository, snapshots, outdated_count: outdated })
+            Ok(Self { backup, tool, identity, is_new_repository, snapshots, outdated_count })
         })
     }
 
-    /// The place of the repository.
+    /// Returns the path or URL of the repository.
     #[must_use]
     pub fn repository_location(&self) -> &str {
         &self.tool.repository().location
     }
 
-    /// Adopts them, and reads the repository again. `by` names the operator and the reason for the journal.
+    /// Adopts the snapshots, and lists the repository again to confirm the result. `attribution` names the
+    /// operator and the reason for the audit log.
     ///
     /// # Errors
-    /// Some of them still do not name this cluster.
-    pub fn apply(&self, by: &str) -> Result<(), JobError> {
-        let (Self { backup, tool, snapshots, .. }, run, place) =
-            (self, JobRun::for_queries(), self.repository_location());
-        let before = tool.snapshots(&run)?;
+    /// Fails if a snapshot still does not belong to this cluster afterwards.
+    pub fn apply(&self, attribution: &str) -> Result<(), JobError> {
+        let Self { backup, tool, snapshots, .. } = self;
+        let run = JobRun::for_queries();
+        let location = self.repository_location();
+
+        let snapshots_before = tool.snapshots(&run)?;
         tool.adopt(snapshots, &run)?;
         let identity = if self.identity == RepositoryIdentity::WithoutId {
             tool.identity(&run)?
         } else {
             self.identity.clone()
         };
-        let record = format!(
-            "backup {} has adopted {place} with {} earlier backups, {by}",
+
+        let audit_message = format!(
+            "backup {} has adopted {location} with {} earlier backups, {attribution}",
             backup.settings.name,
             snapshots.len()
         );
-        let ledger = BackupLedger::update(backup, Some(&record), |ledger| {
-            let ids = &mut ledger.repository_entry_mut(backup, place).repository_ids;
+        let ledger = BackupLedger::update(backup, Some(&audit_message), |ledger| {
+            let ids = &mut ledger.repository_entry_mut(backup, location).repository_ids;
             match &identity {
-                RepositoryIdentity::Id(id) => drop(ids.insert(id.clone())),
+                RepositoryIdentity::Id(id) => {
+                    ids.insert(id.clone());
+                }
                 RepositoryIdentity::WithoutId | RepositoryIdentity::Missing => ids.clear(),
             }
-            // Their proofs are older than this cluster's last one.
-            let last_passed_ms = ledger.repository_entry_mut(backup, place).last_restore_tested_ms;
-            snapshots
-                .iter()
-                .filter(|one| one.restore_tested)
-                .for_each(|one| ledger.record_restore_test(backup, one, true));
-            let stored = ledger.repository_entry_mut(backup, place);
-            stored.last_restore_tested_ms = last_passed_ms.or(stored.last_restore_tested_ms);
+
+            // The restore tests of adopted snapshots are older than this cluster's latest test, so they must
+            // not replace it.
+            let last_passed_ms = ledger.repository_entry_mut(backup, location).last_restore_tested_ms;
+            for snapshot in snapshots.iter().filter(|snapshot| snapshot.restore_tested) {
+                ledger.record_restore_test(backup, snapshot, true);
+            }
+            let state = ledger.repository_entry_mut(backup, location);
+            state.last_restore_tested_ms = last_passed_ms.or(state.last_restore_tested_ms);
+
             if !tool.records_origin() {
-                ledger.claim_snapshots(backup, place, snapshots, &before);
+                ledger.claim_snapshots(backup, location, snapshots, &snapshots_before);
             }
         })?;
-        let after = repository::list_snapshots(backup, tool.as_ref(), &ledger, &run)?;
-        let own: std::collections::BTreeSet<SystemTime> =
-            after.iter().filter(|one| one.owner == SnapshotOwner::Own).map(|one| one.time).collect();
-        match snapshots.iter().find(|one| !own.contains(&one.time)) {
+
+        let snapshots_after = repository::list_snapshots(backup, tool.as_ref(), &ledger, &run)?;
+        let own_times: BTreeSet<SystemTime> = snapshots_after
+            .iter()
+            .filter(|snapshot| snapshot.owner == SnapshotOwner::Own)
+            .map(|snapshot| snapshot.time)
+            .collect();
+        match snapshots.iter().find(|snapshot| !own_times.contains(&snapshot.time)) {
             None => Ok(()),
-            Some(one) => Err(format!(
-                "backup {} still does not name this cluster. Check that this host may write to {place}",
-                one.short_id()
+            Some(snapshot) => Err(format!(
+                "backup {} still does not name this cluster. Check that this host may write to {location}",
+                snapshot.short_id()
             )
             .into()),
         }
@@ -115,7 +140,8 @@ impl<'a> BackupAdoption<'a> {
 }
 
 impl LocalBackup {
-    /// Why no old backups are deleted, and the size that [`Self::accept_size`] would accept. `None`: no backup has shrunk.
+    /// If retention is on hold because a backup has shrunk, returns the reason and the size that
+    /// [`Self::accept_size`] would accept.
     #[must_use]
     pub fn pending_shrink(&self) -> Option<(String, String)> {
         let sizes = BackupLedger::read(self).series(self).sizes;
@@ -126,24 +152,28 @@ impl LocalBackup {
         ))
     }
 
-    /// Lets old backups be deleted again. `by` names the operator and the reason for the journal.
+    /// Accepts the size of the newest snapshot, so that retention resumes. `attribution` names the operator
+    /// and the reason for the audit log.
     ///
     /// # Errors
-    /// The agent does not answer.
-    pub fn accept_size(&self, size: &str, by: &str) -> Result<(), String> {
-        let record = format!("the size of backup {} was accepted ({size}), {by}", self.settings.name);
-        BackupLedger::update(self, Some(&record), |ledger| {
+    /// Fails if the agent does not answer.
+    pub fn accept_size(&self, size: &str, attribution: &str) -> Result<(), String> {
+        let audit_message =
+            format!("the size of backup {} was accepted ({size}), {attribution}", self.settings.name);
+        BackupLedger::update(self, Some(&audit_message), |ledger| {
             let series = ledger.series_mut(self);
             series.sizes.accept_last_size();
-            series.repositories.values_mut().for_each(|stored| stored.has_unstored_marks = true);
+            for state in series.repositories.values_mut() {
+                state.has_unstored_marks = true;
+            }
         })
         .map(drop)
     }
 
-    /// Writes a sentence about this backup into the journals of all members.
+    /// Writes a message about this backup to the audit log of every cluster member.
     ///
     /// # Errors
-    /// The agent does not answer.
+    /// Fails if the agent does not answer.
     pub fn write_to_journal(&self, text: &str) -> Result<(), String> {
         BackupLedger::update(self, Some(text), |_| {}).map(drop)
     }

@@ -1,4 +1,8 @@
-//! Owner, mode, times and extended attributes of a file or directory (inode(7), xattr(7)). A symbolic link is never followed.
+//! Reads and applies the owner, mode, times and extended attributes of a file or directory.
+//!
+//! A restore uses this for directories that it has to create or leave in place, and that therefore do not get
+//! their attributes from the backup tool. A symbolic link at the end of a path is never followed. See
+//! inode(7) and xattr(7).
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -16,17 +20,19 @@ use serde::{Deserialize, Serialize};
 use crate::with_path;
 
 /// The kernel's limit for the value of an extended attribute, and for the list of their names.
-const EXTENDED_MAX: usize = 64 << 10;
-/// Extended attributes that belong to the data. The kernel or a file server gives the others to each file.
-const OF_THE_DATA: [&str; 2] = ["user.", "system.posix_acl_"];
+const XATTR_BYTES_MAX: usize = 64 << 10;
+/// The prefixes of the extended attributes that are part of the data. The kernel or a file server assigns the
+/// other attributes to every file by itself.
+const DATA_XATTR_PREFIXES: [&str; 2] = ["user.", "system.posix_acl_"];
+const PERMISSION_BITS: u32 = 0o7777;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileAttributes {
     pub(super) uid: u32,
     pub(super) gid: u32,
-    /// The permissions, with the bits setuid, setgid and sticky.
+    /// The permissions, including the setuid, setgid and sticky bits.
     pub(super) mode: u32,
-    /// Since 1970.
+    /// Both times are in nanoseconds since the Unix epoch.
     pub(super) accessed_ns: i64,
     pub(super) modified_ns: i64,
     #[serde(rename = "extended")]
@@ -39,50 +45,55 @@ impl FileAttributes {
     }
 
     fn read(file: &File) -> io::Result<Self> {
-        let found = file.metadata()?;
-        let ns = |seconds: i64, ns: i64| seconds.saturating_mul(1_000_000_000).saturating_add(ns);
+        let metadata = file.metadata()?;
+        let total_ns = |seconds: i64, nanos: i64| seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
         Ok(Self {
-            uid: found.uid(),
-            gid: found.gid(),
-            mode: found.mode() & 0o7777,
-            accessed_ns: ns(found.atime(), found.atime_nsec()),
-            modified_ns: ns(found.mtime(), found.mtime_nsec()),
-            xattrs: extended(file)?,
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            mode: metadata.mode() & PERMISSION_BITS,
+            accessed_ns: total_ns(metadata.atime(), metadata.atime_nsec()),
+            modified_ns: total_ns(metadata.mtime(), metadata.mtime_nsec()),
+            xattrs: read_xattrs(file)?,
         })
     }
 
-    /// Changes only what differs, because a file server may let root change nothing.
+    /// Gives `path` these attributes. The owner, mode and extended attributes are set only if they differ,
+    /// because a file server may deny root any change.
     pub(super) fn apply_to(&self, path: &Path) -> Result<(), String> {
-        let give = || {
-            let file = open(path)?;
-            // This comes first, because it clears setuid and the capabilities.
-            if file.metadata().map(|found| (found.uid(), found.gid()))? != (self.uid, self.gid) {
-                fchown(&file, Some(self.uid), Some(self.gid))?;
+        open(path).and_then(|file| self.apply_to_file(&file)).map_err(with_path(path))
+    }
+
+    fn apply_to_file(&self, file: &File) -> io::Result<()> {
+        // The owner is set first, because changing it clears the setuid bit and the capabilities.
+        let metadata = file.metadata()?;
+        if metadata.uid() != self.uid || metadata.gid() != self.gid {
+            fchown(file, Some(self.uid), Some(self.gid))?;
+        }
+
+        let current_xattrs = read_xattrs(file)?;
+        for name in current_xattrs.keys().filter(|name| !self.xattrs.contains_key(*name)) {
+            if DATA_XATTR_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+                remove_xattr(file, name)?;
             }
-            let present = extended(&file)?;
-            for name in present.keys().filter(|name| !self.xattrs.contains_key(*name)) {
-                if OF_THE_DATA.iter().any(|kind| name.starts_with(kind)) {
-                    remove(&file, name)?;
-                }
+        }
+        for (name, value) in &self.xattrs {
+            if current_xattrs.get(name) != Some(value) {
+                set_xattr(file, name, value).or_else(ignore_missing_xattr)?;
             }
-            for (name, value) in self.xattrs.iter().filter(|(name, value)| present.get(*name) != Some(value))
-            {
-                set(&file, name, value).or_else(unless_unsupported)?;
-            }
-            if file.metadata()?.mode() & 0o7777 != self.mode {
-                file.set_permissions(Permissions::from_mode(self.mode))?;
-            }
-            let times = FileTimes::new().set_accessed(from_unix_ns(self.accessed_ns));
-            let is_directory = file.metadata()?.is_dir();
-            file.set_times(times.set_modified(from_unix_ns(self.modified_ns))).or_else(|error| {
-                if is_directory && error.kind() == io::ErrorKind::PermissionDenied {
-                    Ok(())
-                } else {
-                    Err(error)
-                }
-            })
-        };
-        give().map_err(with_path(path))
+        }
+
+        if file.metadata()?.mode() & PERMISSION_BITS != self.mode {
+            file.set_permissions(Permissions::from_mode(self.mode))?;
+        }
+
+        let times = FileTimes::new()
+            .set_accessed(from_unix_ns(self.accessed_ns))
+            .set_modified(from_unix_ns(self.modified_ns));
+        let is_directory = file.metadata()?.is_dir();
+        match file.set_times(times) {
+            Err(error) if is_directory && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+            result => result,
+        }
     }
 }
 
@@ -90,58 +101,62 @@ impl FileAttributes {
 pub(super) fn remove_default_acl(folder: &Path) -> Result<(), String> {
     let names = ["system.posix_acl_default", "system.posix_acl_access"];
     open(folder)
-        .and_then(|open| names.iter().try_for_each(|name| remove(&open, name)))
+        .and_then(|file| names.iter().try_for_each(|name| remove_xattr(&file, name)))
         .map_err(with_path(folder))
 }
 
-/// Whether the file system of one of our own directories stores extended attributes.
+/// Tests whether the file system of `folder` stores extended attributes. The test leaves an attribute behind,
+/// so the folder must belong to Palisade.
 pub(super) fn supports_xattrs(folder: &Path) -> bool {
-    let stored = open(folder).and_then(|open| set(&open, "user.palisade", b"1"));
-    stored.err().and_then(|error| error.raw_os_error()) != Some(libc::EOPNOTSUPP)
+    let result = open(folder).and_then(|file| set_xattr(&file, "user.palisade", b"1"));
+    result.err().and_then(|error| error.raw_os_error()) != Some(libc::EOPNOTSUPP)
 }
 
 fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }
 
-fn extended(file: &File) -> io::Result<BTreeMap<String, Vec<u8>>> {
-    let (mut names, mut value, mut all) =
-        (vec![0_u8; EXTENDED_MAX], vec![0_u8; EXTENDED_MAX], BTreeMap::new());
+fn read_xattrs(file: &File) -> io::Result<BTreeMap<String, Vec<u8>>> {
+    let mut xattrs = BTreeMap::new();
+    let mut names = vec![0_u8; XATTR_BYTES_MAX];
     // SAFETY: the kernel writes at most `names.len()` bytes.
     let length = unsafe { libc::flistxattr(file.as_raw_fd(), names.as_mut_ptr().cast(), names.len()) };
     match Errno::result(length) {
         Ok(length) => names.truncate(length.unsigned_abs()),
-        Err(error) => return unless_unsupported(error.into()).map(|()| all),
+        Err(error) => return ignore_missing_xattr(error.into()).map(|()| xattrs),
     }
+
+    let mut value = vec![0_u8; XATTR_BYTES_MAX];
     for name in names.split(|byte| *byte == 0).filter_map(|name| std::str::from_utf8(name).ok()) {
-        let key = CString::new(name)?;
-        // SAFETY: `key` ends with a zero, and the kernel writes at most `value.len()` bytes.
+        let c_name = CString::new(name)?;
+        // SAFETY: `c_name` is NUL-terminated, and the kernel writes at most `value.len()` bytes.
         let length = unsafe {
-            libc::fgetxattr(file.as_raw_fd(), key.as_ptr(), value.as_mut_ptr().cast(), value.len())
+            libc::fgetxattr(file.as_raw_fd(), c_name.as_ptr(), value.as_mut_ptr().cast(), value.len())
         };
-        // A file server may list an attribute that it does not hand out.
+        // A file server may list an attribute and then refuse to return its value.
         if let Some(value) = usize::try_from(length).ok().and_then(|length| value.get(..length)) {
-            all.insert(name.to_owned(), value.to_vec());
+            xattrs.insert(name.to_owned(), value.to_vec());
         }
     }
-    Ok(all)
+    Ok(xattrs)
 }
 
-fn set(file: &File, name: &str, value: &[u8]) -> io::Result<()> {
-    let key = CString::new(name)?;
-    // SAFETY: `key` ends with a zero, and the kernel reads `value.len()` bytes.
-    let done =
-        unsafe { libc::fsetxattr(file.as_raw_fd(), key.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
-    Ok(Errno::result(done).map(drop)?)
+fn set_xattr(file: &File, name: &str, value: &[u8]) -> io::Result<()> {
+    let c_name = CString::new(name)?;
+    // SAFETY: `c_name` is NUL-terminated, and the kernel reads `value.len()` bytes.
+    let result =
+        unsafe { libc::fsetxattr(file.as_raw_fd(), c_name.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
+    Ok(Errno::result(result).map(drop)?)
 }
 
-fn remove(file: &File, name: &str) -> io::Result<()> {
-    let key = CString::new(name)?;
-    // SAFETY: `key` ends with a zero.
-    let done = unsafe { libc::fremovexattr(file.as_raw_fd(), key.as_ptr()) };
-    Errno::result(done).map(drop).map_err(io::Error::from).or_else(unless_unsupported)
+fn remove_xattr(file: &File, name: &str) -> io::Result<()> {
+    let c_name = CString::new(name)?;
+    // SAFETY: `c_name` is NUL-terminated.
+    let result = unsafe { libc::fremovexattr(file.as_raw_fd(), c_name.as_ptr()) };
+    Errno::result(result).map(drop).map_err(io::Error::from).or_else(ignore_missing_xattr)
 }
 
-fn unless_unsupported(error: io::Error) -> io::Result<()> {
+/// Ignores the errors for an absent attribute, and for a file system without extended attributes.
+fn ignore_missing_xattr(error: io::Error) -> io::Result<()> {
     if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENODATA)) { Ok(()) } else { Err(error) }
 }

@@ -1,4 +1,9 @@
-//! The live PostgreSQL cluster of a workload, as Debian installs it.
+//! Access to the live PostgreSQL cluster of a workload, as Debian's packages install it.
+//!
+//! Backups and restores use this module to query the server, to run programs as the user `postgres`, and to
+//! prepare a restored data directory for replacing the live one. Restored data is called *staged* while it
+//! waits in a temporary folder. A *timeline* is PostgreSQL's number for one branch of the WAL history: each
+//! promotion or recovery starts a new one.
 
 mod isolation;
 pub(super) mod scratch;
@@ -29,12 +34,13 @@ use crate::leftovers::Leftover;
 use crate::run::JobRun;
 use crate::with_path;
 
-/// The folder of PostgreSQL's sockets.
+/// The folder in which PostgreSQL creates its sockets.
 pub(super) const SOCKET_FOLDER: &str = "/run/postgresql";
-/// The most bytes that are read of a small file in a data directory (SAFE-12).
-const FILE_MAX: u64 = 16 << 20;
+/// Limits how much of a file in a data directory is read into memory (SAFE-12).
+const FILE_BYTES_MAX: u64 = 16 << 20;
+const DEFAULT_MAX_WAL_SIZE_MIB: u64 = 1024;
 
-/// A cluster such as `15/main`.
+/// A PostgreSQL cluster, such as `15/main`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LiveDatabase {
     pub(super) version: u32,
@@ -54,7 +60,7 @@ impl LiveDatabase {
         self.cluster().to_string()
     }
 
-    /// A file beside `postgresql.conf`.
+    /// Returns the path of a file in the folder that holds `postgresql.conf`.
     pub(super) fn config_path(&self, name: &str) -> PathBuf {
         self.cluster().config_folder().join(name)
     }
@@ -64,151 +70,164 @@ impl LiveDatabase {
         GeneratedFiles(&self.cluster().config_folder()).remove(&path).map_err(with_path(&path))
     }
 
-    /// Its data directory.
     pub(super) fn data_folder(&self) -> Result<PathBuf, String> {
         self.cluster().data_dir()
     }
 
-    /// The room that the WAL may need until PostgreSQL next removes some of it. Files with an error count as the default.
+    /// Returns the disk space that the WAL may need until PostgreSQL next removes old segments. If the
+    /// configuration cannot be read, PostgreSQL's default is assumed.
     pub(super) fn wal_reserve_bytes(&self) -> u64 {
         let max_mib =
             self.cluster().read_setting("max_wal_size").ok().and_then(|mib| mib.parse::<u64>().ok());
-        (2 * max_mib.unwrap_or(1024)) << 20
+        (2 * max_mib.unwrap_or(DEFAULT_MAX_WAL_SIZE_MIB)) << 20
     }
 
-    /// The folder of its socket, and its port.
     pub(super) fn socket_folder_and_port(&self) -> Result<(PathBuf, String), String> {
         self.cluster().socket().map(|(folder, port)| (folder, port.to_string()))
     }
 
-    /// One of the programs of this version, run as PostgreSQL's user.
+    /// Builds a command that runs a program of this PostgreSQL version as the user `postgres`.
     pub(super) fn program(&self, name: &str) -> Result<Command, String> {
         as_postgres(self.cluster().program_path(name))
     }
 
-    /// Prints the answer of a server to a query. Its columns are separated by `|`.
-    fn psql(&self, sockets: &Path, port: &str, query: &str) -> Result<Command, String> {
+    /// Builds a command that prints the result of `query`, with `|` between the columns.
+    fn psql(&self, socket_folder: &Path, port: &str, query: &str) -> Result<Command, String> {
         let mut psql = self.program("psql")?;
-        psql.args(palisade_postgres::psql_options(port)).args(["--command", query, "--host"]).arg(sockets);
+        psql.args(palisade_postgres::psql_options(port))
+            .args(["--command", query, "--host"])
+            .arg(socket_folder);
         Ok(psql)
     }
 
-    /// The answer of the live server to a query.
+    /// Runs a query on the live server and returns its output.
     pub(super) fn query(&self, query: &str, run: &JobRun<'_>) -> Result<String, JobError> {
-        let (sockets, port) = self.socket_folder_and_port()?;
-        Ok(run.query(&mut self.psql(&sockets, &port, query)?)?.trim().to_owned())
+        let (socket_folder, port) = self.socket_folder_and_port()?;
+        Ok(run.query(&mut self.psql(&socket_folder, &port, query)?)?.trim().to_owned())
     }
 
-    /// Has the live server make a checkpoint at full speed. That may write all of `shared_buffers`, so it has no time limit.
+    /// Runs an immediate checkpoint on the live server. There is no time limit, because the server may have
+    /// to write all of `shared_buffers`.
     pub(super) fn checkpoint(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        let (sockets, port) = self.socket_folder_and_port()?;
-        let mut psql = self.psql(&sockets, &port, "checkpoint")?;
+        let (socket_folder, port) = self.socket_folder_and_port()?;
+        let mut psql = self.psql(&socket_folder, &port, "checkpoint")?;
         run.run_program(psql.env("PGOPTIONS", "-c statement_timeout=0"), &mut |_| ())?.check_success()?;
         Ok(())
     }
 
-    /// The timelines of which the live data has the history.
+    /// Returns the timelines for which the live data directory has a history file.
     pub(super) fn timelines(&self) -> Vec<u32> {
-        // A restore beside the live data must work when that is damaged. One that replaces it checks again.
+        // Errors are ignored, because restoring a separate copy must work even if the live data is damaged. A
+        // restore that replaces the live data checks the timelines again.
         self.data_folder().and_then(|data| timelines(&data)).unwrap_or_default()
     }
 
-    /// The other clusters on this host that have the same version.
+    /// Returns the other clusters on this host that have the same major version.
     fn same_version_clusters(&self) -> Result<impl Iterator<Item = Self>, String> {
         let others = PgCluster::list()?.into_iter().map(|PgCluster { version, name }| Self { version, name });
         Ok(others.filter(|other| other.version == self.version && other.name != self.name))
     }
 
-    /// Stops the standby on this host. It does not start again until the file is closed.
+    /// Stops the standby on this host, and returns a lock that keeps it from starting until the lock is
+    /// dropped.
     pub(super) fn hold_standby_stopped(&self) -> Result<File, String> {
         let folder = self.config_path("");
-        let held = File::open(&folder).map_err(with_path(&folder))?;
-        held.lock().map_err(with_path(&folder))?;
+        let lock = File::open(&folder).map_err(with_path(&folder))?;
+        lock.lock().map_err(with_path(&folder))?;
         let data = self.data_folder()?;
-        let control = |words: &[&str]| -> Result<bool, String> {
-            // `pg_ctl` waits for at most a minute.
-            let ended = program::output(
-                self.program("pg_ctl")?.args(words).arg("--pgdata").arg(&data),
+        let pg_ctl_succeeds = |arguments: &[&str]| -> Result<bool, String> {
+            // No limit is needed, because `pg_ctl` itself waits for at most a minute.
+            let output = program::output(
+                self.program("pg_ctl")?.args(arguments).arg("--pgdata").arg(&data),
                 TimeLimit::Unlimited,
             )?;
-            Ok(ended.status.success())
+            Ok(output.status.success())
         };
-        if !control(&["status"])? {
-            return Ok(held);
+
+        let is_running = pg_ctl_succeeds(&["status"])?;
+        if !is_running {
+            return Ok(lock);
         }
-        // SAFE-1: only the agent stops a workload.
+        // SAFE-1: a primary is a running workload, and only the agent may stop a workload.
         if !data.join("standby.signal").exists() {
             return Err(format!(
                 "PostgreSQL {} accepts writes on this host. Stop its workload first",
                 self.display_name()
             ));
         }
-        match control(&["stop", "--mode", "fast"])? {
-            true => Ok(held),
-            false => Err(format!(
+        if !pg_ctl_succeeds(&["stop", "--mode", "fast"])? {
+            return Err(format!(
                 "the standby of PostgreSQL {} does not stop. See its log in /var/log/postgresql",
                 self.display_name()
-            )),
+            ));
         }
+        Ok(lock)
     }
 
-    /// Prepares restored data for the place of the live data.
+    /// Prepares the restored data directory `staged` for replacing the live one.
     pub(super) fn prepare_replacement(&self, staged: &Path, run: &JobRun<'_>) -> Result<(), String> {
         let live = self.data_folder()?;
-        // A takeover during the restore has used the number that the restored data has for its timeline.
-        if let Some(newest) = used_timeline(staged, &live)? {
+        // A failover during the restore may have taken the timeline number that the restored data uses.
+        if let Some(newest) = conflicting_timeline(staged, &live)? {
             return Err(format!(
                 "PostgreSQL has begun timeline {newest} during the restore, and the archive does not have it yet. Run the command again"
             ));
         }
-        // The time of the files in a repository changes when they are copied or sent late, so the history says it. By that line, the keeper
-        // also starts the data as a standby, so that its promotion begins a timeline that is archived.
+
+        // The time of the restore is written into the history file, because file times in a repository change
+        // when files are copied or archived late. The same line tells `palisade keep-copy`, which supervises
+        // the server, to start it as a standby, so that its promotion begins a timeline that gets archived.
         if let Some(newest) = timelines(staged)?.into_iter().max() {
             let history = staged.join(format!("pg_wal/{newest:08X}.history"));
             let text = read_file(&history).map_err(with_path(&history))?;
             let now = crate::time::format_utc(SystemTime::now());
             write_as_postgres(&history, &format!("{}{RESTORED_AT_MARKER}{now}\n", text.trim_end()))?;
         }
-        // SAFE-13: the file describes this host's part in the replication, so the one in the backup is outdated.
-        let (from, to) = (live.join(REPLICA_FILE), staged.join(REPLICA_FILE));
-        if file::exists(&from)? {
-            write_as_postgres(&to, &fs::read_to_string(&from).map_err(with_path(&from))?)?;
+
+        // SAFE-13: the replica file describes this host's current role in replication. The copy in the backup
+        // is outdated, so the live one is carried over.
+        let live_replica_file = live.join(REPLICA_FILE);
+        if file::exists(&live_replica_file)? {
+            let text = fs::read_to_string(&live_replica_file).map_err(with_path(&live_replica_file))?;
+            write_as_postgres(&staged.join(REPLICA_FILE), &text)?;
         }
-        let restoring = self.config_path(RESTORING_MARKER);
-        run.register_leftover(Leftover::PrivatePath(restoring.clone()))?;
-        write_as_postgres(&restoring, "")
+
+        let restoring_marker = self.config_path(RESTORING_MARKER);
+        run.register_leftover(Leftover::PrivatePath(restoring_marker.clone()))?;
+        write_as_postgres(&restoring_marker, "")
     }
 }
 
-/// The newest timeline of the restored data, if the live data has one with the same number.
-fn used_timeline(staged: &Path, live: &Path) -> Result<Option<u32>, String> {
+/// Returns the newest timeline of the restored data if the live data has a timeline with the same number.
+fn conflicting_timeline(staged: &Path, live: &Path) -> Result<Option<u32>, String> {
     let used = timelines(live)?;
     Ok(timelines(staged)?.into_iter().max().filter(|newest| used.contains(newest)))
 }
 
-/// The timelines of which a data directory has the history.
+/// Returns the timelines for which a data directory has a history file.
 fn timelines(data: &Path) -> Result<Vec<u32>, String> {
     Ok(file::list_names(&data.join("pg_wal"))?.iter().filter_map(|name| timeline_of(name)).collect())
 }
 
-/// Of a file such as `0000000A.history`.
+/// Parses the name of a history file, such as `0000000A.history`.
 pub(super) fn timeline_of(name: &str) -> Option<u32> {
     let timeline = u32::from_str_radix(name.strip_suffix(".history")?, 16).ok()?;
-    (format!("{timeline:08X}.history") == name).then_some(timeline)
+    if format!("{timeline:08X}.history") == name { Some(timeline) } else { None }
 }
 
-/// A text as one word for a shell.
+/// Quotes `text` so that a shell reads it as one word.
 pub(super) fn shell_quote(text: &str) -> String {
-    let is_plain =
-        !text.is_empty() && text.chars().all(|one| one.is_ascii_alphanumeric() || "/._-".contains(one));
+    let is_plain = !text.is_empty()
+        && text.chars().all(|character| character.is_ascii_alphanumeric() || "/._-".contains(character));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
-/// A file in a folder of PostgreSQL's user, who could have put a link or a pipe there.
+/// Reads a file from a folder that belongs to `postgres`. That user could have replaced the file with a
+/// symbolic link or a pipe, so this neither follows links nor blocks.
 pub(super) fn read_file(path: &Path) -> io::Result<String> {
     let mut text = String::new();
     let file = File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path)?;
-    file.take(FILE_MAX).read_to_string(&mut text).map(|_| text)
+    file.take(FILE_BYTES_MAX).read_to_string(&mut text).map(|_| text)
 }
 
 fn postgres_user() -> Result<User, String> {
@@ -218,9 +237,11 @@ fn postgres_user() -> Result<User, String> {
         .ok_or_else(|| "the user postgres does not exist. Install the package `postgresql`".to_owned())
 }
 
-/// A program that runs as PostgreSQL's user, and speaks English.
+/// Builds a command that runs as the user `postgres`. The environment is cleared, so that messages are in
+/// English.
 pub(super) fn as_postgres(program: impl AsRef<std::ffi::OsStr>) -> Result<Command, String> {
-    let (user, mut command) = (postgres_user()?, Command::new(program));
+    let user = postgres_user()?;
+    let mut command = Command::new(program);
     command.uid(user.uid.as_raw()).gid(user.gid.as_raw()).current_dir("/").env_clear();
     command
         .env("PATH", "/usr/local/bin:/usr/bin:/bin")
@@ -230,13 +251,13 @@ pub(super) fn as_postgres(program: impl AsRef<std::ffi::OsStr>) -> Result<Comman
     Ok(command)
 }
 
-/// Gives a file, a folder or a link to PostgreSQL's user.
+/// Makes `postgres` the owner of a file, folder or symbolic link.
 pub(super) fn chown_to_postgres(path: &Path) -> Result<(), String> {
     let user = postgres_user()?;
     lchown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).map_err(with_path(path))
 }
 
-/// Replaces a file that only PostgreSQL's user can read.
+/// Atomically replaces `path` with a file that only `postgres` can read.
 pub(super) fn write_as_postgres(path: &Path, text: &str) -> Result<(), String> {
     if read_file(path).is_ok_and(|old| old == text) {
         return Ok(());
@@ -252,16 +273,20 @@ mod tests {
 
     #[test]
     fn restored_data_needs_a_timeline_that_the_live_data_has_not_used() {
-        let data = |names: &[&str]| {
+        let data_directory = |wal_files: &[&str]| {
             let data = tempfile::tempdir().unwrap();
             fs::create_dir(data.path().join("pg_wal")).unwrap();
-            names.iter().for_each(|name| fs::write(data.path().join("pg_wal").join(name), "").unwrap());
+            for name in wal_files {
+                fs::write(data.path().join("pg_wal").join(name), "").unwrap();
+            }
             data
         };
-        let staged = data(&["00000009.history", "0000000A.history", "0000000B0000000000000003"]);
-        let used = |live: &[&str]| used_timeline(staged.path(), data(live).path()).unwrap();
-        assert_eq!(used(&[]), None);
-        assert_eq!(used(&["00000009.history"]), None);
-        assert_eq!(used(&["00000009.history", "0000000A.history"]), Some(10));
+        let staged = data_directory(&["00000009.history", "0000000A.history", "0000000B0000000000000003"]);
+        let conflict_with =
+            |live: &[&str]| conflicting_timeline(staged.path(), data_directory(live).path()).unwrap();
+
+        assert_eq!(conflict_with(&[]), None);
+        assert_eq!(conflict_with(&["00000009.history"]), None);
+        assert_eq!(conflict_with(&["00000009.history", "0000000A.history"]), Some(10));
     }
 }

@@ -1,4 +1,7 @@
-//! What a backup has left out stays in the live tree. The restored tree gets hard links to it, so the previous tree stays whole too.
+//! Preserves the files that a backup excludes when a restored directory replaces the live one.
+//!
+//! Excluded files are not in the backup, so they would disappear with the live directory. They are therefore
+//! hard-linked into the restored tree, which also leaves the previous tree complete.
 
 use std::ffi::{CString, OsStr};
 use std::os::unix::ffi::OsStrExt as _;
@@ -14,25 +17,28 @@ use crate::job::JobError;
 use crate::mounts::{MountLayout, exists, is_directory};
 use crate::run::JobRun;
 
-/// The most paths in one command line.
+/// The maximum number of paths passed to one `cp` command.
 const PATHS_MAX: usize = 200;
 
-/// Links the present files that match these patterns of restic into the restored tree. The workload must be stopped.
+/// Links the live files that match restic's exclude `patterns` into the restored tree. The workload must be
+/// stopped.
 pub(super) fn link_into_restored_tree(
-    place: &RestoredPath,
+    path: &RestoredPath,
     patterns: &[String],
     run: &JobRun<'_>,
 ) -> Result<(), JobError> {
-    if patterns.is_empty() || !place.has_files() {
+    if patterns.is_empty() || !path.has_files() {
         return Ok(());
     }
+
     let mounts: Vec<PathBuf> =
-        MountLayout::read()?.mounts_below(&place.target).into_iter().map(|inner| inner.mount_point).collect();
-    let mut open = vec![(place.target.clone(), place.staged_path())];
-    while let Some((live, staged)) = open.pop() {
+        MountLayout::read()?.mounts_below(&path.target).into_iter().map(|inner| inner.mount_point).collect();
+    let mut pending = vec![(path.target.clone(), path.staged_path())];
+    while let Some((live, staged)) = pending.pop() {
         if !is_directory(&live) || (exists(&staged) && !is_directory(&staged)) {
             continue;
         }
+
         let mut excluded = Vec::new();
         for entry in file::list(&live)? {
             let Some(name) =
@@ -41,63 +47,75 @@ pub(super) fn link_into_restored_tree(
                 continue;
             };
             let restored = staged.join(name);
-            if !exists(&restored) && is_excluded(&place.backup_path_of(&entry), patterns) {
+            if !exists(&restored) && is_excluded(&path.backup_path_of(&entry), patterns) {
                 excluded.push(entry);
             } else {
-                open.push((entry, restored));
+                pending.push((entry, restored));
             }
         }
-        for some in excluded.chunks(PATHS_MAX) {
-            make_like(&live, &staged)?;
+
+        for batch in excluded.chunks(PATHS_MAX) {
+            create_missing_folders(&live, &staged)?;
             let mut link = Command::new("cp");
             link.args(["--archive", "--link", "--one-file-system", "--target-directory"])
                 .arg(&staged)
                 .arg("--")
-                .args(some);
+                .args(batch);
             run.run_checked(&mut link)?;
         }
     }
     Ok(())
 }
 
-/// Makes the directories that are newer than the backup.
-fn make_like(live: &Path, staged: &Path) -> Result<(), String> {
+/// Creates `staged` and any missing parents, each with the attributes of the corresponding live directory.
+fn create_missing_folders(live: &Path, staged: &Path) -> Result<(), String> {
     let missing: Vec<_> =
         live.ancestors().zip(staged.ancestors()).take_while(|(_, staged)| !exists(staged)).collect();
-    missing.into_iter().rev().try_for_each(|(live, staged)| {
+    for (live, staged) in missing.into_iter().rev() {
         std::fs::create_dir(staged).map_err(crate::with_path(staged))?;
-        FileAttributes::from_path(live)?.apply_to(staged)
-    })
+        FileAttributes::from_path(live)?.apply_to(staged)?;
+    }
+    Ok(())
 }
 
-/// By "Excluding Files" in restic's manual: the last pattern that matches the path, or a directory above it, counts.
+/// Follows "Excluding Files" in restic's manual: the last pattern that matches the path or one of its parents
+/// decides. A leading `!` includes the path again.
 fn is_excluded(path: &Path, patterns: &[String]) -> bool {
     let names: Vec<&OsStr> = path.iter().skip(1).collect();
-    let matches = |pattern: &&String| {
-        let pattern = pattern.strip_prefix('!').unwrap_or(pattern);
-        let anywhere = (!pattern.starts_with('/')).then_some("**");
-        let parts = pattern.split('/').filter(|part| !["", "."].contains(part));
-        // The numbers of the names that the parts so far can have matched.
-        let ends = anywhere.into_iter().chain(parts).fold(vec![0], |ends: Vec<usize>, part| {
-            match (part, ends.first()) {
-                ("**", Some(first)) => (*first..=names.len()).collect(),
-                _ => ends
-                    .iter()
-                    .filter(|end| names.get(**end).is_some_and(|name| is_like(name, part)))
-                    .map(|end| end + 1)
-                    .collect(),
-            }
-        });
-        !pattern.is_empty() && !ends.is_empty()
-    };
-    patterns.iter().rfind(matches).is_some_and(|pattern| !pattern.starts_with('!'))
+    let last_match = patterns
+        .iter()
+        .rfind(|pattern| matches_pattern(&names, pattern.strip_prefix('!').unwrap_or(pattern)));
+    last_match.is_some_and(|pattern| !pattern.starts_with('!'))
 }
 
-fn is_like(name: &OsStr, pattern: &str) -> bool {
+/// Whether `pattern` matches the path with the components `names`, or one of its parents.
+fn matches_pattern(names: &[&OsStr], pattern: &str) -> bool {
+    let mut globs: Vec<&str> = pattern.split('/').filter(|glob| !["", "."].contains(glob)).collect();
+    if !pattern.starts_with('/') {
+        // A relative pattern can match at any depth.
+        globs.insert(0, "**");
+    }
+
+    // The indices in `names` at which the next glob may match, in ascending order.
+    let mut positions = vec![0];
+    for glob in globs {
+        positions = match (glob, positions.first()) {
+            ("**", Some(first)) => (*first..=names.len()).collect(),
+            _ => positions
+                .iter()
+                .filter(|index| names.get(**index).is_some_and(|name| matches_glob(name, glob)))
+                .map(|index| index + 1)
+                .collect(),
+        };
+    }
+    !pattern.is_empty() && !positions.is_empty()
+}
+
+fn matches_glob(name: &OsStr, pattern: &str) -> bool {
     let (Ok(name), Ok(pattern)) = (CString::new(name.as_bytes()), CString::new(pattern)) else {
         return false;
     };
-    // SAFETY: both strings end with a zero, and outlive the call.
+    // SAFETY: both strings are NUL-terminated and outlive the call.
     unsafe { nix::libc::fnmatch(pattern.as_ptr(), name.as_ptr(), 0) == 0 }
 }
 

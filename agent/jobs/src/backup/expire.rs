@@ -1,4 +1,8 @@
-//! Deletes the backups that `keep` has found outdated, and looks afterwards that just these are gone.
+//! Deletes the backups that the retention policy no longer needs, and verifies that exactly those are gone.
+//!
+//! [`super::retention`] selects the backups. This module also words the warnings that explain why nothing is
+//! being deleted. It relies on the *ledger*, the cluster's shared record of a backup, which knows the pinned
+//! backups and has an *inventory* of the backups that each repository should contain.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -15,99 +19,125 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// So many deleted backups are named in one record, and in the result of a run.
+/// The maximum number of deleted backups named in one audit record, and in the summary of a run.
 const NAMED_MAX: usize = 8;
+const SECONDS_PER_DAY: u64 = 24 * 3600;
+/// A locked repository causes no warning if it was last pruned at most this many days ago.
+const LOCK_GRACE_DAYS: u64 = 2;
 
-/// `all` are the backups of the repository, and lose those that are deleted. The `result` of the run gets a sentence about these. An error
-/// is a warning of a backup that has succeeded.
+/// Applies the retention policy to one repository.
+///
+/// `snapshots` lists the repository's backups. The deleted ones are removed from the list and named in
+/// `summary`. Callers report an error as a warning, because it does not affect the new backup.
 pub(super) fn run(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
-    all: &mut Vec<BackupSnapshot>,
+    snapshots: &mut Vec<BackupSnapshot>,
     ledger: &BackupLedger,
-    result: &mut String,
+    summary: &mut String,
     run: &JobRun<'_>,
 ) -> Result<(), JobError> {
     let series = ledger.series(backup);
-    let Some(keep) = backup.settings.retention else { return Ok(()) };
+    let Some(policy) = backup.settings.retention else { return Ok(()) };
     if series.sizes.deletion_hold_reason().is_some() || is_being_read(backup) {
         return Ok(());
     }
+
     run.report_step("deleting old backups");
-    let undeleted = |why: JobError| why.with_prefix("old backups were not deleted");
-    // An operator may have pinned one while another repository got its backup.
-    *all = BackupLedger::read(backup).annotate_snapshots(backup, std::mem::take(all));
-    let mut outdated = retention::find_outdated(all, &keep, &series, SystemTime::now());
+    let add_context = |error: JobError| error.with_prefix("old backups were not deleted");
+    // The ledger is read again, because an operator may have pinned a backup since the run began.
+    *snapshots = BackupLedger::read(backup).annotate_snapshots(backup, std::mem::take(snapshots));
+    let mut outdated = retention::find_outdated(snapshots, &policy, &series, SystemTime::now());
     if !outdated.is_empty() {
-        outdated.exclude(&tool.backups_needed_for_wal(run).map_err(undeleted)?);
+        outdated.exclude(&tool.backups_needed_for_wal(run).map_err(add_context)?);
     }
-    let today = time::unix_seconds(SystemTime::now()) / (24 * 3600);
-    let may_wait =
-        run.history.borrow().pruned_day.get(&tool.repository().location).is_some_and(|day| day + 2 >= today);
-    if !outdated.is_empty() && !tool.repository().append_only {
-        // No host is to miss these backups. If they stay, the next backup expects them again. A full disk must not prevent the deletion.
-        let noted = BackupLedger::update(backup, None, |ledger| {
-            let stored = ledger.repository_entry_mut(backup, &tool.repository().location);
-            for inventory in stored.inventories.values_mut() {
+    let location = &tool.repository().location;
+    let today = time::unix_seconds(SystemTime::now()) / SECONDS_PER_DAY;
+    let was_pruned_recently =
+        run.history.borrow().pruned_day.get(location).is_some_and(|day| day + LOCK_GRACE_DAYS >= today);
+
+    let expects_deletions = !outdated.is_empty() && !tool.repository().append_only;
+    if expects_deletions {
+        // The backups leave the inventory first, so that no host reports them as vanished. If the deletion
+        // fails, the next backup adds them again. A failed update, for example on a full disk, must not
+        // prevent the deletion.
+        let updated = BackupLedger::update(backup, None, |ledger| {
+            let state = ledger.repository_entry_mut(backup, location);
+            for inventory in state.inventories.values_mut() {
                 inventory.forget(&outdated);
             }
         });
-        if let Err(why) = noted {
-            eprintln!("warning: {why}");
+        if let Err(error) = updated {
+            eprintln!("warning: {error}");
         }
     }
-    let deleted = match tool.delete(&outdated, run) {
-        // Another backup in this repository is being made or read. That is worth an alarm only if it lasts for days.
-        Err(JobError::Failed(why))
-            if why.cause == JobFailureCause::Locked && may_wait && !run.is_requested_by_operator =>
+
+    let deletion_result = match tool.delete(&outdated, run) {
+        // Another backup in this repository is being made or read. That deserves an alarm only if it lasts
+        // for days.
+        Err(JobError::Failed(failure))
+            if failure.cause == JobFailureCause::Locked
+                && was_pruned_recently
+                && !run.is_requested_by_operator =>
         {
             return Ok(());
         }
-        deleted => deleted.map_err(undeleted),
+        result => result.map_err(add_context),
     };
-    if outdated.is_empty() || tool.repository().append_only {
-        return deleted;
+    if !expects_deletions {
+        return deletion_result;
     }
-    // A tool that has failed may have deleted some.
-    let after = match tool.snapshots(run) {
-        Ok(after) => after,
-        Err(why) => return deleted.and(Err(why)),
+
+    // The repository is listed even after a failure, because the tool may have deleted some backups.
+    let remaining = match tool.snapshots(run) {
+        Ok(remaining) => remaining,
+        Err(error) => return deletion_result.and(Err(error)),
     };
-    let compared = compare(all, &outdated, &after);
-    let after: BTreeSet<&String> = after.iter().map(|one| &one.id).collect();
-    all.retain(|one| after.contains(&one.id));
-    let gone: Vec<&BackupSnapshot> = outdated.iter().filter(|one| !after.contains(&one.id)).collect();
-    let recorded = tell_deleted(backup, &tool.repository().location, &gone, result);
-    deleted?;
-    Ok(compared.and(recorded)?)
+    let verification_result = verify_deletion(snapshots, &outdated, &remaining);
+    let remaining_ids = ids_of(&remaining);
+    snapshots.retain(|snapshot| remaining_ids.contains(&snapshot.id));
+    let deleted: Vec<&BackupSnapshot> =
+        outdated.iter().filter(|snapshot| !remaining_ids.contains(&snapshot.id)).collect();
+    let report_result = report_deleted(backup, location, &deleted, summary);
+
+    deletion_result?;
+    verification_result?;
+    Ok(report_result?)
 }
 
-fn tell_deleted(
+/// Names the deleted backups in the summary of the run and in the audit log.
+fn report_deleted(
     backup: &LocalBackup,
-    place: &str,
-    gone: &[&BackupSnapshot],
-    result: &mut String,
+    location: &str,
+    deleted: &[&BackupSnapshot],
+    summary: &mut String,
 ) -> Result<(), String> {
-    let names: Vec<String> =
-        gone.iter().map(|one| format!("{} of {}", one.short_id(), time::format_utc(one.time))).collect();
+    let names: Vec<String> = deleted
+        .iter()
+        .map(|snapshot| format!("{} of {}", snapshot.short_id(), time::format_utc(snapshot.time)))
+        .collect();
     if let Some(first) = names.chunks(NAMED_MAX).next() {
-        *result += &format!(". Retention has deleted {}", first.join(", "));
+        *summary += &format!(". Retention has deleted {}", first.join(", "));
     }
     if names.len() > NAMED_MAX {
-        *result += &format!(", and {} more, which the audit log names", names.len() - NAMED_MAX);
+        *summary += &format!(", and {} more, which the audit log names", names.len() - NAMED_MAX);
     }
-    names.chunks(NAMED_MAX).try_for_each(|some| {
-        let name = &backup.settings.name;
+
+    let name = &backup.settings.name;
+    for batch in names.chunks(NAMED_MAX) {
         backup.write_to_journal(&format!(
-            "the retention of backup {name} has deleted from {place}: {}",
-            some.join(", ")
-        ))
-    })
+            "the retention of backup {name} has deleted from {location}: {}",
+            batch.join(", ")
+        ))?;
+    }
+    Ok(())
 }
 
-/// The warning about a backup that is dated in the future.
-pub(super) fn future_date_warning(all: &[BackupSnapshot]) -> Option<String> {
-    let future = all.iter().rfind(|one| one.owner != SnapshotOwner::OtherCluster && one.age().is_none())?;
+/// Returns a warning if a backup is dated in the future.
+pub(super) fn future_date_warning(snapshots: &[BackupSnapshot]) -> Option<String> {
+    let future = snapshots
+        .iter()
+        .rfind(|snapshot| snapshot.owner != SnapshotOwner::OtherCluster && snapshot.age().is_none())?;
     let effect = if future.owner == SnapshotOwner::Own { ", so no old backups are deleted" } else { "" };
     Some(format!(
         "backup {} is dated {}, in the future{effect}. Correct the clock of this host, or delete that backup",
@@ -116,58 +146,66 @@ pub(super) fn future_date_warning(all: &[BackupSnapshot]) -> Option<String> {
     ))
 }
 
-fn compare(
+/// Checks that the outdated backups are gone, and that all other backups of this cluster still exist.
+fn verify_deletion(
     before: &[BackupSnapshot],
     outdated: &[BackupSnapshot],
     after: &[BackupSnapshot],
 ) -> Result<(), String> {
-    let ids =
-        |snapshots: &[BackupSnapshot]| snapshots.iter().map(|one| one.id.clone()).collect::<BTreeSet<_>>();
-    let (outdated, after) = (ids(outdated), ids(after));
-    match before
-        .iter()
-        .find(|one| one.owner == SnapshotOwner::Own && outdated.contains(&one.id) == after.contains(&one.id))
-    {
+    let outdated_ids = ids_of(outdated);
+    let remaining_ids = ids_of(after);
+    let is_unexpected = |snapshot: &&BackupSnapshot| {
+        let should_remain = !outdated_ids.contains(&snapshot.id);
+        snapshot.owner == SnapshotOwner::Own && remaining_ids.contains(&snapshot.id) != should_remain
+    };
+    match before.iter().find(is_unexpected) {
         None => Ok(()),
-        Some(one) if after.contains(&one.id) => Err(format!(
+        Some(snapshot) if remaining_ids.contains(&snapshot.id) => Err(format!(
             "old backups were not deleted: the repository still lists {}. Check that this host may delete there",
-            one.short_id()
+            snapshot.short_id()
         )),
-        Some(one) => Err(format!(
+        Some(snapshot) => Err(format!(
             "backup {} was to be kept, but is gone after old backups were deleted. Check the program that deletes them",
-            one.short_id()
+            snapshot.short_id()
         )),
     }
 }
 
-/// The warning of every run, from a shrink until an operator accepts the size.
+fn ids_of(snapshots: &[BackupSnapshot]) -> BTreeSet<&String> {
+    snapshots.iter().map(|snapshot| &snapshot.id).collect()
+}
+
+/// Returns the warning that every run repeats after a backup has shrunk sharply, until an operator accepts
+/// the new size.
 pub(super) fn shrink_warning(backup: &LocalBackup, ledger: &BackupLedger) -> Option<JobFailure> {
-    let (sizes, name) = (ledger.series(backup).sizes, &backup.settings.name);
-    let way_out = match sizes.is_last_shrunk() {
-        true => {
-            "Check that no data is missing, and that its file systems are mounted. If the size is right, run"
-        }
-        false => "The newest backup has its usual size again. To go on deleting, run",
+    let sizes = ledger.series(backup).sizes;
+    let name = &backup.settings.name;
+    let hint = if sizes.is_last_shrunk() {
+        "Check that no data is missing, and that its file systems are mounted. If the size is right, run"
+    } else {
+        "The newest backup has its usual size again. To go on deleting, run"
     };
     let text = format!(
-        "{}, so no old backups are deleted. {way_out} `palisade backup accept {name}`",
+        "{}, so no old backups are deleted. {hint} `palisade backup accept {name}`",
         sizes.deletion_hold_reason()?
     );
     Some(JobFailure::new(JobFailureCause::BackupShrank, text))
 }
 
-/// Tells of the backups that would expire if they were adopted.
-pub(super) fn describe_unclaimed(backup: &LocalBackup, all: &[BackupSnapshot]) -> String {
-    match all.iter().filter(|one| one.owner == SnapshotOwner::Unclaimed).count() {
-        count if count == 0 || backup.settings.retention.is_none() => String::new(),
-        count => format!(
-            ". Earlier backups that do not expire until `palisade backup adopt {}` has run: {count}",
-            backup.settings.name
-        ),
+/// Returns an addition to the summary if there are backups that cannot be attributed to this cluster. Such
+/// backups never expire unless an operator adopts them.
+pub(super) fn describe_unclaimed(backup: &LocalBackup, snapshots: &[BackupSnapshot]) -> String {
+    let count = snapshots.iter().filter(|snapshot| snapshot.owner == SnapshotOwner::Unclaimed).count();
+    if count == 0 || backup.settings.retention.is_none() {
+        return String::new();
     }
+    format!(
+        ". Earlier backups that do not expire until `palisade backup adopt {}` has run: {count}",
+        backup.settings.name
+    )
 }
 
-/// While one of these reads, the next backup deletes what is too old.
+/// Whether a job on this host may be reading old backups. If so, deletion is left to the next run.
 fn is_being_read(backup: &LocalBackup) -> bool {
     backup.is_job_running(BackupTask::RestoreTest)
         || backup.is_job_running(BackupTask::VerifyRepository)

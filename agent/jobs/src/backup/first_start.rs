@@ -1,4 +1,7 @@
-//! The note by which a restored service starts on the host that has its restored files. Each agent reads it by `palisade_client::restore`.
+//! Makes a restored workload start on the host that has the restored files.
+//!
+//! The requirement is stored in a *note*, a small document that is replicated to all cluster members. Each
+//! agent reads the note through `palisade_client::restore` before it starts the workload.
 
 use palisade_client::Status;
 use palisade_client::notes::NoteHead;
@@ -22,10 +25,10 @@ impl NoteContent for FirstStart {
     }
 }
 
-/// Says whether the next start of a stopped workload has to be on this host.
+/// Sets or clears the requirement that the next start of a stopped workload happens on this host.
 ///
 /// # Errors
-/// The agent does not take the note.
+/// Fails if the agent does not accept the note.
 pub fn require_start_on_this_host(workload: &str, is_awaited: bool) -> Result<(), String> {
     let change = |_, _: &Status| Ok(NoteChange::unjournaled(FirstStart { is_awaited }));
     notes::update(&format!("{RESTORED_NOTE_PREFIX}{workload}"), RequiredHosts::LocalOnly, change)
@@ -33,11 +36,11 @@ pub fn require_start_on_this_host(workload: &str, is_awaited: bool) -> Result<()
         .map_err(String::from)
 }
 
-/// Ends the wait for the workloads that run on this host, or are no longer configured.
+/// Clears the requirement for workloads that now run on this host, or are no longer configured.
 pub(super) fn clear_for_running(status: &Status) {
     for name in status.notes.iter().filter_map(workload_awaiting_start) {
         if status.workload_named(name).is_none_or(|workload| workload.running_host() == Some(&status.host)) {
-            // The next look tries again.
+            // After a failure, the next poll tries again.
             drop(require_start_on_this_host(name, false));
         }
     }

@@ -1,5 +1,10 @@
-//! Shows one program a tree of files whose bytes this process supplies. The tree is the program's working directory. It is mounted in a
-//! namespace of that program, so it ends with the program, also after a kill. `sink` is the reverse: a tree that takes the program's writes.
+//! A read-only FUSE file system that shows one child program a tree of files whose content this process
+//! supplies.
+//!
+//! This lets a file-based program such as restic read the disks of a virtual machine without a temporary
+//! copy. The tree becomes the program's working directory. It is mounted in the program's own mount
+//! namespace, so the mount disappears with the program, even after a kill. [`sink`] is the writable
+//! counterpart.
 
 pub(super) mod sink;
 
@@ -28,21 +33,22 @@ use super::swap::checksum;
 
 const DEVICE: &str = "/dev/fuse";
 const MOUNT_POINT: &str = "/run/palisade/jobs/disks";
-const ROOT: u64 = 1;
-/// Nothing in the tree ever changes.
+const ROOT_INODE: u64 = 1;
+/// The kernel may cache entries and attributes for long, because the tree never changes.
 const CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct VirtualFile<K> {
-    /// Relative to the tree.
+    /// The path relative to the root of the tree.
     pub(super) path: String,
     pub(super) bytes: u64,
-    /// Of its last change, since 1970.
+    /// The modification time, in seconds since the Unix epoch.
     pub(super) modified_s: u64,
-    /// By which the reader knows it.
+    /// Identifies the file to the callback that reads or writes it.
     pub(super) key: K,
 }
 
-/// Why a file could not be read or written.
+/// Holds the first error of a read or write callback, so that the caller can check it after the program has
+/// exited.
 #[derive(Clone, Default)]
 pub(super) struct IoErrorSlot(Arc<OnceLock<String>>);
 
@@ -51,11 +57,12 @@ impl IoErrorSlot {
         self.0.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// restic would otherwise go on without the file. The process is waiting for a reply, so its number is still its own.
-    fn record_and_interrupt(&self, why: String, request: &Request) {
-        self.0.get_or_init(|| why);
-        if let Ok(process @ 1..) = i32::try_from(request.pid()) {
-            let _ = kill(Pid::from_raw(process), Signal::SIGINT);
+    /// Stores `error` and interrupts the requesting process, because restic would otherwise skip the file and
+    /// continue. The process is waiting for our reply, so its pid cannot have been reused.
+    fn record_and_interrupt(&self, error: String, request: &Request) {
+        self.0.get_or_init(|| error);
+        if let Ok(pid @ 1..) = i32::try_from(request.pid()) {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGINT);
         }
     }
 }
@@ -65,26 +72,28 @@ pub(super) fn open_device() -> Result<File, String> {
     opened.map_err(|error| format!("{DEVICE}: {error}. Run `modprobe fuse`"))
 }
 
-/// Gives the calling process its own mounts. It makes only two system calls.
+/// Moves the calling process into a mount namespace of its own. This only makes two system calls, so it is
+/// safe between fork and exec.
 pub(super) fn enter_own_namespace() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     Ok(mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?)
 }
 
-/// Prepares a command that is run once. `read` fills a buffer from an offset of a file. If it fails, the reading process is interrupted.
+/// Sets up `command`, which must be run only once, to start in a tree with the given `files`. `read` fills a
+/// buffer from an offset in a file. If `read` fails, the reading process is interrupted.
 pub(super) fn mount_for_command<K: Send + Sync + 'static>(
     command: &mut Command,
     files: impl Iterator<Item = VirtualFile<K>>,
     read: impl FnMut(&K, &mut [u8], u64) -> Result<(), String> + Send + 'static,
 ) -> Result<IoErrorSlot, String> {
-    let failure = IoErrorSlot::default();
+    let error_slot = IoErrorSlot::default();
     let readable = ReadableTree {
         tree: Tree::new(files),
         read: Mutex::new((read, Vec::new())),
-        failure: failure.clone(),
+        error_slot: error_slot.clone(),
     };
     mount_as_working_directory(command, MsFlags::MS_RDONLY, readable)?;
-    Ok(failure)
+    Ok(error_slot)
 }
 
 fn mount_as_working_directory(
@@ -92,33 +101,37 @@ fn mount_as_working_directory(
     flags: MsFlags,
     file_system: impl Filesystem,
 ) -> Result<(), String> {
-    let failed = |error: io::Error| format!("{MOUNT_POINT}: {error}");
-    fs::create_dir_all(MOUNT_POINT).map_err(failed)?;
+    let describe_error = |error: io::Error| format!("{MOUNT_POINT}: {error}");
+    fs::create_dir_all(MOUNT_POINT).map_err(describe_error)?;
     let device = open_device()?;
-    let number = device.as_raw_fd();
-    let options = CString::new(format!("fd={number},rootmode=40000,user_id=0,group_id=0"))
-        .map_err(|error| failed(error.into()))?;
-    let (mut is_mounted, mut has_mounted) = io::pipe().map_err(failed)?;
-    let enter = move || {
+    let device_fd = device.as_raw_fd();
+    let options = CString::new(format!("fd={device_fd},rootmode=40000,user_id=0,group_id=0"))
+        .map_err(|error| describe_error(error.into()))?;
+
+    let (mut mounted_receiver, mut mounted_sender) = io::pipe().map_err(describe_error)?;
+    let mount_in_child = move || {
         enter_own_namespace()?;
         let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("palisade"), MOUNT_POINT, Some("fuse"), flags, Some(options.as_c_str()))?;
-        // The kernel ends the requests to a server that was killed only when nobody has the device open.
-        nix::unistd::close(number)?;
-        has_mounted.write_all(&[0])?;
+        // If this process is killed, the kernel aborts pending requests only once nobody has the device open.
+        nix::unistd::close(device_fd)?;
+        mounted_sender.write_all(&[0])?;
         Ok(chdir(MOUNT_POINT)?)
     };
-    // SAFETY: between fork and exec, this makes only system calls. The thread below keeps the device open until then.
-    unsafe { command.pre_exec(enter) };
-    // Nobody waits for this thread, because a child of the program, such as a master of ssh, may keep the mount.
+    // SAFETY: the closure only makes system calls, which is safe between fork and exec. The thread below
+    // keeps the device open until then.
+    unsafe { command.pre_exec(mount_in_child) };
+
+    // This thread is never joined, because a child of the program, such as an ssh control master, may keep
+    // the mount alive.
     std::thread::spawn(move || {
-        is_mounted.read_exact(&mut [0])?;
+        mounted_receiver.read_exact(&mut [0])?;
         Session::from_fd(file_system, device.into(), SessionACL::Owner, Config::default())?.run()
     });
     Ok(())
 }
 
-/// By the numbers of the inodes.
+/// The directories and files of a tree, by inode number.
 struct Tree<K> {
     folders: HashMap<u64, BTreeMap<String, u64>>,
     files: HashMap<u64, VirtualFile<K>>,
@@ -126,15 +139,17 @@ struct Tree<K> {
 
 struct ReadableTree<K, R> {
     tree: Tree<K>,
-    /// With its buffer.
+    /// The read callback, and a buffer that is reused between reads.
     read: Mutex<(R, Vec<u8>)>,
-    failure: IoErrorSlot,
+    error_slot: IoErrorSlot,
 }
 
 impl<K> Tree<K> {
     fn new(files: impl Iterator<Item = VirtualFile<K>>) -> Self {
-        let mut tree = Self { folders: [(ROOT, BTreeMap::new())].into(), files: HashMap::new() };
-        files.for_each(|file| tree.add(file));
+        let mut tree = Self { folders: [(ROOT_INODE, BTreeMap::new())].into(), files: HashMap::new() };
+        for file in files {
+            tree.add(file);
+        }
         tree
     }
 
@@ -145,15 +160,19 @@ impl<K> Tree<K> {
         }
     }
 
-    /// A path gets the same inode in each tree, because restic reads a file again whose inode has changed.
+    /// Adds a file and its parent directories. Inode numbers are derived from the path, so that they are
+    /// stable between runs: restic reads a file again if its inode has changed.
     fn add(&mut self, file: VirtualFile<K>) {
-        let mut inode = ROOT;
+        let mut inode = ROOT_INODE;
         for name in file.path.split('/') {
-            let mut free = checksum(&[&inode.to_le_bytes(), name.as_bytes()].concat());
-            while free == 0 || self.folders.contains_key(&free) || self.files.contains_key(&free) {
-                free = free.wrapping_add(1);
+            let mut free_inode = checksum(&[&inode.to_le_bytes(), name.as_bytes()].concat());
+            while free_inode == 0
+                || self.folders.contains_key(&free_inode)
+                || self.files.contains_key(&free_inode)
+            {
+                free_inode = free_inode.wrapping_add(1);
             }
-            inode = *self.folders.entry(inode).or_default().entry(name.to_owned()).or_insert(free);
+            inode = *self.folders.entry(inode).or_default().entry(name.to_owned()).or_insert(free_inode);
         }
         self.files.insert(inode, file);
     }
@@ -207,7 +226,7 @@ where
         reply.ok();
     }
 
-    /// A whole disk must not pass through the host's cache.
+    /// Uses direct I/O, so that reading a whole disk does not flood the host's page cache.
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
@@ -223,20 +242,26 @@ where
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let Some(file) = self.tree.files.get(&inode.0).filter(|_| self.failure.check().is_ok()) else {
+        let Some(file) = self.tree.files.get(&inode.0) else { return reply.error(Errno::EIO) };
+        if self.error_slot.check().is_err() {
             return reply.error(Errno::EIO);
-        };
+        }
         let length = file.bytes.saturating_sub(offset).min(size.into()) as usize;
         if length == 0 {
             return reply.data(&[]);
         }
+
         let (read, buffer) = &mut *lock(&self.read);
         if buffer.len() < length {
             *buffer = vec![0; length];
         }
         let buffer = buffer.split_at_mut(length).0;
-        let Err(why) = read(&file.key, buffer, offset) else { return reply.data(buffer) };
-        self.failure.record_and_interrupt(why, request);
-        reply.error(Errno::EIO);
+        match read(&file.key, buffer, offset) {
+            Ok(()) => reply.data(buffer),
+            Err(error) => {
+                self.error_slot.record_and_interrupt(error, request);
+                reply.error(Errno::EIO);
+            }
+        }
     }
 }

@@ -1,4 +1,8 @@
-//! The virtual machines of libvirt: the one that is saved, and the one that a proof starts.
+//! Support for backing up and restoring libvirt guests (virtual machines), shared by all backup tools.
+//!
+//! This file runs `virsh` and manages libvirt's *backup job*, during which QEMU serves a point-in-time view
+//! of the guest's disks on a socket. libvirt allows one such job per guest, and the job outlives the process
+//! that began it. Abandoned jobs therefore have to be recognized and ended.
 
 pub(super) mod bitmaps;
 pub(super) mod changes;
@@ -35,142 +39,165 @@ use crate::job::JobError;
 use crate::program::{self, ProgramTimeLimit};
 use crate::run::JobRun;
 
-/// libvirt itself gives up after 30 s if another command holds the guest.
+/// This is longer than the 30 s that libvirt waits if another command has locked the guest.
 const VIRSH_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The name of a backup job's socket ends with the number of the process that has begun the job, as in virtnbdbackup's default.
-const SOCKET: &str = "virtnbdbackup.";
+/// The socket of a backup job is named with this prefix and the pid of the process that began the job.
+/// virtnbdbackup uses the same scheme by default.
+const SOCKET_PREFIX: &str = "virtnbdbackup.";
+/// The first major version of QEMU that can safely back up a guest with I/O threads.
+const QEMU_MAJOR_WITH_SAFE_IO_THREADS: u64 = 9;
 
-fn virsh(words: &[&str]) -> Command {
+fn virsh(arguments: &[&str]) -> Command {
     let mut command = Command::new("virsh");
-    command.args(connect_args(SYSTEM_URI)).args(words).env("LC_ALL", "C");
+    command.args(connect_args(SYSTEM_URI)).args(arguments).env("LC_ALL", "C");
     command
 }
 
 fn find_domain(name: &str) -> Result<DomainRef, String> {
-    DomainRef::find(&libvirt_name(name), |words| run_virsh(&mut virsh(words)))?
+    DomainRef::find(&libvirt_name(name), |arguments| run_virsh(&mut virsh(arguments)))?
         .ok_or_else(|| format!("libvirt has no guest named {name}"))
 }
 
-/// A command of `virsh` about the guest with this name.
-pub(super) fn virsh_for(name: &str, words: &[&str]) -> Result<Command, String> {
-    Ok(virsh(&find_domain(name)?.command_args(words)))
+/// Builds a `virsh` command for the guest with the given name.
+pub(super) fn virsh_for(name: &str, arguments: &[&str]) -> Result<Command, String> {
+    Ok(virsh(&find_domain(name)?.command_args(arguments)))
 }
 
-/// Asks libvirt about a guest, also when the run has to end.
-fn query_guest(name: &str, words: &[&str]) -> Result<String, String> {
-    run_virsh(&mut virsh_for(name, words)?)
+/// Runs `virsh` for a guest and returns its output. This cannot be cancelled, so it also works during
+/// cleanup.
+fn query_guest(name: &str, arguments: &[&str]) -> Result<String, String> {
+    run_virsh(&mut virsh_for(name, arguments)?)
 }
 
 fn run_virsh(virsh: &mut Command) -> Result<String, String> {
-    let answered = program::capture_output(
+    let result = program::capture_output(
         virsh,
         ProgramTimeLimit::ForAnswer(VIRSH_TIMEOUT, JobFailureCause::Other),
         &mut || Ok(()),
     );
-    let (ended, answer) = answered.map_err(|why| why.to_string())?;
-    ended.check_success().map(|()| answer)
+    let (exit, answer) = result.map_err(|error| error.to_string())?;
+    exit.check_success().map(|()| answer)
 }
 
-/// Switches off the guest of a proof that release 0.3.0 has started in the host's libvirt, if it runs.
+/// Powers off a guest that a restore test of release 0.3.0 has left running in the host's libvirt.
 pub(crate) fn destroy(name: &str) -> Result<(), String> {
     let is_off = || {
-        run_virsh(&mut virsh(&["list", "--name"])).is_ok_and(|all| all.lines().all(|one| one.trim() != name))
+        run_virsh(&mut virsh(&["list", "--name"]))
+            .is_ok_and(|names| names.lines().all(|line| line.trim() != name))
     };
-    query_guest(name, &["destroy"]).map(drop).or_else(|why| if is_off() { Ok(()) } else { Err(why) })
+    match query_guest(name, &["destroy"]) {
+        Err(error) if !is_off() => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
-/// The socket of the backup job that this process begins. AppArmor and SELinux let QEMU make a socket only in the guest's own folder.
+/// Returns the socket path for a backup job of this process. AppArmor and SELinux allow QEMU to create a
+/// socket only in the guest's own folder.
 pub(super) fn backup_socket_path(name: &str) -> Result<PathBuf, String> {
     let path = status_file(name);
     let status = fs::read_to_string(&path)
         .map_err(|error| format!("{name} does not run ({}: {error})", path.display()))?;
     let folder =
         backup_xml::socket_folder(&status).ok_or_else(|| format!("{} names no `libDir`", path.display()))?;
-    Ok(folder.join(format!("{SOCKET}{}", std::process::id())))
+    Ok(folder.join(format!("{SOCKET_PREFIX}{}", std::process::id())))
 }
 
-/// The images to which running guests write, as far as they lie in these paths.
+/// Returns the disk images below `paths` that running guests write to.
 pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     if paths.is_empty()
         || !file::list_names(STATUS_FOLDER.as_ref())?.iter().any(|name| name.ends_with(".xml"))
     {
         return Ok(Vec::new());
     }
+
     let mut images = Vec::new();
-    let running = || run_virsh(&mut virsh(&["list", "--uuid"]));
-    for uuid in running()?.split_whitespace() {
+    let list_running = || run_virsh(&mut virsh(&["list", "--uuid"]));
+    for uuid in list_running()?.split_whitespace() {
         let Some(domain) = DomainRef::by_uuid(uuid) else { continue };
         let xml = match run_virsh(&mut virsh(&domain.command_args(&["dumpxml"]))) {
             Ok(xml) => xml,
-            // The guest has ended since it was listed.
-            Err(_) if !running()?.contains(uuid) => continue,
-            Err(why) => return Err(why),
+            // The guest has stopped since it was listed.
+            Err(_) if !list_running()?.contains(uuid) => continue,
+            Err(error) => return Err(error),
         };
         let disks = backup_xml::disks_to_save(&xml, export::disk_path)?.0;
         images.extend(disks.into_iter().filter_map(|disk| disk.file.canonicalize().ok()));
     }
-    let saved = |image: &PathBuf| {
+
+    // `paths` may contain symbolic links. Each image is returned under the path that it has in the backup.
+    let path_in_backup = |image: &PathBuf| {
         paths.iter().find_map(|path| {
-            Some(path.iter().chain(image.strip_prefix(path.canonicalize().ok()?).ok()?).collect())
+            let relative = image.strip_prefix(path.canonicalize().ok()?).ok()?;
+            Some(path.iter().chain(relative).collect())
         })
     };
-    Ok(images.iter().filter(|image| image.is_file()).filter_map(saved).collect())
+    Ok(images.iter().filter(|image| image.is_file()).filter_map(path_in_backup).collect())
 }
 
-/// Asks about a running guest. `None`: it does not run.
-fn query_running_guest(name: &str, words: &[&str]) -> Result<Option<String>, String> {
-    query_guest(name, words).map(Some).or_else(|why| match status_file(name).try_exists() {
+/// Like [`query_guest`], but returns `None` if the command fails because the guest is not running.
+fn query_running_guest(name: &str, arguments: &[&str]) -> Result<Option<String>, String> {
+    query_guest(name, arguments).map(Some).or_else(|error| match status_file(name).try_exists() {
         Ok(false) => Ok(None),
-        Ok(true) | Err(_) => Err(why),
+        Ok(true) | Err(_) => Err(error),
     })
 }
 
-/// The guest as it runs on this host. `None`: it does not.
+/// Returns the definition with which the guest runs on this host, or `None` if it is not running.
 pub(super) fn running_definition(name: &str) -> Result<Option<GuestDefinition>, String> {
     if !file::exists(&status_file(name))? {
         return Ok(None);
     }
     let xml = query_running_guest(name, &["dumpxml"])?;
-    // For a guest that has just ended, libvirt gives the definition for its next start.
+    // If the guest has just stopped, libvirt has returned the definition for its next start instead.
     if !file::exists(&status_file(name))? {
         return Ok(None);
     }
     xml.as_deref().map(GuestDefinition::parse).transpose()
 }
 
-/// The description of the guest's backup job, if it has one.
+/// Returns the XML description of the guest's backup job, if there is one.
 fn backup_job_xml(name: &str) -> Result<Option<String>, String> {
-    // libvirt's words for `VIR_ERR_NO_DOMAIN_BACKUP`.
-    query_running_guest(name, &["backup-dumpxml"])
-        .or_else(|why| if why.contains("backup job id not found") { Ok(None) } else { Err(why) })
+    match query_running_guest(name, &["backup-dumpxml"]) {
+        // This is libvirt's message for `VIR_ERR_NO_DOMAIN_BACKUP`.
+        Err(error) if error.contains("backup job id not found") => Ok(None),
+        result => result,
+    }
 }
 
-/// Whether this host has the programs for the backups of a guest. `own` is one that only this tool needs, with its package.
-pub(super) fn check_programs(backup: &LocalBackup, own: (&str, &str)) -> Result<(), String> {
-    let all = [own, ("virsh", "libvirt-clients"), ("qemu-img", "qemu-utils"), ("qemu-nbd", "qemu-utils")];
-    if let Some((name, package)) = all.iter().find(|(name, _)| program::find(name).is_none()) {
+/// Checks that the programs for guest backups are installed. `tool_program` is the name and package of an
+/// additional program that the backup tool needs.
+pub(super) fn check_programs(backup: &LocalBackup, tool_program: (&str, &str)) -> Result<(), String> {
+    let programs =
+        [tool_program, ("virsh", "libvirt-clients"), ("qemu-img", "qemu-utils"), ("qemu-nbd", "qemu-utils")];
+    if let Some((name, package)) = programs.iter().find(|(name, _)| program::find(name).is_none()) {
         return Err(format!("{name} is missing. Install the package {package}"));
     }
-    backup.settings.restore_test.as_ref().map_or(Ok(()), |_| scratch::libvirtd_path().map(drop))
+    if backup.settings.restore_test.is_some() {
+        scratch::libvirtd_path()?;
+    }
+    Ok(())
 }
 
-/// Whether a backup job can begin. The job of a process that has ended is ended first.
+/// Checks that a backup job can begin, after ending any abandoned one.
 pub(super) fn check_no_backup_job(name: &str) -> Result<(), String> {
     end_backup(name)?;
-    check_survives(name).map_err(|why| why.to_string())?;
-    backup_job_xml(name)?.map_or(Ok(()), |_| {
-        Err(format!(
+    check_backup_cannot_crash_guest(name).map_err(|error| error.to_string())?;
+    if backup_job_xml(name)?.is_some() {
+        return Err(format!(
             "another program is making a backup of {name}, and libvirt allows only one. If no such program runs, run `virsh domjobabort {name}`"
-        ))
-    })
+        ));
+    }
+    Ok(())
 }
 
-/// Before version 9, QEMU closes a client of NBD in the I/O thread of its disk. Since the fix of CVE-2024-7409, that fails an assertion.
-fn check_survives(name: &str) -> Result<(), JobError> {
+/// Before version 9, QEMU closes an NBD client in the I/O thread of its disk. Since the fix for
+/// CVE-2024-7409, that fails an assertion and crashes the guest.
+fn check_backup_cannot_crash_guest(name: &str) -> Result<(), JobError> {
     let query = |command| bitmaps::run_monitor_command(name, command, &json!({}), &JobRun::for_queries());
     if query("query-iothreads")? == json!([])
-        || query("query-version")?.pointer("/qemu/major").and_then(Value::as_u64) >= Some(9)
+        || query("query-version")?.pointer("/qemu/major").and_then(Value::as_u64)
+            >= Some(QEMU_MAJOR_WITH_SAFE_IO_THREADS)
     {
         return Ok(());
     }
@@ -179,29 +206,33 @@ fn check_survives(name: &str) -> Result<(), JobError> {
     ).into())
 }
 
-/// Undoes all that a backup does to a guest: its frozen file systems, and libvirt's job.
+/// Cleans up after a backup: ends libvirt's backup job and thaws the guest's file systems.
 pub(crate) fn thaw_and_end_backup(name: &str) -> Result<(), String> {
-    let ended = end_backup(name);
-    freeze::thaw(name).and(ended)
+    let end_result = end_backup(name);
+    freeze::thaw(name).and(end_result)
 }
 
-/// Ends libvirt's backup job, if this process has begun it, or a process that has ended. The backup of another program goes on.
+/// Ends libvirt's backup job if it was begun by this process or by one that has exited. The job of another
+/// running program is left alone.
 fn end_backup(name: &str) -> Result<(), String> {
-    let has_one = || {
-        let job = backup_job_xml(name).map_err(|why| format!("{name} may still have a backup job: {why}"))?;
-        Ok::<_, String>(
-            job.and_then(|job| backup_xml::backup_job_socket(&job)).is_some_and(|one| may_end(&one)),
-        )
+    let has_job_to_end = || {
+        let job =
+            backup_job_xml(name).map_err(|error| format!("{name} may still have a backup job: {error}"))?;
+        let socket = job.and_then(|job| backup_xml::backup_job_socket(&job));
+        Ok::<_, String>(socket.is_some_and(|socket| is_own_or_abandoned_job(&socket)))
     };
-    if !has_one()? {
+    if !has_job_to_end()? {
         return Ok(());
     }
-    // The job may end by itself meanwhile. libvirt ends it when QEMU has confirmed the abort.
-    let why = query_guest(name, &["domjobabort"]).err().unwrap_or_default();
-    if !wait::until_true(VIRSH_TIMEOUT, POLL_INTERVAL, || has_one() == Ok(false)) {
-        return Err(format!("{name} still has a backup job. Run `virsh domjobabort {name}`. {why}"));
+
+    // The abort fails if the job has just ended by itself, so only the outcome counts. libvirt removes the
+    // job once QEMU has confirmed the abort.
+    let error = query_guest(name, &["domjobabort"]).err().unwrap_or_default();
+    if !wait::until_true(VIRSH_TIMEOUT, POLL_INTERVAL, || has_job_to_end() == Ok(false)) {
+        return Err(format!("{name} still has a backup job. Run `virsh domjobabort {name}`. {error}"));
     }
-    // QEMU pauses a guest whose write has found the scratch file full.
+
+    // QEMU pauses the guest if a write fails because the backup's scratch file has run out of space.
     let is_paused = || {
         let state = query_running_guest(name, &["domstate", "--reason"])?;
         Ok::<_, String>(
@@ -220,10 +251,12 @@ fn end_backup(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn may_end(socket: &str) -> bool {
+fn is_own_or_abandoned_job(socket: &str) -> bool {
     let name = socket.rsplit('/').next().unwrap_or(socket);
-    let Some(pid) = name.strip_prefix(SOCKET).and_then(|pid| pid.parse::<u32>().ok()) else { return false };
-    // A process that has ended has no program, also before its parent has noticed the end.
+    let Some(pid) = name.strip_prefix(SOCKET_PREFIX).and_then(|pid| pid.parse::<u32>().ok()) else {
+        return false;
+    };
+    // The command line of an exited process is empty even while the process is still a zombie.
     pid == std::process::id() || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty()
 }
 
@@ -233,9 +266,12 @@ mod tests {
 
     #[test]
     fn the_backup_job_of_a_running_program_is_never_ended() {
-        assert!(may_end(&format!("/var/lib/libvirt/qemu/domain-1-vm/{SOCKET}{}", std::process::id())));
-        assert!(may_end(&format!("/var/tmp/{SOCKET}{}", u32::MAX)));
-        assert!(!may_end(&format!("{SOCKET}{}", std::os::unix::process::parent_id())));
-        assert!(!may_end("/run/another-program.sock"));
+        assert!(is_own_or_abandoned_job(&format!(
+            "/var/lib/libvirt/qemu/domain-1-vm/{SOCKET_PREFIX}{}",
+            std::process::id()
+        )));
+        assert!(is_own_or_abandoned_job(&format!("/var/tmp/{SOCKET_PREFIX}{}", u32::MAX)));
+        assert!(!is_own_or_abandoned_job(&format!("{SOCKET_PREFIX}{}", std::os::unix::process::parent_id())));
+        assert!(!is_own_or_abandoned_job("/run/another-program.sock"));
     }
 }

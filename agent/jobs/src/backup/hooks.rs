@@ -1,4 +1,7 @@
-//! The administrator's programs `before` and `after` of a backup.
+//! Runs the programs that an administrator has configured as `before` and `after` for a backup.
+//!
+//! `after` typically undoes what `before` did, so it must run even if the backup fails or is killed. It is
+//! therefore registered on disk as a leftover, which the cleanup job runs if this process does not.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,48 +14,55 @@ use crate::leftovers::Leftover;
 use crate::program;
 use crate::run::JobRun;
 
-/// `after` also runs when the time of the backup is over, so it has a limit of its own.
+/// `after` has its own time limit, because it also runs when the backup has timed out.
 const AFTER_LIMIT: Duration = Duration::from_secs(3600);
 
-/// The program `after`, while it is owed.
+/// An `after` program that has yet to run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AfterHook {
     backup: String,
-    words: Vec<String>,
+    #[serde(rename = "words")]
+    argv: Vec<String>,
 }
 
 impl AfterHook {
-    /// Runs it once. Returns why it has failed.
+    /// Runs the program, passing it the `result` of the backup. Returns an error message if it fails.
     pub(crate) fn run(&self, result: &str) -> Option<String> {
-        let mut command = command(&self.words, &self.backup);
-        let ended =
+        let mut command = command(&self.argv, &self.backup);
+        let outcome =
             JobRun::for_queries().run_within(AFTER_LIMIT, command.env("PALISADE_RESULT", result), b"");
-        let why = ended.and_then(|(ended, _)| Ok(ended.check_success()?)).err()?;
-        Some(format!("`after` of backup {} has failed: {why}", self.backup))
+        let error = outcome.and_then(|(exit, _)| Ok(exit.check_success()?)).err()?;
+        Some(format!("`after` of backup {} has failed: {error}", self.backup))
     }
 }
 
-fn command(words: &[String], backup: &str) -> Command {
-    let mut command = program::command_from_argv(words);
+fn command(argv: &[String], backup: &str) -> Command {
+    let mut command = program::command_from_argv(argv);
     command.env("PALISADE_BACKUP", backup);
     command
 }
 
-/// Runs `before`, then `save`, and `after` in any case. `save` says whether it has succeeded. Returns why `after` has failed.
+/// Runs `before`, then `save`, and finally `after`, even if the others fail. `save` returns whether all
+/// repositories received a backup. Returns an error message if only `after` fails.
 pub(super) fn run_with_hooks(
     backup: &LocalBackup,
     run: &JobRun<'_>,
     save: impl FnOnce() -> Result<bool, JobError>,
 ) -> Result<Option<String>, JobError> {
     let name = &backup.settings.name;
-    let after = backup.settings.post_command.clone().map(|words| AfterHook { backup: name.clone(), words });
-    after.iter().try_for_each(|after| run.register_leftover(Leftover::AfterHook(after.clone())))?;
-    let before = |words: &Vec<String>| {
+    let after = backup.settings.post_command.clone().map(|argv| AfterHook { backup: name.clone(), argv });
+    if let Some(after) = &after {
+        run.register_leftover(Leftover::AfterHook(after.clone()))?;
+    }
+
+    let run_before = || {
+        let Some(argv) = &backup.settings.pre_command else { return Ok(()) };
         run.report_step("running `before`");
-        run.run_checked(&mut command(words, name))
-            .map_err(|why| why.with_prefix("nothing was saved, because `before` has failed"))
+        run.run_checked(&mut command(argv, name))
+            .map_err(|error| error.with_prefix("nothing was saved, because `before` has failed"))
     };
-    let saved = backup.settings.pre_command.iter().try_for_each(before).and_then(|()| save());
+    let saved = run_before().and_then(|()| save());
+
     let Some(after) = after else { return saved.map(|_| None) };
     run.report_step("running `after`");
     let failure = after.run(if matches!(saved, Ok(true)) { "saved" } else { "failed" });

@@ -1,7 +1,8 @@
-//! The backups that a repository is expected to have, and those that have vanished from it. This module reads no clock and no file.
+//! Tracks which backups a repository should contain, and which have vanished from it.
 //!
-//! An inventory is a part of the ledger, so the next host of a workload knows it too. A backup is recognised by its time or its id, because a
-//! new tag gives a snapshot of restic another id.
+//! An inventory is part of the *ledger*, the record of a backup that all hosts share, so it survives a
+//! failover. A backup is recognized by either its time or its id, because restic gives a snapshot a new id
+//! when its tags change. A *pinned* backup is one that an operator has protected from deletion.
 
 use std::collections::BTreeSet;
 use std::ops::Not;
@@ -14,11 +15,12 @@ use super::snapshot_marks::SnapshotMarks;
 use super::{BackupSnapshot, SnapshotOwner};
 use crate::time;
 
-/// The most vanished backups that are remembered by name (SAFE-12). Further ones are only counted.
+/// The maximum number of vanished backups remembered by name, which bounds the ledger's size (SAFE-12). Any
+/// others are only counted.
 const VANISHED_MAX: usize = 32;
-/// The most vanished backups that a warning names.
+/// The maximum number of vanished backups named in a warning.
 const NAMED_MAX: usize = 8;
-/// The most letters of an id. An administrator's own program may print ids of any length.
+/// Ids are truncated to this many characters, because a custom backup program may print ids of any length.
 const ID_MAX: usize = 64;
 
 /// A backup, as it was when its repository last listed it.
@@ -46,7 +48,7 @@ impl KnownBackup {
         }
     }
 
-    /// The backup as its repository would list it, as far as retention cares.
+    /// Reconstructs a snapshot with the properties that matter for retention.
     pub(super) fn to_snapshot(&self, repository: &Repository) -> BackupSnapshot {
         let marks = SnapshotMarks { pinned: self.pinned, manual: self.manual, ..SnapshotMarks::default() };
         BackupSnapshot {
@@ -62,33 +64,36 @@ impl KnownBackup {
     }
 }
 
-/// Returns a test of whether a known backup is among `snapshots`.
+/// Returns a predicate that tells whether a known backup is among `snapshots`.
 fn is_among(snapshots: &[BackupSnapshot]) -> impl Fn(&KnownBackup) -> bool {
     let times: BTreeSet<u64> = snapshots.iter().map(BackupSnapshot::time_ms).collect();
     let ids: BTreeSet<&str> = snapshots.iter().map(BackupSnapshot::short_id).collect();
     move |known| times.contains(&known.time_ms) || ids.contains(known.id.as_str())
 }
 
-/// What the cluster knows of the content of one repository.
+/// What the cluster knows about the content of one repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct BackupInventory {
-    /// The oldest one comes first.
+    /// Sorted oldest first.
     expected: Vec<KnownBackup>,
-    /// The pinned ones come first.
+    /// Sorted with the pinned backups first.
     vanished: Vec<KnownBackup>,
     /// The number of vanished backups for which `vanished` has no room.
     further_vanished: usize,
 }
 
 impl BackupInventory {
-    /// Expects the complete backups of this cluster from now on, and all pinned ones. An expected backup that is not `listed` stays
-    /// expected, so that the next comparison misses it.
+    /// Adds this cluster's complete backups, and the pinned ones, to the expected backups. An expected backup
+    /// that is not `listed` remains expected, so that the next comparison reports it.
     pub(super) fn record(&mut self, listed: &[BackupSnapshot]) {
-        // Another warning tells the operator to delete a backup that is dated in the future.
-        let is_expected = |one: &&BackupSnapshot| match one.owner {
-            SnapshotOwner::Own => one.pin_note.is_some() || (one.complete && one.age().is_some()),
-            SnapshotOwner::Unclaimed | SnapshotOwner::Manual => one.pin_note.is_some(),
+        // A backup dated in the future is not expected, because another warning asks the operator to delete
+        // it.
+        let is_expected = |snapshot: &&BackupSnapshot| match snapshot.owner {
+            SnapshotOwner::Own => {
+                snapshot.pin_note.is_some() || (snapshot.complete && snapshot.age().is_some())
+            }
+            SnapshotOwner::Unclaimed | SnapshotOwner::Manual => snapshot.pin_note.is_some(),
             SnapshotOwner::OtherCluster => false,
         };
         self.forget(listed);
@@ -97,13 +102,13 @@ impl BackupInventory {
         self.expected.dedup_by_key(|known| known.time_ms);
     }
 
-    /// No longer expects these backups.
+    /// Stops expecting the given backups.
     pub(super) fn forget(&mut self, snapshots: &[BackupSnapshot]) {
-        let is_meant = is_among(snapshots);
-        self.expected.retain(|known| !is_meant(known));
+        let is_forgotten = is_among(snapshots);
+        self.expected.retain(|known| !is_forgotten(known));
     }
 
-    /// The expected backups that are not `listed`.
+    /// Returns the expected backups that are not `listed`.
     pub(super) fn missing_from(&self, listed: &[BackupSnapshot]) -> Vec<KnownBackup> {
         let is_listed = is_among(listed);
         self.expected.iter().filter(|known| !is_listed(known)).cloned().collect()
@@ -113,21 +118,22 @@ impl BackupInventory {
         self.expected.last().map(|known| known.time_ms)
     }
 
-    /// Stops expecting the `missing` backups, and notes the `lost` ones among them as vanished. Returns those that it has newly noted:
-    /// another job may have deleted or noted some meanwhile.
+    /// Stops expecting the `missing` backups, and records the `lost` ones among them as vanished. Returns the
+    /// newly recorded ones, which exclude any that another job has deleted or recorded in the meantime.
     pub(super) fn note_missing(&mut self, missing: &[KnownBackup], lost: &[KnownBackup]) -> Vec<KnownBackup> {
-        let times = |all: &[KnownBackup]| all.iter().map(|known| known.time_ms).collect::<BTreeSet<u64>>();
+        let times =
+            |backups: &[KnownBackup]| backups.iter().map(|known| known.time_ms).collect::<BTreeSet<u64>>();
         let expected_ms = times(&self.expected);
         let missing_ms = times(missing);
         self.expected.retain(|known| !missing_ms.contains(&known.time_ms));
 
-        let new: Vec<KnownBackup> =
+        let newly_vanished: Vec<KnownBackup> =
             lost.iter().filter(|known| expected_ms.contains(&known.time_ms)).cloned().collect();
-        self.vanished.extend(new.iter().cloned());
+        self.vanished.extend(newly_vanished.iter().cloned());
         self.vanished.sort_by_key(|known| (!known.pinned, known.time_ms));
         self.further_vanished += self.vanished.len().saturating_sub(VANISHED_MAX);
         self.vanished.truncate(VANISHED_MAX);
-        new
+        newly_vanished
     }
 
     /// Ends the warning for the vanished backups that are `listed` again.
@@ -139,14 +145,14 @@ impl BackupInventory {
         }
     }
 
-    /// Ends the warning, and returns the backups that it was about.
+    /// Ends the warning, and returns the backups that it named.
     pub(super) fn accept_vanished(&mut self) -> Vec<KnownBackup> {
         self.further_vanished = 0;
         std::mem::take(&mut self.vanished)
     }
 
-    /// A sentence about the backups that have vanished from the repository at `place`, if there are any.
-    pub(super) fn describe_vanished(&self, place: &str) -> Option<String> {
+    /// Describes the backups that have vanished from the repository at `location`, if there are any.
+    pub(super) fn describe_vanished(&self, location: &str) -> Option<String> {
         let count = self.vanished.len() + self.further_vanished;
         let subject = match count {
             0 => return None,
@@ -154,30 +160,31 @@ impl BackupInventory {
             _ => format!("{count} backups that were to be kept are"),
         };
         let names: Vec<String> = self.vanished.iter().take(NAMED_MAX).map(KnownBackup::describe).collect();
-        let mut text = format!("{subject} gone from {place}: {}", names.join(", "));
+        let mut text = format!("{subject} gone from {location}: {}", names.join(", "));
         if count > names.len() {
             text += &format!(", and {} more", count - names.len());
         }
         Some(text)
     }
 
-    /// The room that the inventory takes in the ledger.
+    /// Returns the serialized size of the inventory.
     pub(super) fn stored_bytes(&self) -> usize {
         serde_json::to_vec(self).map_or(0, |bytes| bytes.len())
     }
 
-    /// Shrinks the inventory to an even sample of the expected backups. The newest one and the pinned ones are the last to be left out.
+    /// Drops every second expected backup until the inventory fits into `max_bytes`. The newest backup and
+    /// the pinned ones are dropped last.
     pub(super) fn thin_out(&mut self, max_bytes: usize) {
         while !self.expected.is_empty() && self.stored_bytes() > max_bytes {
             let count = self.expected.len();
             let newest_ms = self.newest_expected_ms();
-            let mut keeps = true;
+            let mut keep_this = true;
             self.expected.retain(|known| {
                 if known.pinned || Some(known.time_ms) == newest_ms {
                     return true;
                 }
-                keeps = !keeps;
-                keeps
+                keep_this = !keep_this;
+                keep_this
             });
             if self.expected.len() == count {
                 self.expected.truncate(count / 2);
@@ -191,10 +198,10 @@ mod tests {
     use super::*;
     use crate::backup::testing::snapshot;
 
-    /// Hourly backups, of which the third one is pinned.
-    fn backups(count: u64) -> Vec<BackupSnapshot> {
+    /// Returns hourly backups, of which the third is pinned.
+    fn hourly_backups(count: u64) -> Vec<BackupSnapshot> {
         let backup = |hour: u64| BackupSnapshot {
-            pin_note: (hour == 2).then(String::new),
+            pin_note: if hour == 2 { Some(String::new()) } else { None },
             ..snapshot(&format!("{hour:08}"), from_unix_ms(hour * 3_600_000))
         };
         (0..count).map(backup).collect()
@@ -202,15 +209,15 @@ mod tests {
 
     #[test]
     fn a_large_inventory_keeps_the_pinned_backups_the_newest_one_and_a_sample() {
-        let all = backups(5000);
+        let backups = hourly_backups(5000);
         let mut inventory = BackupInventory::default();
-        inventory.record(&all);
+        inventory.record(&backups);
         inventory.thin_out(4000);
         assert!(inventory.stored_bytes() <= 4000);
         for (gone, case) in [(2..3, "pinned"), (4999..5000, "newest"), (1000..1100, "four days")] {
-            let mut left = all.clone();
-            left.drain(gone);
-            assert!(!inventory.missing_from(&left).is_empty(), "{case}");
+            let mut remaining = backups.clone();
+            remaining.drain(gone);
+            assert!(!inventory.missing_from(&remaining).is_empty(), "{case}");
         }
         inventory.thin_out(0);
         assert_eq!(inventory, BackupInventory::default());
@@ -218,17 +225,17 @@ mod tests {
 
     #[test]
     fn a_warning_names_pinned_backups_first_and_ends_when_all_are_back() {
-        let all = backups(41);
+        let backups = hourly_backups(41);
         let mut inventory = BackupInventory::default();
-        inventory.record(&all);
-        inventory.record(&all[40..]);
-        let missing = inventory.missing_from(&all[40..]);
+        inventory.record(&backups);
+        inventory.record(&backups[40..]);
+        let missing = inventory.missing_from(&backups[40..]);
         assert_eq!(inventory.note_missing(&missing, &missing).len(), 40);
         assert_eq!(inventory.note_missing(&missing, &missing), [], "another job has found the same");
         let text = inventory.describe_vanished("/r").unwrap();
         assert!(text.starts_with("40 backups that were to be kept are gone from /r: 00000002 of"), "{text}");
         assert!(text.ends_with(", and 32 more"), "{text}");
-        inventory.note_returned(&all);
+        inventory.note_returned(&backups);
         assert_eq!(inventory.describe_vanished("/r"), None);
     }
 }

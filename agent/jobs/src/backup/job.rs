@@ -1,4 +1,8 @@
-//! The jobs of one backup: when and where each of them runs.
+//! Defines when and on which host each job of a backup runs.
+//!
+//! A configured backup has one job per [`BackupTask`]: saving, testing a restore, verifying the repository,
+//! scrubbing the live data, and watching the WAL archive. Most of them run wherever the saved workload
+//! currently runs.
 
 use std::time::Duration;
 
@@ -18,12 +22,12 @@ pub(super) struct BackupJob {
 }
 
 impl BackupJob {
-    /// `None`: the configuration has no say.
+    /// Returns the configured schedule, or `None` for tasks that run at a fixed interval.
     fn schedule(&self) -> Option<&Schedule> {
         let settings = &self.backup.settings;
         match self.task {
             BackupTask::Save => Some(&settings.schedule),
-            BackupTask::RestoreTest => settings.restore_test.as_ref().map(|prove| &prove.schedule),
+            BackupTask::RestoreTest => settings.restore_test.as_ref().map(|test| &test.schedule),
             BackupTask::Scrub => settings.scrub.as_ref().map(|scrub| &scrub.schedule),
             BackupTask::VerifyRepository | BackupTask::WatchWalArchive => None,
         }
@@ -36,9 +40,9 @@ impl Job for BackupJob {
     }
 
     fn interval(&self) -> Duration {
-        let own =
+        let fixed_interval =
             if self.task == BackupTask::WatchWalArchive { wal_archive::INTERVAL } else { verify::INTERVAL };
-        self.schedule().map_or(own, |schedule| Duration::from_millis(schedule.longest_gap().0))
+        self.schedule().map_or(fixed_interval, |schedule| Duration::from_millis(schedule.longest_gap().0))
     }
 
     fn times_of_day(&self) -> Option<&WeeklyTimes> {
@@ -55,7 +59,12 @@ impl Job for BackupJob {
     fn lane(&self) -> JobLane {
         match self.task {
             BackupTask::Save => JobLane::BackupTo(
-                self.backup.settings.repositories.iter().map(|one| one.configured_location.clone()).collect(),
+                self.backup
+                    .settings
+                    .repositories
+                    .iter()
+                    .map(|repository| repository.configured_location.clone())
+                    .collect(),
             ),
             BackupTask::RestoreTest | BackupTask::VerifyRepository | BackupTask::Scrub => JobLane::HeavyRead,
             BackupTask::WatchWalArchive => JobLane::Short,
@@ -67,15 +76,16 @@ impl Job for BackupJob {
     }
 
     fn share_record(&self, record: &mut JobRecord) {
-        let mut serial = record.finished_run_count;
-        let shared = self.backup.follows_workload(self.task).then(|| {
-            BackupLedger::update(&self.backup, None, |ledger| {
-                serial = ledger.record_job_run(&self.name, record)
-            })
+        if !self.backup.follows_workload(self.task) {
+            return;
+        }
+        let mut run_count = record.finished_run_count;
+        let updated = BackupLedger::update(&self.backup, None, |ledger| {
+            run_count = ledger.record_job_run(&self.name, record);
         });
-        match shared {
-            Some(Err(why)) => eprintln!("palisade-jobs: the other hosts do not learn of this run: {why}"),
-            Some(Ok(_)) | None => record.finished_run_count = serial,
+        match updated {
+            Ok(_) => record.finished_run_count = run_count,
+            Err(error) => eprintln!("palisade-jobs: the other hosts do not learn of this run: {error}"),
         }
     }
 
@@ -85,7 +95,7 @@ impl Job for BackupJob {
 
     fn assignment(&self, status: &Status) -> JobAssignment {
         let files = JobFiles(&self.name);
-        // libvirt cannot save a disk while it is being copied.
+        // libvirt cannot back up a disk while a live restore is still copying it.
         if self.task == BackupTask::Save
             && let Err(reason) = self.backup.check_no_live_restore()
         {
@@ -109,7 +119,7 @@ impl Job for BackupJob {
     }
 
     fn should_start(&self, is_due: bool) -> bool {
-        // Before the first backup, each of these would only repeat the alarm of the backup.
+        // Until the first backup exists, the jobs that read it would only duplicate the backup job's alarm.
         let has_backup = || {
             let record = JobFiles(&BackupTask::Save.job_name(&self.backup.settings.name)).read_record();
             record
@@ -118,7 +128,7 @@ impl Job for BackupJob {
         match self.task {
             BackupTask::Save | BackupTask::Scrub => is_due,
             BackupTask::WatchWalArchive => is_due && has_backup(),
-            // Their lock would keep the backup from deleting old ones.
+            // These jobs lock the repository, which would keep a running backup from deleting old snapshots.
             BackupTask::RestoreTest | BackupTask::VerifyRepository => {
                 is_due && has_backup() && !self.backup.is_job_running(BackupTask::Save)
             }
@@ -133,12 +143,14 @@ impl Job for BackupJob {
             BackupTask::WatchWalArchive => return wal_archive::run(&self.backup, run),
             BackupTask::Scrub => return scrub::run(&self.backup, run),
         };
-        let held = snapshot_marks::lock_marks(&self.backup);
-        let ended = work(&self.backup, run);
-        drop(held);
-        if !matches!(ended, Err(JobError::NoLongerAssigned(_))) {
+        // Marks are tags such as "pinned". Writing one changes the id of a restic snapshot, so changes are
+        // written only after the work is done.
+        let marks_lock = snapshot_marks::lock_marks(&self.backup);
+        let result = work(&self.backup, run);
+        drop(marks_lock);
+        if !matches!(result, Err(JobError::NoLongerAssigned(_))) {
             snapshot_marks::store(&self.backup, run);
         }
-        ended
+        result
     }
 }

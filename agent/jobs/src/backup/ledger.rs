@@ -1,5 +1,6 @@
-//! What the cluster knows of a backup beyond its repositories: their ids, the sizes, which backups are proven, and how each job ended. It is
-//! a note, so every member has it, and it goes on with the workload on the next host.
+//! What the cluster knows of a backup beyond its repositories: their ids, the sizes, which backups are
+//! proven, and how each job ended. It is a note, so every member has it, and it goes on with the workload on
+//! the next host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -24,7 +25,8 @@ use crate::run::JobRun;
 
 /// Where the agent keeps the notes.
 const NOTES_DIR: &str = "/var/lib/palisade/notes";
-/// The most times of proven backups, and of incomplete ones, for each repository (SAFE-12): a note must stay small.
+/// The most times of proven backups, and of incomplete ones, for each repository (SAFE-12): a note must stay
+/// small.
 const TIMES_MAX: usize = 53;
 /// The most noted backups of a tool that cannot name the cluster. Further ones are kept.
 const CLAIMED_MAX: usize = 2000;
@@ -32,7 +34,8 @@ const CLAIMED_MAX: usize = 2000;
 const MACHINES_MAX: usize = 256;
 /// The most bytes of all inventories in a ledger, which is enough for about 900 backups.
 const INVENTORIES_BYTES_MAX: usize = 32 << 10;
-/// The inventories never fill a ledger beyond this size. A ledger that is too large for a note would fail every backup.
+/// The inventories never fill a ledger beyond this size. A ledger that is too large for a note would fail
+/// every backup.
 const FILLED_BYTES_MAX: usize = NOTE_BYTES_MAX / 4 * 3;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -64,7 +67,8 @@ pub(super) struct BackupSeries {
     pub(super) repositories: BTreeMap<String, Stored>,
 }
 
-/// The backups in one place. They are named by their times, which stay the same when a tool gives an adopted backup a new id.
+/// The backups in one place. They are named by their times, which stay the same when a tool gives an adopted
+/// backup a new id.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Stored {
@@ -78,7 +82,8 @@ pub(super) struct Stored {
     #[serde(rename = "last_ms")]
     pub(super) last_backup_and_run_ms: Option<(u64, u64)>,
     proven_ms: BTreeSet<u64>,
-    /// The backup that has last passed a proof. It is kept even if a later proof fails, because that may be the fault of the `check`.
+    /// The backup that has last passed a proof. It is kept even if a later proof fails, because that may be
+    /// the fault of the `check`.
     #[serde(rename = "last_passed_ms")]
     pub(super) last_restore_tested_ms: Option<u64>,
     incomplete_ms: BTreeSet<u64>,
@@ -89,7 +94,8 @@ pub(super) struct Stored {
     unproven_ms: BTreeSet<u64>,
     /// Damage was last found at this time, so no proof counts that the repository has of an earlier backup.
     doubted_until_ms: u64,
-    /// By the repository's id, which is empty if it could not be read. It lasts until all of the repository has been read without an error.
+    /// By the repository's id, which is empty if it could not be read. It lasts until all of the repository
+    /// has been read without an error.
     pub(super) damage: BTreeMap<String, Damage>,
     /// Whether the repository may lack a change of the marks.
     #[serde(rename = "has_new_marks")]
@@ -108,7 +114,8 @@ impl Stored {
         self.failed_runs_ms.drain(..self.failed_runs_ms.len().saturating_sub(TIMES_MAX));
     }
 
-    /// Backups share their data, and the tools do not say which of them the damage concerns. So none stays proven.
+    /// Backups share their data, and the tools do not say which of them the damage concerns. So none stays
+    /// proven.
     fn note_verdict(&mut self, id: &str, verdict: RepositoryVerdict<'_>, now_ms: u64) {
         match verdict {
             RepositoryVerdict::Sound => return self.damage.retain(|of, _| of != id && !of.is_empty()),
@@ -158,7 +165,8 @@ impl NoteContent for BackupLedger {
 }
 
 impl BackupLedger {
-    /// The newest version that a member has. Without an agent, that on this host's disk: a restore must work then, too.
+    /// The newest version that a member has. Without an agent, that on this host's disk: a restore must work
+    /// then, too.
     pub(super) fn read(backup: &LocalBackup) -> Self {
         let name = note_name(&backup.settings);
         let on_disk = || {
@@ -175,7 +183,8 @@ impl BackupLedger {
         read.map_or_else(|newer| Self { newer: Some(newer), ..Self::default() }, Option::unwrap_or_default)
     }
 
-    /// Fails if a later release has written the ledger. Without its content, no backup may be made, chosen or deleted.
+    /// Fails if a later release has written the ledger. Without its content, no backup may be made, chosen or
+    /// deleted.
     pub(super) fn check_format(&self) -> Result<(), String> {
         self.newer.clone().map_or(Ok(()), Err)
     }
@@ -228,7 +237,8 @@ impl BackupLedger {
         self.machines.union(&backup.machine_ids).cloned().collect()
     }
 
-    /// Adds to the backups of a repository whose they are, and what is known of them. The oldest one comes first.
+    /// Adds to the backups of a repository whose they are, and what is known of them. The oldest one comes
+    /// first.
     pub(super) fn annotate_snapshots(
         &self,
         backup: &LocalBackup,
@@ -303,7 +313,8 @@ impl BackupLedger {
             .or_default()
     }
 
-    /// Notes the backups that a repository is expected to have from now on. All inventories get the same share of the room.
+    /// Notes the backups that a repository is expected to have from now on. All inventories get the same
+    /// share of the room.
     pub(super) fn record_inventory(
         &mut self,
         backup: &LocalBackup,
@@ -465,7 +476,8 @@ fn add_time(times: &mut BTreeSet<u64>, snapshot: &BackupSnapshot) {
     }
 }
 
-/// A short name for a backup whose own name may be long, or be used again: the FNV-1a hash of its name and its time.
+/// A short name for a backup whose own name may be long, or be used again: the FNV-1a hash of its name and
+/// its time.
 fn fingerprint(snapshot: &BackupSnapshot) -> String {
     let bytes = snapshot.id.bytes().chain(snapshot.time_ms().to_le_bytes());
     let hash = bytes

@@ -1,10 +1,12 @@
 //! `palisade restore --live`: a virtual machine runs from its backup while its disks are copied into place.
 //!
-//! The command gives each disk an empty overlay, writes a [`LiveRestore`] record, and starts the machine. The job `live-restore-NAME` does
-//! the rest for as long as that record exists, also after a reboot. `source` serves the backup to QEMU, and `copy` has QEMU fill the overlays.
-//! An overlay in the place of a qcow2 image simply becomes that image. `relocation` moves any other disk on to its raw file or its device.
+//! The command gives each disk an empty overlay, writes a [`LiveRestore`] record, and starts the machine. The
+//! job `live-restore-NAME` does the rest for as long as that record exists, also after a reboot. `source`
+//! serves the backup to QEMU, and `copy` has QEMU fill the overlays. An overlay in the place of a qcow2 image
+//! simply becomes that image. `relocation` moves any other disk on to its raw file or its device.
 //!
-//! The machine depends on the job, so the job never ends because of an error. It reports what it is waiting for, and tries again.
+//! The machine depends on the job, so the job never ends because of an error. It reports what it is waiting
+//! for, and tries again.
 
 mod copy;
 mod read_ahead;
@@ -60,8 +62,8 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 impl LocalBackup {
     /// The live restores from which the workload of this backup still reads on this host.
     ///
-    /// Only an unreadable record of this very backup is an error. Another unreadable record is reported by its own job, and must not hold
-    /// back the backups and restores of other workloads.
+    /// Only an unreadable record of this very backup is an error. Another unreadable record is reported by
+    /// its own job, and must not hold back the backups and restores of other workloads.
     pub(super) fn unfinished_live_restores(&self) -> Result<Vec<LiveRestore>, String> {
         let Some(workload) = &self.workload else { return Ok(Vec::new()) };
         let mut records = Vec::new();

@@ -1,4 +1,5 @@
-//! Creates the repository of a guest that the table with `guests = true` saves for the first time. It never replaces one that has had backups.
+//! Creates the repository of a guest that the table with `guests = true` saves for the first time. It never
+//! replaces one that has had backups.
 
 use super::ledger::BackupLedger;
 use super::tool::{self, RepositoryIdentity, RepositoryTool};
@@ -6,7 +7,8 @@ use super::{LocalBackup, repository};
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// The table's own repository proves that the place is not an empty mount point, and that this host has the right password.
+/// The table's own repository proves that the place is not an empty mount point, and that this host has the
+/// right password.
 pub(super) fn create_repository(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,

@@ -1,4 +1,5 @@
-//! Whose a backup is. Only a backup that is provably this cluster's is ever deleted, or counts for the schedule.
+//! Whose a backup is. Only a backup that is provably this cluster's is ever deleted, or counts for the
+//! schedule.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ pub struct BackupOrigin {
 pub enum SnapshotOwner {
     /// This cluster has made or adopted it.
     Own,
-    /// Version 0.3 has made it, or a machine that this cluster has never had. It may be this cluster's from before an upgrade or a rebuild.
+    /// Version 0.3 has made it, or a machine that this cluster has never had. It may be this cluster's from
+    /// before an upgrade or a rebuild.
     Unclaimed,
     /// Palisade has not made it.
     Manual,

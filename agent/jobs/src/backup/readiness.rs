@@ -1,5 +1,5 @@
-//! The job `ready-for-backups`: each host of a workload checks that it could make and restore its backups, before a failover shows that it
-//! cannot. It changes nothing.
+//! The job `ready-for-backups`: each host of a workload checks that it could make and restore its backups,
+//! before a failover shows that it cannot. It changes nothing.
 
 use std::process::Command;
 use std::time::Duration;
@@ -20,7 +20,9 @@ use crate::sandbox::Sandbox;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The backups that this host may have to make.
-pub(super) struct BackupReadinessJob(pub(super) Vec<LocalBackup>);
+pub(super) struct BackupReadinessJob {
+    pub(super) backups: Vec<LocalBackup>,
+}
 
 impl Job for BackupReadinessJob {
     fn name(&self) -> &str {
@@ -40,7 +42,7 @@ impl Job for BackupReadinessJob {
     }
 
     fn assignment(&self, _: &Status) -> JobAssignment {
-        if self.0.is_empty() {
+        if self.backups.is_empty() {
             JobAssignment::NotAssigned("no workload of this host has a backup".to_owned())
         } else {
             JobAssignment::Assigned
@@ -49,7 +51,7 @@ impl Job for BackupReadinessJob {
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let mut lacks: Vec<JobFailure> = Vec::new();
-        for backup in &self.0 {
+        for backup in &self.backups {
             run.report_step(&format!("checking backup {}", backup.settings.name));
             let ledger = BackupLedger::read(backup);
             let of_tools = tool::tools_for(backup)
@@ -61,7 +63,7 @@ impl Job for BackupReadinessJob {
             let effect = format!("this host could not make or restore backup {}", backup.settings.name);
             lacks.extend(own.into_iter().map(|why| why.with_prefix(&effect)));
         }
-        if self.0.iter().any(|backup| backup.settings.restore_test.is_some()) {
+        if self.backups.iter().any(|backup| backup.settings.restore_test.is_some()) {
             let nothing = Sandbox::new("/run/palisade/jobs".as_ref()).wrap_command(&Command::new("true"))?;
             lacks.extend(
                 run.query(&mut { nothing })

@@ -1,4 +1,5 @@
-//! A repository is known by its own id, not by its place: an empty mount point or another disk may be at the same place.
+//! A repository is known by its own id, not by its place: an empty mount point or another disk may be at the
+//! same place.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,8 @@ use crate::job::JobError;
 use crate::mounts::{MountLayout, resolve_path};
 use crate::run::JobRun;
 
-/// Checks that the repository at its place is one that has this cluster's backups, and returns which one it is.
+/// Checks that the repository at its place is one that has this cluster's backups, and returns which one it
+/// is.
 pub(super) fn check_known(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -26,7 +28,8 @@ pub(super) fn check_known(
     Ok(unknown_repository_reason(&found, backup, tool.repository(), ledger).map_or(Ok(found), Err)?)
 }
 
-/// The repository at its place, which may be an unknown one. One that lies below the mount point of a missing share counts as missing.
+/// The repository at its place, which may be an unknown one. One that lies below the mount point of a missing
+/// share counts as missing.
 pub(super) fn identify(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -168,8 +171,8 @@ pub(super) fn list_snapshots(
     Ok(ledger.annotate_snapshots(backup, snapshots))
 }
 
-/// Reads from a repository under its `lock`. If the tool meets damage twice, no backup there stays proven. A connection that breaks
-/// looks like damage, so `work` is repeated, and has to begin anew.
+/// Reads from a repository under its `lock`. If the tool meets damage twice, no backup there stays proven. A
+/// connection that breaks looks like damage, so `work` is repeated, and has to begin anew.
 pub(super) fn read_recording_damage<T>(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -224,7 +227,8 @@ impl LocalBackup {
         sentences
     }
 
-    /// Creates the repositories that do not exist yet, and returns their places. `anew`: also one that has had backups.
+    /// Creates the repositories that do not exist yet, and returns their places. `anew`: also one that has
+    /// had backups.
     ///
     /// # Errors
     /// A repository cannot be created, or may only be unmounted.

@@ -1,4 +1,5 @@
-//! Brings data back from a backup. Nothing is overwritten: all data is first restored beside its place, and what it replaces is kept.
+//! Brings data back from a backup. Nothing is overwritten: all data is first restored beside its place, and
+//! what it replaces is kept.
 
 mod live;
 pub(super) mod plan;
@@ -34,7 +35,8 @@ use crate::mounts::{MountLayout, exists, is_directory, resolve_parent};
 use crate::run::JobRun;
 use crate::{time, with_path};
 
-/// Begins the name of the directory into which a tool writes. It disappears when the files are in their place.
+/// Begins the name of the directory into which a tool writes. It disappears when the files are in their
+/// place.
 pub(super) const STAGE_PREFIX: &str = ".palisade-restore-";
 pub(super) const RESTORING_STEP: &str = "restoring";
 
@@ -110,7 +112,8 @@ impl From<PlacementError> for String {
 }
 
 impl<'a> PlannedRestore<'a> {
-    /// A restore from each repository in turn, or why that repository cannot give what is wanted. A repository is asked when its turn comes.
+    /// A restore from each repository in turn, or why that repository cannot give what is wanted. A
+    /// repository is asked when its turn comes.
     pub fn for_each_repository(
         backup: &'a LocalBackup,
         wanted: RestoreRequest<'a>,
@@ -290,7 +293,8 @@ impl<'a> PlannedRestore<'a> {
             }
             Some(_) | None => {}
         }
-        // restic restores the directories on the way by itself. A program of the administrator does that only for the path that it is given.
+        // restic restores the directories on the way by itself. A program of the administrator does that only
+        // for the path that it is given.
         let asks_for_way = !is_restic && self.request.target_folder.is_none();
         let is_lost =
             |saved: &&Path| self.backup.paths.iter().any(|own| saved.starts_with(own)) && !exists(saved);
@@ -337,7 +341,8 @@ impl<'a> PlannedRestore<'a> {
         places.map(|place| FileExchange::plan(place, !self.backup.paths.is_empty(), &layout)).collect()
     }
 
-    /// Notes that the workload is about to be stopped, or that it was started again. If the run is killed in between, an alarm says so.
+    /// Notes that the workload is about to be stopped, or that it was started again. If the run is killed in
+    /// between, an alarm says so.
     ///
     /// # Errors
     /// The disk does not take the note.
@@ -346,8 +351,8 @@ impl<'a> PlannedRestore<'a> {
         if is_stopped { run.register_leftover(note) } else { run.unregister_leftover(&note) }
     }
 
-    /// Puts the fetched data into its place: all of it or nothing, also if the host fails meanwhile. The workload must be stopped. `then` is
-    /// called before a standby of PostgreSQL may start on the data.
+    /// Puts the fetched data into its place: all of it or nothing, also if the host fails meanwhile. The
+    /// workload must be stopped. `then` is called before a standby of PostgreSQL may start on the data.
     ///
     /// # Errors
     /// Why it stopped, and whether the previous data is in its place.
@@ -405,7 +410,8 @@ impl<'a> PlannedRestore<'a> {
             .and_then(|()| then())
             .and_then(|()| self.begin_live_restore().map(|record| live_record = record))
             .and_then(|()| run.unregister_leftover(&Leftover::Swap(swap.clone())))
-            // This comes last, so that the guest never uses a state that the clean-up after a crash would take away.
+            // This comes last, so that the guest never uses a state that the clean-up after a crash would
+            // take away.
             .and_then(|()| self.move_guest_state());
         match done {
             Ok(state_move) => Ok(InPlace { swap, state_move, live_record }),
@@ -423,8 +429,8 @@ impl<'a> PlannedRestore<'a> {
         placement.state_folder().map_or(Ok(None), |folder| StateMove::apply(&placement.guest, folder))
     }
 
-    /// Puts the data of a restore that [only adds](Self::is_add_only) into its place while the workload runs. That is one renaming, so there is
-    /// nothing to take back.
+    /// Puts the data of a restore that [only adds](Self::is_add_only) into its place while the workload runs.
+    /// That is one renaming, so there is nothing to take back.
     ///
     /// # Errors
     /// Why it stopped. No present file has changed then.
@@ -438,7 +444,8 @@ impl<'a> PlannedRestore<'a> {
         RestoreSwap::new(self.exchanges()?, None, None).apply()
     }
 
-    /// After all of a backup was put below another folder: prepares the use of that copy, and returns how the operator goes on.
+    /// After all of a backup was put below another folder: prepares the use of that copy, and returns how the
+    /// operator goes on.
     ///
     /// # Errors
     /// Why it cannot be prepared. The restored files stay.
@@ -470,7 +477,8 @@ impl InPlace {
         self.live_record.as_ref().map(ReplacedRecord::new_restore)
     }
 
-    /// Brings back what was there before. The workload must be stopped. Returns where the files are kept that it has written meanwhile.
+    /// Brings back what was there before. The workload must be stopped. Returns where the files are kept that
+    /// it has written meanwhile.
     ///
     /// # Errors
     /// Why it stopped. The job `clean-up` tries again.
@@ -492,7 +500,8 @@ impl InPlace {
     }
 }
 
-/// Moves the files of a place out of the stage `shared`. Both stages keep the directories on the way as the backup has them.
+/// Moves the files of a place out of the stage `shared`. Both stages keep the directories on the way as the
+/// backup has them.
 fn move_to_own_stage(place: &RestoredPath, shared: &Path) -> Result<(), String> {
     let way = place.backup_path.ancestors().skip(1).filter(|folder| folder.parent().is_some());
     let way = way.map(|folder| Ok((folder, FileAttributes::from_path(&tool::path_below(shared, folder))?)));

@@ -1,4 +1,5 @@
-//! Which paths of a backup are restored, and where. It changes nothing, and rejects a place in which a restore would do harm.
+//! Which paths of a backup are restored, and where. It changes nothing, and rejects a place in which a
+//! restore would do harm.
 
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -39,9 +40,11 @@ pub struct RestoredPath {
     pub target: PathBuf,
     /// Where the present content of the target is kept. `None`: there is none.
     pub set_aside_path: Option<PathBuf>,
-    /// The live path is a device of a guest. The target is a new file, from which the running guest moves to that device.
+    /// The live path is a device of a guest. The target is a new file, from which the running guest moves to
+    /// that device.
     pub is_for_device: bool,
-    /// Where the data is restored at first: on the same file system as the target, so that the restored files can be renamed.
+    /// Where the data is restored at first: on the same file system as the target, so that the restored files
+    /// can be renamed.
     pub(super) staging_folder: PathBuf,
     /// Where the file system of the target is mounted.
     pub(super) mount_point: PathBuf,
@@ -123,7 +126,8 @@ impl RestoredPath {
         above.or_else(|| below.find(|point| !self.inner_mounts.contains(point) && hides_files(point)))
     }
 
-    /// Whether the target is still as it was when the operator agreed. Hours may have passed, and the workload has been stopped.
+    /// Whether the target is still as it was when the operator agreed. Hours may have passed, and the
+    /// workload has been stopped.
     pub(super) fn check_unchanged(&self, layout: &MountLayout) -> Result<(), String> {
         let (target, inner) = (self.target.display(), with_data_below(&self.target, layout));
         let own = Some(&self.mount_point).filter(|_| {
@@ -156,7 +160,8 @@ impl RestoredPath {
     }
 }
 
-/// The places of a restore, an outer one before those within it, and the paths of the backup that it leaves out.
+/// The places of a restore, an outer one before those within it, and the paths of the backup that it leaves
+/// out.
 pub(super) fn plan_paths(
     backup: &LocalBackup,
     snapshot: &BackupSnapshot,
@@ -234,7 +239,8 @@ pub(super) fn plan_paths(
     Ok((places, left_out))
 }
 
-/// Rejects a missing part of a guest whose storage may be missing too, and adds the way out to each error about its `place`.
+/// Rejects a missing part of a guest whose storage may be missing too, and adds the way out to each error
+/// about its `place`.
 fn check_guest_storage(
     place: Result<RestoredPath, String>,
     guest: &GuestPlacement,
@@ -254,7 +260,8 @@ fn check_guest_storage(
     if is_chosen && exists(folder) {
         return Ok(place);
     }
-    // The directories of a rebuilt cluster are all empty. There, a file system of its own has to do as a sign of the storage.
+    // The directories of a rebuilt cluster are all empty. There, a file system of its own has to do as a sign
+    // of the storage.
     if guest.is_new_to_cluster && place.mount_point != Path::new("/") {
         return Ok(place);
     }
@@ -271,8 +278,8 @@ fn check_guest_storage(
     }
 }
 
-/// Each place with the others that one call of the tool restores with it. These have their stages in the same directory, so that their
-/// files can be renamed, and no file system is mounted in them.
+/// Each place with the others that one call of the tool restores with it. These have their stages in the same
+/// directory, so that their files can be renamed, and no file system is mounted in them.
 pub(super) fn group_by_stage(
     places: &[RestoredPath],
     is_shared: bool,
@@ -386,7 +393,8 @@ fn for_device(
     Ok(Some(devices::restore_image_path(domain, path, &resolve_path(folder))))
 }
 
-/// Where the live data of a saved path is. The workload may have made the links inside its data, so these lead nowhere else.
+/// Where the live data of a saved path is. The workload may have made the links inside its data, so these
+/// lead nowhere else.
 fn live_target(backup: &LocalBackup, saved: &Path) -> Result<PathBuf, String> {
     let Some(own) = backup.paths.iter().find(|own| saved.starts_with(own)) else {
         return Ok(resolve_path(saved));
@@ -479,7 +487,8 @@ fn with_data_below(target: &Path, layout: &MountLayout) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Whether a restore would replace something. An empty directory is where a file system was mounted, or a workload was prepared.
+/// Whether a restore would replace something. An empty directory is where a file system was mounted, or a
+/// workload was prepared.
 fn is_there(target: &Path, is_mount: bool) -> bool {
     // A directory that cannot be read is not empty, and so is kept.
     let is_empty = || {

@@ -1,6 +1,6 @@
-//! The job `prove-NAME`: restores the newest backup into a scratch folder, starts it, asks it, and measures both. It has only what a new
-//! machine would have, and changes neither the live data nor a backup. The disks of a guest are read but not stored, if its backup has a
-//! view: the guest then runs from empty overlays.
+//! The job `prove-NAME`: restores the newest backup into a scratch folder, starts it, asks it, and measures
+//! both. It has only what a new machine would have, and changes neither the live data nor a backup. The disks
+//! of a guest are read but not stored, if its backup has a view: the guest then runs from empty overlays.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -159,8 +159,8 @@ fn prove(
     })
 }
 
-/// Reads every block of a guest's backup without storing it, and then serves the disks to the guest of the test. `None`: the backup has to
-/// be copied instead.
+/// Reads every block of a guest's backup without storing it, and then serves the disks to the guest of the
+/// test. `None`: the backup has to be copied instead.
 fn serve_disks(
     tool: &dyn RepositoryTool,
     snapshot: &BackupSnapshot,

@@ -1,7 +1,8 @@
-//! Decides which backups `keep` no longer wants, for every tool. The rules are restic's, in UTC. It reads no clock and deletes nothing.
+//! Decides which backups `keep` no longer wants, for every tool. The rules are restic's, in UTC. It reads no
+//! clock and deletes nothing.
 //!
-//! Never outdated: a backup that is not this cluster's, the newest complete one, the newest proven one, one that an operator counts on
-//! (`retention_hold`), and any backup after a shrink.
+//! Never outdated: a backup that is not this cluster's, the newest complete one, the newest proven one, one
+//! that an operator counts on (`retention_hold`), and any backup after a shrink.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -34,7 +35,8 @@ impl std::ops::Deref for OutdatedSnapshots {
     }
 }
 
-/// The backups of one repository to delete, the oldest first. A chain goes only when none of its backups is wanted.
+/// The backups of one repository to delete, the oldest first. A chain goes only when none of its backups is
+/// wanted.
 pub(super) fn find_outdated(
     snapshots: &[BackupSnapshot],
     keep: &Retention,
@@ -75,7 +77,8 @@ pub(super) fn find_outdated(
     OutdatedSnapshots(own.into_iter().filter(|one| !wanted.contains(chain_id(one))).cloned().collect())
 }
 
-/// The last good backup of each of the last `count` periods that have one. A period in between keeps its last flawed backup, and does not count.
+/// The last good backup of each of the last `count` periods that have one. A period in between keeps its last
+/// flawed backup, and does not count.
 fn kept_by<'a>(rule: &str, count: usize, own: &[&'a BackupSnapshot]) -> Vec<&'a BackupSnapshot> {
     let with_good: BTreeSet<String> =
         own.iter().filter(|one| one.is_complete_and_unshrunk()).map(|one| period(rule, one)).collect();

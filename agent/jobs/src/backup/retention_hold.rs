@@ -1,4 +1,5 @@
-//! The backups that an operator counts on, whatever `keep` says: one that was made by hand stays for a week, and a pinned one for good.
+//! The backups that an operator counts on, whatever `keep` says: one that was made by hand stays for a week,
+//! and a pinned one for good.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +17,8 @@ use crate::time;
 /// A failed change is usually noticed within so many days.
 pub(super) const MANUAL_HOLD_DAYS: u64 = 7;
 pub(super) const MANUAL_HOLD_DURATION: Duration = Duration::from_secs(MANUAL_HOLD_DAYS * 24 * 3600);
-/// For each repository, the ledger has so many pins, and so many other holds (SAFE-12). The latter suffice for a backup each hour.
+/// For each repository, the ledger has so many pins, and so many other holds (SAFE-12). The latter suffice
+/// for a backup each hour.
 const PINS_MAX: usize = 64;
 const OTHERS_MAX: usize = 200;
 /// The most bytes of a pin's note.
@@ -93,8 +95,8 @@ impl LocalBackup {
         JobFiles(&self.routine_request()).take_run_request()
     }
 
-    /// Pins the backup with this `id`, or the newest one in each repository. Without a `note`, it leaves them to `keep` instead. Returns
-    /// the result for each repository. `by` names the operator for the audit log.
+    /// Pins the backup with this `id`, or the newest one in each repository. Without a `note`, it leaves them
+    /// to `keep` instead. Returns the result for each repository. `by` names the operator for the audit log.
     #[must_use]
     pub fn set_pin(
         &self,

@@ -47,7 +47,8 @@ struct Saving<'a> {
     run: &'a JobRun<'a>,
     ledger: BackupLedger,
     begun_ms: u64,
-    /// Why a repository does not count, by its place. It gets its backup, which is better than none, but nothing is deleted there.
+    /// Why a repository does not count, by its place. It gets its backup, which is better than none, but
+    /// nothing is deleted there.
     unknown: BTreeMap<String, String>,
     warnings: Vec<JobFailure>,
 }
@@ -87,7 +88,8 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
                         *turn = or_ended(saving.save(tool.as_ref(), identity, earlier))?;
                     }
                 }
-                // Otherwise `after` comes first: it may end a pause of the service, and deleting can take long.
+                // Otherwise `after` comes first: it may end a pause of the service, and deleting can take
+                // long.
                 if has_appeared {
                     saving.expire(&tools, &mut turns);
                 }
@@ -267,7 +269,8 @@ impl Saving<'_> {
         Ok(Turn::Saved(self.ledger.annotate_snapshots(backup, all), result))
     }
 
-    /// Only after all repositories have their backup, because a shrink in one of them also holds the deletions in the other one.
+    /// Only after all repositories have their backup, because a shrink in one of them also holds the
+    /// deletions in the other one.
     fn expire(&self, tools: &[Box<dyn RepositoryTool + '_>], turns: &mut [Turn]) {
         for (tool, turn) in tools.iter().zip(turns) {
             let Turn::Saved(all, result) = turn else { continue };
@@ -363,7 +366,8 @@ impl Saving<'_> {
     }
 }
 
-/// What a new backup is compared with after an upgrade, or after the loss of all hosts. The last backups may be empty already.
+/// What a new backup is compared with after an upgrade, or after the loss of all hosts. The last backups may
+/// be empty already.
 fn largest(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,

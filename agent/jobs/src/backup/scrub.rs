@@ -1,5 +1,6 @@
-//! The job `scrub-NAME`: looks for corruption in the live data. A corrupt standby of PostgreSQL is kept aside and made anew, if the primary has
-//! passed the same check. A primary is never touched: an operator moves the workload first.
+//! The job `scrub-NAME`: looks for corruption in the live data. A corrupt standby of PostgreSQL is kept aside
+//! and made anew, if the primary has passed the same check. A primary is never touched: an operator moves the
+//! workload first.
 
 use std::process::Command;
 use std::time::Duration;
@@ -85,8 +86,9 @@ fn postgres(database: &LiveDatabase, workload: &str, host: &str, run: &JobRun<'_
     Err(failed(format!("{corrupt}. It is kept aside, and rebuilt from {primary}")))
 }
 
-/// Whether a line of `pg_amcheck` says that the server has ended the check, for which it has the same exit status as for corruption. A standby
-/// ends a query that is in the way of the primary's writes, and so does a server that stops. Other lines have the names of tables.
+/// Whether a line of `pg_amcheck` says that the server has ended the check, for which it has the same exit
+/// status as for corruption. A standby ends a query that is in the way of the primary's writes, and so does a
+/// server that stops. Other lines have the names of tables.
 fn is_interruption(line: &str) -> bool {
     let error = line.split_once(":  ").map_or(line, |(_, error)| error);
     [

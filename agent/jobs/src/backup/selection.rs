@@ -33,7 +33,8 @@ pub(super) struct SelectedSnapshot {
     pub(super) remarks: Vec<String>,
 }
 
-/// The backup of one repository for a restore. One that `replaces` live data loses newer writes only if the operator says so.
+/// The backup of one repository for a restore. One that `replaces` live data loses newer writes only if the
+/// operator says so.
 pub(super) fn select_for_restore(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -124,7 +125,8 @@ pub(super) fn select_for_restore_test(
     }
 }
 
-/// The newest good backup that is not newer than `at`, of this cluster if it has one. `paths` are those that the configuration names.
+/// The newest good backup that is not newer than `at`, of this cluster if it has one. `paths` are those that
+/// the configuration names.
 fn choose(
     all: Vec<BackupSnapshot>,
     at: Option<SystemTime>,
@@ -230,7 +232,8 @@ mod tests {
     fn the_newest_good_backup_is_chosen_and_a_newer_one_is_named() {
         let hour = |hour: usize| palisade_os::time::from_unix_seconds(3600 * hour as u64);
         let any = SnapshotFilter::default();
-        // One backup each hour: good, proven, incomplete, shrunk, unclaimed, manual, of other paths, of another cluster, future.
+        // One backup each hour: good, proven, incomplete, shrunk, unclaimed, manual, of other paths, of
+        // another cluster, future.
         for (history, at, which, expected) in [
             ("gg", None, any, "1: "),
             ("ggg", Some(1), any, "1: "),

@@ -1,5 +1,5 @@
-//! Decides whether a backup has lost its data, as happens when a file system is not mounted. From then on nothing is deleted, until an
-//! operator accepts the size. It reads no clock and no file.
+//! Decides whether a backup has lost its data, as happens when a file system is not mounted. From then on
+//! nothing is deleted, until an operator accepts the size. It reads no clock and no file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -11,7 +11,8 @@ use crate::time;
 
 /// Below this size, a backup halves when a single file is tidied up.
 const SHRINKS_FROM: u64 = 64 << 10;
-/// A backup is compared with the largest one of about so long before, so that data that disappears in steps is noticed too.
+/// A backup is compared with the largest one of about so long before, so that data that disappears in steps
+/// is noticed too.
 const MEMORY_MS: u64 = 7 * 24 * 3_600_000;
 /// The most runs of shrunk backups, and of directories that may be empty, that are remembered (SAFE-12).
 const REMEMBERED_MAX: usize = 64;
@@ -100,7 +101,8 @@ impl SizeHistory {
         self.last = Some(new);
     }
 
-    /// An operator says that the size of the newest backup is right. Earlier backups that were much smaller still count as shrunk.
+    /// An operator says that the size of the newest backup is right. Earlier backups that were much smaller
+    /// still count as shrunk.
     pub(super) fn accept_last_size(&mut self) {
         if self.is_last_shrunk() {
             self.accepted.extend(self.shrunk.pop());
@@ -164,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_shrink_holds_until_an_operator_accepts_the_size() {
-        // One backup a day with so many MiB. `a`: accepted. `e`: a small directory is empty. The result marks the shrunk ones.
+        // One backup a day with so many MiB. `a`: accepted. `e`: a small directory is empty. The result marks
+        // the shrunk ones.
         for (history, shrunk, holds) in [
             ("8 9 5", "...", false),
             ("8 0 0", ".ss", true),

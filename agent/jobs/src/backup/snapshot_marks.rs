@@ -1,5 +1,5 @@
-//! What is known of a backup stands in its repository too, as tags or annotations, so that it outlasts the cluster. The ledger has the newest
-//! word, until the repository has taken it.
+//! What is known of a backup stands in its repository too, as tags or annotations, so that it outlasts the
+//! cluster. The ledger has the newest word, until the repository has taken it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -58,7 +58,8 @@ impl SnapshotMarks {
     }
 }
 
-/// A tag gives a snapshot of restic another id. While this file is open, no run on this host changes a mark of the backup.
+/// A tag gives a snapshot of restic another id. While this file is open, no run on this host changes a mark
+/// of the backup.
 pub(super) fn lock_marks(backup: &LocalBackup) -> Option<File> {
     lock_file(backup).filter(|file| file.lock_shared().is_ok())
 }
@@ -86,7 +87,8 @@ fn wanted(one: &BackupSnapshot) -> SnapshotMarks {
     }
 }
 
-/// Writes the changes of the ledger into the repositories. After a failure, the next job of the backup tries again.
+/// Writes the changes of the ledger into the repositories. After a failure, the next job of the backup tries
+/// again.
 pub(super) fn store(backup: &LocalBackup, run: &JobRun<'_>) {
     let stored = BackupLedger::read(backup).series(backup).repositories;
     let mut tools = tool::tools_for(backup);

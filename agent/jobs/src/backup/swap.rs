@@ -1,5 +1,5 @@
-//! Restored files take the place of the present ones, by renaming alone. So it is quick, and can be taken back. It is never taken back once
-//! the workload may have written to the restored files.
+//! Restored files take the place of the present ones, by renaming alone. So it is quick, and can be taken
+//! back. It is never taken back once the workload may have written to the restored files.
 
 mod exchange;
 mod legacy;
@@ -58,7 +58,8 @@ impl RestoreSwap {
 
     /// Renames everything. The caller has noted this swap as a leftover, so a half-done one is taken back.
     pub(super) fn apply(&self) -> Result<(), String> {
-        // The restored data must be on the disk before it has its name, and the names before the workload starts.
+        // The restored data must be on the disk before it has its name, and the names before the workload
+        // starts.
         self.exchanges.iter().try_for_each(FileExchange::sync)?;
         self.exchanges.iter().try_for_each(FileExchange::apply)?;
         self.exchanges.iter().try_for_each(FileExchange::sync)
@@ -146,7 +147,8 @@ fn unused_name(target: &Path, is_mount: bool, words: &str, time: SystemTime) -> 
     (1..u32::MAX).map(named).find(|path| !exists(path)).unwrap_or_else(|| named(1))
 }
 
-/// Whether an entry of a mount point is not a part of the data: the file system keeps it there, or a restore has made it.
+/// Whether an entry of a mount point is not a part of the data: the file system keeps it there, or a restore
+/// has made it.
 pub(super) fn is_reserved_entry(name: &OsStr) -> bool {
     let is_set_aside = |words: &&str| {
         let time = name.to_str().and_then(|name| name.split_once(words)?.1.split_inclusive('Z').next());

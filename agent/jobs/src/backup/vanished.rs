@@ -1,7 +1,8 @@
 //! Warns of backups that are gone from a repository although they were to be kept.
 //!
-//! Each backup and each check of a repository compares its listing with the inventory in the ledger. The warning lasts until the backups are
-//! back, or until an operator accepts their loss. It never fails a job, and never holds up retention.
+//! Each backup and each check of a repository compares its listing with the inventory in the ledger. The
+//! warning lasts until the backups are back, or until an operator accepts their loss. It never fails a job,
+//! and never holds up retention.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -23,9 +24,11 @@ const NAMES_PER_RECORD: usize = 8;
 /// The most records for one comparison. Each is a round trip to all hosts.
 const RECORDS_MAX: usize = 16;
 
-/// Notes the backups that are missing in `listed`, and returns the warning about all that have vanished from this repository.
+/// Notes the backups that are missing in `listed`, and returns the warning about all that have vanished from
+/// this repository.
 ///
-/// `ledger` must have been read before the repository was listed. Otherwise it could expect a backup that was made in between.
+/// `ledger` must have been read before the repository was listed. Otherwise it could expect a backup that was
+/// made in between.
 pub(super) fn check(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -38,7 +41,8 @@ pub(super) fn check(
     let before = ledger.inventory(backup, place, identity);
     let mut missing = before.missing_from(listed);
     let mut listed = listed.to_vec();
-    // A listing takes no lock, so it can lack a snapshot that is just being tagged. If the second one fails, the first one counts.
+    // A listing takes no lock, so it can lack a snapshot that is just being tagged. If the second one fails,
+    // the first one counts.
     if !missing.is_empty()
         && let Ok(again) = repository::list_snapshots(backup, tool, ledger, run)
     {
@@ -72,8 +76,8 @@ pub(super) fn check(
 
 /// Those of the `missing` backups that no retention was to delete.
 ///
-/// Palisade's own deletions leave the inventory beforehand. Its rules are still applied here, because a host may have deleted backups and
-/// died before this host learnt of that.
+/// Palisade's own deletions leave the inventory beforehand. Its rules are still applied here, because a host
+/// may have deleted backups and died before this host learnt of that.
 fn find_lost(
     backup: &LocalBackup,
     repository: &Repository,
@@ -111,7 +115,8 @@ fn find_lost(
             let all = [listed, &gone].concat();
             let outdated = retention::find_outdated(&all, keep, &ledger.series(backup), now);
             let outdated_ms: BTreeSet<u64> = outdated.iter().map(BackupSnapshot::time_ms).collect();
-            // An outdated backup may have been kept for its chain. So the rules excuse it only if the ledger has missed a whole run.
+            // An outdated backup may have been kept for its chain. So the rules excuse it only if the ledger
+            // has missed a whole run.
             let has_missed_a_run = newest.map(BackupSnapshot::time_ms) > inventory.newest_expected_ms();
             missing
                 .iter()
@@ -176,7 +181,8 @@ impl LocalBackup {
                     continue;
                 };
                 let lost = stored.inventories.values_mut().flat_map(BackupInventory::accept_vanished);
-                // A repository has a limited number of pins, and `backup unpin` cannot find a backup that is gone.
+                // A repository has a limited number of pins, and `backup unpin` cannot find a backup that is
+                // gone.
                 for known in lost.filter(|known| known.pinned) {
                     stored.holds.set(&known.to_snapshot(repository), RetentionHold::Released);
                 }
@@ -195,7 +201,8 @@ mod tests {
 
     const DAY_S: u64 = 24 * 3600;
 
-    /// Backups are named by their days. The ledger has seen the `known` ones, and the one of day 1 is pinned. Returns the lost ones.
+    /// Backups are named by their days. The ledger has seen the `known` ones, and the one of day 1 is pinned.
+    /// Returns the lost ones.
     fn lost_days(keep: &str, append_only: bool, in_chain: bool, known: &[u64], listed: &[u64]) -> Vec<u64> {
         let backup = testing::backup(keep);
         let mut repository = backup.settings.repositories[0].clone();

@@ -1,5 +1,5 @@
-//! The job `verify-NAME`: reads a part of each repository every day, so that all of it is read within four weeks. The date says which part, so
-//! the next host goes on where the last one stopped.
+//! The job `verify-NAME`: reads a part of each repository every day, so that all of it is read within four
+//! weeks. The date says which part, so the next host goes on where the last one stopped.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,5 @@
-//! The job `archive-NAME`: sees to it that PostgreSQL's log reaches each repository without a gap, and raises an alarm if it does not.
+//! The job `archive-NAME`: sees to it that PostgreSQL's log reaches each repository without a gap, and raises
+//! an alarm if it does not.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use crate::job::{JobAssignment, JobError, JobOutput, assign_to_workload_host};
 use crate::run::JobRun;
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(120);
-/// A complete segment of the log reaches the repository sooner. Together with `archive_timeout`, this is the five minutes that may be lost.
+/// A complete segment of the log reaches the repository sooner. Together with `archive_timeout`, this is the
+/// five minutes that may be lost.
 const LATE_S: u64 = 60;
 const OLDEST_WAITING_S: &str = "select coalesce(extract(epoch from now() - min(modification)), 0)::bigint from pg_ls_archive_statusdir() where name like '%.ready'";
 
@@ -54,8 +56,8 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
     }
 }
 
-/// Before a restore from the repository at `place`: a database that still runs here sends the rest of its log. A broken one cannot, and is
-/// restored all the same.
+/// Before a restore from the repository at `place`: a database that still runs here sends the rest of its
+/// log. A broken one cannot, and is restored all the same.
 pub(super) fn flush_before_restore(backup: &LocalBackup, place: &str, run: &JobRun<'_>) {
     let runs_here = |name: &str| {
         crate::agent::status()

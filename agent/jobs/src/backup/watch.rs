@@ -1,4 +1,5 @@
-//! The scheduler's look at the records of the backups, which other hosts change, and at the restores of this host.
+//! The scheduler's look at the records of the backups, which other hosts change, and at the restores of this
+//! host.
 
 mod restores;
 
@@ -14,7 +15,8 @@ use super::LocalBackup;
 use super::ledger::{self, BackupLedger};
 use crate::notes;
 
-/// What a host has to be ready for, beside the settings: the ids of the repositories by their places, and the users.
+/// What a host has to be ready for, beside the settings: the ids of the repositories by their places, and the
+/// users.
 type Needs = (BTreeMap<String, BTreeSet<String>>, BTreeMap<String, u32>);
 
 #[derive(Default)]
@@ -26,7 +28,8 @@ pub(crate) struct BackupWatcher {
 }
 
 impl BackupWatcher {
-    /// Shows the runs of the other hosts to this host's programs. If a backup needs something new, the host checks again that it is ready.
+    /// Shows the runs of the other hosts to this host's programs. If a backup needs something new, the host
+    /// checks again that it is ready.
     pub(crate) fn poll(&mut self, cluster: &Cluster, status: &Status) {
         super::first_start::clear_for_running(status);
         self.restores.poll(cluster, status);

@@ -1,6 +1,10 @@
-//! A PostgreSQL server on restored data, beside the live one. Its log can order it to write to any path, and its settings can name any command.
-//! So it runs in a sandbox, in which it can write only to its data, its tablespaces and the folder of its socket. It has no port, follows
-//! nobody, runs no background work, and archives nothing: a restored server that archives spoils the archive of the live one.
+//! Runs a temporary PostgreSQL server on restored data, next to the live server, to replay WAL or to test a
+//! backup.
+//!
+//! Restored data is not trusted: its WAL can make the server write to any path, and its settings can name any
+//! command. The server therefore runs in a sandbox, where it can write only to its data directory, its
+//! tablespaces and its socket folder. The server has no network port, replicates from nowhere and runs no
+//! background work. It also archives nothing, since that would corrupt the live server's archive.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -23,21 +27,21 @@ use crate::run::JobRun;
 use crate::sandbox::Sandbox;
 use crate::{leftovers, program, time, with_path};
 
-/// How often the server is looked at while it starts or stops.
+/// How often the server is polled while it starts or stops.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A server that has not ended by then has missed the signal, because it was still starting.
-const QUITS: Duration = Duration::from_secs(6);
-/// The folder in the stage with everything that the server needs beside its data.
-const FOLDER: &str = ".palisade-server";
-/// Where a sandbox shows the folder of the socket, whose path must be short.
+/// A server that is still running this long after SIGQUIT has missed the signal during its startup.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(6);
+/// The folder, inside the staging folder, for everything that the server needs apart from its data.
+const SERVER_FOLDER: &str = ".palisade-server";
+/// Where the socket folder appears inside a sandbox. The path of a Unix socket has to be short.
 pub(super) const SOCKET_FOLDER: &str = "/dev/shm/postgresql";
-/// Only a part of the name of its socket.
+/// The port is only used in the name of the socket.
 const PORT: &str = "5432";
-/// So many of the last bytes of its messages are read (SAFE-12).
-const MESSAGES_MAX: u64 = 1 << 16;
-/// The server starts again for each tablespace that the log creates.
+/// Only this many bytes at the end of the server's log are read, to bound memory use (SAFE-12).
+const LOG_TAIL_BYTES: u64 = 1 << 16;
+/// The server has to be restarted for each tablespace that the WAL creates.
 const STARTS_MAX: usize = 200;
-/// As arguments, they win over what `ALTER SYSTEM` has written into the data.
+/// These settings are passed as arguments, so that they override those stored by `ALTER SYSTEM`.
 const SETTINGS: &[&str] = &[
     "listen_addresses=",
     "port=5432",
@@ -45,7 +49,7 @@ const SETTINGS: &[&str] = &[
     "unix_socket_group=",
     "unix_socket_permissions=0777",
     "external_pid_file=",
-    // No command: the log is marked for the archive, and is sent only if this data becomes the live data.
+    // Without a command, WAL is only marked for archiving. It is sent if this data becomes the live data.
     "archive_mode=on",
     "archive_command=",
     "archive_library=",
@@ -55,15 +59,16 @@ const SETTINGS: &[&str] = &[
     "recovery_target_action=promote",
     "recovery_target_inclusive=on",
     "wal_keep_size=1GB",
-    // So it answers only when it has read all of its log, and needs none of the limits of the live server.
+    // Without hot standby, the server accepts connections only after it has replayed all WAL, and does not
+    // need the resource limits of the live server.
     "hot_standby=off",
     "primary_conninfo=",
     "synchronous_standby_names=",
-    // A subscription would take its rows away from the live server.
+    // A subscription would consume changes that are meant for the live server.
     "max_logical_replication_workers=0",
     "shared_preload_libraries=",
     "autovacuum=off",
-    // The live server has the memory of this host.
+    // The live server needs this host's memory.
     "shared_buffers=128MB",
     "huge_pages=off",
     "logging_collector=off",
@@ -73,106 +78,112 @@ const SETTINGS: &[&str] = &[
     "lc_messages=C",
 ];
 
-/// Restored data, on which a server can run.
+/// A restored data directory on which a temporary server can run.
 pub(in crate::backup) struct ScratchDatabase<'a> {
     pub(super) database: &'a LiveDatabase,
     pub(super) data: PathBuf,
-    /// It belongs to root, so the server can put no link there.
+    /// The [`SERVER_FOLDER`]. Root owns it, so the server cannot plant a symbolic link there.
     folder: PathBuf,
     pub(in crate::backup) tablespaces: StagedTablespaces,
 }
 
-/// The running server. It is killed when this is dropped.
-pub(in crate::backup) struct Server<'a> {
-    copy: &'a ScratchDatabase<'a>,
+/// A running temporary server, which is killed on drop.
+pub(in crate::backup) struct ScratchServer<'a> {
+    scratch: &'a ScratchDatabase<'a>,
     process: RunningProgram,
 }
 
-/// How far a server has read the log.
+/// How far a server has replayed the WAL.
 pub(in crate::backup) struct WalReplayResult {
-    /// False: it had no target, or the log has ended before.
+    /// False if there was no recovery target, or if the WAL ended before the target.
     pub(in crate::backup) reached_target: bool,
-    /// In ms since 1970.
+    /// The time of the last replayed commit, in milliseconds since the Unix epoch.
     pub(in crate::backup) last_commit_ms: Option<u64>,
-    /// The date of the first transaction that it has left out.
+    /// The commit time of the first transaction that was not replayed.
     pub(in crate::backup) first_skipped_commit_time: Option<SystemTime>,
-    /// Such as `16/B374D848`.
+    /// The last replayed WAL position, such as `16/B374D848`.
     pub(in crate::backup) position: String,
 }
 
 impl<'a> ScratchDatabase<'a> {
-    /// For the `data` below a `stage`.
+    /// Prepares a server for the data directory `data`, which is inside `staging_folder`.
     pub(in crate::backup) fn new(
         database: &'a LiveDatabase,
-        stage: &Path,
+        staging_folder: &Path,
         data: &Path,
     ) -> Result<Self, String> {
-        let folder = stage.join(FOLDER);
+        let folder = staging_folder.join(SERVER_FOLDER);
         leftovers::remove(&folder)?;
-        for made in [&folder, &folder.join("socket"), &folder.join("archive")] {
-            fs::create_dir(made).map_err(with_path(made))?;
+        for new_folder in [&folder, &folder.join("socket"), &folder.join("archive")] {
+            fs::create_dir(new_folder).map_err(with_path(new_folder))?;
         }
         allow_traversal(&folder)?;
-        ["socket", "archive"].into_iter().try_for_each(|name| chown_to_postgres(&folder.join(name)))?;
+        for name in ["socket", "archive"] {
+            chown_to_postgres(&folder.join(name))?;
+        }
         write_as_postgres(&folder.join("pg_hba.conf"), "local all all trust\n")?;
         Ok(Self { database, data: data.to_owned(), tablespaces: StagedTablespaces::new(&folder), folder })
     }
 
-    /// Starts a server on data that needs no archive, and waits until it answers.
-    pub(in crate::backup) fn start(&self, run: &JobRun<'_>) -> Result<Server<'_>, JobError> {
-        self.try_to_start(&[], &mut || run.pause(POLL_INTERVAL), run)?.ok_or_else(|| self.does_not_start())
+    /// Starts a server on data that needs no archived WAL, and waits until it accepts connections.
+    pub(in crate::backup) fn start(&self, run: &JobRun<'_>) -> Result<ScratchServer<'_>, JobError> {
+        self.try_to_start(&[], &mut || run.pause(POLL_INTERVAL), run)?.ok_or_else(|| self.start_error())
     }
 
-    /// Reads the log of a timeline up to a `target`, which is a setting, or else to its end. Leaves a stopped cluster.
+    /// Replays the WAL of `timeline`, and leaves the cluster cleanly shut down. `target` is a setting such as
+    /// `recovery_target_time=...`. Without a target, all WAL is replayed.
     pub(in crate::backup) fn replay(
         &mut self,
         timeline: &str,
         mut target: Option<&str>,
-        give: &mut WalProvider<'_>,
+        provide_wal: &mut WalProvider<'_>,
         run: &JobRun<'_>,
     ) -> Result<WalReplayResult, JobError> {
         const QUERY: &str = "select floor(extract(epoch from pg_last_xact_replay_timestamp()) * 1000)::bigint, pg_last_wal_replay_lsn()";
-        // A server knows only the commits that it has replayed itself.
+        // A server reports only the commits that it has replayed itself, so this is carried across restarts.
         let mut earlier_commit_ms = None;
         for _ in 0..STARTS_MAX {
             let mut requests = WalRequests::open(&self.folder.join("socket"), &self.archived_file())?;
             let mut settings =
                 vec![WalRequests::restore_command_setting(), format!("recovery_target_timeline={timeline}")];
             settings.extend(target.map(str::to_owned));
-            if let Some(server) =
-                self.try_to_start(&settings, &mut || requests.answer_next(POLL_INTERVAL, give, run), run)?
-            {
+            if let Some(server) = self.try_to_start(
+                &settings,
+                &mut || requests.answer_next(POLL_INTERVAL, provide_wal, run),
+                run,
+            )? {
                 let answer = server.query(QUERY, run)?;
                 server.stop(run)?;
-                let (ms, position) = answer.split_once('|').unwrap_or_default();
+                let (commit_ms, position) = answer.split_once('|').unwrap_or_default();
                 return Ok(WalReplayResult {
                     reached_target: target.is_some(),
-                    last_commit_ms: ms.parse().ok().or(earlier_commit_ms),
-                    first_skipped_commit_time: stopped_before(&self.messages()),
+                    last_commit_ms: commit_ms.parse().ok().or(earlier_commit_ms),
+                    first_skipped_commit_time: first_skipped_commit_time(&self.log_tail()),
                     position: position.to_owned(),
                 });
             }
-            // The words only say what to try next. The next server goes on from the last checkpoint that this one has read.
-            let messages = self.messages();
-            earlier_commit_ms = last_commit_ms(&messages).or(earlier_commit_ms);
-            if messages.contains("recovery ended before configured recovery target")
-                && target.take().is_some()
-            {
+
+            // The server has exited. Its log is only used to decide what to try next. The next server resumes
+            // from the last checkpoint that this one has reached.
+            let log_tail = self.log_tail();
+            earlier_commit_ms = last_commit_ms(&log_tail).or(earlier_commit_ms);
+            if target.is_some() && log_tail.contains("recovery ended before configured recovery target") {
+                target = None;
                 continue;
             }
-            if !self.tablespaces.expose_missing_location(&messages)? {
-                return Err(self.does_not_start());
+            if !self.tablespaces.expose_missing_location(&log_tail)? {
+                return Err(self.start_error());
             }
         }
         Err(format!("the WAL creates more than {STARTS_MAX} tablespaces. Restore a later backup").into())
     }
 
-    /// A sandbox in which a program can write to this folder, and reach the server.
-    pub(in crate::backup) fn client_sandbox(&self, own: &Path) -> Sandbox {
-        Sandbox::new(own).with_bind_mount(&self.folder.join("socket"), Path::new(SOCKET_FOLDER))
+    /// Returns a sandbox in which a program can write to `writable_folder` and connect to the server.
+    pub(in crate::backup) fn client_sandbox(&self, writable_folder: &Path) -> Sandbox {
+        Sandbox::new(writable_folder).with_bind_mount(&self.folder.join("socket"), Path::new(SOCKET_FOLDER))
     }
 
-    /// By these, `psql` and other clients in such a sandbox find the server.
+    /// Returns the variables with which `psql` and other clients find the server from a client sandbox.
     pub(in crate::backup) fn client_environment() -> [(&'static str, &'static OsStr); 3] {
         [("PGHOST", SOCKET_FOLDER), ("PGPORT", PORT), ("PGUSER", "postgres")]
             .map(|(name, value)| (name, value.as_ref()))
@@ -183,28 +194,29 @@ impl<'a> ScratchDatabase<'a> {
         Ok(self.client_sandbox(&self.data).for_user(user.uid.as_raw(), user.gid.as_raw()))
     }
 
-    /// The server can read this file, and can change neither it nor its folder.
+    /// Returns the path through which archived WAL files are handed to the server.
     fn archived_file(&self) -> PathBuf {
         self.folder.join("archive/file")
     }
 
-    /// `None`: the server has ended before it was ready.
+    /// Starts a server and calls `wait` until the server is ready. Returns `None` if it exits before that.
     fn try_to_start(
         &self,
         settings: &[String],
         wait: &mut dyn FnMut() -> Result<(), JobError>,
         run: &JobRun<'_>,
-    ) -> Result<Option<Server<'_>>, JobError> {
-        let [config, logins, log] =
+    ) -> Result<Option<ScratchServer<'_>>, JobError> {
+        let [config, hba_file, log] =
             ["postgresql.conf", "pg_hba.conf", "log"].map(|name| self.folder.join(name));
         write_as_postgres(&config, &self.resource_limit_settings(run)?)?;
-        let state = self.data.join("postmaster.pid");
-        leftovers::remove(&state)?;
+        let pid_file = self.data.join("postmaster.pid");
+        leftovers::remove(&pid_file)?;
+
         let mut postgres = self.database.program("postgres")?;
         let paths = [
             ("data_directory", self.data.as_path()),
             ("config_file", &config),
-            ("hba_file", &logins),
+            ("hba_file", &hba_file),
             ("ident_file", Path::new("/dev/null")),
             ("unix_socket_directories", Path::new(SOCKET_FOLDER)),
         ];
@@ -216,12 +228,14 @@ impl<'a> ScratchDatabase<'a> {
         postgres
             .args(settings.map(|setting| format!("--{setting}")))
             .env(WalRequests::WAL_FILE_VARIABLE, self.archived_file());
+
         let mut command = self.tablespaces.add_to_sandbox(self.sandbox()?).wrap_command(&postgres)?;
         let output = File::create(&log).map_err(with_path(&log))?;
         command.stdout(output.try_clone().map_err(with_path(&log))?).stderr(output);
         let mut server =
-            Server { copy: self, process: program::start(run.tag_with_run_marker(&mut command))? };
-        while !read_file(&state)
+            ScratchServer { scratch: self, process: program::start(run.tag_with_run_marker(&mut command))? };
+
+        while !read_file(&pid_file)
             .is_ok_and(|text| palisade_postgres::RunningServer::is_ready_in_pid_file(&text))
         {
             if server.has_ended() {
@@ -232,79 +246,81 @@ impl<'a> ScratchDatabase<'a> {
         Ok(Some(server))
     }
 
-    /// The log can only be read with as many prepared transactions and locks as the live server allowed.
+    /// Returns configuration lines that allow as many prepared transactions and locks as the live server did.
+    /// The WAL cannot be replayed with fewer.
     pub(in crate::backup) fn resource_limit_settings(&self, run: &JobRun<'_>) -> Result<String, JobError> {
         let control = run.query(self.database.program("pg_controldata")?.arg(&self.data))?;
         let names = [
             ("max_prepared_xacts", "max_prepared_transactions"),
             ("max_locks_per_xact", "max_locks_per_transaction"),
         ];
-        let line = |(told, setting): (&str, &str)| {
-            let value =
-                control.lines().find_map(|line| line.strip_prefix(told)?.strip_prefix(" setting:"))?;
+        let line = |(control_name, setting): (&str, &str)| {
+            let value = control
+                .lines()
+                .find_map(|line| line.strip_prefix(control_name)?.strip_prefix(" setting:"))?;
             Some(format!("{setting} = {}\n", value.trim().parse::<u32>().ok()?))
         };
         Ok(names.into_iter().filter_map(line).collect::<String>() + "max_replication_slots = 100\n")
     }
 
-    fn messages(&self) -> String {
-        let mut end = Vec::new();
+    fn log_tail(&self) -> String {
+        let mut tail = Vec::new();
         if let Ok(mut log) = File::open(self.folder.join("log")) {
             let length = log.metadata().map_or(0, |file| file.len());
-            drop(log.seek(SeekFrom::Start(length.saturating_sub(MESSAGES_MAX))));
-            drop(log.take(MESSAGES_MAX).read_to_end(&mut end));
+            drop(log.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES))));
+            drop(log.take(LOG_TAIL_BYTES).read_to_end(&mut tail));
         }
-        String::from_utf8_lossy(&end).into_owned()
+        String::from_utf8_lossy(&tail).into_owned()
     }
 
-    fn last_words(&self) -> String {
-        let log = self.messages();
+    fn failure_reason(&self) -> String {
+        let log = self.log_tail();
         let fatal = log
             .lines()
             .find_map(|line| Some(line.split_once("FATAL:").or_else(|| line.split_once("PANIC:"))?.1));
         crate::truncate_line(fatal.or_else(|| log.lines().last()).unwrap_or("no message"), 400)
     }
 
-    fn does_not_start(&self) -> JobError {
-        format!("PostgreSQL does not start with the restored data: {}", self.last_words()).into()
+    fn start_error(&self) -> JobError {
+        format!("PostgreSQL does not start with the restored data: {}", self.failure_reason()).into()
     }
 }
 
-/// Reads `recovery stopping before commit of transaction 734, time 2026-12-24 15:30:01.5+00`.
-fn stopped_before(messages: &str) -> Option<SystemTime> {
-    let (_, rest) = messages.rsplit_once("recovery stopping before ")?;
+/// Parses a log message such as `recovery stopping before commit of transaction 734, time 2026-12-24
+/// 15:30:01.5+00`.
+fn first_skipped_commit_time(log_tail: &str) -> Option<SystemTime> {
+    let (_, rest) = log_tail.rsplit_once("recovery stopping before ")?;
     time::parse(rest.lines().next()?.split_once(", time ")?.1)
 }
 
-/// The date of the last commit, by the messages of a server that has read the log to its end.
-fn last_commit_ms(messages: &str) -> Option<u64> {
-    let (_, rest) = messages.rsplit_once("last completed transaction was at log time ")?;
+/// Finds the time of the last commit in the log of a server that has replayed all WAL.
+fn last_commit_ms(log_tail: &str) -> Option<u64> {
+    let (_, rest) = log_tail.rsplit_once("last completed transaction was at log time ")?;
     checked_unix_ms(time::parse(rest.lines().next()?)?)
 }
 
-impl Server<'_> {
+impl ScratchServer<'_> {
     pub(in crate::backup) fn query(&self, query: &str, run: &JobRun<'_>) -> Result<String, JobError> {
-        let psql = self.copy.database.psql(Path::new(SOCKET_FOLDER), PORT, query)?;
-        Ok(run.query(&mut self.copy.sandbox()?.wrap_command(&psql)?)?.trim().to_owned())
+        let psql = self.scratch.database.psql(Path::new(SOCKET_FOLDER), PORT, query)?;
+        Ok(run.query(&mut self.scratch.sandbox()?.wrap_command(&psql)?)?.trim().to_owned())
     }
 
-    /// Stops the server so that all its data is on the disk.
+    /// Shuts the server down cleanly, so that all of its data is on disk.
     fn stop(mut self, run: &JobRun<'_>) -> Result<(), JobError> {
-        // "Fast shutdown".
+        // SIGINT requests a "fast shutdown".
         self.process.signal(Signal::SIGINT);
         while !self.has_ended() {
             run.pause(POLL_INTERVAL)?;
         }
-        let control = run.query(self.copy.database.program("pg_controldata")?.arg(&self.copy.data))?;
-        match ControlData::parse(&control)
-            .is_some_and(|control| control.state == ControlState::StoppedPrimary)
-        {
-            true => Ok(()),
-            false => {
-                Err(format!("PostgreSQL has failed with the restored data: {}", self.copy.last_words())
-                    .into())
-            }
+
+        let control = run.query(self.scratch.database.program("pg_controldata")?.arg(&self.scratch.data))?;
+        let is_shut_down =
+            ControlData::parse(&control).is_some_and(|control| control.state == ControlState::StoppedPrimary);
+        if !is_shut_down {
+            let reason = self.scratch.failure_reason();
+            return Err(format!("PostgreSQL has failed with the restored data: {reason}").into());
         }
+        Ok(())
     }
 
     fn has_ended(&mut self) -> bool {
@@ -312,12 +328,12 @@ impl Server<'_> {
     }
 }
 
-impl Drop for Server<'_> {
+impl Drop for ScratchServer<'_> {
     fn drop(&mut self) {
         if !self.has_ended() {
-            // "Immediate shutdown". The sandbox ends when all its processes have ended.
+            // SIGQUIT requests an "immediate shutdown". The sandbox exits with its last process.
             self.process.signal(Signal::SIGQUIT);
-            if !wait::until_true(QUITS, POLL_INTERVAL, || self.has_ended()) {
+            if !wait::until_true(QUIT_TIMEOUT, POLL_INTERVAL, || self.has_ended()) {
                 self.process.signal(Signal::SIGKILL);
                 wait::until_true(Duration::MAX, POLL_INTERVAL, || self.has_ended());
             }
@@ -331,15 +347,19 @@ mod tests {
 
     #[test]
     fn the_last_commit_is_read_from_the_newest_message_in_any_time_zone() {
-        let said = |time| format!("LOG:  last completed transaction was at log time {time}\nFATAL:  ended\n");
-        for (messages, expected) in [
-            (said("1970-01-01 00:00:07.123956+00"), Some(7_123)),
-            (said("1970-01-01 05:30:07+05:30"), Some(7_000)),
-            (said("1970-01-01 00:00:07+00") + &said("1969-12-31 16:00:09.5-08"), Some(9_500)),
-            (said("(timestamp out of range)"), None),
+        let log_with_commit =
+            |time| format!("LOG:  last completed transaction was at log time {time}\nFATAL:  ended\n");
+        for (log_tail, expected) in [
+            (log_with_commit("1970-01-01 00:00:07.123956+00"), Some(7_123)),
+            (log_with_commit("1970-01-01 05:30:07+05:30"), Some(7_000)),
+            (
+                log_with_commit("1970-01-01 00:00:07+00") + &log_with_commit("1969-12-31 16:00:09.5-08"),
+                Some(9_500),
+            ),
+            (log_with_commit("(timestamp out of range)"), None),
             ("LOG:  redo done at 0/3000100\n".to_owned(), None),
         ] {
-            assert_eq!(last_commit_ms(&messages), expected, "{messages}");
+            assert_eq!(last_commit_ms(&log_tail), expected, "{log_tail}");
         }
     }
 }

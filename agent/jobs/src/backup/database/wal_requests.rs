@@ -1,5 +1,8 @@
-//! How a server in a sandbox gets the files of its log: its `restore_command` writes a name to one pipe, and reads the answer from another one.
-//! Both are open before the server starts, so the job follows no path that the server could have changed.
+//! Supplies archived WAL files to a PostgreSQL server that runs in a sandbox and cannot reach the repository.
+//!
+//! The server's `restore_command` writes a file name to one pipe, and reads `yes` or `no` from another. After
+//! `yes`, it copies the file from a fixed path. Both pipes are opened before the server starts, so this
+//! process never follows a path that the server could have changed.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -18,25 +21,25 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::{leftovers, with_path};
 
-/// No file of the log has a longer name.
+/// No WAL file has a longer name.
 const NAME_MAX: usize = 64;
 
-/// Puts the file with a name at a path. False: there is no such file.
+/// Writes the WAL file with the given name to the given path. Returns false if the archive has no such file.
 pub(in crate::backup) type WalProvider<'a> = dyn FnMut(&str, &Path) -> Result<bool, JobError> + 'a;
 
 pub(super) struct WalRequests {
     names: File,
     answers: File,
-    file: PathBuf,
+    wal_file: PathBuf,
 }
 
 impl WalRequests {
-    /// The variable that tells the server where it finds the file.
+    /// The environment variable that tells the server where the requested file appears.
     pub(super) const WAL_FILE_VARIABLE: &str = "PALISADE_ARCHIVED";
 
-    /// Makes the pipes in the folder of the server's socket. No server runs.
-    pub(super) fn open(folder: &Path, file: &Path) -> Result<Self, String> {
-        let pipe = |name: &str| {
+    /// Creates the pipes in the server's socket folder. The server must not be running.
+    pub(super) fn open(folder: &Path, wal_file: &Path) -> Result<Self, String> {
+        let create_pipe = |name: &str| {
             let path = folder.join(name);
             leftovers::remove(&path)?;
             mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR)
@@ -49,10 +52,14 @@ impl WalRequests {
                 .open(&path)
                 .map_err(with_path(&path))
         };
-        Ok(Self { names: pipe("names")?, answers: pipe("answers")?, file: file.to_owned() })
+        Ok(Self {
+            names: create_pipe("names")?,
+            answers: create_pipe("answers")?,
+            wal_file: wal_file.to_owned(),
+        })
     }
 
-    /// PostgreSQL takes the status 1 for the end of the log, and fails at a status above 125.
+    /// PostgreSQL treats exit status 1 as the end of the WAL, and a status above 125 as a fatal error.
     pub(super) fn restore_command_setting() -> String {
         format!(
             "restore_command=echo %f >{SOCKET_FOLDER}/names && read -r answer <{SOCKET_FOLDER}/answers || exit 126; \
@@ -61,26 +68,27 @@ impl WalRequests {
         )
     }
 
-    /// Answers the next request, if one comes in time.
+    /// Answers the next request, if one arrives within `timeout`.
     pub(super) fn answer_next(
         &mut self,
-        time: Duration,
-        give: &mut WalProvider<'_>,
+        timeout: Duration,
+        provide_wal: &mut WalProvider<'_>,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        // The next call reads what this one has missed.
+        // If polling fails, the request stays in the pipe for the next call.
         let _ = poll(
             &mut [PollFd::new(self.names.as_fd(), PollFlags::POLLIN)],
-            PollTimeout::try_from(time).unwrap_or(PollTimeout::ZERO),
+            PollTimeout::try_from(timeout).unwrap_or(PollTimeout::ZERO),
         );
         let mut line = [0; NAME_MAX];
         if let Some(name) = self.names.read(&mut line).ok().and_then(|length| line.get(..length)) {
-            let is_there = give(String::from_utf8_lossy(name).trim_end(), &self.file)?;
-            let answer: &[u8] = if is_there { b"yes\n" } else { b"no\n" };
+            let is_found = provide_wal(String::from_utf8_lossy(name).trim_end(), &self.wal_file)?;
+            let answer: &[u8] = if is_found { b"yes\n" } else { b"no\n" };
             self.answers
                 .write_all(answer)
                 .map_err(|error| format!("PostgreSQL does not take its WAL: {error}"))?;
         }
+        // This returns an error if the job has to stop.
         run.pause(Duration::ZERO)
     }
 }

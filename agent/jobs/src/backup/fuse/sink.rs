@@ -1,4 +1,7 @@
-//! Shows one program a tree of empty files, and hands whatever it writes to them to this process. Nothing is stored in the tree.
+//! A FUSE file system that shows one child program a tree of empty files, and passes all writes to a callback
+//! in this process.
+//!
+//! This lets restic restore straight into a disk image. The tree itself stores nothing.
 
 use std::ffi::OsStr;
 use std::process::Command;
@@ -16,21 +19,22 @@ use super::{CACHE_TIME, IoErrorSlot, Tree, VirtualFile, mount_as_working_directo
 struct WritableTree<K, W> {
     tree: Tree<K>,
     write: Mutex<W>,
-    failure: IoErrorSlot,
+    error_slot: IoErrorSlot,
 }
 
-/// Prepares a command that is run once. Each file has its path and a key, by which `write` knows it. `write` also gets the data and its
-/// offset. If that fails, the writing process is interrupted.
+/// Sets up `command`, which must be run only once, to start in a tree with the given `files`. Each file has a
+/// path and a key. `write` receives the key, the data and the offset. If `write` fails, the writing process
+/// is interrupted.
 pub(in crate::backup) fn mount_for_command<K: Send + Sync + 'static>(
     command: &mut Command,
     files: impl Iterator<Item = (String, K)>,
     write: impl FnMut(&K, &[u8], u64) -> Result<(), String> + Send + 'static,
 ) -> Result<IoErrorSlot, String> {
     let tree = Tree::new(files.map(|(path, key)| VirtualFile { path, bytes: 0, modified_s: 0, key }));
-    let failure = IoErrorSlot::default();
-    let writable = WritableTree { tree, write: Mutex::new(write), failure: failure.clone() };
+    let error_slot = IoErrorSlot::default();
+    let writable = WritableTree { tree, write: Mutex::new(write), error_slot: error_slot.clone() };
     mount_as_working_directory(command, MsFlags::empty(), writable)?;
-    Ok(failure)
+    Ok(error_slot)
 }
 
 impl<K, W> Filesystem for WritableTree<K, W>
@@ -46,7 +50,7 @@ where
         reply.attr(&CACHE_TIME, &self.tree.attributes(inode.0));
     }
 
-    /// A new size, owner, mode or time is accepted and forgotten.
+    /// Accepts and ignores any change of size, owner, mode or time.
     fn setattr(
         &self,
         _: &Request,
@@ -59,12 +63,13 @@ where
         reply.attr(&CACHE_TIME, &self.tree.attributes(inode.0));
     }
 
-    /// A whole disk must not pass through the host's cache.
+    /// Uses direct I/O, so that writing a whole disk does not flood the host's page cache.
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 
-    /// Since version 0.17, restic looks whether a file already has the right content.
+    /// Every file reads as empty. Since version 0.17, restic checks whether a file already has the right
+    /// content.
     fn read(
         &self,
         _: &Request,
@@ -91,14 +96,16 @@ where
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let Some(file) = self.tree.files.get(&inode.0).filter(|_| self.failure.check().is_ok()) else {
+        let Some(file) = self.tree.files.get(&inode.0) else { return reply.error(Errno::EIO) };
+        if self.error_slot.check().is_err() {
             return reply.error(Errno::EIO);
-        };
+        }
+
         let result = lock(&self.write)(&file.key, data, offset);
         match result {
             Ok(()) => reply.written(data.len() as u32),
-            Err(why) => {
-                self.failure.record_and_interrupt(why, request);
+            Err(error) => {
+                self.error_slot.record_and_interrupt(error, request);
                 reply.error(Errno::EIO);
             }
         }

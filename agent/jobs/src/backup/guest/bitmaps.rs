@@ -1,8 +1,10 @@
-//! The checkpoints of a running guest, and QEMU's bitmaps of the blocks that have changed since each of them.
+//! Manages the libvirt checkpoints and QEMU dirty bitmaps on which virtnbdbackup's incremental backups rely.
 //!
-//! virtnbdbackup gives the checkpoints of every chain the same names. So a name does not tell which backup a bitmap counts from. After each
-//! backup, Palisade therefore adds a *mark*: a copy of the newest bitmap that has the name of the backup. QEMU keeps a mark only in memory, and
-//! only for the open image. So the mark is gone after each start, migration, snapshot, block copy and exchange of the disk.
+//! A *chain* is a full backup and its incremental backups. virtnbdbackup uses the same checkpoint names in
+//! every chain, so the name of a bitmap does not show which backup it tracks changes from. After each backup,
+//! Palisade therefore adds a *mark*: a copy of the newest bitmap that is named after the backup. QEMU keeps a
+//! mark only in memory and only for the open image, so the mark disappears after a restart, migration,
+//! snapshot, block copy or replacement of the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,31 +16,30 @@ use super::virsh_for;
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// Begins the names of the tool's checkpoints, and of their bitmaps.
-const CHECKPOINT: &str = "virtnbdbackup";
-/// Begins the name of a mark.
-const MARK: &str = "palisade:";
+/// The prefix of virtnbdbackup's checkpoints and their bitmaps.
+const CHECKPOINT_PREFIX: &str = "virtnbdbackup";
+const MARK_PREFIX: &str = "palisade:";
 
-/// The name of the checkpoint that a backup of a chain makes. The full backup has the number 0.
+/// Returns the checkpoint name for the backup at position `number` in a chain. The full backup is number 0.
 pub(crate) fn checkpoint_name(number: u32) -> String {
-    format!("{CHECKPOINT}.{number}")
+    format!("{CHECKPOINT_PREFIX}.{number}")
 }
 
-/// A running guest, at one moment.
+/// The state of a running guest at the time when it was read.
 pub(crate) struct RunningGuest<'a> {
     name: &'a str,
-    /// Another one after each start.
+    /// libvirt's domain id, which changes with each start.
     id: String,
     pub(crate) disks: Vec<WritableDisk>,
-    /// The targets of the disks that the guest only reads.
+    /// The target names, such as `sda`, of the read-only disks.
     pub(crate) read_only_disks: Vec<String>,
-    /// The size of each disk, by its target.
+    /// The size of each disk in bytes, by target name.
     pub(crate) disk_sizes: BTreeMap<String, u64>,
     checkpoints: BTreeSet<String>,
     nodes: Vec<BlockNode>,
 }
 
-/// An open image of QEMU.
+/// A node of QEMU's block graph, as reported by `query-named-block-nodes`.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) struct BlockNode {
@@ -53,7 +54,7 @@ pub(super) struct BlockNode {
 pub(super) struct Bitmap {
     #[serde(default)]
     pub(super) name: String,
-    /// The changed bytes.
+    /// The number of dirty bytes.
     count: u64,
     granularity: u64,
     pub(super) recording: bool,
@@ -66,25 +67,26 @@ impl BlockNode {
             .map_err(|error| format!("QEMU's list of the images of {guest} cannot be read: {error}").into())
     }
 
-    /// From version 10.1 on, libvirt opens a raw image without a node for its format.
-    pub(super) fn find_for_disk<'a>(disk: &WritableDisk, all: &'a [Self]) -> Option<&'a Self> {
-        let named = |kind| all.iter().find(|node| node.node_name == format!("libvirt-{}-{kind}", disk.index));
-        named("format").or_else(|| named("storage"))
+    /// Finds the top node of `disk`. Since version 10.1, libvirt opens a raw image without a format node.
+    pub(super) fn find_for_disk<'a>(disk: &WritableDisk, nodes: &'a [Self]) -> Option<&'a Self> {
+        let find_node =
+            |kind| nodes.iter().find(|node| node.node_name == format!("libvirt-{}-{kind}", disk.index));
+        find_node("format").or_else(|| find_node("storage"))
     }
 }
 
 impl<'a> RunningGuest<'a> {
     pub(crate) fn read(name: &'a str, run: &JobRun<'_>) -> Result<Self, JobError> {
-        let ask = |words: &[&str]| run.query(&mut virsh_for(name, words)?);
-        let (disks, read_only) = backup_xml::file_disks_to_save(&ask(&["dumpxml"])?)?;
+        let query = |arguments: &[&str]| run.query(&mut virsh_for(name, arguments)?);
+        let (disks, read_only) = backup_xml::file_disks_to_save(&query(&["dumpxml"])?)?;
         let nodes = BlockNode::read_all(name, run)?;
         let mut guest = Self {
             name,
-            id: ask(&["domid"])?,
+            id: query(&["domid"])?,
             disks,
             read_only_disks: read_only,
             disk_sizes: BTreeMap::new(),
-            checkpoints: ask(&["checkpoint-list", "--name"])?
+            checkpoints: query(&["checkpoint-list", "--name"])?
                 .lines()
                 .filter(|line| !line.is_empty())
                 .map(str::to_owned)
@@ -108,12 +110,12 @@ impl<'a> RunningGuest<'a> {
         self.node(disk)?.dirty_bitmaps.iter().find(|bitmap| bitmap.name == name && bitmap.recording)
     }
 
-    /// Whether both are the same process with the same disks.
+    /// Whether both readings show the same QEMU process with the same disks.
     pub(crate) fn has_same_process_and_disks(&self, other: &Self) -> bool {
         (&self.id, &self.disks, &self.disk_sizes) == (&other.id, &other.disks, &other.disk_sizes)
     }
 
-    /// Why virtnbdbackup cannot make a checkpoint, so that each backup is a full one.
+    /// Returns the reason if virtnbdbackup cannot create a checkpoint. Every backup is then a full one.
     pub(crate) fn checkpoint_obstacle(&self) -> Option<String> {
         let holds_bitmaps = |disk: &WritableDisk| {
             let version = self.node(disk).and_then(|node| node.image.pointer("/format-specific/data/compat"));
@@ -122,35 +124,48 @@ impl<'a> RunningGuest<'a> {
         if let Some(disk) = self.disks.iter().find(|disk| !holds_bitmaps(disk)) {
             return Some(format!("disk {} is not a qcow2 image of version 3", disk.target));
         }
-        let foreign = self.checkpoints.iter().find(|name| !name.starts_with(CHECKPOINT))?;
+        let foreign = self.checkpoints.iter().find(|name| !name.starts_with(CHECKPOINT_PREFIX))?;
         Some(format!("the guest has the checkpoint {foreign} of another program"))
     }
 
-    /// The backup that the mark of the first disk names.
+    /// Returns the id of the backup that the mark on the first disk is named after.
     pub(crate) fn marked_backup_id(&self) -> Option<&str> {
-        self.node(self.disks.first()?)?.dirty_bitmaps.iter().find_map(|bitmap| bitmap.name.strip_prefix(MARK))
+        self.node(self.disks.first()?)?
+            .dirty_bitmaps
+            .iter()
+            .find_map(|bitmap| bitmap.name.strip_prefix(MARK_PREFIX))
     }
 
-    /// At least so many bytes of each disk have changed since a backup. `None`: the guest's checkpoints do not count from this backup.
+    /// Returns a lower bound for the changed bytes on each disk since backup `id`, which is at position
+    /// `number` in its chain. Returns `None` if the guest's checkpoints do not track changes from that
+    /// backup.
     pub(crate) fn changed_bytes_since(&self, id: &str, number: u32) -> Option<BTreeMap<String, u64>> {
-        let changed = |disk: &WritableDisk| {
-            let (mark, bitmap) =
-                (self.bitmap(disk, &format!("{MARK}{id}"))?, self.bitmap(disk, &checkpoint_name(number))?);
-            // A bitmap that was cleared or made anew has fewer blocks. The last block of a disk may be shorter.
-            let least = mark.count.saturating_sub(mark.granularity);
-            (mark.count == bitmap.count).then(|| (disk.target.clone(), least))
-        };
-        self.has_checkpoints(number).then(|| self.disks.iter().map(changed).collect())?
+        if !self.has_checkpoints(number) {
+            return None;
+        }
+        let mut changed_bytes = BTreeMap::new();
+        for disk in &self.disks {
+            let mark = self.bitmap(disk, &format!("{MARK_PREFIX}{id}"))?;
+            let bitmap = self.bitmap(disk, &checkpoint_name(number))?;
+            // The counts differ if the checkpoint's bitmap was cleared or recreated.
+            if mark.count != bitmap.count {
+                return None;
+            }
+            // One block is subtracted, because the last block of a disk may be shorter than the others.
+            changed_bytes.insert(disk.target.clone(), mark.count.saturating_sub(mark.granularity));
+        }
+        Some(changed_bytes)
     }
 
     fn has_checkpoints(&self, last: u32) -> bool {
         self.checkpoints.len() == last as usize + 1
-            && (0..=last).all(|one| self.checkpoints.contains(&checkpoint_name(one)))
+            && (0..=last).all(|number| self.checkpoints.contains(&checkpoint_name(number)))
     }
 
-    /// Notes that the newest checkpoint is that of this backup.
+    /// Adds a mark to each disk, which records that checkpoint `number` belongs to backup `id`.
     pub(crate) fn mark_backup(&self, id: &str, number: u32, run: &JobRun<'_>) -> Result<(), JobError> {
-        let (name, mut actions) = (format!("{MARK}{id}"), Vec::new());
+        let name = format!("{MARK_PREFIX}{id}");
+        let mut actions = Vec::new();
         for disk in &self.disks {
             // Without a mark, the next backup is a full one.
             let Some((node, bitmap)) = self.node(disk).zip(self.bitmap(disk, &checkpoint_name(number)))
@@ -166,23 +181,24 @@ impl<'a> RunningGuest<'a> {
     }
 
     pub(crate) fn remove_marks(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        self.remove_bitmaps(MARK, run)
+        self.remove_bitmaps(MARK_PREFIX, run)
     }
 
-    /// The bitmaps of an earlier chain stay in an image when libvirt has long forgotten their checkpoints, and would prevent a new chain.
+    /// Removes virtnbdbackup's checkpoints and bitmaps. The bitmaps of an earlier chain stay in an image even
+    /// after libvirt has forgotten their checkpoints, and would prevent a new chain.
     pub(crate) fn remove_checkpoints(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        for name in self.checkpoints.iter().filter(|name| name.starts_with(CHECKPOINT)) {
+        for name in self.checkpoints.iter().filter(|name| name.starts_with(CHECKPOINT_PREFIX)) {
             run.query(&mut virsh_for(
                 self.name,
                 &["checkpoint-delete", "--metadata", "--checkpointname", name],
             )?)?;
         }
-        self.remove_bitmaps(CHECKPOINT, run)
+        self.remove_bitmaps(CHECKPOINT_PREFIX, run)
     }
 
-    fn remove_bitmaps(&self, begin: &str, run: &JobRun<'_>) -> Result<(), JobError> {
+    fn remove_bitmaps(&self, prefix: &str, run: &JobRun<'_>) -> Result<(), JobError> {
         for node in self.nodes.iter().filter(|node| !node.ro) {
-            for bitmap in node.dirty_bitmaps.iter().filter(|bitmap| bitmap.name.starts_with(begin)) {
+            for bitmap in node.dirty_bitmaps.iter().filter(|bitmap| bitmap.name.starts_with(prefix)) {
                 let arguments = json!({ "node": node.node_name, "name": bitmap.name });
                 run_monitor_command(self.name, "block-dirty-bitmap-remove", &arguments, run)?;
             }

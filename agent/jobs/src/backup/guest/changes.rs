@@ -1,8 +1,10 @@
-//! Where a running guest has written since a backup, by a bitmap that has that backup's token in its name (`bitmaps.rst` of QEMU).
+//! Tracks which parts of a running guest's disks have changed since the last backup, using QEMU's dirty
+//! bitmaps (see `bitmaps.rst` in QEMU).
 //!
-//! QEMU keeps such a bitmap only in memory, and only for the open image. So it works for each kind of disk, and is gone after each start,
-//! migration, snapshot, revert and block copy. A bitmap begins before the moment of its backup, and ends after the moment of the next one.
-//! So it may mark too much, and never too little.
+//! Each backup has a unique *token*, which is part of the name of its bitmaps. The bitmaps are not
+//! persistent. They therefore work for any kind of disk, but disappear after a restart, migration, snapshot,
+//! revert or block copy. A bitmap starts recording before its backup's point in time, and stops after that of
+//! the next backup. It may thus report too many changes, but never too few.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,35 +19,40 @@ use super::nbd::NbdAddress;
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// The bytes for which a bit stands. The bitmap of 1 TiB takes 128 KiB.
+/// The number of bytes per bit. At this granularity, the bitmap for 1 TiB takes 128 KiB.
 const GRANULARITY: u64 = 1 << 20;
 
-/// The bitmaps of the last backup.
+/// The bitmaps that have recorded changes since the last backup.
 #[derive(Default)]
 pub(crate) struct ChangeBitmaps {
     bitmap: String,
-    /// The node that has the bitmap, by the target of its disk.
+    /// The QEMU block node that has the bitmap, by the target name of its disk.
     nodes: BTreeMap<String, String>,
 }
 
 impl ChangeBitmaps {
-    /// Begins the bitmaps for the backup with the token `new`, and removes those of this `series` that are not of the `last` one. Call this
-    /// before libvirt's job begins.
+    /// Creates the bitmaps for the backup with `new_token`, and returns those of the backup with
+    /// `last_token`. Other bitmaps of the same `series` of backups are removed. Call this before libvirt's
+    /// backup job begins.
     pub(crate) fn track(
         export: &DiskExport<'_>,
         series: &str,
-        last: &str,
-        new: &str,
+        last_token: &str,
+        new_token: &str,
         run: &JobRun<'_>,
     ) -> Result<Self, JobError> {
         let prefix = format!("palisade-changes-{series}-");
-        let mut changes = Self { bitmap: format!("{prefix}{last}"), nodes: BTreeMap::new() };
+        let mut changes = Self { bitmap: format!("{prefix}{last_token}"), nodes: BTreeMap::new() };
         let nodes = BlockNode::read_all(export.guest_name, run)?;
-        // Another guest's writes, and SCSI commands that are passed through, reach no bitmap.
-        let mut special = GuestDefinition::parse(&export.xml)?.disks;
-        special.retain(|disk| disk.copy_obstacle.is_some() && !disk.is_encrypted);
+        // A bitmap misses the writes of another guest to a shared disk, and SCSI commands that are passed
+        // through.
+        let mut untrackable = GuestDefinition::parse(&export.xml)?.disks;
+        untrackable.retain(|disk| disk.copy_obstacle.is_some() && !disk.is_encrypted);
+
         let mut actions = Vec::new();
-        for disk in export.disks.iter().filter(|disk| special.iter().all(|one| one.target != disk.target)) {
+        for disk in
+            export.disks.iter().filter(|disk| untrackable.iter().all(|other| other.target != disk.target))
+        {
             let Some(BlockNode { node_name, dirty_bitmaps, .. }) = BlockNode::find_for_disk(disk, &nodes)
             else {
                 continue;
@@ -57,15 +64,15 @@ impl ChangeBitmaps {
                     actions.push(json!({ "type": "block-dirty-bitmap-remove", "data": { "node": node_name, "name": bitmap.name } }));
                 }
             }
-            let add =
-                json!({ "node": node_name, "name": format!("{prefix}{new}"), "granularity": GRANULARITY });
+            let add = json!({ "node": node_name, "name": format!("{prefix}{new_token}"), "granularity": GRANULARITY });
             actions.push(json!({ "type": "block-dirty-bitmap-add", "data": add }));
         }
         run_monitor_command(export.guest_name, "transaction", &json!({ "actions": actions }), run)?;
         Ok(changes)
     }
 
-    /// The parts of a disk that may have changed. `None`: all of it. Call this while libvirt's job runs, whose server shows the bitmap.
+    /// Returns the byte ranges of `disk` that may have changed, or `None` if all of it has to be read. Call
+    /// this while libvirt's backup job runs, because the bitmap is read through the job's NBD server.
     pub(crate) fn changed_ranges(
         &self,
         disk: &WritableDisk,
@@ -77,6 +84,7 @@ impl ChangeBitmaps {
         else {
             return Ok(None);
         };
+
         let address =
             NbdAddress { export_name: format!("palisade-changes-{}", disk.target), ..export.address(disk)? };
         let id = &address.export_name;
@@ -86,20 +94,22 @@ impl ChangeBitmaps {
             &json!({ "node": node, "name": self.bitmap }),
             run,
         )?;
-        // The end of the job also ends this export.
+        // If an error occurs below, QEMU removes this export when the backup job ends.
         let add = json!({ "type": "nbd", "id": id, "name": id, "node-name": node, "bitmaps": [self.bitmap] });
         run_monitor_command(export.guest_name, "block-export-add", &add, run)?;
+
         let mut changed = Vec::new();
         address.for_each_extent(
             &format!("qemu:dirty-bitmap:{}", self.bitmap),
             *bytes,
             run,
-            |part, flags| {
+            |range, flags| {
                 if flags & DIRTY != 0 {
-                    changed.push(part);
+                    changed.push(range);
                 }
             },
         )?;
+
         run_monitor_command(
             export.guest_name,
             "block-export-del",

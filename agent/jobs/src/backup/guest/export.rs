@@ -1,5 +1,7 @@
-//! Reads the disks of a running guest as they are at one moment, wherever they are stored. libvirt calls this a backup in pull mode
-//! (`formatbackup.html`).
+//! Exports a point-in-time view of a running guest's disks over NBD, regardless of where they are stored.
+//!
+//! libvirt calls this a backup job in pull mode (see `formatbackup.html`). If the guest has a guest agent,
+//! its file systems are frozen while the job begins.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,7 +19,7 @@ use crate::job::JobError;
 use crate::leftovers;
 use crate::run::JobRun;
 
-/// A disk that QEMU reaches over the network has no path. In a backup, it is named as a device in this folder, which does not exist.
+/// A network disk has no path, so a backup names it as if it were a device in this nonexistent folder.
 pub(crate) const NETWORK_DISK_FOLDER: &str = "/dev/network";
 
 /// The disks of a running guest.
@@ -25,7 +27,7 @@ pub(crate) struct DiskExport<'a> {
     pub(super) guest_name: &'a str,
     pub(crate) xml: String,
     pub(crate) disks: Vec<WritableDisk>,
-    /// The size of each disk, by its target.
+    /// The size of each disk in bytes, by target name.
     pub(crate) disk_sizes: BTreeMap<String, u64>,
 }
 
@@ -46,10 +48,11 @@ impl<'a> DiskExport<'a> {
         Ok(Self { guest_name: name, xml, disks, disk_sizes: sizes })
     }
 
-    /// Begins libvirt's job. A [`GuestBackupGuard`](super::guard::GuestBackupGuard) has to end it.
+    /// Begins libvirt's backup job. The caller must end it through a
+    /// [`GuestBackupGuard`](super::guard::GuestBackupGuard).
     pub(crate) fn begin(&self, folder: &ScratchFolder, run: &JobRun<'_>) -> Result<(), JobError> {
         let socket = escape_xml(&backup_socket_path(self.guest_name)?.to_string_lossy());
-        let mut job =
+        let mut job_xml =
             format!("<domainbackup mode='pull'><server transport='unix' socket='{socket}'/><disks>");
         for WritableDisk { target, .. } in &self.disks {
             let scratch =
@@ -57,49 +60,54 @@ impl<'a> DiskExport<'a> {
             leftovers::remove(&scratch)?;
             let (target, scratch) = (escape_xml(target), escape_xml(&scratch.to_string_lossy()));
             let _ = write!(
-                job,
+                job_xml,
                 "<disk name='{target}' backup='yes' type='file'><scratch file='{scratch}'/></disk>"
             );
         }
-        job += "</disks></domainbackup>";
+        job_xml += "</disks></domainbackup>";
+
         let mut begin = virsh_for(self.guest_name, &["backup-begin", "--backupxml", "/dev/stdin"])?;
-        let (freezes, failure) = match FreezeState::read(self.guest_name) {
+        let (needs_thaw, freeze_error) = match FreezeState::read(self.guest_name) {
             FreezeState::Thawed | FreezeState::Frozen => {
                 (true, query_guest(self.guest_name, &["domfsfreeze"]).err())
             }
             FreezeState::Unavailable => (false, None),
-            FreezeState::Unknown(why) => (false, Some(why)),
+            FreezeState::Unknown(error) => (false, Some(error)),
         };
-        if let Some(why) = failure {
+        if let Some(error) = freeze_error {
             eprintln!(
-                "the backup is like a disk after a power failure, because the freeze has failed: {why}"
+                "the backup is like a disk after a power failure, because the freeze has failed: {error}"
             );
         }
-        let begun = run.run_within(VIRSH_TIMEOUT, &mut begin, job.as_bytes());
-        if freezes {
+
+        let begin_result = run.run_within(VIRSH_TIMEOUT, &mut begin, job_xml.as_bytes());
+        if needs_thaw {
             thaw(self.guest_name)?;
         }
-        begun?.0.check_success()?;
-        // A snapshot just before the job would give the saved state other disks than these.
-        let now = Self::read(self.guest_name, run)?;
-        match (&now.disks, &now.disk_sizes) == (&self.disks, &self.disk_sizes) {
-            true => Ok(()),
-            false => Err("nothing was saved: the guest's disks have just changed".to_owned().into()),
+        begin_result?.0.check_success()?;
+
+        // If a snapshot was taken just before the job began, the job exports other disks than those that we
+        // have read.
+        let current = Self::read(self.guest_name, run)?;
+        if current.disks != self.disks || current.disk_sizes != self.disk_sizes {
+            return Err("nothing was saved: the guest's disks have just changed".to_owned().into());
         }
+        Ok(())
     }
 
-    /// Where the job serves a disk.
+    /// Returns the address at which the backup job serves `disk`.
     pub(crate) fn address(&self, disk: &WritableDisk) -> Result<NbdAddress, String> {
         Ok(NbdAddress { socket: backup_socket_path(self.guest_name)?, export_name: disk.target.clone() })
     }
 }
 
-/// The files and devices of this host that hold these disks.
+/// Returns the local files and devices that hold the given disks.
 pub(crate) fn disk_paths(disks: Vec<WritableDisk>) -> Vec<PathBuf> {
     let paths = disks.into_iter().map(|disk| disk.file).filter(|path| !path.starts_with(NETWORK_DISK_FOLDER));
     paths.map(|path| path.canonicalize().unwrap_or(path)).collect()
 }
 
+/// Returns the path that identifies a disk in a backup.
 pub(in crate::backup) fn disk_path(target: &str, source: &DiskSource) -> Result<PathBuf, String> {
     let path = match source {
         DiskSource::File(path) | DiskSource::Device(path) => path.to_owned(),
@@ -109,7 +117,5 @@ pub(in crate::backup) fn disk_path(target: &str, source: &DiskSource) -> Result<
         }
         DiskSource::Network(_) | DiskSource::Empty => PathBuf::new(),
     };
-    Ok(Some(path)
-        .filter(|path| path.is_absolute())
-        .unwrap_or_else(|| Path::new(NETWORK_DISK_FOLDER).join(target)))
+    if path.is_absolute() { Ok(path) } else { Ok(Path::new(NETWORK_DISK_FOLDER).join(target)) }
 }

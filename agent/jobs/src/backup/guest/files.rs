@@ -1,5 +1,7 @@
-//! The files inside a guest's backup, by libguestfs. It mounts the guest's file systems in a small virtual machine of its own, so this
-//! host's kernel never reads them. Only the blocks that it asks for leave the repository.
+//! Lists and extracts single files from the backup of a guest (virtual machine), using libguestfs.
+//!
+//! libguestfs mounts the guest's file systems in a small virtual machine of its own, so the host's kernel
+//! never parses them. Only the blocks that it reads are fetched from the repository.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,31 +21,32 @@ use crate::program::{self, JobProgramExit, ProgramTimeLimit};
 use crate::run::JobRun;
 use crate::{mounts, with_path};
 
-/// guestfish's words if it cannot tell where the guest mounts its file systems (`common/options/inspect.c`).
-const NOT_INSPECTED: [&str; 2] = ["virt-filesystems", "dual/multi-boot"];
+/// guestfish prints one of these if it cannot tell where the guest mounts its file systems (see
+/// `common/options/inspect.c` in libguestfs).
+const INSPECTION_ERRORS: [&str; 2] = ["virt-filesystems", "dual/multi-boot"];
 
-/// One backup of a guest, which is open for reading.
+/// A guest's backup that is open for reading.
 pub struct GuestFiles<'a> {
     tool: Box<dyn RepositoryTool + 'a>,
-    /// The backup.
+    /// The selected backup.
     pub snapshot: BackupSnapshot,
-    /// What the operator has to know about it, and about newer ones.
+    /// Notices for the operator about this backup and any newer ones.
     pub remarks: Vec<String>,
-    /// The one file system to open. `None`: all, as the guest mounts them.
+    /// The only file system to mount. With `None`, all are mounted as in the guest.
     device: Option<&'a str>,
     run: &'a JobRun<'a>,
     _locks: (Option<std::fs::File>, Option<ReadLock>),
 }
 
 impl<'a> GuestFiles<'a> {
-    /// Chooses the backup as a restore does.
+    /// Selects a backup by the same rules as a restore, and opens it.
     ///
     /// # Errors
-    /// No repository has such a backup, or guestfish is missing.
+    /// Fails if no repository has a matching backup, or if guestfish is not installed.
     pub fn open(
         backup: &'a LocalBackup,
-        at: Option<SystemTime>,
-        which: SnapshotFilter<'_>,
+        point_in_time: Option<SystemTime>,
+        filter: SnapshotFilter<'_>,
         device: Option<&'a str>,
         run: &'a JobRun<'a>,
     ) -> Result<Self, JobError> {
@@ -51,82 +54,89 @@ impl<'a> GuestFiles<'a> {
             .ok_or_else(|| "guestfish is missing. Install the package guestfish".to_owned())?;
         let mut failures = Vec::new();
         for tool in tool::tools_for(backup) {
-            if which.repository.is_some_and(|wanted| wanted != tool.repository().location) {
+            if filter.repository.is_some_and(|wanted| wanted != tool.repository().location) {
                 continue;
             }
             let _locks = (snapshot_marks::lock_marks(backup), tool.lock_for_reading());
-            match selection::select_for_restore(backup, tool.as_ref(), at, which, false, run) {
+            match selection::select_for_restore(backup, tool.as_ref(), point_in_time, filter, false, run) {
                 Ok(SelectedSnapshot { snapshot, remarks }) => {
                     return Ok(Self { tool, snapshot, remarks, device, run, _locks });
                 }
-                Err(why) => failures.push(why.to_string()),
+                Err(error) => failures.push(error.to_string()),
             }
         }
         Err(failures.join(". ").into())
     }
 
-    /// A directory or a file as `ls -la` shows it.
+    /// Lists a directory or file in the format of `ls -la`.
     ///
     /// # Errors
-    /// The guest has no such path, or the backup cannot be read.
+    /// Fails if the guest has no such path, or if the backup cannot be read.
     pub fn list(&self, path: &str) -> Result<String, JobError> {
-        // The names are the guest's, and go to a terminal.
+        // The guest controls the file names, so control characters must not reach the operator's terminal.
         Ok(self
-            .with_mounts(&["ll", path])?
-            .replace(|letter: char| letter.is_control() && letter != '\n', "?"))
+            .run_with_mounts(&["ll", path])?
+            .replace(|character: char| character.is_control() && character != '\n', "?"))
     }
 
-    /// Copies a directory or a file into a new directory in `folder`, and returns the copy. Only root can enter that directory, because a
-    /// guest may have devices and programs with setuid.
+    /// Copies a directory or file into a new directory inside `folder`, and returns the path of the copy.
+    /// Only root can enter the new directory, because the copy may contain device nodes and setuid programs.
     ///
     /// # Errors
-    /// The guest has no such path, the backup cannot be read, or the disk has no room.
+    /// Fails if the guest has no such path, the backup cannot be read, or the disk is full.
     pub fn fetch(&self, path: &str, folder: &Path) -> Result<PathBuf, JobError> {
-        let stage = folder.join(format!("{STAGE_PREFIX}{}", std::process::id()));
-        create_stage(&stage, self.run)?;
-        self.run.space_budget.replace(Some(SpaceBudget::new(&stage, 0, u64::MAX)?));
-        // The root directory of the guest brings its own mode.
-        let inner = stage.join("files");
-        std::fs::create_dir(&inner).map_err(with_path(&inner))?;
-        self.with_mounts(&["copy-out", path, &inner.to_string_lossy()])?;
+        let staging_folder = folder.join(format!("{STAGE_PREFIX}{}", std::process::id()));
+        create_stage(&staging_folder, self.run)?;
+        self.run.space_budget.replace(Some(SpaceBudget::new(&staging_folder, 0, u64::MAX)?));
+        // Copying the guest's root directory changes the mode of the destination, so a subfolder is used.
+        let files_folder = staging_folder.join("files");
+        std::fs::create_dir(&files_folder).map_err(with_path(&files_folder))?;
+        self.run_with_mounts(&["copy-out", path, &files_folder.to_string_lossy()])?;
         self.run.space_budget.take();
+
         let copy = Path::new("files").join(Path::new(path).file_name().unwrap_or_default());
-        if !mounts::exists(&stage.join(&copy)) {
+        if !mounts::exists(&staging_folder.join(&copy)) {
             return Err(format!("guestfish has not copied {path}").into());
         }
+
         let id = self.snapshot.short_id();
         let mut names = (1..u32::MAX).map(|number| folder.join(format!("{id}-{number}")));
         let target = names.find(|name| !mounts::exists(name)).unwrap_or_default();
-        destroy::rename_no_replace(&stage, &target).map_err(with_path(&target))?;
+        destroy::rename_no_replace(&staging_folder, &target).map_err(with_path(&target))?;
         Ok(target.join(copy))
     }
 
-    fn with_mounts(&self, command: &[&str]) -> Result<String, JobError> {
-        let on = |device: &str| self.guestfish(&[&["--mount", device, "--"], command].concat());
-        let (mut ended, mut output) =
-            self.device.map_or_else(|| self.guestfish(&[&["--inspector", "--"], command].concat()), on)?;
-        if self.device.is_none()
-            && ended.stderr_lines.iter().any(|line| NOT_INSPECTED.iter().any(|words| line.contains(words)))
-        {
-            (ended, output) = on(&self.only_file_system()?)?;
+    fn run_with_mounts(&self, command: &[&str]) -> Result<String, JobError> {
+        let run_on_device = |device: &str| self.guestfish(&[&["--mount", device, "--"], command].concat());
+        let (mut exit, mut output) = match self.device {
+            Some(device) => run_on_device(device)?,
+            None => self.guestfish(&[&["--inspector", "--"], command].concat())?,
+        };
+        let is_inspection_error = |line: &String| INSPECTION_ERRORS.iter().any(|error| line.contains(error));
+        if self.device.is_none() && exit.stderr_lines.iter().any(is_inspection_error) {
+            (exit, output) = run_on_device(&self.only_file_system()?)?;
         }
-        ended.check_success()?;
-        // guestfish ends with status 0 if it could mount the root alone.
-        if ended.stderr_lines.iter().any(|line| line.contains("could not be mounted")) {
+        exit.check_success()?;
+
+        // guestfish exits with status 0 even if it could mount only the root file system.
+        if exit.stderr_lines.iter().any(|line| line.contains("could not be mounted")) {
             eprintln!(
                 "warning: files may be missing. To open a file system by itself, add --filesystem. {}",
-                ended.stderr_lines.join(" ")
+                exit.stderr_lines.join(" ")
             );
         }
         Ok(output)
     }
 
+    /// Returns the device of the guest's file system. Fails unless there is exactly one.
     fn only_file_system(&self) -> Result<String, JobError> {
-        let (ended, output) = self.guestfish(&["run", ":", "list-filesystems"])?;
-        ended.check_success()?;
-        let all = output.lines().filter_map(|line| line.rsplit_once(": "));
-        let devices: Vec<&str> =
-            all.filter(|(_, kind)| !["swap", "unknown"].contains(kind)).map(|(device, _)| device).collect();
+        let (exit, output) = self.guestfish(&["run", ":", "list-filesystems"])?;
+        exit.check_success()?;
+        let file_systems = output.lines().filter_map(|line| line.rsplit_once(": "));
+        let devices: Vec<&str> = file_systems
+            .filter(|(_, kind)| !["swap", "unknown"].contains(kind))
+            .map(|(device, _)| device)
+            .collect();
         match devices[..] {
             [device] => Ok(device.to_owned()),
             [] => Err("libguestfs finds no file system in this backup. Restore the guest with --as DIR".to_owned().into()),
@@ -136,19 +146,19 @@ impl<'a> GuestFiles<'a> {
 
     fn guestfish(&self, arguments: &[&str]) -> Result<(JobProgramExit, String), JobError> {
         let mut command = Command::new("guestfish");
-        // A machine that libvirt starts would not see the disks.
+        // The disks are in a private mount, which an appliance started through libvirt could not see.
         command.env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C").args(["--ro", "--keys-from-stdin"]);
         let view = self.tool.open_view(&self.snapshot, self.run)?.ok_or_else(|| {
             "only a virtual machine that restic has saved can be read in this way. Run `palisade restore` with --as DIR".to_owned()
         })?;
-        let failure = attach_disks(view, &mut command)?;
+        let error_slot = attach_disks(view, &mut command)?;
         let answer = self.run.capture_output(ProgramTimeLimit::SameAsRun, command.args(arguments))?;
-        failure.check()?;
+        error_slot.check()?;
         Ok(answer)
     }
 }
 
-/// Gives a command of guestfish the disks of a backup.
+/// Makes the disks of a backup available to a guestfish command.
 fn attach_disks(view: BackupView, guestfish: &mut Command) -> Result<IoErrorSlot, String> {
     let mut files = Vec::new();
     for (position, disk) in view.disks().into_iter().enumerate() {

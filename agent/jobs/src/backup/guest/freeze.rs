@@ -1,4 +1,6 @@
-//! The file systems of a guest, which its agent freezes while a backup begins. They count as thawed only when the agent says so.
+//! Queries and thaws a guest's file systems, which the QEMU guest agent freezes while a backup begins.
+//!
+//! A frozen guest cannot write, so the file systems count as thawed only if the guest agent confirms it.
 
 use palisade_libvirt::backup_xml;
 use serde_json::Value;
@@ -9,31 +11,32 @@ use super::{query_guest, query_running_guest};
 pub(super) enum FreezeState {
     Thawed,
     Frozen,
-    /// The guest does not run, has no agent, or forbids the freeze.
+    /// The guest is not running, has no guest agent, or does not allow freezing.
     Unavailable,
-    /// libvirt or the agent does not answer, for this reason.
+    /// libvirt or the guest agent gave no usable answer. The string is the error or the answer.
     Unknown(String),
 }
 
 impl FreezeState {
     pub(super) fn read(name: &str) -> Self {
-        let question = r#"{"execute":"guest-fsfreeze-status"}"#;
+        let request = r#"{"execute":"guest-fsfreeze-status"}"#;
         match query_running_guest(name, &["dumpxml"]) {
-            Ok(Some(xml)) if backup_xml::has_guest_agent(&xml) => {
-                Self::of(query_guest(name, &["qemu-agent-command", "--timeout", "5", "--cmd", question]))
-            }
+            Ok(Some(xml)) if backup_xml::has_guest_agent(&xml) => Self::from_answer(query_guest(
+                name,
+                &["qemu-agent-command", "--timeout", "5", "--cmd", request],
+            )),
             Ok(Some(_) | None) => Self::Unavailable,
-            Err(why) => Self::Unknown(why),
+            Err(error) => Self::Unknown(error),
         }
     }
 
-    fn of(answer: Result<String, String>) -> Self {
+    fn from_answer(answer: Result<String, String>) -> Self {
         let json = answer.as_ref().ok().and_then(|text| serde_json::from_str::<Value>(text).ok());
         match (json.as_ref().and_then(|json| json.get("return")?.as_str()), answer) {
             (Some("thawed"), _) => Self::Thawed,
             (Some("frozen"), _) => Self::Frozen,
-            // The agent itself has refused. A frozen one always answers this question.
-            (_, Err(why)) if why.contains("unable to execute QEMU agent command") => Self::Unavailable,
+            // The guest agent itself has refused. A frozen agent always allows this request.
+            (_, Err(error)) if error.contains("unable to execute QEMU agent command") => Self::Unavailable,
             (_, Ok(text) | Err(text)) => Self::Unknown(text),
         }
     }
@@ -43,13 +46,13 @@ pub(super) fn thaw(name: &str) -> Result<(), String> {
     if matches!(FreezeState::read(name), FreezeState::Thawed | FreezeState::Unavailable) {
         return Ok(());
     }
-    let why = query_guest(name, &["domfsthaw"]).err().unwrap_or_default();
-    let (state, why) = match FreezeState::read(name) {
+    let error = query_guest(name, &["domfsthaw"]).err().unwrap_or_default();
+    let (state, error) = match FreezeState::read(name) {
         FreezeState::Thawed | FreezeState::Unavailable => return Ok(()),
-        FreezeState::Frozen => ("are still frozen", why),
-        FreezeState::Unknown(why) => ("may still be frozen", why),
+        FreezeState::Frozen => ("are still frozen", error),
+        FreezeState::Unknown(error) => ("may still be frozen", error),
     };
-    Err(format!("the file systems of {name} {state}. Run `virsh domfsthaw {name}`. {why}"))
+    Err(format!("the file systems of {name} {state}. Run `virsh domfsthaw {name}`. {error}"))
 }
 
 #[cfg(test)]
@@ -57,7 +60,7 @@ mod tests {
     use super::FreezeState;
 
     #[test]
-    fn a_silent_agent_has_not_said_that_the_guest_is_thawed() {
+    fn an_unresponsive_guest_agent_does_not_count_as_thawed() {
         let silent = "error: Guest agent is not responding: Guest agent not available for now";
         let forbidden =
             "error: unable to execute QEMU agent command 'guest-fsfreeze-status': Command has been disabled";
@@ -68,7 +71,7 @@ mod tests {
             (Err(silent), FreezeState::Unknown(silent.to_owned())),
             (Err(forbidden), FreezeState::Unavailable),
         ] {
-            assert_eq!(FreezeState::of(answer.map(str::to_owned).map_err(str::to_owned)), expected);
+            assert_eq!(FreezeState::from_answer(answer.map(str::to_owned).map_err(str::to_owned)), expected);
         }
     }
 }

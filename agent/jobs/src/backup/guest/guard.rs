@@ -1,6 +1,12 @@
-//! Protects a guest from its backup. Before the guest overwrites a block, QEMU copies the block into a scratch file. If that fails, the guest's
-//! write fails. virtnbdbackup also writes its log into the repository while the guest's file systems are frozen. So the guard has threads that
-//! never touch the repository, and a process that outlives the job.
+//! Keeps a backup from harming the running guest (virtual machine) that it saves.
+//!
+//! There are two dangers. First, during libvirt's backup job QEMU copies each block to a *scratch file*
+//! before the guest overwrites it. If that file cannot grow, the guest's write fails. Second, virtnbdbackup
+//! writes its log to the repository while the guest's file systems are frozen, so a hanging repository would
+//! leave them frozen.
+//!
+//! The guard therefore runs two threads that never touch the repository: one watches the free space, and the
+//! other thaws the guest. A watchdog process cleans up if this process is killed.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -28,163 +34,193 @@ use crate::job::JobError;
 use crate::leftovers::Leftover;
 use crate::run::JobRun;
 
-/// How often the scratch files are looked at.
+/// How often the scratch files are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The backup ends when a scratch file has less room. A fast guest writes so much while libvirt ends the job. Twice as much is reserved.
-const AHEAD: u64 = 512 << 20;
-/// A reservation leaves so much to other programs, or a twentieth of a small file system.
-const SPARE: u64 = 256 << 20;
-/// A backup that has waited so long for the repository no longer holds libvirt's job. Over a slow link, NFS takes minutes to empty its cache.
+/// The backup is aborted when a scratch file can grow by less than this. A busy guest can write this much
+/// while libvirt ends the job. Twice this amount is preallocated.
+const HEADROOM_BYTES: u64 = 512 << 20;
+/// Preallocation leaves this much free for other programs, or a twentieth of the file system if that is less.
+const SPARE_BYTES: u64 = 256 << 20;
+/// The backup is aborted if the repository does not respond for this long. Over a slow link, NFS can take
+/// minutes to flush its cache.
 const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
-/// How often the guest's agent is asked, until the backup has begun.
-const ASK: Duration = Duration::from_secs(1);
-/// A backup begins within a second. Windows ends a freeze after 10 s.
+/// How often the guest agent is asked whether the file systems are frozen, until the job has begun.
+const FREEZE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A backup job normally begins within a second. Windows ends a freeze by itself after 10 s.
 const FROZEN_MAX: Duration = Duration::from_secs(5);
 
-/// Waits for a line from the job. The pipe closes without one if the job is killed. systemd allows 10 s after its SIGTERM.
-/// Its arguments are the options for the connection, those for the guest, and the name of the backup job's socket.
-const LAST_RESORT: &str = r#"trap '' TERM INT HUP
+/// Thaws the guest and aborts its backup job, unless a line arrives on stdin. The pipe closes without a line
+/// if this process is killed. systemd then allows 10 s between SIGTERM and SIGKILL.
+///
+/// `$0` holds virsh's connection options, `$1` the options that select the guest, and `$2` the name of the
+/// job's socket.
+const WATCHDOG_SCRIPT: &str = r#"trap '' TERM INT HUP
 read -r line && exit
 guest() { timeout --signal KILL 8 virsh $0 "$1" $2; }
 guest domfsthaw "$1" &
 guest backup-dumpxml "$1" | grep -qF "/$2'" && guest domjobabort "$1"
 wait"#;
 
-/// What the threads of a guard and the backup tell each other.
+/// The state that a backup shares with the threads that guard it.
 pub(crate) struct GuestBackupGuard<'a> {
     name: &'a str,
     socket: PathBuf,
-    /// The size of each disk, by its target.
-    sizes: &'a BTreeMap<String, u64>,
+    /// The size of each disk in bytes, by target name.
+    disk_sizes: &'a BTreeMap<String, u64>,
     scratch_folder: &'a ScratchFolder,
-    /// When the backup last came back from the repository.
-    heard: Mutex<Instant>,
+    last_repository_answer: Mutex<Instant>,
+    /// The scratch file of each disk, by target name. This is set once libvirt reports the job.
     scratch_files: OnceLock<BTreeMap<String, PathBuf>>,
-    is_noted: OnceLock<()>,
-    /// Whether the guest's agent has answered before the backup, and has not reported a thaw since the job began.
+    are_scratch_files_registered: AtomicBool,
+    /// True if the guest agent answered before the backup, and has not reported a thaw since the job began.
     may_be_frozen: AtomicBool,
-    /// Why the guard has ended libvirt's job.
-    trouble: OnceLock<JobFailure>,
+    /// Set when the guard decides to end libvirt's job.
+    abort_reason: OnceLock<JobFailure>,
 }
 
 impl<'a> GuestBackupGuard<'a> {
-    /// Makes a backup under guard. `backup` has to call [`GuestBackupGuard::note_repository_answer`] regularly. Afterwards the guest is thawed, and has no backup job.
+    /// Runs `backup` under guard. `backup` must call [`Self::note_repository_answer`] regularly. On success,
+    /// the guest is thawed and has no backup job.
     pub(crate) fn run_guarded<T>(
         name: &'a str,
-        sizes: &'a BTreeMap<String, u64>,
+        disk_sizes: &'a BTreeMap<String, u64>,
         scratch_folder: &'a ScratchFolder,
         run: &JobRun<'_>,
         backup: impl FnOnce(&Self) -> Result<T, JobError>,
     ) -> Result<T, JobError> {
-        has_room(scratch_folder, sizes.values().map(|size| still_needed(*size, 0).min(AHEAD)).sum())?;
+        check_free_space(
+            scratch_folder,
+            disk_sizes.values().map(|size| still_needed(*size, 0).min(HEADROOM_BYTES)).sum(),
+        )?;
         let socket = backup_socket_path(name)?;
         DatalessFile.remove(&socket).map_err(crate::with_path(&socket))?;
-        let noted = Leftover::GuestBackup(name.to_owned());
-        run.register_leftover(noted.clone())?;
-        let mut last_resort = last_resort(name, &socket)?;
-        let (scratch_files, is_noted, trouble) = Default::default();
-        let may_be_frozen =
-            matches!(FreezeState::read(name), FreezeState::Thawed | FreezeState::Frozen).into();
+        let leftover = Leftover::GuestBackup(name.to_owned());
+        run.register_leftover(leftover.clone())?;
+        let mut watchdog = spawn_watchdog(name, &socket)?;
+
+        let has_guest_agent = matches!(FreezeState::read(name), FreezeState::Thawed | FreezeState::Frozen);
         let guard = Self {
             name,
             socket,
-            sizes,
+            disk_sizes,
             scratch_folder,
-            heard: Instant::now().into(),
-            scratch_files,
-            is_noted,
-            may_be_frozen,
-            trouble,
+            last_repository_answer: Mutex::new(Instant::now()),
+            scratch_files: OnceLock::new(),
+            are_scratch_files_registered: AtomicBool::new(false),
+            may_be_frozen: AtomicBool::new(has_guest_agent),
+            abort_reason: OnceLock::new(),
         };
-        let result = std::thread::scope(|threads| {
-            let ((_goes_on, for_room), (_goes_on_too, for_thaw), guard) =
-                (mpsc::channel(), mpsc::channel(), &guard);
-            threads.spawn(move || guard.keep_room(&for_room));
-            threads.spawn(move || guard.keep_thawed(&for_thaw));
+        let result = std::thread::scope(|scope| {
+            // The threads stop when the senders are dropped at the end of this closure.
+            let (_space_sender, stop_space_watch) = mpsc::channel();
+            let (_freeze_sender, stop_freeze_watch) = mpsc::channel();
+            let guard = &guard;
+            scope.spawn(move || guard.watch_free_space(&stop_space_watch));
+            scope.spawn(move || guard.watch_freeze(&stop_freeze_watch));
             backup(guard)
         });
-        let ended = end_backup(name);
-        // The silence of an agent that has frozen nothing, as in a paused guest, fails no backup.
+
+        let end_result = end_backup(name);
+        // An unresponsive guest agent, as in a paused guest, must not fail the backup if it has frozen
+        // nothing.
         let needs_thaw = guard.may_be_frozen.load(Relaxed) || FreezeState::read(name) == FreezeState::Frozen;
-        let released = if needs_thaw { thaw(name).and(ended) } else { ended };
-        // If the process has ended, nothing is left to do.
-        drop(last_resort.stdin.take().map(|mut pipe| pipe.write_all(b"\n")));
-        drop(last_resort.wait());
-        released?;
-        run.unregister_leftover(&noted)?;
-        guard.trouble.into_inner().map_or(result, |why| Err(why.into()))
+        let release_result = if needs_thaw { thaw(name).and(end_result) } else { end_result };
+        // Dismiss the watchdog. An error means that it has already exited.
+        if let Some(mut pipe) = watchdog.stdin.take() {
+            drop(pipe.write_all(b"\n"));
+        }
+        drop(watchdog.wait());
+
+        release_result?;
+        run.unregister_leftover(&leftover)?;
+        match guard.abort_reason.into_inner() {
+            Some(reason) => Err(reason.into()),
+            None => result,
+        }
     }
 
-    /// Notes that the repository has answered, and says whether the backup may go on.
+    /// Records that the repository has responded. Fails if the guard has aborted the backup.
     pub(crate) fn note_repository_answer(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        self.heard.lock().iter_mut().for_each(|heard| **heard = Instant::now());
+        if let Ok(mut last_answer) = self.last_repository_answer.lock() {
+            *last_answer = Instant::now();
+        }
         self.check_may_continue(run)
     }
 
-    /// Whether the backup may go on.
+    /// Fails if the guard has aborted the backup.
     pub(crate) fn check_may_continue(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        // libvirt removes the files with its job, but not after a power failure.
-        if let Some(files) = self.scratch_files.get().filter(|_| self.is_noted.set(()).is_ok()) {
-            let mut made = files
-                .values()
-                .filter_map(|file| Some(Leftover::File(file.clone(), CreatedFile::from_path(file).ok()?)));
-            made.try_for_each(|file| run.register_leftover(file))?;
+        // libvirt removes the scratch files when the job ends, but not after a power failure. So they are
+        // registered, once, for Palisade's own cleanup.
+        if let Some(files) = self.scratch_files.get()
+            && !self.are_scratch_files_registered.swap(true, Relaxed)
+        {
+            for file in files.values() {
+                if let Ok(identity) = CreatedFile::from_path(file) {
+                    run.register_leftover(Leftover::File(file.clone(), identity))?;
+                }
+            }
         }
-        self.trouble.get().map_or(Ok(()), |why| Err(why.clone().into()))
+        match self.abort_reason.get() {
+            Some(reason) => Err(reason.clone().into()),
+            None => Ok(()),
+        }
     }
 
-    fn keep_room(&self, goes_on: &Receiver<()>) {
-        while goes_on.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            if let Err(why) = self.check_room().and_then(|()| self.check_silence()) {
-                self.trouble.get_or_init(|| why);
+    fn watch_free_space(&self, stop: &Receiver<()>) {
+        while stop.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            if let Err(error) = self.check_scratch_space().and_then(|()| self.check_silence()) {
+                self.abort_reason.get_or_init(|| error);
             }
-            // libvirt may still be beginning the job, so this is repeated while the socket exists.
-            if self.trouble.get().is_some() && self.socket.exists() {
+            // libvirt may still be starting the job, so the abort is repeated for as long as the socket
+            // exists.
+            if self.abort_reason.get().is_some() && self.socket.exists() {
                 end_backup(self.name)
-                    .unwrap_or_else(|why| eprintln!("the backup job cannot be ended: {why}"));
+                    .unwrap_or_else(|error| eprintln!("the backup job cannot be ended: {error}"));
             }
         }
     }
 
-    fn check_room(&self) -> Result<(), JobFailure> {
+    fn check_scratch_space(&self) -> Result<(), JobFailure> {
         if !self.socket.exists() {
             return Ok(());
         }
         if self.scratch_files.get().is_none() {
-            // If libvirt does not answer, the next look asks again.
-            let job = backup_job_xml(self.name)
-                .unwrap_or_default()
-                .filter(|job| backup_xml::backup_job_socket(job).is_some_and(|one| self.socket == *one));
+            // If libvirt does not answer, the next poll tries again.
+            let job = backup_job_xml(self.name).unwrap_or_default().filter(|job| {
+                backup_xml::backup_job_socket(job).is_some_and(|socket| self.socket == *socket)
+            });
             let Some(job) = job else { return Ok(()) };
             self.scratch_files.get_or_init(|| backup_xml::scratch_files(&job));
         }
+
         let files = self.scratch_files.get().into_iter().flatten();
-        let needed =
-            files.filter_map(|(target, file)| reserve(self.scratch_folder, file, *self.sizes.get(target)?));
-        has_room(self.scratch_folder, needed.sum())
+        let needed = files
+            .filter_map(|(target, file)| reserve(self.scratch_folder, file, *self.disk_sizes.get(target)?));
+        check_free_space(self.scratch_folder, needed.sum())
     }
 
     fn check_silence(&self) -> Result<(), JobFailure> {
-        match self.heard.lock().is_ok_and(|heard| heard.elapsed() > SILENCE_MAX) {
-            true => Err(JobFailure::new(
+        if self.last_repository_answer.lock().is_ok_and(|time| time.elapsed() > SILENCE_MAX) {
+            return Err(JobFailure::new(
                 JobFailureCause::Unreachable,
                 format!(
                     "the repository gave no answer within {} s, so the backup was ended. Check its mount",
                     SILENCE_MAX.as_secs()
                 ),
-            )),
-            false => Ok(()),
+            ));
         }
+        Ok(())
     }
 
-    fn keep_thawed(&self, goes_on: &Receiver<()>) {
+    fn watch_freeze(&self, stop: &Receiver<()>) {
         let mut frozen_since = None;
-        while goes_on.recv_timeout(ASK) == Err(RecvTimeoutError::Timeout) {
-            // The tool freezes only before it begins the job.
+        while stop.recv_timeout(FREEZE_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            // The tool freezes the guest only before the job begins, so a thaw after that is final.
             let has_begun = self.scratch_files.get().is_some();
             match FreezeState::read(self.name) {
                 FreezeState::Thawed | FreezeState::Unavailable if has_begun => {
-                    return self.may_be_frozen.store(false, Relaxed);
+                    self.may_be_frozen.store(false, Relaxed);
+                    return;
                 }
                 FreezeState::Thawed | FreezeState::Unavailable => frozen_since = None,
                 FreezeState::Frozen
@@ -195,7 +231,7 @@ impl<'a> GuestBackupGuard<'a> {
                         self.name,
                         FROZEN_MAX.as_secs()
                     );
-                    thaw(self.name).unwrap_or_else(|why| eprintln!("{why}"));
+                    thaw(self.name).unwrap_or_else(|error| eprintln!("{error}"));
                 }
                 FreezeState::Frozen | FreezeState::Unknown(_) => {}
             }
@@ -203,44 +239,60 @@ impl<'a> GuestBackupGuard<'a> {
     }
 }
 
-/// Unlike the other programs of a run, this one does not die with the job.
-fn last_resort(name: &str, socket: &Path) -> Result<Child, String> {
+/// Starts [`WATCHDOG_SCRIPT`]. Unlike other child processes, the watchdog survives if this process is killed.
+fn spawn_watchdog(name: &str, socket: &Path) -> Result<Child, String> {
+    let connection = connect_args(SYSTEM_URI).join(" ");
+    let guest = find_domain(name)?.command_args(&[]).join(" ");
     let mut shell = Command::new("/bin/sh");
-    let (connection, guest) =
-        (connect_args(SYSTEM_URI).join(" "), find_domain(name)?.command_args(&[]).join(" "));
     shell
-        .args(["-c", LAST_RESORT, &connection, &guest])
+        .args(["-c", WATCHDOG_SCRIPT, &connection, &guest])
         .arg(socket.file_name().unwrap_or_default())
         .process_group(0);
     shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     shell.spawn().map_err(|error| format!("cannot run /bin/sh: {error}"))
 }
 
-/// Reserves room behind the end of a scratch file, so that no other program can take it. Returns how much free space the file needs besides.
+/// The space that a scratch file occupies.
+struct ScratchAllocation {
+    file_bytes: u64,
+    /// The bytes that are allocated beyond the end of the file.
+    preallocated_bytes: u64,
+}
+
+impl ScratchAllocation {
+    fn read(file: &Path) -> Option<Self> {
+        let metadata = fs::symlink_metadata(file).ok()?;
+        let preallocated_bytes = (metadata.blocks() * 512).saturating_sub(metadata.len());
+        Some(Self { file_bytes: metadata.len(), preallocated_bytes })
+    }
+
+    /// Returns how many more bytes must be allocated for the file to be able to grow by `headroom`, or to its
+    /// maximum size.
+    fn shortfall(&self, disk_bytes: u64, headroom: u64) -> u64 {
+        still_needed(disk_bytes, self.file_bytes).min(headroom).saturating_sub(self.preallocated_bytes)
+    }
+}
+
+/// Preallocates space beyond the end of a scratch file, so that no other program can take it. Returns the
+/// free space that the file needs in addition, or `None` if the file is gone.
 fn reserve(folder: &ScratchFolder, file: &Path, disk_bytes: u64) -> Option<u64> {
-    let lacks = |wanted: u64| {
-        let found = fs::symlink_metadata(file).ok()?;
-        let reserved = (found.blocks() * 512).saturating_sub(found.len());
-        Some((
-            found.len() + reserved,
-            still_needed(disk_bytes, found.len()).min(wanted).saturating_sub(reserved),
-        ))
-    };
-    let (end, wanted) = lacks(2 * AHEAD)?;
+    let allocation = ScratchAllocation::read(file)?;
+    let wanted = allocation.shortfall(disk_bytes, 2 * HEADROOM_BYTES);
     let space = folder.space();
-    let spare = folder.protected_bytes + SPARE.min(space.total_bytes / 20);
+    let spare = folder.protected_bytes + SPARE_BYTES.min(space.total_bytes / 20);
     let bytes = wanted.min(space.free_bytes.saturating_sub(spare));
     if bytes > 0
         && let Ok(opened) = OpenOptions::new().write(true).custom_flags(nix::libc::O_NOFOLLOW).open(file)
     {
-        let (end, bytes) = (end.try_into().unwrap_or_default(), bytes.try_into().unwrap_or_default());
-        // Some file systems cannot reserve. Then only their free space counts.
-        let _ = fallocate(&opened, FallocateFlags::FALLOC_FL_KEEP_SIZE, end, bytes);
+        let offset = (allocation.file_bytes + allocation.preallocated_bytes).try_into().unwrap_or_default();
+        let length = bytes.try_into().unwrap_or_default();
+        // Some file systems cannot preallocate. The guard then relies on their free space alone.
+        let _ = fallocate(&opened, FallocateFlags::FALLOC_FL_KEEP_SIZE, offset, length);
     }
-    Some(lacks(AHEAD)?.1)
+    Some(ScratchAllocation::read(file)?.shortfall(disk_bytes, HEADROOM_BYTES))
 }
 
-fn has_room(folder: &ScratchFolder, scratch_bytes: u64) -> Result<(), JobFailure> {
+fn check_free_space(folder: &ScratchFolder, scratch_bytes: u64) -> Result<(), JobFailure> {
     let free = folder.space().free_bytes;
     let needed = scratch_bytes + folder.protected_bytes;
     if free >= needed {

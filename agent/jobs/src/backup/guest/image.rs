@@ -1,4 +1,6 @@
-//! Writes a new disk image through qemu-nbd, which acknowledges each write.
+//! Writes a restored disk into a new image file of any format that QEMU supports.
+//!
+//! The data goes through qemu-nbd, which acknowledges each write, so that no write error goes unnoticed.
 
 use std::fs::File;
 use std::io;
@@ -15,13 +17,13 @@ use super::nbd::{NbdCommand, NbdConnection, NbdServer};
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// The last request flushes the whole image.
-const ANSWER: Duration = Duration::from_secs(3600);
-/// The length of a request has 32 bits.
-const ZEROS_MAX: u64 = 1 << 30;
-/// The usual cluster of qcow2.
-const CLUSTER: usize = 64 << 10;
-/// This many writes to new places may be on their way, so that the storage is kept busy.
+/// The timeout is long because the last request flushes the whole image.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Zeros are written in parts of this size, because the length field of an NBD request has 32 bits.
+const ZERO_REQUEST_BYTES_MAX: u64 = 1 << 30;
+/// The default cluster size of qcow2.
+const CLUSTER_BYTES: usize = 64 << 10;
+/// Up to this many sparse writes may be in flight, to keep the storage busy.
 const PENDING_WRITES_MAX: usize = 8;
 
 /// An image that is being written.
@@ -36,7 +38,7 @@ pub(crate) struct ImageWriter {
 }
 
 impl ImageWriter {
-    /// Creates an empty image. `options` are those of `qemu-img create`.
+    /// Creates an empty image. `options` are passed to `qemu-img create -o`.
     pub(crate) fn create(
         path: &Path,
         disk: &WritableDisk,
@@ -49,7 +51,8 @@ impl ImageWriter {
         Self::open(path, disk, bytes, "--cache=writeback", socket, run)
     }
 
-    /// Creates an empty image for large writes. They bypass the host's page cache, if the file system allows that.
+    /// Creates an empty image for large writes, which bypass the host's page cache if the file system allows
+    /// it.
     pub(crate) fn create_uncached(
         path: &Path,
         disk: &WritableDisk,
@@ -58,8 +61,9 @@ impl ImageWriter {
         run: &JobRun<'_>,
     ) -> Result<Self, JobError> {
         Self::create_file(path, disk, bytes, &[], run)?;
-        // With direct I/O, QEMU refuses a raw file that ends within a block of the file system.
-        let is_aligned = bytes.is_multiple_of(CLUSTER as u64);
+        // With direct I/O, QEMU refuses a raw file whose size is not a multiple of the file system's block
+        // size.
+        let is_aligned = bytes.is_multiple_of(CLUSTER_BYTES as u64);
         let allows_direct_io =
             is_aligned && File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path).is_ok();
         let cache = if allows_direct_io { "--cache=none" } else { "--cache=writeback" };
@@ -73,7 +77,8 @@ impl ImageWriter {
         options: &[String],
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let (format, mut create) = (disk.format.as_str(), Command::new("qemu-img"));
+        let format = disk.format.as_str();
+        let mut create = Command::new("qemu-img");
         create.args(["create", "-q", "-f", format]).args(options.iter().flat_map(|option| ["-o", option]));
         run.run_checked(create.arg("--").arg(path).arg(bytes.to_string()))
     }
@@ -90,8 +95,8 @@ impl ImageWriter {
         let (server, connection) =
             NbdServer::start(path, &["--discard=unmap", cache_option, "--format", &format], socket, run)?;
         let mut image = Self { path: path.to_owned(), format, bytes, connection, server, pending_writes: 0 };
-        image.connection.set_timeout(ANSWER).map_err(|error| image.failed(&error))?;
-        // The description of the guest may name the backing file. Its data would show wherever the image has neither data nor zeros.
+        image.connection.set_timeout(REPLY_TIMEOUT).map_err(|error| image.describe_error(&error))?;
+        // The guest's definition may name a backing file, whose data would show through in unallocated areas.
         if disk.has_backing {
             image.write_zeros(0, bytes)?;
         }
@@ -102,69 +107,75 @@ impl ImageWriter {
         self.request(NbdCommand::Write, offset, data.len() as u64, data)
     }
 
-    /// Writes to a place that has not been written yet, and so has zeros already. A failure may show only at a later call.
+    /// Writes `data` but skips its clusters of zeros, so the area must not have been written before. An error
+    /// may be reported only by a later call.
     pub(crate) fn write_sparse(&mut self, offset: u64, data: &[u8]) -> Result<(), String> {
-        for run in non_zero_runs(data) {
+        for range in non_zero_runs(data) {
             self.await_pending_writes(PENDING_WRITES_MAX - 1)?;
-            let start = offset + run.start as u64;
-            let part = data.get(run).unwrap_or_default();
+            let start = offset + range.start as u64;
+            let part = data.get(range).unwrap_or_default();
             self.connection
                 .send(NbdCommand::Write, start, part.len() as u64, part)
-                .map_err(|error| self.failed(&error))?;
+                .map_err(|error| self.describe_error(&error))?;
             self.pending_writes += 1;
         }
         Ok(())
     }
 
-    /// The zeros take no space in the image.
+    /// Writes zeros that take no space in the image.
     pub(crate) fn write_zeros(&mut self, offset: u64, length: u64) -> Result<(), String> {
         let end = offset + length;
-        (offset..end).step_by(ZEROS_MAX as usize).try_for_each(|offset| {
-            self.request(NbdCommand::WriteZeros, offset, (end - offset).min(ZEROS_MAX), &[])
-        })
+        for start in (offset..end).step_by(ZERO_REQUEST_BYTES_MAX as usize) {
+            self.request(NbdCommand::WriteZeros, start, (end - start).min(ZERO_REQUEST_BYTES_MAX), &[])?;
+        }
+        Ok(())
     }
 
-    /// Brings the image to the disk, and reads its size back.
+    /// Flushes and closes the image, and verifies its size.
     pub(crate) fn finish(&mut self, run: &JobRun<'_>) -> Result<(), JobError> {
         self.request(NbdCommand::Flush, 0, 0, &[])?;
-        self.connection.send(NbdCommand::Disconnect, 0, 0, &[]).map_err(|error| self.failed(&error))?;
+        self.connection
+            .send(NbdCommand::Disconnect, 0, 0, &[])
+            .map_err(|error| self.describe_error(&error))?;
         self.server.wait_for_exit(run)?;
-        let mut ask = Command::new("qemu-img");
+
+        let mut command = Command::new("qemu-img");
         let answer =
-            run.query(ask.args(["info", "--output=json", "-f", &self.format, "--"]).arg(&self.path))?;
+            run.query(command.args(["info", "--output=json", "-f", &self.format, "--"]).arg(&self.path))?;
         let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
-        match answer.get("virtual-size").and_then(Value::as_u64).unwrap_or(0) {
-            bytes if bytes == self.bytes => Ok(()),
-            bytes => {
-                let path = self.path.display();
-                Err(format!("the restored disk {path} has {bytes} bytes instead of {}", self.bytes).into())
-            }
+        let bytes = answer.get("virtual-size").and_then(Value::as_u64).unwrap_or(0);
+        if bytes != self.bytes {
+            let path = self.path.display();
+            return Err(
+                format!("the restored disk {path} has {bytes} bytes instead of {}", self.bytes).into()
+            );
         }
+        Ok(())
     }
 
     fn request(&mut self, kind: NbdCommand, offset: u64, length: u64, data: &[u8]) -> Result<(), String> {
         self.await_pending_writes(0)?;
-        self.connection.request(kind, offset, length, data).map_err(|error| self.failed(&error))
+        self.connection.request(kind, offset, length, data).map_err(|error| self.describe_error(&error))
     }
 
     fn await_pending_writes(&mut self, allowed: usize) -> Result<(), String> {
         while self.pending_writes > allowed {
             self.pending_writes -= 1;
-            self.connection.await_reply().map_err(|error| self.failed(&error))?;
+            self.connection.await_reply().map_err(|error| self.describe_error(&error))?;
         }
         Ok(())
     }
 
-    fn failed(&self, error: &io::Error) -> String {
+    fn describe_error(&self, error: &io::Error) -> String {
         format!("qemu-nbd cannot write {}: {error}", self.path.display())
     }
 }
 
-/// The ranges of `data` that remain without its clusters of zeros.
+/// Returns the ranges of `data` that remain when all clusters of zeros are left out.
 fn non_zero_runs(data: &[u8]) -> Vec<Range<usize>> {
-    static ZEROS: [u8; CLUSTER] = [0; CLUSTER];
+    static ZEROS: [u8; CLUSTER_BYTES] = [0; CLUSTER_BYTES];
     let mut runs: Vec<Range<usize>> = Vec::new();
-    for (cluster, start) in data.chunks(CLUSTER).zip((0..).step_by(CLUSTER)) {
+    for (cluster, start) in data.chunks(CLUSTER_BYTES).zip((0..).step_by(CLUSTER_BYTES)) {
         if ZEROS.starts_with(cluster) {
             continue;
         }
@@ -182,11 +193,11 @@ mod tests {
 
     #[test]
     fn only_clusters_with_data_are_written_and_neighbours_are_joined() {
-        let mut data = vec![0; 4 * CLUSTER + 10];
+        let mut data = vec![0; 4 * CLUSTER_BYTES + 10];
         assert_eq!(non_zero_runs(&data), []);
-        for offset in [CLUSTER - 1, CLUSTER, 4 * CLUSTER + 9] {
+        for offset in [CLUSTER_BYTES - 1, CLUSTER_BYTES, 4 * CLUSTER_BYTES + 9] {
             data[offset] = 1;
         }
-        assert_eq!(non_zero_runs(&data), [0..2 * CLUSTER, 4 * CLUSTER..4 * CLUSTER + 10]);
+        assert_eq!(non_zero_runs(&data), [0..2 * CLUSTER_BYTES, 4 * CLUSTER_BYTES..4 * CLUSTER_BYTES + 10]);
     }
 }

@@ -1,4 +1,7 @@
-//! Reaches a disk through QEMU's NBD server (`doc/proto.md` of the NBD project).
+//! A minimal client for the Network Block Device protocol (see `doc/proto.md` of the NBD project), and a
+//! handle for a `qemu-nbd` process.
+//!
+//! Backups and restores use NBD to read and write guest disks regardless of their image format.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -14,14 +17,18 @@ use crate::job::JobError;
 use crate::program;
 use crate::run::JobRun;
 
-/// qemu-nbd starts and ends within this time.
+/// The time allowed for qemu-nbd to start, and to exit.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Longer than a storage needs to change its paths. A run cannot end while it waits for a read.
+/// Long enough for multipath storage to fail over. A job cannot be cancelled while it waits for a read.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
-const REQUEST: u32 = 0x2560_9513;
-const REPLY: u32 = 0x6744_6698;
+const REQUEST_MAGIC: u32 = 0x2560_9513;
+const REPLY_MAGIC: u32 = 0x6744_6698;
+/// The size of the server's greeting: two magic numbers and the handshake flags.
+const GREETING_BYTES: usize = 18;
+/// The client flags `FIXED_NEWSTYLE` and `NO_ZEROES`, followed by the header of the option `EXPORT_NAME`.
+const SELECT_EXPORT: &[u8] = b"\0\0\0\x03IHAVEOPT\0\0\0\x01";
 
 #[derive(Clone, Copy)]
 pub(super) enum NbdCommand {
@@ -32,14 +39,14 @@ pub(super) enum NbdCommand {
     WriteZeros = 6,
 }
 
-/// Where a disk is served.
+/// The socket and export name under which a disk is served.
 #[derive(Clone)]
 pub(crate) struct NbdAddress {
     pub(crate) socket: PathBuf,
     pub(crate) export_name: String,
 }
 
-/// A qemu-nbd, which ends when this is dropped.
+/// A running `qemu-nbd`, which is killed on drop.
 pub(crate) struct NbdServer {
     process: RunningProgram,
     pub(crate) address: NbdAddress,
@@ -47,7 +54,6 @@ pub(crate) struct NbdServer {
 
 pub(crate) struct NbdConnection {
     stream: UnixStream,
-    /// The size of the disk.
     pub(crate) disk_bytes: u64,
 }
 
@@ -56,44 +62,46 @@ impl NbdAddress {
         let mut connection = NbdConnection { stream: UnixStream::connect(&self.socket)?, disk_bytes: 0 };
         connection.set_timeout(READ_TIMEOUT)?;
         let stream = &mut connection.stream;
-        stream.read_exact(&mut [0; 18])?;
-        // The flags FIXED_NEWSTYLE and NO_ZEROES, and the option EXPORT_NAME.
-        let length = (self.export_name.len() as u32).to_be_bytes();
-        stream.write_all(
-            &[&b"\0\0\0\x03IHAVEOPT\0\0\0\x01"[..], &length, self.export_name.as_bytes()].concat(),
-        )?;
-        let mut bytes = [0; 8];
-        stream.read_exact(&mut bytes)?;
-        stream.read_exact(&mut [0; 2])?;
-        Ok(NbdConnection { disk_bytes: u64::from_be_bytes(bytes), ..connection })
+        stream.read_exact(&mut [0; GREETING_BYTES])?;
+
+        let name_length = (self.export_name.len() as u32).to_be_bytes();
+        stream.write_all(&[SELECT_EXPORT, &name_length, self.export_name.as_bytes()].concat())?;
+
+        let mut disk_bytes = [0; 8];
+        let mut transmission_flags = [0; 2];
+        stream.read_exact(&mut disk_bytes)?;
+        stream.read_exact(&mut transmission_flags)?;
+        Ok(NbdConnection { disk_bytes: u64::from_be_bytes(disk_bytes), ..connection })
     }
 
-    /// Hands each extent of a map of the disk to `take`, with its flags. The map has to cover all of its `bytes`.
+    /// Calls `visit` with the range and flags of each extent in the NBD metadata `context`. Fails unless the
+    /// extents cover all `bytes` of the disk.
     pub(crate) fn for_each_extent(
         &self,
         context: &str,
         bytes: u64,
         run: &JobRun<'_>,
-        mut take: impl FnMut(Range<u64>, u64),
+        mut visit: impl FnMut(Range<u64>, u64),
     ) -> Result<(), JobError> {
         let Self { socket, export_name: name } = self;
         let mut command = Command::new("nbdinfo");
-        // The folder has the guest's name, which may have any letter.
+        // The folder is kept out of the URI, because it contains the guest's name, which may need escaping.
         command.current_dir(socket.parent().unwrap_or(socket)).arg(format!("--map={context}"));
         command
             .arg(format!("nbd+unix:///{name}?socket={}", socket.file_name().unwrap_or_default().display()));
+
         let mut end = 0;
-        let ended = run.run_program(&mut command, &mut |line| {
+        let exit = run.run_program(&mut command, &mut |line| {
             let numbers: Vec<u64> =
                 line.split_whitespace().take(3).map_while(|word| word.parse().ok()).collect();
             if let [offset, length, flags] = numbers[..]
                 && offset == end
             {
                 end = offset.saturating_add(length).min(bytes);
-                take(offset..end, flags);
+                visit(offset..end, flags);
             }
         })?;
-        ended.check_success()?;
+        exit.check_success()?;
         if end == bytes {
             Ok(())
         } else {
@@ -103,7 +111,7 @@ impl NbdAddress {
 }
 
 impl NbdServer {
-    /// Serves an image, and returns the first connection.
+    /// Starts serving `image`, and returns the server with a first connection to it.
     pub(super) fn start(
         image: &Path,
         options: &[&str],
@@ -131,10 +139,10 @@ impl NbdServer {
         }
     }
 
-    /// Waits until it has closed its image.
+    /// Waits, up to a timeout, for the server to close its image and exit.
     pub(super) fn wait_for_exit(&mut self, run: &JobRun<'_>) -> Result<(), JobError> {
-        let begun = Instant::now();
-        while begun.elapsed() < START_TIMEOUT && self.process.is_running() {
+        let started = Instant::now();
+        while started.elapsed() < START_TIMEOUT && self.process.is_running() {
             run.pause(POLL_INTERVAL)?;
         }
         Ok(())
@@ -144,15 +152,15 @@ impl NbdServer {
 impl Drop for NbdServer {
     fn drop(&mut self) {
         self.process.kill();
-        // A server that has ended by itself has removed it.
+        // A server that has exited by itself has already removed its socket.
         drop(DatalessFile.remove(&self.address.socket));
     }
 }
 
 impl NbdConnection {
-    pub(super) fn set_timeout(&self, time: Duration) -> io::Result<()> {
-        self.stream.set_read_timeout(Some(time))?;
-        self.stream.set_write_timeout(Some(time))
+    pub(super) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.stream.set_read_timeout(Some(timeout))?;
+        self.stream.set_write_timeout(Some(timeout))
     }
 
     pub(crate) fn read(&mut self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
@@ -172,26 +180,30 @@ impl NbdConnection {
         self.await_reply()
     }
 
-    /// Waits for the reply to any request that was sent.
+    /// Waits for the next reply, which may belong to any pending request.
     pub(super) fn await_reply(&mut self) -> io::Result<()> {
         let mut reply = [0; 16];
         self.stream.read_exact(&mut reply)?;
         let reply = u128::from_be_bytes(reply);
-        match ((reply >> 96) as u32, (reply >> 64) as i32) {
-            (REPLY, 0) => Ok(()),
-            // The protocol has the error numbers of Linux.
-            (REPLY, error) => Err(io::Error::from_raw_os_error(error)),
+        let magic = (reply >> 96) as u32;
+        let error = (reply >> 64) as i32;
+        match (magic, error) {
+            (REPLY_MAGIC, 0) => Ok(()),
+            // NBD uses the same error numbers as Linux.
+            (REPLY_MAGIC, error) => Err(io::Error::from_raw_os_error(error)),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 
     pub(super) fn send(&mut self, kind: NbdCommand, offset: u64, length: u64, data: &[u8]) -> io::Result<()> {
         let length = u32::try_from(length).map_err(io::Error::other)?;
+        let flags = [0; 2];
+        let cookie = [0; 8];
         let header = [
-            &REQUEST.to_be_bytes()[..],
-            &[0; 2],
+            &REQUEST_MAGIC.to_be_bytes()[..],
+            &flags,
             &(kind as u16).to_be_bytes(),
-            &[0; 8],
+            &cookie,
             &offset.to_be_bytes(),
             &length.to_be_bytes(),
         ];

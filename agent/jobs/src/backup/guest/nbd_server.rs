@@ -1,6 +1,8 @@
-//! Offers the disks of a backup to QEMU, read-only, by the NBD protocol on a Unix socket (`doc/proto.md` of the NBD project).
+//! A read-only NBD server that lets QEMU use the disks of a backup through a Unix socket (see `doc/proto.md`
+//! of the NBD project).
 //!
-//! QEMU connects again by itself if this server has to restart. A file in a FUSE mount would stay broken until the guest restarts too.
+//! NBD is used instead of FUSE because QEMU reconnects by itself if this server restarts. A file in a FUSE
+//! mount would stay broken until the guest restarted too.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -18,7 +20,7 @@ use palisade_os::sync::lock;
 use crate::backup::tool::restic::ViewedDisk;
 use crate::with_path;
 
-/// Ends with the flags `FIXED_NEWSTYLE` and `NO_ZEROES`.
+/// The two magic numbers, followed by the flags `FIXED_NEWSTYLE` and `NO_ZEROES`.
 const GREETING: &[u8] = b"NBDMAGICIHAVEOPT\0\x03";
 const OPTION_MAGIC: &[u8] = b"IHAVEOPT";
 const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
@@ -35,16 +37,17 @@ const INFO_EXPORT: u16 = 0;
 const EXPORT_FLAGS: u16 = 0b11;
 const COMMAND_READ: u16 = 0;
 
-/// The protocol's limits for an option and for a read (SAFE-12).
+/// The protocol's size limits for an option and a read. Enforcing them bounds our memory use (SAFE-12).
 const OPTION_BYTES_MAX: u32 = 8 << 10;
 const READ_BYTES_MAX: u32 = 32 << 20;
-/// QEMU has at most this many requests under way. Each gets a thread, so that a slow read does not delay the others.
+/// QEMU has at most this many requests in flight. Each gets a thread, so that a slow read does not delay the
+/// others.
 const THREADS_PER_CLIENT: usize = 16;
 
-/// Fills a buffer from an offset of the disk at this position.
+/// Fills a buffer from the disk with the given index, starting at the given offset.
 type ReadDisk = dyn Fn(usize, &mut [u8], u64) -> io::Result<()> + Send + Sync;
 
-/// Accepts clients until it is dropped.
+/// A server that accepts clients until it is dropped.
 pub(crate) struct DiskServer {
     socket: PathBuf,
     listener: Arc<UnixListener>,
@@ -62,7 +65,8 @@ struct ReadRequest {
 }
 
 impl DiskServer {
-    /// Each disk is exported under its target. Root may always connect, and other users only if `may_connect` says so.
+    /// Starts exporting each disk under its target name, such as `vda`. Root may always connect, and other
+    /// users only if `may_connect` allows it.
     pub(crate) fn start(
         socket: &Path,
         disks: Vec<ViewedDisk>,
@@ -101,7 +105,7 @@ impl Drop for DiskServer {
 fn listen(socket: &Path) -> io::Result<UnixListener> {
     let (folder, name) = socket.parent().zip(socket.file_name()).ok_or(ErrorKind::InvalidInput)?;
     DatalessFile.remove(socket)?;
-    // The address of a socket has at most 107 bytes, and the path of the folder may be longer.
+    // A socket address is limited to 107 bytes, so the folder is reached through its file descriptor.
     let folder = File::open(folder)?;
     let listener =
         UnixListener::bind(Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name))?;
@@ -111,13 +115,13 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
 
 impl Exports {
     fn serve(&self, client: &UnixStream) -> io::Result<()> {
-        let (position, disk) = self.negotiate(client)?;
+        let (disk_index, disk) = self.negotiate(client)?;
         let requests = Mutex::new(client);
         let replies = Mutex::new(client);
         let answer_requests = || -> io::Result<()> {
             loop {
                 let request = read_request(&mut *lock(&requests))?;
-                let result = self.read(position, disk, &request);
+                let result = self.read(disk_index, disk, &request);
                 let error = result.as_ref().err().map_or(0, |error| *error as u32);
                 let mut client = lock(&replies);
                 client.write_all(
@@ -130,7 +134,7 @@ impl Exports {
             for _ in 0..THREADS_PER_CLIENT {
                 scope.spawn(|| {
                     drop(answer_requests());
-                    // The other threads end too, at their next read.
+                    // This makes the next read of the other threads fail, so that they exit too.
                     client.shutdown(std::net::Shutdown::Both)
                 });
             }
@@ -138,7 +142,7 @@ impl Exports {
         Ok(())
     }
 
-    /// Returns the disk that the client has chosen, with its position.
+    /// Performs the handshake, and returns the disk that the client has chosen together with its index.
     fn negotiate(&self, mut client: &UnixStream) -> io::Result<(usize, &ViewedDisk)> {
         client.write_all(GREETING)?;
         let _client_flags: [u8; 4] = read_array(&mut client)?;
@@ -151,37 +155,39 @@ impl Exports {
             }
             let mut data = vec![0; length as usize];
             client.read_exact(&mut data)?;
+
             if option != OPTION_GO {
                 reply_to_option(client, option, REPLY_UNSUPPORTED, &[])?;
                 continue;
             }
             let is_named =
                 |(_, disk): &(usize, &ViewedDisk)| export_name(&data) == Some(disk.target.as_bytes());
-            let Some((position, disk)) = self.disks.iter().enumerate().find(is_named) else {
+            let Some((disk_index, disk)) = self.disks.iter().enumerate().find(is_named) else {
                 reply_to_option(client, option, REPLY_UNKNOWN_EXPORT, &[])?;
                 continue;
             };
+
             let info =
                 [&INFO_EXPORT.to_be_bytes()[..], &disk.bytes.to_be_bytes(), &EXPORT_FLAGS.to_be_bytes()];
             reply_to_option(client, option, REPLY_INFO, &info.concat())?;
             reply_to_option(client, option, REPLY_ACK, &[])?;
-            return Ok((position, disk));
+            return Ok((disk_index, disk));
         }
     }
 
-    /// The protocol has the error numbers of Linux.
-    fn read(&self, position: usize, disk: &ViewedDisk, request: &ReadRequest) -> Result<Vec<u8>, Errno> {
+    /// Serves one read. The error is sent as is, because NBD uses the same error numbers as Linux.
+    fn read(&self, disk_index: usize, disk: &ViewedDisk, request: &ReadRequest) -> Result<Vec<u8>, Errno> {
         let end = request.offset.checked_add(request.length.into());
         if request.length > READ_BYTES_MAX || end.is_none_or(|end| end > disk.bytes) {
             return Err(Errno::EINVAL);
         }
         let mut data = vec![0; request.length as usize];
-        (self.read)(position, &mut data, request.offset).map_err(|_| Errno::EIO)?;
+        (self.read)(disk_index, &mut data, request.offset).map_err(|_| Errno::EIO)?;
         Ok(data)
     }
 }
 
-/// The data of the option `GO` begins with the length of the name.
+/// Extracts the export name from the data of a `GO` option, which begins with the name's length.
 fn export_name(data: &[u8]) -> Option<&[u8]> {
     let (length, rest) = data.split_first_chunk()?;
     rest.get(..u32::from_be_bytes(*length) as usize)
@@ -195,7 +201,8 @@ fn reply_to_option(mut client: &UnixStream, option: u32, kind: u32, data: &[u8])
     )
 }
 
-/// Any other command ends the connection. The only other one that a client may send to this server is `DISC`, which asks for that.
+/// Reads the next request. Any command other than a read is an error, which closes the connection. That is
+/// also the right response to `DISC`, the only other command that a client may send to this server.
 fn read_request(client: &mut impl Read) -> io::Result<ReadRequest> {
     let magic = u32::from_be_bytes(read_array(client)?);
     let _flags: [u8; 2] = read_array(client)?;

@@ -1,5 +1,7 @@
-//! Creates the overlay through which a guest runs from its backup: an empty qcow2 image that takes all writes, and reads everything else
-//! from a [`DiskServer`](super::nbd_server::DiskServer).
+//! Creates the overlay through which a guest runs directly from its backup.
+//!
+//! An overlay is an initially empty qcow2 image. It stores the guest's writes, and reads everything else from
+//! a [`DiskServer`](super::nbd_server::DiskServer).
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +13,7 @@ use crate::run::JobRun;
 
 pub(crate) const FORMAT: &str = "qcow2";
 
-/// `target` names the disk, and `socket` the server, which need not be running yet.
+/// Creates an overlay for the disk `target` of the server at `socket`. The server need not be running yet.
 pub(crate) fn create(
     image: &Path,
     target: &str,

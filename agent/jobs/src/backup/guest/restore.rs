@@ -1,4 +1,7 @@
-//! What each tool does to restore a guest, besides reading its own backup.
+//! The steps of restoring a guest (virtual machine) that are the same for every backup tool.
+//!
+//! A guest's backup consists of its disks and its *state*: the libvirt definition and related files, such as
+//! the UEFI variables. Both are first restored into a staging folder.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -15,17 +18,17 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::with_path;
 
-/// For files that only this host needs, and only until it restarts.
+/// The folder for local files that are not needed after a reboot.
 pub(crate) const RUNTIME_FOLDER: &str = "/run/palisade/jobs";
 
-/// The user, the group and the mode of a file.
+/// The uid, gid and mode of a file.
 pub(crate) type FileOwnership = (u32, u32, u32);
 
 pub(crate) fn read_ownership(file: &Path) -> Option<FileOwnership> {
     fs::metadata(file).ok().map(|file| (file.uid(), file.gid(), file.mode()))
 }
 
-/// Restores the state as one more path beside the disks.
+/// Unpacks the guest's state into the staging folder.
 pub(crate) fn restore_guest_state(bytes: &[u8], fetch: &FetchRequest<'_>) -> Result<(), String> {
     let target = fetch.staged_path();
     restore_test::create_traversable_folders(
@@ -38,7 +41,7 @@ pub(crate) fn restore_guest_state(bytes: &[u8], fetch: &FetchRequest<'_>) -> Res
     }
 }
 
-/// A saved disk, with the path and the format that it has after the restore.
+/// Returns the saved disk with the path and format that it will have after the restore.
 pub(crate) fn disk_at_destination(
     saved: &WritableDisk,
     fetch: &FetchRequest<'_>,
@@ -53,7 +56,7 @@ pub(crate) fn disk_at_destination(
     })
 }
 
-/// Restores a disk. `write` gets the path of the new image, and a socket for qemu-nbd.
+/// Restores a disk. `write` creates the image, given its path and a socket path for qemu-nbd.
 pub(crate) fn restore_disk(
     disk: &WritableDisk,
     saved: Option<FileOwnership>,
@@ -61,31 +64,35 @@ pub(crate) fn restore_disk(
     run: &JobRun<'_>,
     write: impl FnOnce(&Path, PathBuf) -> Result<(), JobError>,
 ) -> Result<(), JobError> {
-    // Other users can pass the folders of a stage.
-    let (closed, target) = (fetch.staging_folder.join(STAGE_PREFIX), fetch.staged_path());
-    create_stage(&closed, run)?;
-    let image = closed.join("image");
+    // Other users can traverse the staging folder, so the image is written in a private subfolder until it
+    // has its final permissions.
+    let private_folder = fetch.staging_folder.join(STAGE_PREFIX);
+    let target = fetch.staged_path();
+    create_stage(&private_folder, run)?;
+    let image = private_folder.join("image");
     write(&image, Path::new(RUNTIME_FOLDER).join(format!("{}.nbd", run.files.0)))?;
-    // The numbers of users differ between hosts, so the present image counts first.
+
+    // Uids differ between hosts, so the owner of the current image takes precedence over the saved one.
     give_to_guest(&image, read_ownership(&disk.file).or(saved)).map_err(with_path(&image))?;
     restore_test::create_traversable_folders(
         fetch.staging_folder,
         target.parent().unwrap_or(fetch.staging_folder),
     )?;
     PrivateFiles.claim(&target).and_then(|target| target.replace_with(&image)).map_err(with_path(&target))?;
-    Ok(remove_empty_folder(&closed).map_err(with_path(&closed))?)
+    Ok(remove_empty_folder(&private_folder).map_err(with_path(&private_folder))?)
 }
 
+/// Sets the owner and mode of a new image. Without `wanted`, the image is made private to its current owner.
 pub(crate) fn give_to_guest(image: &Path, wanted: Option<FileOwnership>) -> std::io::Result<()> {
-    let made = fs::metadata(image)?;
-    let (user, group, mode) = wanted.unwrap_or((made.uid(), made.gid(), 0o600));
+    let metadata = fs::metadata(image)?;
+    let (user, group, mode) = wanted.unwrap_or((metadata.uid(), metadata.gid(), 0o600));
     fs::set_permissions(image, fs::Permissions::from_mode(mode & 0o777))?;
-    // An NFS server may forbid this. libvirt then says whether the guest can open the image.
+    // An NFS server may forbid this. If the guest then cannot open the image, libvirt reports that.
     chown(image, Some(user), Some(group)).unwrap_or_else(|error| eprintln!("{}: {error}", image.display()));
     Ok(())
 }
 
-/// These disks, after they were restored below a folder.
+/// Returns the disks with the paths that they have after being restored below `folder`.
 pub(crate) fn relocate_disks(disks: Vec<WritableDisk>, folder: &Path) -> Vec<WritableDisk> {
     disks.into_iter().map(|disk| WritableDisk { file: path_below(folder, &disk.file), ..disk }).collect()
 }

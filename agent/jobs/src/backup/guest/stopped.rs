@@ -1,4 +1,7 @@
-//! Reads the disks of a guest that an operator has stopped. The backup ends as soon as the guest is to start.
+//! Reads the disks of a guest (virtual machine) that an operator has stopped.
+//!
+//! Without a running QEMU, each disk is served by `qemu-nbd`. Such a backup is cancelled as soon as the guest
+//! is due to start.
 
 use std::path::{Path, PathBuf};
 
@@ -13,11 +16,12 @@ use crate::backup::LocalBackup;
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// A guest as it would start next.
+/// A stopped guest, as defined for its next start.
 pub(crate) struct StoppedGuest {
     pub(crate) xml: String,
     pub(crate) disks: Vec<WritableDisk>,
-    /// The folder of its state, and the state.
+    /// The folder that holds the guest's state (its definition and related files), and an archive of that
+    /// state.
     pub(crate) state: (PathBuf, Vec<u8>),
 }
 
@@ -34,17 +38,18 @@ impl StoppedGuest {
     }
 }
 
-/// Serves a disk, and returns its size.
+/// Serves a disk read-only, and returns the server and the size of the disk.
 pub(crate) fn serve_disk(disk: &WritableDisk, run: &JobRun<'_>) -> Result<(NbdServer, u64), JobError> {
     let socket = Path::new(RUNTIME_FOLDER).join(format!("{}-{}.nbd", std::process::id(), disk.target));
-    // This host may have cached blocks of a device that another host has written since.
+    // A block device is read without the page cache, because another host may have written to it.
     let cache = if disk.file.is_file() { "--cache=writeback" } else { "--cache=none" };
     let options = ["--read-only", "--persistent", "--shared=4", cache, "--format", &disk.format];
-    NbdServer::start(&disk.file, &options, socket, run).map(|(server, first)| (server, first.disk_bytes))
+    NbdServer::start(&disk.file, &options, socket, run)
+        .map(|(server, connection)| (server, connection.disk_bytes))
 }
 
 impl LocalBackup {
-    /// Whether its guest is stopped on all hosts, and this host has its disks.
+    /// Whether this backup's guest is stopped on all hosts, and this host has its disks.
     #[must_use]
     pub fn has_stopped_guest(&self, status: &Status) -> bool {
         let workload = self.workload.as_ref().and_then(|name| status.workload_named(name));

@@ -1,8 +1,10 @@
-//! Has QEMU fill the overlays of a running guest from its backup. Each step reads what is there, so the copy resumes after any interruption.
+//! Has QEMU fill the overlays of a running guest from its backup. Each step reads what is there, so the copy
+//! resumes after any interruption.
 //!
-//! `virsh blockpull` alone would do the whole copy, but at its end QEMU removes the backing file from the overlay's header without first
-//! writing its cached tables (`stream_prepare` in `block/stream.c`). A crash would then leave holes in the disk. So the copy is a stream job
-//! that stops before that step. The overlay is flushed, and only then does `virsh blockpull`, which finds nothing left to copy, change the header.
+//! `virsh blockpull` alone would do the whole copy, but at its end QEMU removes the backing file from the
+//! overlay's header without first writing its cached tables (`stream_prepare` in `block/stream.c`). A crash
+//! would then leave holes in the disk. So the copy is a stream job that stops before that step. The overlay
+//! is flushed, and only then does `virsh blockpull`, which finds nothing left to copy, change the header.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -91,7 +93,8 @@ impl<'a> DiskCopier<'a> {
         Self { record, status, run: JobRun::for_queries(), setback: None, is_relocating: false }
     }
 
-    /// Returns the record when all disks are in place. `None`: the record was removed or replaced before that.
+    /// Returns the record when all disks are in place. `None`: the record was removed or replaced before
+    /// that.
     pub(super) fn run(mut self) -> Option<LiveRestore> {
         let mut last_progress = JobProgress::default();
         self.status.report_step(WAITING_FOR_GUEST_STEP);
@@ -125,7 +128,8 @@ impl<'a> DiskCopier<'a> {
         }
     }
 
-    /// All overlays are filled before any disk moves on, because that ends the guest's need for the repository.
+    /// All overlays are filled before any disk moves on, because that ends the guest's need for the
+    /// repository.
     fn take_step(&mut self) -> Result<CopyStep, JobError> {
         let running = guest::running_definition(&self.record.domain)?;
         // This is read before the definition, which the command may still have to put into its place.
@@ -209,7 +213,8 @@ impl<'a> DiskCopier<'a> {
         let jobs: Vec<BlockJob> =
             serde_json::from_value(self.run_command("query-block-jobs", &json!({}))?)
                 .map_err(|error| format!("QEMU's list of block jobs cannot be read: {error}"))?;
-        // The copy slows down as the storage fills up, so that it cannot use up the reserve between two polls.
+        // The copy slows down as the storage fills up, so that it cannot use up the reserve between two
+        // polls.
         let speed_limit = disks::usable_bytes(&disk.overlay)? / SECONDS_TO_FILL_MIN;
         let has_room = speed_limit >= SPEED_MIN;
         let Some(job) = jobs.into_iter().find(|job| job.device == id) else {
@@ -264,7 +269,8 @@ impl<'a> DiskCopier<'a> {
         if has_data_in_backing_file(overlay, &self.run)? {
             return Err(format!("QEMU has not written all of the copy to {}", overlay.display()).into());
         }
-        // This fails if the guest has restarted since the job was read, so that the flush has not covered the copy.
+        // This fails if the guest has restarted since the job was read, so that the flush has not covered the
+        // copy.
         self.run_command("job-cancel", &json!({ "id": id }))?;
         self.run_command("job-dismiss", &json!({ "id": id }))?;
         self.run.run_checked(&mut guest::virsh_for(
@@ -302,7 +308,8 @@ fn has_data_in_backing_file(overlay: &Path, run: &JobRun<'_>) -> Result<bool, Jo
     Ok(is_incomplete)
 }
 
-/// An internal snapshot lacks whatever had not been copied when it was taken, and would show zeros there without the backup.
+/// An internal snapshot lacks whatever had not been copied when it was taken, and would show zeros there
+/// without the backup.
 fn check_no_internal_snapshot(guest: &GuestDefinition, disk: &LiveDisk) -> Result<(), JobError> {
     let info = read_image_info(&disk.overlay)?;
     let Some(snapshot) = info.pointer("/snapshots/0/name").and_then(Value::as_str) else { return Ok(()) };
@@ -327,7 +334,8 @@ pub(super) fn find_disk_on<'a>(
     Ok(None)
 }
 
-/// Whether the guest has left this overlay, both as it runs and for its next start. Without a definition, that is not known.
+/// Whether the guest has left this overlay, both as it runs and for its next start. Without a definition,
+/// that is not known.
 fn is_abandoned(disk: &LiveDisk, running: Option<&GuestDefinition>, next: Option<&GuestDefinition>) -> bool {
     let may_use_overlay = |guest: &GuestDefinition| {
         // An image that is missing now may be a snapshot on top of the overlay.

@@ -1,7 +1,8 @@
 //! Fetches the pieces that follow a large read, several at a time.
 //!
-//! QEMU copies a disk with one read after the other, so each would otherwise wait for the repository. The small, scattered reads of a booting
-//! guest fetch only what they need. While there are such reads, fewer pieces are fetched ahead, so that the guest gets its share of a slow link.
+//! QEMU copies a disk with one read after the other, so each would otherwise wait for the repository. The
+//! small, scattered reads of a booting guest fetch only what they need. While there are such reads, fewer
+//! pieces are fetched ahead, so that the guest gets its share of a slow link.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,7 +15,8 @@ use crate::backup::tool::restic::{PARALLEL_READS, PIECE_BYTES, PieceId, piece_ra
 
 /// The size of the reads by which QEMU copies a disk.
 const LARGE_READ_BYTES: usize = 512 << 10;
-/// The number of pieces that are fetched ahead for this long after a read of the guest has needed the repository.
+/// The number of pieces that are fetched ahead for this long after a read of the guest has needed the
+/// repository.
 const PIECES_BESIDE_GUEST: usize = 2;
 const GUEST_PRIORITY_TIME: Duration = Duration::from_secs(1);
 /// This many pieces of 4 MiB stay in memory. The copy and one large read of the guest both fit.

@@ -1,7 +1,9 @@
-//! Moves a disk of a running guest from its filled overlay to its final place, which is a raw file or a device.
+//! Moves a disk of a running guest from its filled overlay to its final place, which is a raw file or a
+//! device.
 //!
-//! Neither of these can be an overlay itself. The previous content of the place is kept first. libvirt then copies the disk and switches the
-//! guest over. Until that switch the overlay has all data, so an interrupted move simply begins again.
+//! Neither of these can be an overlay itself. The previous content of the place is kept first. libvirt then
+//! copies the disk and switches the guest over. Until that switch the overlay has all data, so an interrupted
+//! move simply begins again.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -73,7 +75,8 @@ fn wait_for_guest(record: &mut LiveRestore, disk: &LiveDisk) -> Result<CopyStep,
     Ok(CopyStep::Waiting(WAITING_FOR_GUEST_STEP))
 }
 
-/// SAFE-14: returns only if the device is still the one that the operator has agreed to, and its content is kept.
+/// SAFE-14: returns only if the device is still the one that the operator has agreed to, and its content is
+/// kept.
 fn clear_device(
     record: &mut LiveRestore,
     disk: &LiveDisk,
@@ -157,7 +160,8 @@ fn change_place(
     })
 }
 
-/// SAFE-14: removes the overlays of the disks that this restore has moved. The caller has checked that the guest has left them.
+/// SAFE-14: removes the overlays of the disks that this restore has moved. The caller has checked that the
+/// guest has left them.
 pub(super) fn remove_used_overlays(
     record: &LiveRestore,
     next: Option<&GuestDefinition>,

@@ -1,7 +1,8 @@
 //! Keeps a backup readable for a running guest, through outages of the repository and restarts of restic.
 //!
-//! A read that fails does not reach the guest. It waits in [`BackupSource`] while [`SourceKeeper`] finds out the cause. After an outage, the
-//! keeper opens the backup again and the read is repeated. Only a piece that restic twice reports as damaged makes a read fail.
+//! A read that fails does not reach the guest. It waits in [`BackupSource`] while [`SourceKeeper`] finds out
+//! the cause. After an outage, the keeper opens the backup again and the read is repeated. Only a piece that
+//! restic twice reports as damaged makes a read fail.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,7 +22,8 @@ use crate::time;
 
 /// If no read has ended for this long, the keeper asks the repository whether it is still there.
 const PROBE_AFTER: Duration = Duration::from_secs(10);
-/// After this long, restic is started again even if the repository answers, because its connections may be dead.
+/// After this long, restic is started again even if the repository answers, because its connections may be
+/// dead.
 const RESTART_AFTER: Duration = Duration::from_secs(120);
 /// Damaged pieces are tried again after this time, because the repository may have been repaired.
 const RETRY_DAMAGE_AFTER: Duration = Duration::from_secs(60);
@@ -140,7 +142,8 @@ pub(super) struct SourceKeeper<'a> {
     tool: &'a dyn RepositoryTool,
     source: &'a BackupSource,
     last_probe: Instant,
-    /// The first error of the present outage. Later ones differ in their details, which would look like progress.
+    /// The first error of the present outage. Later ones differ in their details, which would look like
+    /// progress.
     outage: Option<String>,
     /// The first damage that was found, and when.
     damage: Option<(String, Instant)>,
@@ -155,7 +158,8 @@ impl<'a> SourceKeeper<'a> {
         Self { backup, tool, source, last_probe: Instant::now(), outage: None, damage: None }
     }
 
-    /// Does what is due to keep the backup readable, and returns its disks. The error says what the restore is waiting for.
+    /// Does what is due to keep the backup readable, and returns its disks. The error says what the restore
+    /// is waiting for.
     pub(super) fn maintain(
         &mut self,
         record: &LiveRestore,

@@ -1,4 +1,5 @@
-//! The part of a restore's plan that `--live` adds: each disk becomes an overlay, and a record hands the rest over to a job.
+//! The part of a restore's plan that `--live` adds: each disk becomes an overlay, and a record hands the rest
+//! over to a job.
 
 use std::path::PathBuf;
 
@@ -143,7 +144,8 @@ impl PlannedRestore<'_> {
     }
 }
 
-/// A restore does not change the file of the setting `xml`, so the guest must be able to start from its overlays with that file.
+/// A restore does not change the file of the setting `xml`, so the guest must be able to start from its
+/// overlays with that file.
 fn check_xml_file(placement: &GuestPlacement, disks: &[PlannedOverlay]) -> Result<(), String> {
     let Some(path) = &placement.guest.xml else { return Ok(()) };
     // With that element, libvirt ignores the backing file that an image names.

@@ -112,7 +112,8 @@ impl PlannedRestore<'_> {
         if matches!(self.backup.settings.tool, BackupTool::VirtNbdBackup { .. })
             && !self.request.trusts_backup
         {
-            // A single disk needs no proof if the operator has typed its path, or if the present guest has supplied it.
+            // A single disk needs no proof if the operator has typed its path, or if the present guest has
+            // supplied it.
             let is_vouched_for = |place: &RestoredPath| {
                 let is_present_disk =
                     placement.disk(&place.backup_path).is_some_and(|disk| disk.source.is_some());

@@ -1,7 +1,7 @@
 //! Decides whether the directory of a guest's missing disk is still on its storage.
 //!
-//! Storage that is neither mounted nor in /etc/fstab leaves only an empty directory. Disks that were restored there would fill the host's
-//! own disk, and would vanish from view when the storage returns.
+//! Storage that is neither mounted nor in /etc/fstab leaves only an empty directory. Disks that were restored
+//! there would fill the host's own disk, and would vanish from view when the storage returns.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -14,9 +14,11 @@ use crate::mounts::{MountLayout, exists, is_directory};
 /// The folder beside the disks that has the states of guests.
 const STATE_FOLDER: &str = ".palisade";
 
-/// Checks a `folder` without links in its path. If it is missing, it passes only if the caller `may_create` it.
+/// Checks a `folder` without links in its path. If it is missing, it passes only if the caller `may_create`
+/// it.
 ///
-/// The host of a running guest saves its state also into a bare mount point. So a state counts as content only if it `has_seen_disk` there.
+/// The host of a running guest saves its state also into a bare mount point. So a state counts as content
+/// only if it `has_seen_disk` there.
 pub(in crate::backup) fn check_storage_is_there(
     folder: &Path,
     may_create: bool,

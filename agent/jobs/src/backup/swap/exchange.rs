@@ -1,5 +1,5 @@
-//! The renamings on one file system. A directory is renamed as a whole, unless a mount would go with it. Such a directory stays, and the
-//! entries in it are renamed.
+//! The renamings on one file system. A directory is renamed as a whole, unless a mount would go with it. Such
+//! a directory stays, and the entries in it are renamed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -65,7 +65,8 @@ pub(super) struct Entry {
 }
 
 impl FileExchange {
-    /// Plans that the staged files take the place of the present ones. `saves_way`: the backup has the directories on the way to them.
+    /// Plans that the staged files take the place of the present ones. `saves_way`: the backup has the
+    /// directories on the way to them.
     pub(in crate::backup) fn plan(
         place: &RestoredPath,
         saves_way: bool,
@@ -130,7 +131,8 @@ impl FileExchange {
         Self { mount: layout.mount_point_of(&target), target, stage, kept, ..Self::default() }
     }
 
-    /// Plans that the `staged` entry with this name takes the place of the one that is in the folder `present` now. Either may be missing.
+    /// Plans that the `staged` entry with this name takes the place of the one that is in the folder
+    /// `present` now. Either may be missing.
     pub(in crate::backup) fn plan_replacement(&mut self, name: &Path, present: &Path, staged: &Path) {
         let entry = |now: &Path, aside: &Path| {
             let inode = Some(inode(&now.join(name))?);
@@ -140,7 +142,8 @@ impl FileExchange {
         self.restored_entries.extend(entry(staged, staged));
     }
 
-    /// Notes how the restored files are, so that a later write can be seen. It reads the attributes of all of them.
+    /// Notes how the restored files are, so that a later write can be seen. It reads the attributes of all of
+    /// them.
     pub(in crate::backup) fn with_file_states(mut self) -> Self {
         self.restored_entries.iter_mut().for_each(|entry| entry.state = state(&entry.aside_path));
         self
@@ -179,7 +182,8 @@ impl FileExchange {
         leftovers::remove(&self.stage)
     }
 
-    /// This exchange, to be taken back although the workload has run. Files that it has written are kept in the returned place.
+    /// This exchange, to be taken back although the workload has run. Files that it has written are kept in
+    /// the returned place.
     pub(in crate::backup) fn for_undo_after_use(
         mut self,
         time: SystemTime,
@@ -243,8 +247,8 @@ impl FileExchange {
         self.restored_entries.iter().all(Entry::is_live) && !self.previous_entries.iter().any(Entry::is_live)
     }
 
-    /// Whether anything but the renamings has happened to the files that an undo would move, or beside them. A failed reading counts
-    /// as a change.
+    /// Whether anything but the renamings has happened to the files that an undo would move, or beside them.
+    /// A failed reading counts as a change.
     pub(super) fn has_outside_changes(&self) -> bool {
         let mut known: BTreeMap<&Path, bool> = BTreeMap::new();
         for entry in &self.previous_entries {
@@ -306,7 +310,8 @@ fn inode(path: &Path) -> Option<u64> {
     path.symlink_metadata().map(|found| found.ino()).ok()
 }
 
-/// A checksum of the names, sizes, times and owners at and below a path. It stays the same if the path is renamed.
+/// A checksum of the names, sizes, times and owners at and below a path. It stays the same if the path is
+/// renamed.
 fn state(path: &Path) -> u64 {
     let (mut sum, mut open) = (0_u64, vec![path.to_owned()]);
     while let Some(next) = open.pop() {

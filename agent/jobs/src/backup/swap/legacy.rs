@@ -1,5 +1,5 @@
-//! The renamings that version 0.3 has noted. The note does not tell whether a restored file has been written to, so a restored file that is in
-//! its place always stays there.
+//! The renamings that version 0.3 has noted. The note does not tell whether a restored file has been written
+//! to, so a restored file that is in its place always stays there.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

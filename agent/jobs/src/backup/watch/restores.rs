@@ -1,7 +1,8 @@
-//! Keeps the note up to date that lists the restores of this host. `palisade_client::running_restores` reads it.
+//! Keeps the note up to date that lists the restores of this host. `palisade_client::running_restores` reads
+//! it.
 //!
-//! The list is made from locks and records, so a killed command disappears from it by itself. An idle host only fails to find a lock and a
-//! record, and writes nothing.
+//! The list is made from locks and records, so a killed command disappears from it by itself. An idle host
+//! only fails to find a lock and a record, and writes nothing.
 
 use std::collections::BTreeMap;
 use std::thread::{self, JoinHandle};
@@ -16,11 +17,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
 
-/// Each write of a note wakes the scheduler, so new progress alone is written at most this often. This is just below the scheduler's interval.
+/// Each write of a note wakes the scheduler, so new progress alone is written at most this often. This is
+/// just below the scheduler's interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
 /// The job of a new live restore has started by then, and has replaced the record of an earlier one.
 const START_GRACE: Duration = Duration::from_secs(10);
-/// A live restore that copies nothing for this long needs an operator. Its virtual machine may hang meanwhile.
+/// A live restore that copies nothing for this long needs an operator. Its virtual machine may hang
+/// meanwhile.
 const STALL_LIMIT: Duration = Duration::from_secs(180);
 /// Limits the failure of a job, because each status carries it (SAFE-12).
 const FAILURE_BYTES_MAX: usize = 400;
@@ -42,7 +45,8 @@ impl NoteContent for RestoresNote {
 pub(super) struct RestorePublisher {
     /// By the name of the backup.
     live: BTreeMap<String, LiveRestoreTracker>,
-    /// The last write of the note, and when it began. A member that does not answer holds up only this thread.
+    /// The last write of the note, and when it began. A member that does not answer holds up only this
+    /// thread.
     last_write: Option<(JoinHandle<()>, Instant)>,
 }
 
@@ -127,8 +131,8 @@ fn differ_only_in_progress(new: &[RunningRestore], old: &[RunningRestore]) -> bo
     new.iter().map(without_progress).eq(old.iter().map(without_progress))
 }
 
-/// Follows one live restore across the runs of its job. The job itself cannot tell how long it has been stuck, because each new run and each
-/// new step begins a new count.
+/// Follows one live restore across the runs of its job. The job itself cannot tell how long it has been
+/// stuck, because each new run and each new step begins a new count.
 struct LiveRestoreTracker {
     first_seen: Instant,
     last_advanced: Instant,
@@ -143,7 +147,8 @@ impl LiveRestoreTracker {
         Self { first_seen: now, last_advanced: now, done_bytes: None, advancing_run: None }
     }
 
-    /// Takes a reading of the job, and says whether the restore needs an operator. `progress` is absent while the job does not run.
+    /// Takes a reading of the job, and says whether the restore needs an operator. `progress` is absent while
+    /// the job does not run.
     fn assess(
         &mut self,
         progress: Option<&JobProgress>,
