@@ -1,6 +1,9 @@
-//! What the cluster knows of a backup beyond its repositories: their ids, the sizes, which backups are
-//! proven, and how each job ended. It is a note, so every member has it, and it goes on with the workload on
-//! the next host.
+//! The *ledger*: what the cluster knows about a backup beyond the content of its repositories.
+//!
+//! This includes the ids of the repositories, the sizes of the snapshots, the results of restore tests, and
+//! the outcome of each job. The ledger is stored as a *note*, a small document that is replicated to all
+//! cluster members, so it is still available after a workload has failed over. The snapshots of one workload
+//! or one host form a *series*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -23,16 +26,16 @@ use super::{BackupSnapshot, LocalBackup, SnapshotOwner};
 use crate::notes::{self, NoteChange, NoteContent, NoteError, RequiredHosts};
 use crate::run::JobRun;
 
-/// Where the agent keeps the notes.
+/// The folder in which the agent stores the notes.
 const NOTES_DIR: &str = "/var/lib/palisade/notes";
-/// The most times of proven backups, and of incomplete ones, for each repository (SAFE-12): a note must stay
-/// small.
+/// The maximum length of each list of snapshot times, which bounds the ledger's size (SAFE-12).
 const TIMES_MAX: usize = 53;
-/// The most noted backups of a tool that cannot name the cluster. Further ones are kept.
+/// The maximum number of snapshots claimed for a tool that cannot record their origin. Any further snapshots
+/// stay unclaimed, and so are never deleted.
 const CLAIMED_MAX: usize = 2000;
-/// The most machines that the cluster remembers having had.
+/// The maximum number of current and former hosts that the ledger remembers.
 const MACHINES_MAX: usize = 256;
-/// The most bytes of all inventories in a ledger, which is enough for about 900 backups.
+/// The maximum total size of a ledger's inventories, which is enough for about 900 backups.
 const INVENTORIES_BYTES_MAX: usize = 32 << 10;
 /// The inventories never fill a ledger beyond this size. A ledger that is too large for a note would fail
 /// every backup.
@@ -41,117 +44,175 @@ const FILLED_BYTES_MAX: usize = NOTE_BYTES_MAX / 4 * 3;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct BackupLedger {
-    /// The machines that have been hosts, so that the backups of a replaced host stay this cluster's.
+    /// The machine ids of all current and former hosts, so that the backups of a replaced host still belong
+    /// to this cluster.
     machines: BTreeSet<String>,
-    /// By the name under which the backups stand in a repository.
+    /// Keyed by the name under which the snapshots are stored in a repository.
     series: BTreeMap<String, BackupSeries>,
-    /// The last runs of the jobs that follow the workload, by their names.
+    /// The latest run of each job that follows the workload, by job name.
     jobs: BTreeMap<String, JobRecord>,
-    /// See [`BackupListing`].
+    /// The newest restorable snapshots by repository location, which clients read as a [`BackupListing`].
     listed: BTreeMap<String, Vec<ListedBackup>>,
     scope: Option<BackupScope>,
-    /// Why the note cannot be read, if a later release has written it.
+    /// Set if the note cannot be read because a later release has written it.
     #[serde(skip)]
-    newer: Option<String>,
+    format_error: Option<String>,
 }
 
-/// The backups of a workload, or of one host.
+/// The snapshots of one workload, or of one host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct BackupSeries {
     pub(super) sizes: SizeHistory,
-    /// The users that own the saved directories, with their numbers.
+    /// The uid of each user who owns a saved directory, by user name.
     #[serde(rename = "users")]
     pub(super) owner_uids: BTreeMap<String, u32>,
-    /// By the place, once a backup was stored there.
-    pub(super) repositories: BTreeMap<String, Stored>,
+    /// Keyed by location. A repository gets an entry when it is first used.
+    pub(super) repositories: BTreeMap<String, RepositoryState>,
 }
 
-/// The backups in one place. They are named by their times, which stay the same when a tool gives an adopted
-/// backup a new id.
+/// What is known about the repository at one location. Snapshots are identified by their time, because restic
+/// changes their id when their tags change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Stored {
-    /// The repositories that may be there: disks can take turns.
+pub(super) struct RepositoryState {
+    /// The ids of the repositories accepted at this location. There can be several if disks are rotated.
     #[serde(rename = "ids")]
     pub(super) repository_ids: BTreeSet<String>,
-    /// The mount point on which a directory was last.
+    /// For a repository in a directory, the mount point of its file system at the last backup.
     #[serde(rename = "mount")]
     pub(super) last_mount_point: Option<PathBuf>,
-    /// The newest backup, and the begin of the run that has made it.
     #[serde(rename = "last_ms")]
-    pub(super) last_backup_and_run_ms: Option<(u64, u64)>,
-    proven_ms: BTreeSet<u64>,
-    /// The backup that has last passed a proof. It is kept even if a later proof fails, because that may be
-    /// the fault of the `check`.
+    pub(super) last_backup: Option<LastBackup>,
+    /// The snapshots that have passed a restore test.
+    #[serde(rename = "proven_ms")]
+    passed_test_ms: BTreeSet<u64>,
+    /// The snapshot that most recently passed a restore test. Retention keeps it even if it fails a later
+    /// test, which may be the fault of the `check` program.
     #[serde(rename = "last_passed_ms")]
     pub(super) last_restore_tested_ms: Option<u64>,
     incomplete_ms: BTreeSet<u64>,
-    /// The failed runs whose backups could not be looked up. A backup with such a time is incomplete.
+    /// The time spans of failed runs after which the repository could not be listed. Any snapshot from such a
+    /// span counts as incomplete.
     pub(super) failed_runs_ms: Vec<RangeInclusive<u64>>,
     pub(super) holds: RetentionHolds,
-    /// The backups whose last proof has failed.
-    unproven_ms: BTreeSet<u64>,
-    /// Damage was last found at this time, so no proof counts that the repository has of an earlier backup.
-    doubted_until_ms: u64,
-    /// By the repository's id, which is empty if it could not be read. It lasts until all of the repository
-    /// has been read without an error.
-    pub(super) damage: BTreeMap<String, Damage>,
-    /// Whether the repository may lack a change of the marks.
+    /// The snapshots that failed their latest restore test.
+    #[serde(rename = "unproven_ms")]
+    failed_test_ms: BTreeSet<u64>,
+    /// When damage was last found. For snapshots up to this time, a "restore tested" mark in the repository
+    /// no longer counts.
+    #[serde(rename = "doubted_until_ms")]
+    tests_void_until_ms: u64,
+    /// Keyed by repository id, or by an empty string if the id could not be read. An entry stays until the
+    /// whole repository has been read without an error.
+    pub(super) damage: BTreeMap<String, RepositoryDamage>,
+    /// Whether the ledger may have changes to snapshot marks that are not yet written to the repository.
     #[serde(rename = "has_new_marks")]
     pub(super) has_unstored_marks: bool,
-    /// The newest backup has this image of a guest, which was copied while the guest wrote to it.
+    /// A disk image in the newest snapshot that was copied while its guest was writing to it.
     pub(super) live_image: Option<PathBuf>,
-    /// The backups that are this cluster's although they cannot say so, by [`fingerprint`].
+    /// The [`fingerprint`] of each snapshot that belongs to this cluster, but does not record that itself.
     claimed: BTreeSet<String>,
-    /// By the repository's id, which is empty for a tool that has none.
+    /// Keyed by repository id, or by an empty string for a repository without one.
     pub(super) inventories: BTreeMap<String, BackupInventory>,
 }
 
-impl Stored {
+/// The snapshot that was most recently saved to a repository.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(from = "(u64, u64)", into = "(u64, u64)")]
+pub(super) struct LastBackup {
+    pub(super) time_ms: u64,
+    /// When the job run began. One run saves a snapshot to each repository.
+    pub(super) run_started_ms: u64,
+}
+
+impl From<(u64, u64)> for LastBackup {
+    fn from((time_ms, run_started_ms): (u64, u64)) -> Self {
+        Self { time_ms, run_started_ms }
+    }
+}
+
+impl From<LastBackup> for (u64, u64) {
+    fn from(last: LastBackup) -> Self {
+        (last.time_ms, last.run_started_ms)
+    }
+}
+
+impl RepositoryState {
     pub(super) fn record_failed_run(&mut self, run_ms: RangeInclusive<u64>) {
         self.failed_runs_ms.push(run_ms);
         self.failed_runs_ms.drain(..self.failed_runs_ms.len().saturating_sub(TIMES_MAX));
     }
 
-    /// Backups share their data, and the tools do not say which of them the damage concerns. So none stays
-    /// proven.
-    fn note_verdict(&mut self, id: &str, verdict: RepositoryVerdict<'_>, now_ms: u64) {
+    /// Snapshots share data, and the tools do not report which of them are affected by damage. Any damage
+    /// therefore voids the restore tests of all snapshots.
+    fn apply_verdict(&mut self, repository_id: &str, verdict: RepositoryVerdict<'_>, now_ms: u64) {
         match verdict {
-            RepositoryVerdict::Sound => return self.damage.retain(|of, _| of != id && !of.is_empty()),
+            RepositoryVerdict::Sound => {
+                self.damage.retain(|id, _| id != repository_id && !id.is_empty());
+                return;
+            }
             RepositoryVerdict::MaybeDamaged => {}
-            RepositoryVerdict::Damaged(text) => {
-                // A fault keeps the time at which it was first found, unless a backup was proven in between.
-                let earlier = self
-                    .damage
-                    .get(id)
-                    .filter(|earlier| earlier.description == text && self.proven_ms.is_empty());
-                let found_ms = earlier.map_or(now_ms, |earlier| earlier.found_ms);
-                self.damage.insert(id.to_owned(), Damage { found_ms, description: text.to_owned() });
+            RepositoryVerdict::Damaged(description) => {
+                // Known damage keeps its original time, unless a restore test has passed since.
+                let found_ms = match self.damage.get(repository_id) {
+                    Some(known) if known.description == description && self.passed_test_ms.is_empty() => {
+                        known.found_ms
+                    }
+                    Some(_) | None => now_ms,
+                };
+                let damage = RepositoryDamage { found_ms, description: description.to_owned() };
+                self.damage.insert(repository_id.to_owned(), damage);
             }
         }
-        self.last_restore_tested_ms = self.last_restore_tested_ms.or(self.proven_ms.last().copied());
-        self.doubted_until_ms = std::mem::take(&mut self.proven_ms).into_iter().fold(now_ms, u64::max);
+
+        self.last_restore_tested_ms = self.last_restore_tested_ms.or(self.passed_test_ms.last().copied());
+        self.tests_void_until_ms =
+            std::mem::take(&mut self.passed_test_ms).into_iter().fold(now_ms, u64::max);
         self.has_unstored_marks = true;
+    }
+
+    /// Combines the marks that the repository stores for `snapshot` with what the ledger knows. The
+    /// snapshot's owner must already be final.
+    fn annotate(&self, snapshot: &mut BackupSnapshot, sizes: &SizeHistory) {
+        let time_ms = snapshot.time_ms();
+        let marks = snapshot.stored_marks.unwrap_or_default();
+        self.holds.apply_to_snapshot(snapshot);
+
+        let may_be_ours = matches!(snapshot.owner, SnapshotOwner::Own | SnapshotOwner::Unclaimed);
+        let is_from_failed_run = may_be_ours && self.failed_runs_ms.iter().any(|run| run.contains(&time_ms));
+        if marks.incomplete || self.incomplete_ms.contains(&time_ms) || is_from_failed_run {
+            snapshot.complete = false;
+        }
+
+        let is_mark_valid = time_ms > self.tests_void_until_ms && !self.failed_test_ms.contains(&time_ms);
+        let is_tested_by_mark = (snapshot.restore_tested || marks.restore_tested) && is_mark_valid;
+        let is_tested_by_ledger =
+            snapshot.owner != SnapshotOwner::OtherCluster && self.passed_test_ms.contains(&time_ms);
+        snapshot.restore_tested = snapshot.complete && (is_tested_by_mark || is_tested_by_ledger);
+
+        let is_shrunk_by_mark = marks.shrunk && !sizes.is_accepted(time_ms);
+        let is_shrunk_by_ledger = snapshot.owner == SnapshotOwner::Own && sizes.is_shrunk(time_ms);
+        snapshot.shrunk = is_shrunk_by_mark || is_shrunk_by_ledger;
     }
 }
 
-/// What a reading of a repository has shown.
+/// The condition of a repository, as found by reading from it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RepositoryVerdict<'a> {
-    /// All of it was read without an error.
+    /// The whole repository was read without an error.
     Sound,
-    /// Data is missing, which another program may have just replaced.
+    /// Data is missing, but another program may just have repacked it.
     MaybeDamaged,
     Damaged(&'a str),
 }
 
-/// What a proof or a check has found.
+/// Damage that was found while reading from a repository.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Damage {
-    /// When it was first found.
+pub(super) struct RepositoryDamage {
+    /// When the damage was first found.
     pub(super) found_ms: u64,
-    /// With the way out.
+    /// The error message, including advice for the operator.
     #[serde(rename = "text")]
     pub(super) description: String,
 }
@@ -165,55 +226,56 @@ impl NoteContent for BackupLedger {
 }
 
 impl BackupLedger {
-    /// The newest version that a member has. Without an agent, that on this host's disk: a restore must work
-    /// then, too.
+    /// Returns the newest version that any member has. If the agent is unreachable, this reads the copy on
+    /// this host's disk, because a restore has to work without an agent.
     pub(super) fn read(backup: &LocalBackup) -> Self {
         let name = note_name(&backup.settings);
-        let on_disk = || {
-            format_versions::NOTE
-                .read_if_intact::<Note<Self>>(&Path::new(NOTES_DIR).join(format!("{name}.json")))
-        };
-        let read = match notes::read_newest(&name) {
+        let result = match notes::read_newest(&name) {
             Ok(ledger) => Ok(ledger),
-            Err(NoteError::Refused(newer)) => Err(newer),
-            Err(NoteError::Unreachable(_)) => {
-                on_disk().map(|note| note.map(|note| note.content)).map_err(|newer| newer.to_string())
-            }
+            Err(NoteError::Refused(error)) => Err(error),
+            Err(NoteError::Unreachable(_)) => format_versions::NOTE
+                .read_if_intact::<Note<Self>>(&Path::new(NOTES_DIR).join(format!("{name}.json")))
+                .map(|note| note.map(|note| note.content))
+                .map_err(|error| error.to_string()),
         };
-        read.map_or_else(|newer| Self { newer: Some(newer), ..Self::default() }, Option::unwrap_or_default)
+        match result {
+            Ok(ledger) => ledger.unwrap_or_default(),
+            Err(error) => Self { format_error: Some(error), ..Self::default() },
+        }
     }
 
     /// Fails if a later release has written the ledger. Without its content, no backup may be made, chosen or
     /// deleted.
     pub(super) fn check_format(&self) -> Result<(), String> {
-        self.newer.clone().map_or(Ok(()), Err)
+        self.format_error.clone().map_or(Ok(()), Err)
     }
 
-    /// Changes the newest version on all members, and returns it. Their journals get the `record`.
+    /// Applies `change` to the newest version, sends the result to all members, and returns it. Each member
+    /// writes `audit_message` to its audit log.
     pub(super) fn update(
         backup: &LocalBackup,
-        record: Option<&str>,
+        audit_message: Option<&str>,
         mut change: impl FnMut(&mut Self),
     ) -> Result<Self, String> {
-        let changed = notes::update(
+        let result = notes::update(
             &note_name(&backup.settings),
             RequiredHosts::LocalOnly,
             |ledger: Option<Self>, _| {
                 let mut ledger = ledger.unwrap_or_default();
-                let room = MACHINES_MAX.saturating_sub(ledger.machines.len());
-                ledger.machines.extend(backup.machine_ids.iter().take(room).cloned());
+                let free_slots = MACHINES_MAX.saturating_sub(ledger.machines.len());
+                ledger.machines.extend(backup.machine_ids.iter().take(free_slots).cloned());
                 change(&mut ledger);
-                Ok(match record {
+                Ok(match audit_message {
                     Some(text) => NoteChange::journaled(ledger, text.to_owned()),
                     None => NoteChange::unjournaled(ledger),
                 })
             },
         );
-        changed.map_err(|why| {
+        result.map_err(|error| {
             format!(
                 "the agent has not taken the record of backup {}: {}",
                 backup.settings.name,
-                String::from(why)
+                String::from(error)
             )
         })
     }
@@ -226,222 +288,247 @@ impl BackupLedger {
         self.series.entry(backup.name_in_repository.clone()).or_default()
     }
 
-    pub(super) fn repository_entry_mut(&mut self, backup: &LocalBackup, place: &str) -> &mut Stored {
+    /// Returns the state of the repository at `location`, creating it if necessary. This also drops the state
+    /// of repositories that are no longer configured.
+    pub(super) fn repository_entry_mut(
+        &mut self,
+        backup: &LocalBackup,
+        location: &str,
+    ) -> &mut RepositoryState {
         let repositories = &mut self.series_mut(backup).repositories;
-        repositories.retain(|known, _| backup.settings.repositories.iter().any(|one| one.location == *known));
-        repositories.entry(place.to_owned()).or_default()
+        repositories.retain(|known, _| is_configured(backup, known));
+        repositories.entry(location.to_owned()).or_default()
     }
 
-    /// The machines that this cluster has or had.
+    /// Returns the machine ids of all current and former hosts.
     pub(super) fn machines(&self, backup: &LocalBackup) -> BTreeSet<String> {
         self.machines.union(&backup.machine_ids).cloned().collect()
     }
 
-    /// Adds to the backups of a repository whose they are, and what is known of them. The oldest one comes
-    /// first.
+    /// Fills in the owner and the other known properties of each snapshot, and sorts them oldest first.
     pub(super) fn annotate_snapshots(
         &self,
         backup: &LocalBackup,
         mut snapshots: Vec<BackupSnapshot>,
     ) -> Vec<BackupSnapshot> {
-        let (series, machines, unknown) = (self.series(backup), self.machines(backup), Stored::default());
-        for one in &mut snapshots {
-            let (stored, time_ms) =
-                (series.repositories.get(&one.repository).unwrap_or(&unknown), one.time_ms());
-            one.owner =
-                one.origin.as_ref().map_or(one.owner, |maker| maker.owner(&backup.origin.cluster, &machines));
-            if !stored.claimed.is_empty() && stored.claimed.contains(&fingerprint(one)) {
-                one.owner = SnapshotOwner::Own;
+        let series = self.series(backup);
+        let machines = self.machines(backup);
+        let empty_state = RepositoryState::default();
+        for snapshot in &mut snapshots {
+            let state = series.repositories.get(&snapshot.repository).unwrap_or(&empty_state);
+            if let Some(origin) = &snapshot.origin {
+                snapshot.owner = origin.owner(&backup.origin.cluster, &machines);
             }
-            stored.holds.apply_to_snapshot(one);
-            let marks = one.stored_marks.unwrap_or_default();
-            let still_holds = time_ms > stored.doubted_until_ms && !stored.unproven_ms.contains(&time_ms);
-            one.restore_tested = ((one.restore_tested || marks.restore_tested) && still_holds)
-                || (one.owner != SnapshotOwner::OtherCluster && stored.proven_ms.contains(&time_ms));
-            one.complete &= !marks.incomplete && !stored.incomplete_ms.contains(&time_ms);
-            one.complete &= matches!(one.owner, SnapshotOwner::Manual | SnapshotOwner::OtherCluster)
-                || !stored.failed_runs_ms.iter().any(|run| run.contains(&time_ms));
-            one.restore_tested &= one.complete;
-            one.shrunk = (marks.shrunk && !series.sizes.is_accepted(time_ms))
-                || (one.owner == SnapshotOwner::Own && series.sizes.is_shrunk(time_ms));
+            if !state.claimed.is_empty() && state.claimed.contains(&fingerprint(snapshot)) {
+                snapshot.owner = SnapshotOwner::Own;
+            }
+            state.annotate(snapshot, &series.sizes);
         }
-        snapshots.sort_by_key(|one| one.time);
+        snapshots.sort_by_key(|snapshot| snapshot.time);
         snapshots
     }
 
-    /// `all` are the backups in the repository at `place`, the oldest first.
-    pub(super) fn record_listing(&mut self, backup: &LocalBackup, place: &str, all: &[BackupSnapshot]) {
-        let usable = all
-            .iter()
-            .rev()
-            .filter(|one| one.complete && is_default_candidate(one, backup.settings.tool.paths()));
-        let listed = |one: &BackupSnapshot| ListedBackup {
-            id: one.short_id().to_owned(),
-            time_ms: one.time_ms(),
-            is_restore_tested: one.restore_tested,
-            has_shrunk: one.shrunk,
+    /// Updates the listing that clients show for the repository at `location`. `snapshots` must be sorted
+    /// oldest first.
+    pub(super) fn record_listing(
+        &mut self,
+        backup: &LocalBackup,
+        location: &str,
+        snapshots: &[BackupSnapshot],
+    ) {
+        let restorable = snapshots.iter().rev().filter(|snapshot| {
+            snapshot.complete && is_default_candidate(snapshot, backup.settings.tool.paths())
+        });
+        let to_listed = |snapshot: &BackupSnapshot| ListedBackup {
+            id: snapshot.short_id().to_owned(),
+            time_ms: snapshot.time_ms(),
+            is_restore_tested: snapshot.restore_tested,
+            has_shrunk: snapshot.shrunk,
         };
         self.scope = Some(BackupScope {
-            repositories: backup.settings.repositories.iter().map(|one| one.location.clone()).collect(),
-            paths: usable.clone().next().map(|newest| newest.paths.clone()).unwrap_or_default(),
+            repositories: backup
+                .settings
+                .repositories
+                .iter()
+                .map(|repository| repository.location.clone())
+                .collect(),
+            paths: restorable.clone().next().map(|newest| newest.paths.clone()).unwrap_or_default(),
             has_wal_archive: backup.settings.archives_wal(),
         });
-        self.listed.retain(|known, _| backup.settings.repositories.iter().any(|one| one.location == *known));
-        self.listed.insert(place.to_owned(), usable.take(BackupListing::MAX_BACKUPS).map(listed).collect());
+        self.listed.retain(|known, _| is_configured(backup, known));
+        self.listed.insert(
+            location.to_owned(),
+            restorable.take(BackupListing::MAX_BACKUPS).map(to_listed).collect(),
+        );
     }
 
     pub(super) fn inventory(
         &self,
         backup: &LocalBackup,
-        place: &str,
+        location: &str,
         identity: &RepositoryIdentity,
     ) -> BackupInventory {
-        let stored =
-            self.series.get(&backup.name_in_repository).and_then(|series| series.repositories.get(place));
-        stored.and_then(|stored| stored.inventories.get(inventory_key(identity))).cloned().unwrap_or_default()
+        let state =
+            self.series.get(&backup.name_in_repository).and_then(|series| series.repositories.get(location));
+        state.and_then(|state| state.inventories.get(inventory_key(identity))).cloned().unwrap_or_default()
     }
 
     pub(super) fn inventory_mut(
         &mut self,
         backup: &LocalBackup,
-        place: &str,
+        location: &str,
         identity: &RepositoryIdentity,
     ) -> &mut BackupInventory {
-        self.repository_entry_mut(backup, place)
+        self.repository_entry_mut(backup, location)
             .inventories
             .entry(inventory_key(identity).to_owned())
             .or_default()
     }
 
-    /// Notes the backups that a repository is expected to have from now on. All inventories get the same
-    /// share of the room.
+    /// Records the snapshots that a repository is expected to contain from now on. The available space is
+    /// divided equally among all inventories.
     pub(super) fn record_inventory(
         &mut self,
         backup: &LocalBackup,
-        place: &str,
+        location: &str,
         identity: &RepositoryIdentity,
         listed: &[BackupSnapshot],
     ) {
-        self.inventory_mut(backup, place, identity).record(listed);
+        self.inventory_mut(backup, location, identity).record(listed);
         let total_bytes = serde_json::to_vec(self).map_or(0, |bytes| bytes.len());
-        let places = self.series.values_mut().flat_map(|series| series.repositories.values_mut());
+        let states = self.series.values_mut().flat_map(|series| series.repositories.values_mut());
         let inventories: Vec<&mut BackupInventory> =
-            places.flat_map(|stored| stored.inventories.values_mut()).collect();
-        let other_bytes = total_bytes.saturating_sub(inventories.iter().map(|one| one.stored_bytes()).sum());
-        let room = FILLED_BYTES_MAX.saturating_sub(other_bytes).min(INVENTORIES_BYTES_MAX);
-        let share = room / inventories.len().max(1);
+            states.flat_map(|state| state.inventories.values_mut()).collect();
+        let other_bytes =
+            total_bytes.saturating_sub(inventories.iter().map(|inventory| inventory.stored_bytes()).sum());
+        let available_bytes = FILLED_BYTES_MAX.saturating_sub(other_bytes).min(INVENTORIES_BYTES_MAX);
+        let bytes_each = available_bytes / inventories.len().max(1);
         for inventory in inventories {
-            inventory.thin_out(share);
+            inventory.thin_out(bytes_each);
         }
     }
 
-    /// The newest proof of a backup counts.
+    /// Records the result of a restore test, which replaces any earlier result for that snapshot.
     pub(super) fn record_restore_test(
         &mut self,
         backup: &LocalBackup,
         snapshot: &BackupSnapshot,
         has_passed: bool,
     ) {
-        let Stored {
-            proven_ms,
-            unproven_ms,
-            has_unstored_marks: has_new_marks,
-            last_restore_tested_ms: last_passed_ms,
-            ..
-        } = self.repository_entry_mut(backup, &snapshot.repository);
+        let time_ms = snapshot.time_ms();
+        let state = self.repository_entry_mut(backup, &snapshot.repository);
         if has_passed || snapshot.restore_tested {
-            *last_passed_ms = Some(snapshot.time_ms());
+            state.last_restore_tested_ms = Some(time_ms);
         }
-        let (now, before) = if has_passed { (proven_ms, unproven_ms) } else { (unproven_ms, proven_ms) };
-        before.remove(&snapshot.time_ms());
-        add_time(now, snapshot);
-        *has_new_marks |= snapshot.stored_marks.is_some_and(|stored| stored.restore_tested != has_passed);
-        let listed = self.listed.get_mut(&snapshot.repository).into_iter().flatten();
-        listed
-            .filter(|one| one.time_ms == snapshot.time_ms())
-            .for_each(|one| one.is_restore_tested = has_passed);
+        if has_passed {
+            state.failed_test_ms.remove(&time_ms);
+            add_time(&mut state.passed_test_ms, snapshot);
+        } else {
+            state.passed_test_ms.remove(&time_ms);
+            add_time(&mut state.failed_test_ms, snapshot);
+        }
+        state.has_unstored_marks |=
+            snapshot.stored_marks.is_some_and(|marks| marks.restore_tested != has_passed);
+
+        for listed in self.listed.get_mut(&snapshot.repository).into_iter().flatten() {
+            if listed.time_ms == time_ms {
+                listed.is_restore_tested = has_passed;
+            }
+        }
     }
 
-    /// Notes a verdict for all backups in a repository.
+    /// Records a verdict in the ledger of every backup that uses the repository.
     pub(super) fn record_verdict(
         backup: &LocalBackup,
         tool: &dyn RepositoryTool,
         verdict: RepositoryVerdict<'_>,
     ) -> Result<(), String> {
-        let (place, id) = (&tool.repository().location, id_of(tool));
-        let ids = Self::read(backup).repository_entry_mut(backup, place).repository_ids.clone();
+        let location = &tool.repository().location;
+        let repository_id = read_repository_id(tool);
+        let known_ids = Self::read(backup).repository_entry_mut(backup, location).repository_ids.clone();
+        // With a local path, each host may have a different repository at the same location.
+        let is_same_repository = |state: &RepositoryState| {
+            state.repository_ids == known_ids || !state.repository_ids.is_disjoint(&known_ids)
+        };
+
         for settings in [&backup.settings].into_iter().chain(&backup.backups_sharing_repository) {
             Self::update(&LocalBackup { settings: settings.clone(), ..backup.clone() }, None, |ledger| {
                 if settings.name == backup.settings.name {
-                    ledger.repository_entry_mut(backup, place);
+                    // Create the entry if it does not exist yet.
+                    ledger.repository_entry_mut(backup, location);
                 }
-                // Each host may have a repository of its own in that place.
-                let there =
-                    ledger.series.values_mut().filter_map(|series| series.repositories.get_mut(place));
-                for stored in there
-                    .filter(|stored| stored.repository_ids == ids || !stored.repository_ids.is_disjoint(&ids))
-                {
-                    stored.note_verdict(&id, verdict, crate::time::now_ms());
+                for series in ledger.series.values_mut() {
+                    if let Some(state) = series.repositories.get_mut(location)
+                        && is_same_repository(state)
+                    {
+                        state.apply_verdict(&repository_id, verdict, crate::time::now_ms());
+                    }
                 }
-                ledger
-                    .listed
-                    .get_mut(place)
-                    .into_iter()
-                    .flatten()
-                    .for_each(|one| one.is_restore_tested &= verdict == RepositoryVerdict::Sound);
+                if verdict != RepositoryVerdict::Sound {
+                    for listed in ledger.listed.get_mut(location).into_iter().flatten() {
+                        listed.is_restore_tested = false;
+                    }
+                }
             })?;
         }
         Ok(())
     }
 
-    /// The damage of the repository that is at its place now.
-    pub(super) fn damage(&self, backup: &LocalBackup, tool: &dyn RepositoryTool) -> Option<Damage> {
-        let all = self.series(backup).repositories.remove(&tool.repository().location)?.damage;
-        let id = (!all.is_empty()).then(|| id_of(tool))?;
-        all.into_iter().find(|(of, _)| *of == id || of.is_empty() || id.is_empty()).map(|(_, damage)| damage)
+    /// Returns the known damage of the repository that is currently at the tool's location.
+    pub(super) fn damage(&self, backup: &LocalBackup, tool: &dyn RepositoryTool) -> Option<RepositoryDamage> {
+        let damage_by_id = self.series(backup).repositories.remove(&tool.repository().location)?.damage;
+        if damage_by_id.is_empty() {
+            return None;
+        }
+        // An id that could not be read, now or back then, matches any repository.
+        let current_id = read_repository_id(tool);
+        let may_be_current = |id: &str| id == current_id || id.is_empty() || current_id.is_empty();
+        damage_by_id.into_iter().find(|(id, _)| may_be_current(id)).map(|(_, damage)| damage)
     }
 
     pub(super) fn record_incomplete(&mut self, backup: &LocalBackup, snapshot: &BackupSnapshot) {
-        let stored = self.repository_entry_mut(backup, &snapshot.repository);
-        add_time(&mut stored.incomplete_ms, snapshot);
-        stored.has_unstored_marks |= snapshot.stored_marks.is_some();
+        let state = self.repository_entry_mut(backup, &snapshot.repository);
+        add_time(&mut state.incomplete_ms, snapshot);
+        state.has_unstored_marks |= snapshot.stored_marks.is_some();
     }
 
-    /// Notes that the `new` backups are this cluster's, and forgets those that are no longer among `all`.
+    /// Records that the `new` snapshots belong to this cluster. If there are too many claims, those for
+    /// snapshots that are no longer `listed` are dropped first.
     pub(super) fn claim_snapshots(
         &mut self,
         backup: &LocalBackup,
-        place: &str,
+        location: &str,
         new: &[BackupSnapshot],
-        all: &[BackupSnapshot],
+        listed: &[BackupSnapshot],
     ) {
-        let stored = self.repository_entry_mut(backup, place);
-        if stored.claimed.len() + new.len() > CLAIMED_MAX {
-            let there: BTreeSet<String> = all.iter().map(fingerprint).collect();
-            stored.claimed.retain(|one| there.contains(one));
+        let state = self.repository_entry_mut(backup, location);
+        if state.claimed.len() + new.len() > CLAIMED_MAX {
+            let existing: BTreeSet<String> = listed.iter().map(fingerprint).collect();
+            state.claimed.retain(|claim| existing.contains(claim));
         }
-        let room = CLAIMED_MAX.saturating_sub(stored.claimed.len());
-        stored.claimed.extend(new.iter().take(room).map(fingerprint));
+        let free_slots = CLAIMED_MAX.saturating_sub(state.claimed.len());
+        state.claimed.extend(new.iter().take(free_slots).map(fingerprint));
     }
 
-    /// Notes the end of a job's run, so that the next host of the workload goes on from there.
+    /// Records a finished run, so that the workload's next host continues from it. Returns the number of runs
+    /// on all hosts together.
     pub(super) fn record_job_run(&mut self, job: &str, record: &JobRecord) -> u64 {
-        let serial = self
+        let run_count = self
             .jobs
             .get(job)
             .map_or(0, |known| known.finished_run_count)
             .max(record.finished_run_count)
             .saturating_add(1);
-        self.jobs.insert(job.to_owned(), JobRecord { finished_run_count: serial, ..record.clone() });
-        serial
+        self.jobs.insert(job.to_owned(), JobRecord { finished_run_count: run_count, ..record.clone() });
+        run_count
     }
 
-    /// Lets the programs of this host see the runs of the other hosts.
+    /// Copies the job records to this host's disk, so that local programs see the runs on other hosts.
     pub(super) fn import_job_records(&self, backup: &LocalBackup) {
         let shared = backup.settings.tasks().filter(|task| backup.follows_workload(*task));
         for job in shared.map(|task| task.job_name(&backup.settings.name)) {
-            if let Some(Err(error)) =
-                self.jobs.get(&job).map(|record| JobFiles(&job).write_shared_record(record))
+            if let Some(record) = self.jobs.get(&job)
+                && let Err(error) = JobFiles(&job).write_shared_record(record)
             {
                 eprintln!("warning: the last run of {job} on another host is not shown: {error}");
             }
@@ -449,9 +536,13 @@ impl BackupLedger {
     }
 }
 
-/// The name of the note.
+/// Returns the name of the note that holds the ledger.
 pub(super) fn note_name(backup: &Backup) -> String {
     format!("{LEDGER_NOTE_PREFIX}{}", backup.name)
+}
+
+fn is_configured(backup: &LocalBackup, location: &str) -> bool {
+    backup.settings.repositories.iter().any(|repository| repository.location == location)
 }
 
 fn inventory_key(identity: &RepositoryIdentity) -> &str {
@@ -461,7 +552,8 @@ fn inventory_key(identity: &RepositoryIdentity) -> &str {
     }
 }
 
-fn id_of(tool: &dyn RepositoryTool) -> String {
+/// Returns an empty string if the repository has no id, or does not answer.
+fn read_repository_id(tool: &dyn RepositoryTool) -> String {
     if let Ok(RepositoryIdentity::Id(id)) = tool.identity(&JobRun::for_quick_queries()) {
         id
     } else {
@@ -476,8 +568,7 @@ fn add_time(times: &mut BTreeSet<u64>, snapshot: &BackupSnapshot) {
     }
 }
 
-/// A short name for a backup whose own name may be long, or be used again: the FNV-1a hash of its name and
-/// its time.
+/// Identifies a snapshot by the FNV-1a hash of its id and time. The id alone may be long, or may be reused.
 fn fingerprint(snapshot: &BackupSnapshot) -> String {
     let bytes = snapshot.id.bytes().chain(snapshot.time_ms().to_le_bytes());
     let hash = bytes

@@ -1,11 +1,13 @@
-//! `palisade restore --live`: a virtual machine runs from its backup while its disks are copied into place.
+//! Implements `palisade restore --live`, with which a guest (virtual machine) runs from its backup while its
+//! disks are copied into place.
 //!
-//! The command gives each disk an empty overlay, writes a [`LiveRestore`] record, and starts the machine. The
-//! job `live-restore-NAME` does the rest for as long as that record exists, also after a reboot. `source`
-//! serves the backup to QEMU, and `copy` has QEMU fill the overlays. An overlay in the place of a qcow2 image
-//! simply becomes that image. `relocation` moves any other disk on to its raw file or its device.
+//! The command gives each disk an *overlay*: an empty qcow2 image that stores the guest's writes and reads
+//! everything else from the backup. It then writes a [`LiveRestore`] record and starts the guest. The job
+//! `live-restore-NAME` does the rest, and resumes after a reboot for as long as the record exists. The module
+//! `source` serves the backup to QEMU, and `copy` has QEMU fill the overlays. The overlay of a qcow2 disk
+//! simply becomes that disk, whereas `relocation` moves any other disk to its raw file or device.
 //!
-//! The machine depends on the job, so the job never ends because of an error. It reports what it is waiting
+//! The guest depends on the job, so the job does not give up after an error. It reports what it is waiting
 //! for, and tries again.
 
 mod copy;
@@ -39,13 +41,13 @@ use crate::run::JobRun;
 use crate::{time, with_path};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The pause after the repository has failed.
+/// The delay before a failed repository is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 struct LiveRestoreJob {
     name: String,
     backup_name: String,
-    /// `None`: the configuration no longer has it.
+    /// `None` if the backup has been removed from the configuration.
     backup: Option<LocalBackup>,
 }
 
@@ -55,12 +57,12 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
         let backup = settings.map(|settings| LocalBackup::new(cluster, settings, &status.host));
         Box::new(LiveRestoreJob { name: job_name(&backup_name), backup_name, backup }) as Box<dyn Job>
     };
-    // The scheduler asks again at its next turn.
+    // After an error, the scheduler tries again on its next pass.
     unfinished_backups().unwrap_or_default().into_iter().map(job).collect()
 }
 
 impl LocalBackup {
-    /// The live restores from which the workload of this backup still reads on this host.
+    /// Returns the live restores on this host from which this backup's workload is still reading.
     ///
     /// Only an unreadable record of this very backup is an error. Another unreadable record is reported by
     /// its own job, and must not hold back the backups and restores of other workloads.
@@ -70,8 +72,10 @@ impl LocalBackup {
         for backup_name in unfinished_backups()? {
             match LiveRestore::read(&backup_name) {
                 Ok(record) => records.extend(record.filter(|record| record.workload == *workload)),
-                Err(why) if backup_name == self.settings.name => {
-                    return Err(format!("the record of a live restore of {workload} cannot be read: {why}"));
+                Err(error) if backup_name == self.settings.name => {
+                    return Err(format!(
+                        "the record of a live restore of {workload} cannot be read: {error}"
+                    ));
                 }
                 Err(_) => {}
             }
@@ -131,12 +135,13 @@ impl Job for LiveRestoreJob {
         );
         backup
             .write_to_journal(&text)
-            .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));
+            .unwrap_or_else(|error| eprintln!("warning: this restore is not in the audit log: {error}"));
         Ok(output)
     }
 }
 
-/// Returns the record when all disks are in place. `None`: the record was removed or replaced before that.
+/// Serves the backup until all disks are in place, and returns the final record. Returns `None` if the record
+/// is removed or replaced before that.
 fn serve_and_copy(
     backup: &LocalBackup,
     record: LiveRestore,
@@ -145,32 +150,33 @@ fn serve_and_copy(
     let tools = tool::tools_for(backup);
     let tool = tools.iter().find(|tool| tool.repository().location == record.repository);
     let tool = tool.ok_or_else(|| record.missing_settings_message())?;
-    // The backup keeps its id and its data, whichever host or server applies the retention.
+    // The locks keep the snapshot from being retagged, which changes its id, and from being deleted.
     let _locks = (snapshot_marks::lock_marks(backup), tool.lock_for_reading());
     let source = Arc::new(BackupSource::default());
     let mut keeper = SourceKeeper::new(backup, tool.as_ref(), &source);
     let mut server = None;
     let copy_status = CopyStatus::default();
+
     std::thread::scope(|scope| {
         let copier = scope.spawn(|| DiskCopier::new(record.clone(), &copy_status).run());
         while !copier.is_finished() {
             // If the record cannot be read, the machine still needs its disks.
             let latest = record.reread().unwrap_or_else(|_| Some(record.clone()));
             let Some(latest) = latest else { break };
-            let served = keeper.maintain(&latest, run).and_then(|disks| {
+            let serve_result = keeper.maintain(&latest, run).and_then(|disks| {
                 if server.is_none() {
                     server = Some(start_server(&record, disks, &source)?);
                 }
                 Ok(())
             });
             let mut progress = copy_status.progress();
-            if let Err(obstacle) = &served {
+            if let Err(obstacle) = &serve_result {
                 progress.step.clone_from(obstacle);
             }
             run.report_progress(&progress.step, progress.done_bytes, progress.total_bytes);
-            palisade_os::wait::pause(if served.is_ok() { POLL_INTERVAL } else { RETRY_DELAY });
+            palisade_os::wait::pause(if serve_result.is_ok() { POLL_INTERVAL } else { RETRY_DELAY });
         }
-        // The copier may be waiting for QEMU, and QEMU for a read.
+        // Pending reads have to fail first, because the copier may be waiting for QEMU, and QEMU for a read.
         source.shut_down();
         Ok(copier.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
@@ -198,7 +204,7 @@ fn start_server(
     )
 }
 
-/// Only the user under which QEMU writes to the overlay may read what lies below it.
+/// A client may read the backup only if it may write to an overlay, as QEMU's user can.
 fn may_write_to(peer: &UnixCredentials, overlay: &Path) -> bool {
     const GROUP_WRITE: u32 = 0o020;
     fs::metadata(overlay).is_ok_and(|file| {

@@ -1,37 +1,39 @@
-//! Whose a backup is. Only a backup that is provably this cluster's is ever deleted, or counts for the
-//! schedule.
+//! Determines which cluster a backup belongs to.
+//!
+//! Several clusters and people may write to one repository. A backup is deleted, or counts towards the
+//! schedule, only if it provably belongs to this cluster.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// The origin that a backup names.
+/// The cluster and machine that made a backup, as recorded in the backup itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupOrigin {
     /// The name of the cluster.
     pub cluster: String,
-    /// The `machine` of the host. It tells a cluster from a copy with the same name.
+    /// The host's `machine` setting, which distinguishes a cluster from a clone with the same name.
     #[serde(rename = "machine")]
     pub machine_id: String,
 }
 
-/// Whose a backup is, as this cluster sees it.
+/// The owner of a backup, from this cluster's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SnapshotOwner {
-    /// This cluster has made or adopted it.
+    /// Made or adopted by this cluster.
     Own,
-    /// Version 0.3 has made it, or a machine that this cluster has never had. It may be this cluster's from
-    /// before an upgrade or a rebuild.
+    /// Made by version 0.3, or by an unknown machine. Such a backup may be this cluster's own from before an
+    /// upgrade or a rebuild.
     Unclaimed,
-    /// Palisade has not made it.
+    /// Not made by Palisade.
     Manual,
-    /// It names another cluster.
+    /// Made by a cluster with a different name.
     OtherCluster,
 }
 
 impl BackupOrigin {
-    /// `machines` are those that the cluster has, or once had.
+    /// `machines` holds the ids of the cluster's current and former hosts.
     pub(super) fn owner(&self, cluster: &str, machines: &BTreeSet<String>) -> SnapshotOwner {
         match (self.cluster == cluster, machines.contains(&self.machine_id)) {
             (true, true) => SnapshotOwner::Own,

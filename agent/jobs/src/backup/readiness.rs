@@ -1,5 +1,7 @@
-//! The job `ready-for-backups`: each host of a workload checks that it could make and restore its backups,
-//! before a failover shows that it cannot. It changes nothing.
+//! The job `ready-for-backups` checks that this host could make and restore the backups of its workloads.
+//!
+//! Without this check, a missing program or password on a standby host would be noticed only after a
+//! failover. The job changes nothing.
 
 use std::process::Command;
 use std::time::Duration;
@@ -19,8 +21,8 @@ use crate::sandbox::Sandbox;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// The backups that this host may have to make.
 pub(super) struct BackupReadinessJob {
+    /// The backups that this host may have to make.
     pub(super) backups: Vec<LocalBackup>,
 }
 
@@ -50,42 +52,54 @@ impl Job for BackupReadinessJob {
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        let mut lacks: Vec<JobFailure> = Vec::new();
+        let mut failures = Vec::new();
         for backup in &self.backups {
             run.report_step(&format!("checking backup {}", backup.settings.name));
-            let ledger = BackupLedger::read(backup);
-            let of_tools = tool::tools_for(backup)
-                .into_iter()
-                .filter_map(|tool| reaches(backup, tool.as_ref(), &ledger, run).err());
-            let of_host = programs(backup).into_iter().chain(users(backup, &ledger)).map(JobFailure::from);
-            let mut own: Vec<JobFailure> = of_tools.map(JobError::into_failure).chain(of_host).collect();
-            own.dedup();
             let effect = format!("this host could not make or restore backup {}", backup.settings.name);
-            lacks.extend(own.into_iter().map(|why| why.with_prefix(&effect)));
+            failures
+                .extend(find_problems(backup, run).into_iter().map(|problem| problem.with_prefix(&effect)));
         }
+
+        // Restore tests run in a sandbox.
         if self.backups.iter().any(|backup| backup.settings.restore_test.is_some()) {
-            let nothing = Sandbox::new("/run/palisade/jobs".as_ref()).wrap_command(&Command::new("true"))?;
-            lacks.extend(
-                run.query(&mut { nothing })
-                    .err()
-                    .map(|why| why.into_failure().with_prefix("this host could not run a restore test")),
-            );
+            let mut probe =
+                Sandbox::new("/run/palisade/jobs".as_ref()).wrap_command(&Command::new("true"))?;
+            if let Err(error) = run.query(&mut probe) {
+                failures.push(error.into_failure().with_prefix("this host could not run a restore test"));
+            }
         }
-        match JobFailure::combine_all(lacks) {
+
+        match JobFailure::combine_all(failures) {
             None => Ok("this host could make and restore its backups".to_owned().into()),
-            Some(lack) => Err(lack.into()),
+            Some(failure) => Err(failure.into()),
         }
     }
 }
 
-/// The tool runs, and opens the right repository with this host's logins.
-fn reaches(
+fn find_problems(backup: &LocalBackup, run: &JobRun<'_>) -> Vec<JobFailure> {
+    let ledger = BackupLedger::read(backup);
+    let mut host_problems = find_missing_programs(backup);
+    host_problems.extend(find_mismatched_users(backup, &ledger));
+
+    let mut problems = Vec::new();
+    for tool in tool::tools_for(backup) {
+        if let Err(error) = check_repository_access(backup, tool.as_ref(), &ledger, run) {
+            problems.push(error.into_failure());
+        }
+    }
+    problems.extend(host_problems.into_iter().map(JobFailure::from));
+    problems.dedup();
+    problems
+}
+
+/// Checks that the tool runs, and can open the right repository with this host's credentials.
+fn check_repository_access(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
     ledger: &BackupLedger,
     run: &JobRun<'_>,
 ) -> Result<(), JobError> {
-    // Before the first backup, this would only repeat the alarm of the backup.
+    // A repository that was never created is already reported by the backup job.
     if repository::unavailable_reason(backup, tool.repository(), ledger).is_none()
         && tool.identity(run)? == RepositoryIdentity::Missing
     {
@@ -95,39 +109,44 @@ fn reaches(
     tool.check_host(run)
 }
 
-/// The administrator's own programs that are missing.
-fn programs(backup: &LocalBackup) -> Vec<String> {
+/// Returns a message for each configured custom program that is not installed.
+fn find_missing_programs(backup: &LocalBackup) -> Vec<String> {
     let settings = &backup.settings;
-    let mut all = vec![
+    let mut commands = vec![
         settings.pre_command.as_ref(),
         settings.post_command.as_ref(),
-        settings.restore_test.as_ref().and_then(|prove| prove.check_command.as_ref()),
+        settings.restore_test.as_ref().and_then(|test| test.check_command.as_ref()),
     ];
-    if let BackupTool::Command(own) = &settings.tool {
-        all.extend([Some(&own.save), Some(&own.restore), own.delete.as_ref(), own.verify.as_ref()]);
+    if let BackupTool::Command(custom) = &settings.tool {
+        commands.extend([
+            Some(&custom.save),
+            Some(&custom.restore),
+            custom.delete.as_ref(),
+            custom.verify.as_ref(),
+        ]);
     }
-    let missing = all
+    let missing = commands
         .into_iter()
         .flatten()
-        .filter_map(|words| words.first())
+        .filter_map(|argv| argv.first())
         .filter(|name| program::find(name).is_none());
     missing.map(|name| format!("the program {name} is missing. Install it")).collect()
 }
 
-/// A restore gives each file the number of its owner, not the name.
-fn users(backup: &LocalBackup, ledger: &BackupLedger) -> Vec<String> {
-    let differs = |(name, uid): (String, u32)| match User::from_name(&name)
-        .ok()
-        .flatten()
-        .map(|user| user.uid.as_raw())
-    {
-        Some(here) if here == uid => None,
-        Some(here) => Some(format!(
-            "the saved files belong to {name} with uid {uid}, but {name} has uid {here} here. Give {name} the same uid on every host"
-        )),
-        None => Some(format!(
-            "the saved files belong to {name}, but this host has no such user. Create {name} with uid {uid}"
-        )),
-    };
-    ledger.series(backup).owner_uids.into_iter().filter_map(differs).collect()
+/// Returns a message for each owner of saved files who is missing on this host, or has another uid. A restore
+/// assigns files by uid, not by user name.
+fn find_mismatched_users(backup: &LocalBackup, ledger: &BackupLedger) -> Vec<String> {
+    let mut messages = Vec::new();
+    for (name, uid) in ledger.series(backup).owner_uids {
+        match User::from_name(&name).ok().flatten().map(|user| user.uid.as_raw()) {
+            Some(local_uid) if local_uid == uid => {}
+            Some(local_uid) => messages.push(format!(
+                "the saved files belong to {name} with uid {uid}, but {name} has uid {local_uid} here. Give {name} the same uid on every host"
+            )),
+            None => messages.push(format!(
+                "the saved files belong to {name}, but this host has no such user. Create {name} with uid {uid}"
+            )),
+        }
+    }
+    messages
 }

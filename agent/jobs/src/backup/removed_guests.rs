@@ -1,5 +1,7 @@
-//! Finds the repositories of guests that the table with `guests = true` has saved, and that the configuration
-//! no longer has.
+//! Finds the repositories of guests (virtual machines) that have been removed from the configuration.
+//!
+//! The backup table with `guests = true` gives each guest a repository of its own, from which the guest can
+//! still be restored after its removal.
 
 use super::LocalBackup;
 use super::ledger::BackupLedger;
@@ -7,8 +9,8 @@ use super::tool::{self, RepositoryIdentity};
 use crate::run::JobRun;
 
 impl LocalBackup {
-    /// Whether any of its repositories may exist. One that does not answer counts, so that the caller reports
-    /// its error.
+    /// Whether any of this backup's repositories may exist. An unreachable one counts as existing, so that
+    /// the caller goes on to report the error.
     #[must_use]
     pub fn may_have_repository(&self) -> bool {
         let run = JobRun::for_queries();
@@ -17,8 +19,8 @@ impl LocalBackup {
             .any(|tool| !matches!(tool.identity(&run), Ok(RepositoryIdentity::Missing)))
     }
 
-    /// Whether the cluster has stored a backup in one of its repositories. A directory must still exist, but
-    /// no server is asked.
+    /// Whether the ledger shows that one of this backup's repositories has been used. A local repository must
+    /// also still exist. No server is contacted.
     #[must_use]
     pub fn has_used_repository(&self) -> bool {
         let used = BackupLedger::read(self).series(self).repositories;

@@ -1,5 +1,8 @@
-//! A repository is known by its own id, not by its place: an empty mount point or another disk may be at the
-//! same place.
+//! Identifies, lists and creates the repositories of a backup.
+//!
+//! A location alone does not identify a repository, because an empty mount point or another disk may be at
+//! the same path. The id of each repository is therefore compared with those in the *ledger*, the cluster's
+//! shared record of a backup.
 
 use std::path::{Path, PathBuf};
 
@@ -16,20 +19,23 @@ use crate::job::JobError;
 use crate::mounts::{MountLayout, resolve_path};
 use crate::run::JobRun;
 
-/// Checks that the repository at its place is one that has this cluster's backups, and returns which one it
-/// is.
+/// Returns the identity of the repository. Fails unless it is known to hold this cluster's backups.
 pub(super) fn check_known(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
     ledger: &BackupLedger,
     run: &JobRun<'_>,
 ) -> Result<RepositoryIdentity, JobError> {
-    let found = identify(backup, tool, ledger, run)?;
-    Ok(unknown_repository_reason(&found, backup, tool.repository(), ledger).map_or(Ok(found), Err)?)
+    let identity = identify(backup, tool, ledger, run)?;
+    match unknown_repository_reason(&identity, backup, tool.repository(), ledger) {
+        Some(reason) => Err(reason.into()),
+        None => Ok(identity),
+    }
 }
 
-/// The repository at its place, which may be an unknown one. One that lies below the mount point of a missing
-/// share counts as missing.
+/// Returns the identity of the repository, which may be an unknown one. Fails if the repository is missing.
+/// An unknown repository also counts as missing if its mount point has changed, since the share with the real
+/// one is then probably not mounted.
 pub(super) fn identify(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -37,55 +43,56 @@ pub(super) fn identify(
     run: &JobRun<'_>,
 ) -> Result<RepositoryIdentity, JobError> {
     ledger.check_format()?;
-    let (found, repository) = (tool.identity(run)?, tool.repository());
-    let earlier = ledger
-        .series(backup)
-        .repositories
-        .remove(&repository.location)
-        .and_then(|stored| stored.last_mount_point);
-    let has_moved = || earlier.is_some() && earlier != mount_point(repository);
-    match found == RepositoryIdentity::Missing
-        || (!is_known(&found, backup, repository, ledger) && has_moved())
+    let identity = tool.identity(run)?;
+    let repository = tool.repository();
+
+    let state = ledger.series(backup).repositories.remove(&repository.location);
+    let last_mount_point = state.and_then(|state| state.last_mount_point);
+    let has_mount_changed = || last_mount_point.is_some() && last_mount_point != mount_point(repository);
+    if identity == RepositoryIdentity::Missing
+        || (!is_known(&identity, backup, repository, ledger) && has_mount_changed())
     {
-        true => Err(missing_message(backup, repository, ledger).into()),
-        false => Ok(found),
+        return Err(missing_message(backup, repository, ledger).into());
     }
+    Ok(identity)
 }
 
-/// The mount point of a repository's directory.
+/// Returns the mount point of the file system that holds a repository's directory.
 pub(super) fn mount_point(repository: &Repository) -> Option<PathBuf> {
     Some(MountLayout::read().ok()?.mount_point_of(&resolve_path(repository.local_directory()?)))
 }
 
-/// Why a repository that was found does not count.
+/// Returns a message for the operator if the repository is not a known one.
 pub(super) fn unknown_repository_reason(
-    found: &RepositoryIdentity,
+    identity: &RepositoryIdentity,
     backup: &LocalBackup,
     repository: &Repository,
     ledger: &BackupLedger,
 ) -> Option<String> {
-    (!is_known(found, backup, repository, ledger)).then(|| {
-        format!(
-            "the repository at {} is not the one that has the earlier backups. Check that the right share or disk is mounted there. To use this repository too, run `palisade backup adopt {}`",
-            repository.location, backup.settings.name
-        )
-    })
+    if is_known(identity, backup, repository, ledger) {
+        return None;
+    }
+    Some(format!(
+        "the repository at {} is not the one that has the earlier backups. Check that the right share or disk is mounted there. To use this repository too, run `palisade backup adopt {}`",
+        repository.location, backup.settings.name
+    ))
 }
 
-/// The first repository that is found at a place is the right one.
+/// Whether the repository is accepted at its location. The first one found there is always
+/// accepted.
 pub(super) fn is_known(
-    found: &RepositoryIdentity,
+    identity: &RepositoryIdentity,
     backup: &LocalBackup,
     repository: &Repository,
     ledger: &BackupLedger,
 ) -> bool {
     let ids =
         ledger.series(backup).repositories.remove(&repository.location).unwrap_or_default().repository_ids;
-    ids.is_empty() || matches!(found, RepositoryIdentity::Id(id) if ids.contains(id))
+    ids.is_empty() || matches!(identity, RepositoryIdentity::Id(id) if ids.contains(id))
 }
 
-/// A file system that /etc/fstab wants at or above this path, and that is not mounted.
-fn unmounted_above(path: &Path) -> Result<Option<PathBuf>, String> {
+/// Returns a mount point at or above `path` that is listed in /etc/fstab, but is not mounted.
+fn find_unmounted_ancestor(path: &Path) -> Result<Option<PathBuf>, String> {
     let mounted = host::mounts()?;
     let is_mounted = |point: &PathBuf| {
         let point = point.canonicalize().unwrap_or_else(|_| point.clone());
@@ -94,53 +101,59 @@ fn unmounted_above(path: &Path) -> Result<Option<PathBuf>, String> {
     Ok(host::fstab_mount_points()?.into_iter().find(|point| path.starts_with(point) && !is_mounted(point)))
 }
 
-/// Why a repository that is not at its place probably exists all the same.
+/// Returns the reason, if any, to believe that a missing repository exists but is unavailable.
 pub(super) fn unavailable_reason(
     backup: &LocalBackup,
     repository: &Repository,
     ledger: &BackupLedger,
 ) -> Option<String> {
-    let (place, name) = (&repository.location, &backup.settings.name);
-    let unmounted = match repository.local_directory().map_or(Ok(None), unmounted_above) {
-        Ok(point) => point,
-        Err(why) => {
-            return Some(format!(
-                "the repository {place} may be on a file system that is not mounted: {why}"
-            ));
+    let location = &repository.location;
+    if let Some(directory) = repository.local_directory() {
+        match find_unmounted_ancestor(directory) {
+            Ok(None) => {}
+            Ok(Some(point)) => {
+                return Some(format!(
+                    "the repository {location} is on {}, which is not mounted. Run `mount {}`",
+                    point.display(),
+                    point.display()
+                ));
+            }
+            Err(error) => {
+                return Some(format!(
+                    "the repository {location} may be on a file system that is not mounted: {error}"
+                ));
+            }
         }
-    };
-    if let Some(point) = unmounted {
-        return Some(format!(
-            "the repository {place} is on {}, which is not mounted. Run `mount {}`",
-            point.display(),
-            point.display()
-        ));
     }
-    ledger.series(backup).repositories.contains_key(place).then(|| {
-        format!(
-            "the repository {place}, which has the earlier backups, is not there on this host. If it is on a share or a disk, mount it. If it is lost for good, run `palisade backup run {name} --init --anew`"
-        )
-    })
+
+    if !ledger.series(backup).repositories.contains_key(location) {
+        return None;
+    }
+    let name = &backup.settings.name;
+    Some(format!(
+        "the repository {location}, which has the earlier backups, is not there on this host. If it is on a share or a disk, mount it. If it is lost for good, run `palisade backup run {name} --init --anew`"
+    ))
 }
 
-/// Why a repository must not be created.
-fn objection(backup: &LocalBackup, repository: &Repository, ledger: &BackupLedger) -> Option<String> {
-    // The paths may be mounted only by `before`.
-    let on_same_disk = || {
-        sources::check_separate_storage(&backup.paths, repository)
-            .err()
-            .filter(|_| backup.settings.pre_command.is_none())
-    };
-    unavailable_reason(backup, repository, ledger).or_else(on_same_disk)
+/// Returns the reason, if any, why a missing repository must not be created.
+fn creation_obstacle(backup: &LocalBackup, repository: &Repository, ledger: &BackupLedger) -> Option<String> {
+    if let Some(reason) = unavailable_reason(backup, repository, ledger) {
+        return Some(reason);
+    }
+    // A `before` program may mount the paths, so the disks that they are on now prove nothing.
+    match sources::check_separate_storage(&backup.paths, repository) {
+        Err(reason) if backup.settings.pre_command.is_none() => Some(reason),
+        Ok(()) | Err(_) => None,
+    }
 }
 
-/// The message for a repository that is not at its place.
+/// Returns the error message for a missing repository.
 pub(super) fn missing_message(
     backup: &LocalBackup,
     repository: &Repository,
     ledger: &BackupLedger,
 ) -> String {
-    objection(backup, repository, ledger).unwrap_or_else(|| {
+    creation_obstacle(backup, repository, ledger).unwrap_or_else(|| {
         format!(
             "the repository {} does not exist. If it is on a share or a disk, mount it. If it is new, run `palisade backup run {} --init`",
             repository.location, backup.settings.name
@@ -148,7 +161,7 @@ pub(super) fn missing_message(
     })
 }
 
-/// The backups in a repository, with whose they are and what is known of them. The oldest one comes first.
+/// Lists the snapshots in a repository, oldest first, annotated with what the ledger knows about them.
 pub(super) fn list_snapshots(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -157,108 +170,127 @@ pub(super) fn list_snapshots(
 ) -> Result<Vec<BackupSnapshot>, JobError> {
     ledger.check_format()?;
     let mut snapshots = tool.snapshots(run)?;
-    // Version 0.3 has noted its proofs only in the record of their job.
-    let proofs = JobFiles(&BackupTask::RestoreTest.job_name(&backup.settings.name))
+    // Version 0.3 recorded passed restore tests only in the record of their job.
+    let passed_tests = JobFiles(&BackupTask::RestoreTest.job_name(&backup.settings.name))
         .read_record()
         .unwrap_or_default()
         .history
         .passed_restore_tests;
-    for one in
-        snapshots.iter_mut().filter(|one| one.origin.is_none() && one.owner == SnapshotOwner::Unclaimed)
+    for snapshot in snapshots
+        .iter_mut()
+        .filter(|snapshot| snapshot.origin.is_none() && snapshot.owner == SnapshotOwner::Unclaimed)
     {
-        one.restore_tested |= proofs.iter().any(|proof| proof.snapshot == one.short_id());
+        snapshot.restore_tested |= passed_tests.iter().any(|test| test.snapshot == snapshot.short_id());
     }
     Ok(ledger.annotate_snapshots(backup, snapshots))
 }
 
-/// Reads from a repository under its `lock`. If the tool meets damage twice, no backup there stays proven. A
-/// connection that breaks looks like damage, so `work` is repeated, and has to begin anew.
+/// Runs `read`, and records in the ledger if it finds the repository damaged. A broken connection can look
+/// like damage, so `read` gets a second attempt, for which it has to start from scratch.
 pub(super) fn read_recording_damage<T>(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
     lock: Option<&ReadLock>,
-    mut work: impl FnMut() -> Result<T, JobError>,
+    mut read: impl FnMut() -> Result<T, JobError>,
 ) -> Result<T, JobError> {
-    match work() {
-        Err(JobError::Failed(why)) if why.cause == JobFailureCause::Corrupt => {
+    match read() {
+        Err(JobError::Failed(failure)) if failure.cause == JobFailureCause::Corrupt => {
             eprintln!("warning: {} has returned bad data, which is read again", tool.repository().location);
         }
-        ended @ (Ok(_) | Err(JobError::Failed(_) | JobError::NoLongerAssigned(_))) => return ended,
+        result @ (Ok(_) | Err(JobError::Failed(_) | JobError::NoLongerAssigned(_))) => return result,
     }
-    let why = match work() {
-        Err(JobError::Failed(why)) if why.cause == JobFailureCause::Corrupt => why,
-        ended @ (Ok(_) | Err(JobError::Failed(_) | JobError::NoLongerAssigned(_))) => return ended,
+    let mut failure = match read() {
+        Err(JobError::Failed(failure)) if failure.cause == JobFailureCause::Corrupt => failure,
+        result @ (Ok(_) | Err(JobError::Failed(_) | JobError::NoLongerAssigned(_))) => return result,
     };
-    let is_certain = !lock.is_some_and(ReadLock::was_refused);
-    let verdict =
-        if is_certain { RepositoryVerdict::Damaged(&why.message) } else { RepositoryVerdict::MaybeDamaged };
-    let unnoted = BackupLedger::record_verdict(backup, tool, verdict).err().map(JobFailure::from);
-    let doubt = "Another program had locked the repository meanwhile, and may have deleted that data. Try again first";
-    let doubt = (!is_certain).then(|| JobFailure::new(JobFailureCause::Locked, doubt.to_owned()));
-    Err(doubt.into_iter().chain(unnoted).fold(why, JobFailure::combine).into())
+
+    let was_locked_by_other = lock.is_some_and(ReadLock::was_refused);
+    let verdict = if was_locked_by_other {
+        RepositoryVerdict::MaybeDamaged
+    } else {
+        RepositoryVerdict::Damaged(&failure.message)
+    };
+    let record_result = BackupLedger::record_verdict(backup, tool, verdict);
+
+    if was_locked_by_other {
+        let hint = "Another program had locked the repository meanwhile, and may have deleted that data. Try again first";
+        failure = failure.combine(JobFailure::new(JobFailureCause::Locked, hint.to_owned()));
+    }
+    if let Err(error) = record_result {
+        failure = failure.combine(error.into());
+    }
+    Err(failure.into())
 }
 
 impl LocalBackup {
-    /// The backups of any owner in each repository, the oldest first, or why a repository does not tell.
+    /// Lists the snapshots in each repository, oldest first and regardless of their owner.
     #[must_use]
     pub fn snapshots(&self) -> Vec<Result<Vec<BackupSnapshot>, String>> {
-        let (run, ledger) = (JobRun::for_queries(), BackupLedger::read(self));
+        let run = JobRun::for_queries();
+        let ledger = BackupLedger::read(self);
         tool::tools_for(self)
             .iter()
-            .map(|tool| list_snapshots(self, tool.as_ref(), &ledger, &run).map_err(|why| why.to_string()))
+            .map(|tool| list_snapshots(self, tool.as_ref(), &ledger, &run).map_err(|error| error.to_string()))
             .collect()
     }
 
-    /// A sentence for each period to whose every second a database can be restored.
+    /// Describes each period within which a database can be restored to any second.
     #[must_use]
     pub fn describe_recovery_windows(&self) -> Vec<String> {
         let mut sentences = Vec::new();
         for tool in tool::tools_for(self) {
-            let place = &tool.repository().location;
+            let location = &tool.repository().location;
             match tool.recovery_windows(&JobRun::for_queries()) {
                 Ok(periods) => sentences.extend(periods.iter().map(|period| {
                     let [from, until] = [period.start(), period.end()]
                         .map(|second| crate::time::format_utc_ms(second.saturating_mul(1000)));
-                    format!("Every second from {from} to {until} can be restored from {place}")
+                    format!("Every second from {from} to {until} can be restored from {location}")
                 })),
-                Err(why) => sentences.push(format!("The WAL in {place} cannot be listed: {why}")),
+                Err(error) => sentences.push(format!("The WAL in {location} cannot be listed: {error}")),
             }
         }
         sentences
     }
 
-    /// Creates the repositories that do not exist yet, and returns their places. `anew`: also one that has
-    /// had backups.
+    /// Creates the missing repositories and returns their locations. With `anew`, this includes repositories
+    /// that have had backups.
     ///
     /// # Errors
-    /// A repository cannot be created, or may only be unmounted.
+    /// Fails if a repository cannot be created, or may merely be unmounted.
     pub fn create_repositories(&self, anew: bool) -> Result<Vec<String>, JobError> {
-        let (run, tools) = (JobRun::for_queries(), tool::tools_for(self));
+        let run = JobRun::for_queries();
+        let tools = tool::tools_for(self);
         let ledger = if anew { BackupLedger::default() } else { BackupLedger::read(self) };
         ledger.check_format()?;
+
         let mut missing = Vec::new();
         for tool in &tools {
             if tool.identity(&run)? == RepositoryIdentity::Missing {
-                objection(self, tool.repository(), &ledger)
-                    .map_or(Ok(()), |why| Err(format!("nothing was created: {why}")))?;
+                if let Some(obstacle) = creation_obstacle(self, tool.repository(), &ledger) {
+                    return Err(format!("nothing was created: {obstacle}").into());
+                }
                 missing.push(tool);
             }
         }
+
         for tool in &missing {
-            let place = &tool.repository().location;
+            let location = &tool.repository().location;
             tool.create_repository(&run)?;
             match tool.identity(&run)? {
                 RepositoryIdentity::Missing => {
                     return Err(
-                        format!("the repository {place} is still missing after it was created").into()
+                        format!("the repository {location} is still missing after it was created").into()
                     );
                 }
                 RepositoryIdentity::WithoutId => {}
-                RepositoryIdentity::Id(id) => drop(BackupLedger::update(self, None, |ledger| {
-                    let stored = ledger.repository_entry_mut(self, place);
-                    stored.repository_ids.insert(id.clone());
-                    stored.damage.remove("");
-                })?),
+                RepositoryIdentity::Id(id) => {
+                    BackupLedger::update(self, None, |ledger| {
+                        let state = ledger.repository_entry_mut(self, location);
+                        state.repository_ids.insert(id.clone());
+                        // Damage that was recorded without a repository id cannot concern the new repository.
+                        state.damage.remove("");
+                    })?;
+                }
             }
         }
         Ok(missing.iter().map(|tool| tool.repository().location.clone()).collect())

@@ -1,11 +1,15 @@
-//! The job `prove-NAME`: restores the newest backup into a scratch folder, starts it, asks it, and measures
-//! both. It has only what a new machine would have, and changes neither the live data nor a backup. The disks
-//! of a guest are read but not stored, if its backup has a view: the guest then runs from empty overlays.
+//! The job `prove-NAME` tests that the newest backup can be restored.
+//!
+//! The job restores the backup into a scratch folder, starts the workload's software on it in a sandbox, runs
+//! the administrator's `check` program, and records the time taken and the age of the data. The test uses
+//! only what a new machine would have, and changes neither the live data nor the backup. Where possible, a
+//! guest's disks are read in full but not stored, and the guest boots from empty overlay images on top of the
+//! backup.
 
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::jobs::{JobFailureCause, PassedRestoreTest};
@@ -25,44 +29,49 @@ use crate::run::JobRun;
 use crate::sandbox::Sandbox;
 use crate::{program, time, with_path};
 
-/// A year of weekly proofs stays on the record.
-const PROOFS_MAX: usize = 53;
+/// The job's record keeps a year of weekly tests.
+const RECORDED_TESTS_MAX: usize = 53;
 
-/// Each proof has an empty cache in this folder.
-const CACHES: &str = "/var/cache/palisade";
+/// Each test gets an empty cache in this folder, as a new machine would have.
+const CACHE_PARENT_FOLDER: &str = "/var/cache/palisade";
 
 pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
     let settings =
         backup.settings.restore_test.as_ref().ok_or_else(|| "this backup has no restore test".to_owned())?;
-    let (ledger, mut worst) = (BackupLedger::read(backup), None::<PassedRestoreTest>);
-    let cache = Path::new(CACHES).join(format!("{}-{}", run.files.0, std::process::id()));
+    let ledger = BackupLedger::read(backup);
+    let cache = Path::new(CACHE_PARENT_FOLDER).join(format!("{}-{}", run.files.0, std::process::id()));
     let backup = &LocalBackup { fresh_cache_folder: Some(cache.clone()), ..backup.clone() };
-    let proven = backup.for_each_repository(|tool| {
+
+    let mut slowest: Option<PassedRestoreTest> = None;
+    let output = backup.for_each_repository(|tool| {
         restore::create_stage(&cache, run)?;
         let lock = tool.lock_for_reading();
-        let proof = repository::read_recording_damage(backup, tool, lock.as_ref(), || {
-            prove_newest(backup, settings, tool, &ledger, run)
+        let test = repository::read_recording_damage(backup, tool, lock.as_ref(), || {
+            test_newest_snapshot(backup, settings, tool, &ledger, run)
         });
         drop(lock);
         run.clean_up()?;
-        let proof = proof.map_err(|why| why.with_prefix("the backup has not passed its restore test"))?;
-        let result = format!(
+        let test = test.map_err(|error| error.with_prefix("the backup has not passed its restore test"))?;
+        let summary = format!(
             "restored snapshot {} in {}. Its data was {} old",
-            proof.snapshot,
-            format_duration(proof.recovery_ms),
-            format_duration(proof.data_age_ms)
+            test.snapshot,
+            format_duration(test.recovery_ms),
+            format_duration(test.data_age_ms)
         );
-        // A restore may need the slower repository.
-        worst = worst.take().into_iter().chain([proof]).max_by_key(|proof| proof.recovery_ms);
-        Ok(result.into())
+        // The slowest test is recorded, because a real restore may have to use that repository.
+        if slowest.as_ref().is_none_or(|slowest| test.recovery_ms >= slowest.recovery_ms) {
+            slowest = Some(test);
+        }
+        Ok(summary.into())
     })?;
-    let proofs = &mut run.history.borrow_mut().passed_restore_tests;
-    proofs.extend(worst);
-    proofs.drain(..proofs.len().saturating_sub(PROOFS_MAX));
-    Ok(proven)
+
+    let recorded_tests = &mut run.history.borrow_mut().passed_restore_tests;
+    recorded_tests.extend(slowest);
+    recorded_tests.drain(..recorded_tests.len().saturating_sub(RECORDED_TESTS_MAX));
+    Ok(output)
 }
 
-fn prove_newest(
+fn test_newest_snapshot(
     backup: &LocalBackup,
     settings: &RestoreTest,
     tool: &dyn RepositoryTool,
@@ -71,25 +80,28 @@ fn prove_newest(
 ) -> Result<PassedRestoreTest, JobError> {
     repository::check_known(backup, tool, ledger, run)?;
     let snapshot = selection::select_for_restore_test(backup, tool, ledger, run)?;
-    let stored = ledger.series(backup).repositories.remove(&snapshot.repository);
-    let proof = match stored.and_then(|stored| stored.live_image) {
+    let state = ledger.series(backup).repositories.remove(&snapshot.repository);
+    let result = match state.and_then(|state| state.live_image) {
         Some(image) => Err(sources::live_image_warning(&image).into()),
-        None => prove(backup, settings, tool, &snapshot, run),
+        None => test_snapshot(backup, settings, tool, &snapshot, run),
     };
-    let is_about_backup = match &proof {
+
+    // A failure with a known cause, such as a full disk or an unreachable repository, is not recorded against
+    // this snapshot.
+    let is_conclusive = match &result {
         Ok(_) => true,
-        Err(JobError::Failed(why)) => why.cause == JobFailureCause::Other,
+        Err(JobError::Failed(error)) => error.cause == JobFailureCause::Other,
         Err(JobError::NoLongerAssigned(_)) => false,
     };
-    if is_about_backup {
+    if is_conclusive {
         BackupLedger::update(backup, None, |ledger| {
-            ledger.record_restore_test(backup, &snapshot, proof.is_ok())
+            ledger.record_restore_test(backup, &snapshot, result.is_ok())
         })?;
     }
-    proof
+    result
 }
 
-fn prove(
+fn test_snapshot(
     backup: &LocalBackup,
     settings: &RestoreTest,
     tool: &dyn RepositoryTool,
@@ -98,22 +110,14 @@ fn prove(
 ) -> Result<PassedRestoreTest, JobError> {
     let now = SystemTime::now();
     let bytes = tool.restore_bytes(snapshot, run).unwrap_or(0);
-    // Others may have files in a folder that an administrator has chosen.
-    let scratch = Some(settings.folder.join(run.files.0)).filter(|usual| PrivateFiles.owns(usual));
-    let scratch =
-        scratch.unwrap_or_else(|| settings.folder.join(format!("{WORK_NAME_MARKER}{}", run.files.0)));
-    if !settings.folder.exists() {
-        fs::create_dir_all(&settings.folder).map_err(with_path(&settings.folder))?;
-        allow_traversal(&settings.folder)?;
-    }
-    restore::create_stage(&scratch, run)?;
+    let scratch = create_scratch_folder(settings, run)?;
     run.space_budget.replace(Some(SpaceBudget::new(&scratch, bytes, settings.max_bytes)?));
 
-    let begun = Instant::now();
+    let started = Instant::now();
     run.report_step(restore::RESTORING_STEP);
     let server = serve_disks(tool, snapshot, &scratch, run)?;
     let backup_socket = server.as_ref().map(|_| Path::new(guest::scratch::BACKUP_SOCKET));
-    let mut reached = now;
+    let mut restored_to_time = now;
     for path in &super::restore_paths::outermost_paths(&snapshot.paths) {
         let fetched = restore::fetch_path(
             tool,
@@ -135,32 +139,58 @@ fn prove(
             },
             run,
         )?;
-        fetched.gap_reason.map_or(Ok(()), Err)?;
-        reached = reached.min(fetched.restored_to_time);
+        if let Some(gap) = fetched.gap_reason {
+            return Err(gap.into());
+        }
+        restored_to_time = restored_to_time.min(fetched.restored_to_time);
     }
     if !snapshot.paths.iter().any(|path| sources::has_file(&path_below(&scratch, path))) {
         return Err("it has no file. Check that its file systems are mounted".to_owned().into());
     }
+
     run.report_step("asking the restored copy");
     if backup.workload.is_none() {
-        let file = path_below(&scratch, Path::new(CONFIG_PATH));
-        let text = fs::read_to_string(&file).map_err(with_path(&file))?;
-        Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG_PATH)
-            .map_err(|error| format!("the restored configuration is not valid: {error}"))?;
+        check_restored_config(&scratch)?;
     }
-    let check = RestoreCheckProgram { settings, scratch: &scratch, reached, has_overlays: server.is_some() };
+    let check =
+        RestoreCheckProgram { settings, scratch: &scratch, restored_to_time, has_overlays: server.is_some() };
     tool.test_restored(snapshot, &scratch, &check, run)?;
-    let recovery_ms = duration_ms(begun.elapsed());
+
+    let recovery_ms = duration_ms(started.elapsed());
     Ok(PassedRestoreTest {
         started_unix_ms: time::unix_seconds(now) * 1000,
         snapshot: snapshot.short_id().to_owned(),
-        data_age_ms: duration_ms(now.duration_since(reached).unwrap_or_default()),
+        data_age_ms: duration_ms(now.duration_since(restored_to_time).unwrap_or_default()),
         recovery_ms,
     })
 }
 
-/// Reads every block of a guest's backup without storing it, and then serves the disks to the guest of the
-/// test. `None`: the backup has to be copied instead.
+fn create_scratch_folder(settings: &RestoreTest, run: &JobRun<'_>) -> Result<PathBuf, String> {
+    // A parent folder that an administrator has chosen may hold other files, so a reserved name is used
+    // there.
+    let mut scratch = settings.folder.join(run.files.0);
+    if !PrivateFiles.owns(&scratch) {
+        scratch = settings.folder.join(format!("{WORK_NAME_MARKER}{}", run.files.0));
+    }
+    if !settings.folder.exists() {
+        fs::create_dir_all(&settings.folder).map_err(with_path(&settings.folder))?;
+        allow_traversal(&settings.folder)?;
+    }
+    restore::create_stage(&scratch, run)?;
+    Ok(scratch)
+}
+
+/// Checks that the restored backup of a host contains a valid cluster configuration.
+fn check_restored_config(scratch: &Path) -> Result<(), String> {
+    let file = path_below(scratch, Path::new(CONFIG_PATH));
+    let text = fs::read_to_string(&file).map_err(with_path(&file))?;
+    Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG_PATH)
+        .map_err(|error| format!("the restored configuration is not valid: {error}"))?;
+    Ok(())
+}
+
+/// Reads every block of a guest's backup without storing it, and then serves the disks to the test guest.
+/// Returns `None` if the backup cannot be served, and has to be copied instead.
 fn serve_disks(
     tool: &dyn RepositoryTool,
     snapshot: &BackupSnapshot,
@@ -179,12 +209,12 @@ fn serve_disks(
     Ok(Some(DiskServer::start(&socket, disks, read, |_| false)?))
 }
 
-/// The administrator's program that asks a restored copy.
+/// The administrator's `check` program, which examines a restored copy.
 pub(super) struct RestoreCheckProgram<'a> {
     settings: &'a RestoreTest,
     scratch: &'a Path,
-    /// The moment whose data the copy has.
-    reached: SystemTime,
+    /// The point in time that the restored data reflects.
+    restored_to_time: SystemTime,
     has_overlays: bool,
 }
 
@@ -194,44 +224,47 @@ impl RestoreCheckProgram<'_> {
         self.has_overlays
     }
 
-    /// How long a restored guest has to show a sign of life. `None`: the program decides.
+    /// Returns the time within which a restored guest must show a sign of life, or `None` if the `check`
+    /// program decides instead.
     pub(super) fn boot_timeout(&self) -> Option<Duration> {
-        self.settings.check_command.is_none().then(|| Duration::from_millis(self.settings.boot_timeout.0))
+        match self.settings.check_command {
+            Some(_) => None,
+            None => Some(Duration::from_millis(self.settings.boot_timeout.0)),
+        }
     }
 
-    /// Runs the program, if there is one. The `variables` tell it where it finds the copy.
+    /// Runs the program, if one is configured. The environment `variables` tell it where to find the copy.
     pub(super) fn run(
         &self,
         sandbox: &Sandbox,
         variables: &[(&str, &OsStr)],
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let Some(words) = &self.settings.check_command else { return Ok(()) };
-        let mut check = program::command_from_argv(words);
+        let Some(argv) = &self.settings.check_command else { return Ok(()) };
+        let mut check = program::command_from_argv(argv);
         check
             .env("PALISADE_FOLDER", self.scratch)
-            .env("PALISADE_TIME", time::format_utc(self.reached))
+            .env("PALISADE_TIME", time::format_utc(self.restored_to_time))
             .envs(variables.iter().copied());
-        let mut last = String::new();
-        let ended = run.run_program(&mut sandbox.wrap_command(&check)?, &mut |line| {
-            last = line.chars().filter(|letter| !letter.is_control()).take(200).collect()
+        let mut last_line = String::new();
+        let exit = run.run_program(&mut sandbox.wrap_command(&check)?, &mut |line| {
+            last_line = line.chars().filter(|character| !character.is_control()).take(200).collect()
         })?;
-        let said = if ended.stderr_lines.is_empty() { last } else { ended.stderr_lines.join(" ") };
-        match ended.status.success() {
-            true => Ok(()),
-            false => {
-                Err(format!("the `check` of the restored copy has failed ({}): {said}", ended.status).into())
-            }
+        if exit.status.success() {
+            return Ok(());
         }
+        let message = if exit.stderr_lines.is_empty() { last_line } else { exit.stderr_lines.join(" ") };
+        Err(format!("the `check` of the restored copy has failed ({}): {message}", exit.status).into())
     }
 }
 
-/// Other users may reach what they know below this folder, such as PostgreSQL its restored data.
+/// Lets other users pass through a folder without listing it. PostgreSQL, for example, has to reach its
+/// restored data.
 pub(super) fn allow_traversal(folder: &Path) -> Result<(), String> {
     fs::set_permissions(folder, fs::Permissions::from_mode(0o711)).map_err(with_path(folder))
 }
 
-/// Makes the folders from a stage down to `folder`, so that other users can pass them.
+/// Creates `folder`, and lets other users pass through all folders from `stage` down to it.
 pub(super) fn create_traversable_folders(stage: &Path, folder: &Path) -> Result<(), String> {
     fs::create_dir_all(folder).map_err(with_path(folder))?;
     folder.ancestors().take_while(|folder| folder.starts_with(stage)).try_for_each(allow_traversal)

@@ -1,4 +1,8 @@
-//! The job `backup-NAME`: makes a backup in each repository, and then has the old ones deleted.
+//! The job `backup-NAME` saves a snapshot to each repository, and then applies the retention policy.
+//!
+//! A run has three phases: it inspects each repository, saves to those in which a backup is due, and deletes
+//! old snapshots. A failure in one repository does not stop the others. The results are recorded in the
+//! *ledger*, the cluster's shared record of a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -9,10 +13,10 @@ use palisade_client::jobs::JobFailureCause;
 use palisade_config::Schedule;
 use palisade_os::time::duration_ms;
 
-use super::ledger::BackupLedger;
+use super::ledger::{BackupLedger, LastBackup};
 use super::retention_hold::{MANUAL_HOLD_DAYS, RetentionHold};
 use super::shrink_detection::SizeSample;
-use super::tool::{self, BackupSnapshot, RepositoryIdentity, RepositoryTool};
+use super::tool::{self, BackupSnapshot, RepositoryIdentity, RepositoryTool, SavedBackup};
 use super::{
     LocalBackup, SnapshotOwner, expire, format_size, guest, hooks, new_guest_repository, repository,
     snapshot_marks, sources, vanished,
@@ -22,367 +26,474 @@ use crate::job::{JobError, JobOutput};
 use crate::run::JobRun;
 use crate::{due, time};
 
-/// The step in which the data is read.
+/// The progress label for the step in which the tool reads the data.
 pub(super) const SAVING_STEP: &str = "saving";
-/// If no size is on record, so many earlier backups are measured.
-const SAMPLES: usize = 4;
+/// The number of earlier snapshots that are measured if the ledger has no size on record.
+const BASELINE_SAMPLES: usize = 4;
 
-/// A repository in the course of a run.
-enum Turn {
-    /// It has these backups, and needs another one.
-    Due(RepositoryIdentity, Vec<BackupSnapshot>),
-    /// It has these backups, with the new one.
-    Saved(Vec<BackupSnapshot>, String),
-    Ended(Result<JobOutput, JobError>),
+/// How far a run has got with one repository. The lists hold all snapshots in the repository.
+enum RepositoryPhase {
+    Due {
+        identity: RepositoryIdentity,
+        earlier: Vec<BackupSnapshot>,
+    },
+    /// The new snapshot is saved, but retention has not been applied yet.
+    Saved {
+        snapshots: Vec<BackupSnapshot>,
+        summary: String,
+    },
+    Finished(Result<JobOutput, JobError>),
 }
 
-impl Turn {
+impl RepositoryPhase {
+    /// Confines a failure to its repository. The whole run ends only if the job has left this host.
+    fn from_result(result: Result<Self, JobError>) -> Result<Self, JobError> {
+        match result {
+            Err(error @ JobError::Failed(_)) => Ok(Self::Finished(Err(error))),
+            Ok(_) | Err(JobError::NoLongerAssigned(_)) => result,
+        }
+    }
+
     fn has_failed(&self) -> bool {
-        matches!(self, Self::Ended(Err(_)))
+        matches!(self, Self::Finished(Err(_)))
     }
 }
 
-struct Saving<'a> {
+/// The state of one run of the job.
+struct BackupRun<'a> {
     backup: &'a LocalBackup,
     run: &'a JobRun<'a>,
     ledger: BackupLedger,
-    begun_ms: u64,
-    /// Why a repository does not count, by its place. It gets its backup, which is better than none, but
-    /// nothing is deleted there.
-    unknown: BTreeMap<String, String>,
+    started_ms: u64,
+    /// The error message for each repository with an unknown id, by location. Such a repository still gets a
+    /// snapshot, which is better than none, but nothing is deleted from it.
+    unknown_repositories: BTreeMap<String, String>,
     warnings: Vec<JobFailure>,
 }
 
 pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
     run.report_step("asking the repository");
-    let backup = &LocalBackup {
-        is_manual: run.is_requested_by_operator && !backup.take_next_is_routine(),
-        ..backup.clone()
+    let is_manual = run.is_requested_by_operator && !backup.take_next_is_routine();
+    let backup = &LocalBackup { is_manual, ..backup.clone() };
+    let tools = tool::tools_for(backup);
+    let mut backup_run = BackupRun {
+        backup,
+        run,
+        ledger: BackupLedger::read(backup),
+        started_ms: time::now_ms(),
+        unknown_repositories: BTreeMap::new(),
+        warnings: Vec::new(),
     };
-    let (tools, mut saving) = (
-        tool::tools_for(backup),
-        Saving {
-            backup,
-            run,
-            ledger: BackupLedger::read(backup),
-            begun_ms: time::now_ms(),
-            unknown: BTreeMap::new(),
-            warnings: Vec::new(),
-        },
-    );
-    let mut turns =
-        tools.iter().map(|tool| or_ended(saving.look(tool.as_ref()))).collect::<Result<Vec<_>, _>>()?;
-    let mut warnings: Vec<JobFailure> = Vec::new();
-    // `before` may mount a repository, or wake its server.
-    let may_appear = |turn: &Turn| backup.settings.pre_command.is_some() && turn.has_failed();
-    if turns.iter().any(|turn| matches!(turn, Turn::Due(..)) || may_appear(turn)) {
-        warnings.extend(
-            hooks::run_with_hooks(backup, run, || {
-                let mut has_appeared = false;
-                for (tool, turn) in tools.iter().zip(&mut turns) {
-                    if may_appear(turn) {
-                        *turn = or_ended(saving.look(tool.as_ref()))?;
-                        has_appeared |= !turn.has_failed();
-                    }
-                    if let Turn::Due(identity, earlier) = turn {
-                        *turn = or_ended(saving.save(tool.as_ref(), identity, earlier))?;
-                    }
-                }
-                // Otherwise `after` comes first: it may end a pause of the service, and deleting can take
-                // long.
-                if has_appeared {
-                    saving.expire(&tools, &mut turns);
-                }
-                Ok(!turns.iter().any(Turn::has_failed))
-            })?
-            .map(JobFailure::from),
-        );
+
+    let mut phases = Vec::new();
+    for tool in &tools {
+        phases.push(RepositoryPhase::from_result(backup_run.inspect(tool.as_ref()))?);
     }
-    saving.expire(&tools, &mut turns);
-    let mut turns = turns.into_iter();
-    let ended = backup.for_each_repository(|tool| match turns.next() {
-        Some(Turn::Ended(Ok(JobOutput { summary: result, warning, .. })))
-            if let Some(why) = saving.unknown.get(&tool.repository().location) =>
-        {
-            Err(warning
-                .into_iter()
-                .fold(JobFailure::from(format!("{why}. {result}")), JobFailure::combine)
-                .into())
-        }
-        Some(Turn::Ended(ended)) => ended,
-        Some(Turn::Due(..) | Turn::Saved(..)) | None => Err("nothing was saved".to_owned().into()),
-    });
-    warnings.append(&mut saving.warnings);
-    warnings.splice(..0, expire::shrink_warning(backup, &saving.ledger));
-    match ended {
-        Ok(succeeded) => {
-            warnings.extend(succeeded.warning);
-            Ok(JobOutput { warning: JobFailure::combine_all(warnings), ..succeeded })
-        }
-        Err(JobError::Failed(why)) => Err(warnings.into_iter().fold(why, JobFailure::combine).into()),
-        Err(elsewhere @ JobError::NoLongerAssigned(_)) => Err(elsewhere),
-    }
+
+    let has_work = phases
+        .iter()
+        .any(|phase| matches!(phase, RepositoryPhase::Due { .. }) || backup_run.may_appear_after_hook(phase));
+    let hook_error = if has_work {
+        hooks::run_with_hooks(backup, run, || backup_run.save_all(&tools, &mut phases))?
+    } else {
+        None
+    };
+
+    backup_run.expire(&tools, &mut phases);
+    backup_run.into_result(phases, hook_error)
 }
 
-/// A failure ends only the turn of its repository.
-fn or_ended(turn: Result<Turn, JobError>) -> Result<Turn, JobError> {
-    match turn {
-        Err(failed @ JobError::Failed(_)) => Ok(Turn::Ended(Err(failed))),
-        Ok(_) | Err(JobError::NoLongerAssigned(_)) => turn,
-    }
-}
-
-impl Saving<'_> {
-    fn look(&mut self, tool: &dyn RepositoryTool) -> Result<Turn, JobError> {
-        let Self { backup, run, ledger, unknown, warnings, .. } = self;
+impl BackupRun<'_> {
+    /// Identifies and lists a repository, and decides whether a backup is due there.
+    fn inspect(&mut self, tool: &dyn RepositoryTool) -> Result<RepositoryPhase, JobError> {
+        let Self { backup, run, ledger, unknown_repositories, warnings, .. } = self;
         if backup.settings.is_guest_backup() {
             new_guest_repository::create_repository(backup, tool, ledger, run)?;
         }
-        let (find, place) = (|| repository::identify(backup, tool, ledger, run), &tool.repository().location);
+
+        let identify = || repository::identify(backup, tool, ledger, run);
         let (identity, earlier) = match tool.as_sync() {
             Some(tool) => {
-                run.in_parallel(find, |run| repository::list_snapshots(backup, tool, ledger, run))?
+                run.in_parallel(identify, |run| repository::list_snapshots(backup, tool, ledger, run))?
             }
-            None => (find()?, repository::list_snapshots(backup, tool, ledger, run)?),
+            None => (identify()?, repository::list_snapshots(backup, tool, ledger, run)?),
         };
-        unknown.extend(
+        if let Some(reason) =
             repository::unknown_repository_reason(&identity, backup, tool.repository(), ledger)
-                .map(|why| (place.clone(), why)),
-        );
+        {
+            unknown_repositories.insert(tool.repository().location.clone(), reason);
+        }
         warnings.extend(vanished::check(backup, tool, &identity, ledger, &earlier, run));
-        // The repository tells also if the last host died before it could tell the others.
-        let last = earlier
-            .iter()
-            .rfind(|one| one.owner == SnapshotOwner::Own && one.complete && one.age().is_some());
-        let is_recent = |age: &Duration| match &backup.settings.schedule {
-            // The next run of this host is never quite an interval after its own backup.
-            Schedule::Every(every) => *age < Duration::from_millis(every.0).mul_f32(0.9),
-            Schedule::At(times) => {
-                due::overdue_by_times(times, *age, SystemTime::now(), &time::local_zone()).is_none()
-            }
-        };
-        Ok(
-            match last
-                .and_then(BackupSnapshot::age)
-                .filter(|age| !run.is_requested_by_operator && is_recent(age))
-            {
-                Some(age) => {
-                    let result = format!(
-                        "the last backup was made {} ago, so the next one is not due yet",
-                        format_duration(duration_ms(age))
-                    );
-                    Turn::Ended(Ok(JobOutput { done_elsewhere_ago: Some(age), ..result.into() }))
-                }
-                None => Turn::Due(identity, earlier),
-            },
-        )
+
+        // The repository decides rather than the ledger, because the previous host may have died between
+        // saving a snapshot and recording it.
+        let newest = earlier.iter().rfind(|snapshot| {
+            snapshot.owner == SnapshotOwner::Own && snapshot.complete && snapshot.age().is_some()
+        });
+        if let Some(age) = newest.and_then(BackupSnapshot::age)
+            && !run.is_requested_by_operator
+            && is_recent(age, &backup.settings.schedule)
+        {
+            let summary = format!(
+                "the last backup was made {} ago, so the next one is not due yet",
+                format_duration(duration_ms(age))
+            );
+            return Ok(RepositoryPhase::Finished(Ok(JobOutput {
+                done_elsewhere_ago: Some(age),
+                ..summary.into()
+            })));
+        }
+        Ok(RepositoryPhase::Due { identity, earlier })
     }
 
+    /// A repository that has failed gets a second chance if there is a `before` program, which may mount it
+    /// or wake its server.
+    fn may_appear_after_hook(&self, phase: &RepositoryPhase) -> bool {
+        self.backup.settings.pre_command.is_some() && phase.has_failed()
+    }
+
+    /// Saves to each repository in which a backup is due. Returns whether no repository has failed.
+    fn save_all(
+        &mut self,
+        tools: &[Box<dyn RepositoryTool + '_>],
+        phases: &mut [RepositoryPhase],
+    ) -> Result<bool, JobError> {
+        let mut has_repository_appeared = false;
+        for (tool, phase) in tools.iter().zip(phases.iter_mut()) {
+            if self.may_appear_after_hook(phase) {
+                *phase = RepositoryPhase::from_result(self.inspect(tool.as_ref()))?;
+                has_repository_appeared |= !phase.has_failed();
+            }
+            if let RepositoryPhase::Due { identity, earlier } = phase {
+                *phase = RepositoryPhase::from_result(self.save(tool.as_ref(), identity, earlier))?;
+            }
+        }
+        // Deleting can take long, so it normally waits until `after` has resumed the service. But `after` may
+        // take away a repository that `before` has made available.
+        if has_repository_appeared {
+            self.expire(tools, phases);
+        }
+        Ok(!phases.iter().any(RepositoryPhase::has_failed))
+    }
+
+    /// Saves a snapshot to one repository, confirms that it exists, and records it in the ledger.
     fn save(
         &mut self,
         tool: &dyn RepositoryTool,
         identity: &RepositoryIdentity,
         earlier: &[BackupSnapshot],
-    ) -> Result<Turn, JobError> {
-        let (backup, run, place) = (self.backup, self.run, &tool.repository().location);
-        let checked = tool.source_paths(run).and_then(|paths| {
-            Ok(sources::check_exist(&paths)
-                .and_then(|()| sources::check_separate_storage(&paths, tool.repository()))?)
-        });
-        checked.map_err(|why| why.with_prefix("nothing was saved"))?;
+    ) -> Result<RepositoryPhase, JobError> {
+        let Self { backup, run, .. } = *self;
+        check_sources(tool, run).map_err(|error| error.with_prefix("nothing was saved"))?;
         let mut sizes = self.ledger.series(backup).sizes;
-        let usual = sizes.baseline.take().or_else(|| largest(backup, tool, earlier, run));
-        sizes.baseline.clone_from(&usual);
-        let mut empty = sources::emptied_folders(&backup.paths, &sizes);
+        if sizes.baseline.is_none() {
+            sizes.baseline = estimate_baseline(backup, tool, earlier, run);
+        }
+        let mut emptied_folders = sources::emptied_folders(&backup.paths, &sizes);
 
         run.report_progress(SAVING_STEP, 0, 0);
         let own: Vec<BackupSnapshot> =
-            earlier.iter().filter(|one| one.owner == SnapshotOwner::Own).cloned().collect();
-        let saved = tool.save(&own, run).map_err(|why| {
-            self.note_failed(tool, earlier, &why);
-            self.make_room(tool, earlier, why)
+            earlier.iter().filter(|snapshot| snapshot.owner == SnapshotOwner::Own).cloned().collect();
+        let saved = tool.save(&own, run).map_err(|error| {
+            self.record_failed_save(tool, earlier, &error);
+            self.expire_if_full(tool, earlier, error)
         })?;
-        // The tool's word proves nothing.
+
+        // The backup counts as saved only once the repository lists it.
         run.report_step("asking the repository");
-        let all = tool.snapshots(run)?;
-        let new = all.iter().rfind(|one| one.id == saved.id || one.short_id() == saved.id);
-        let new = new.ok_or_else(|| format!("the repository does not list the new backup {}", saved.id))?;
+        let snapshots = tool.snapshots(run)?;
+        let snapshot =
+            snapshots.iter().rfind(|listed| listed.id == saved.id || listed.short_id() == saved.id);
+        let snapshot =
+            snapshot.ok_or_else(|| format!("the repository does not list the new backup {}", saved.id))?;
         let identity =
             if *identity == RepositoryIdentity::WithoutId { tool.identity(run)? } else { identity.clone() };
-        empty.extend(
-            sources::emptied_folders(&backup.paths, &sizes)
-                .into_iter()
-                .filter(|path| !empty.contains(path))
-                .collect::<Vec<_>>(),
-        );
 
-        let measured = SizeSample {
-            disk_bytes: saved.disk_bytes,
-            ..SizeSample::new(new, saved.bytes, sources::non_empty_folders(&backup.paths))
+        // A file system may also have been unmounted while the tool was running.
+        let mut newly_emptied = sources::emptied_folders(&backup.paths, &sizes);
+        newly_emptied.retain(|folder| !emptied_folders.contains(folder));
+        emptied_folders.append(&mut newly_emptied);
+        let size = SizeSample {
+            disk_bytes: saved.disk_bytes.clone(),
+            ..SizeSample::new(snapshot, saved.bytes, sources::non_empty_folders(&backup.paths))
         };
-        let live_image = guest::live_images(backup.settings.tool.paths())
-            .map(|images| images.into_iter().find(|image| tool.has_file(new, image, run).unwrap_or(true)));
+        let live_image = guest::live_images(backup.settings.tool.paths()).map(|images| {
+            images.into_iter().find(|image| tool.has_file(snapshot, image, run).unwrap_or(true))
+        });
+
         self.ledger = BackupLedger::update(backup, None, |ledger| {
             let series = ledger.series_mut(backup);
-            series.sizes.baseline = series.sizes.baseline.take().or_else(|| usual.clone());
-            series.sizes.record(measured.clone(), &empty);
+            if series.sizes.baseline.is_none() {
+                series.sizes.baseline.clone_from(&sizes.baseline);
+            }
+            series.sizes.record(size.clone(), &emptied_folders);
             series.owner_uids = sources::owning_users(backup.settings.tool.paths());
-            if backup.is_manual {
-                ledger.repository_entry_mut(backup, place).holds.set(new, RetentionHold::Manual);
+            // If libvirt does not answer, the previous value stays.
+            if let Ok(live_image) = &live_image {
+                ledger
+                    .repository_entry_mut(backup, &tool.repository().location)
+                    .live_image
+                    .clone_from(live_image);
             }
-            // The clock may have been set back.
-            ledger
-                .repository_entry_mut(backup, place)
-                .failed_runs_ms
-                .retain(|run| !run.contains(&new.time_ms()));
-            let lacks_marks =
-                ledger.annotate_snapshots(backup, all.clone()).iter().any(snapshot_marks::has_unstored_marks);
-            let stored = ledger.repository_entry_mut(backup, place);
-            stored.has_unstored_marks |= lacks_marks && !tool.repository().append_only;
-            // If libvirt does not answer, the last reading holds.
-            stored.live_image = live_image.clone().unwrap_or_else(|_| stored.live_image.take());
-            stored.last_backup_and_run_ms = Some((new.time_ms(), self.begun_ms));
-            if let (RepositoryIdentity::Id(id), false) = (&identity, self.unknown.contains_key(place)) {
-                stored.repository_ids.insert(id.clone());
-                stored.last_mount_point = repository::mount_point(tool.repository());
-            }
-            if new.origin.as_ref() != Some(&backup.origin) {
-                ledger.claim_snapshots(backup, place, std::slice::from_ref(new), &all);
-            }
-            if !self.unknown.contains_key(place) {
-                let listed = ledger.annotate_snapshots(backup, all.clone());
-                ledger.record_inventory(backup, place, &identity, &listed);
-            }
+            self.record_snapshot(ledger, tool, &identity, snapshot, &snapshots);
         })
-        .map_err(|why| format!("snapshot {} was saved, but {why}", saved.id))?;
+        .map_err(|error| format!("snapshot {} was saved, but {error}", saved.id))?;
         run.history.borrow_mut().last_backup = Some((saved.id.clone(), saved.bytes));
-        let added = saved
-            .added_bytes
-            .map(|bytes| format!(", of which {} are new", format_size(bytes)))
-            .unwrap_or_default();
-        let mut result = format!("saved {} in snapshot {}{added}", format_size(saved.bytes), new.short_id());
-        result.extend(saved.read_bytes.map(|bytes| format!(", after reading {}", format_size(bytes))));
+
+        let summary = describe_saved(backup, &saved, snapshot);
         self.warnings.extend(saved.warning.map(JobFailure::from));
-        if backup.is_manual && backup.settings.retention.is_some() {
-            result += &format!(". It stays for at least {MANUAL_HOLD_DAYS} days");
-        }
-        Ok(Turn::Saved(self.ledger.annotate_snapshots(backup, all), result))
+        Ok(RepositoryPhase::Saved { snapshots: self.ledger.annotate_snapshots(backup, snapshots), summary })
     }
 
-    /// Only after all repositories have their backup, because a shrink in one of them also holds the
-    /// deletions in the other one.
-    fn expire(&self, tools: &[Box<dyn RepositoryTool + '_>], turns: &mut [Turn]) {
-        for (tool, turn) in tools.iter().zip(turns) {
-            let Turn::Saved(all, result) = turn else { continue };
-            let stored = self
-                .ledger
-                .series(self.backup)
-                .repositories
-                .remove(&tool.repository().location)
-                .unwrap_or_default();
-            // A new chain shares no data with a damaged one.
-            let damage = self.ledger.damage(self.backup, tool.as_ref());
-            let damage = damage.filter(|_| all.iter().all(|one| one.chain.is_none())).map(|damage| {
-                let text = format!(
-                    "this backup may not be restorable, and no old ones are deleted, until `palisade backup verify {}` has passed: {}",
-                    self.backup.settings.name, damage.description
-                );
-                JobFailure::new(JobFailureCause::Corrupt, text)
-            });
-            let deletes = damage.is_none() && !self.unknown.contains_key(&tool.repository().location);
-            let deleted =
-                deletes.then(|| expire::run(self.backup, tool.as_ref(), all, &self.ledger, result, self.run));
+    /// Records the `new` snapshot in the ledger. `snapshots` lists the whole repository, including the new
+    /// one.
+    fn record_snapshot(
+        &self,
+        ledger: &mut BackupLedger,
+        tool: &dyn RepositoryTool,
+        identity: &RepositoryIdentity,
+        new: &BackupSnapshot,
+        snapshots: &[BackupSnapshot],
+    ) {
+        let backup = self.backup;
+        let location = &tool.repository().location;
+        let is_known_repository = !self.unknown_repositories.contains_key(location);
+
+        let state = ledger.repository_entry_mut(backup, location);
+        if backup.is_manual {
+            state.holds.set(new, RetentionHold::Manual);
+        }
+        // If the clock has been set back, the new snapshot may fall into the time span of a failed run.
+        state.failed_runs_ms.retain(|span| !span.contains(&new.time_ms()));
+
+        let lacks_marks = ledger
+            .annotate_snapshots(backup, snapshots.to_vec())
+            .iter()
+            .any(snapshot_marks::has_unstored_marks);
+        let state = ledger.repository_entry_mut(backup, location);
+        state.has_unstored_marks |= lacks_marks && !tool.repository().append_only;
+        state.last_backup = Some(LastBackup { time_ms: new.time_ms(), run_started_ms: self.started_ms });
+        if is_known_repository && let RepositoryIdentity::Id(id) = identity {
+            state.repository_ids.insert(id.clone());
+            state.last_mount_point = repository::mount_point(tool.repository());
+        }
+
+        if new.origin.as_ref() != Some(&backup.origin) {
+            ledger.claim_snapshots(backup, location, std::slice::from_ref(new), snapshots);
+        }
+        if is_known_repository {
+            let listed = ledger.annotate_snapshots(backup, snapshots.to_vec());
+            ledger.record_inventory(backup, location, identity, &listed);
+        }
+    }
+
+    /// Applies the retention policy to each repository that has a new snapshot. This must wait until all of
+    /// them are saved, because a shrunk snapshot in one repository also suspends deletion in the other.
+    fn expire(&self, tools: &[Box<dyn RepositoryTool + '_>], phases: &mut [RepositoryPhase]) {
+        for (tool, phase) in tools.iter().zip(phases) {
+            let RepositoryPhase::Saved { snapshots, summary } = phase else { continue };
+            let location = &tool.repository().location;
+
+            let damage_warning = self.damage_warning(tool.as_ref(), snapshots);
+            let may_delete = damage_warning.is_none() && !self.unknown_repositories.contains_key(location);
+            let deletion_result = if may_delete {
+                expire::run(self.backup, tool.as_ref(), snapshots, &self.ledger, summary, self.run)
+            } else {
+                Ok(())
+            };
             if self.backup.workload.is_some() {
-                // Only the page reads this list, and the next backup writes it anew.
+                // A failure is harmless: only the web page reads this listing, and the next backup rewrites
+                // it.
                 drop(BackupLedger::update(self.backup, None, |ledger| {
-                    ledger.record_listing(self.backup, &tool.repository().location, all)
+                    ledger.record_listing(self.backup, location, snapshots)
                 }));
             }
-            let warning = deleted
-                .and_then(Result::err)
-                .map(JobError::into_failure)
-                .or_else(|| expire::future_date_warning(all).map(JobFailure::from));
-            let live = stored.live_image.map(|image| sources::live_image_warning(&image).into());
-            let warning = JobFailure::combine_all(damage.into_iter().chain(live).chain(warning));
-            let result = format!("{result}{}", expire::describe_unclaimed(self.backup, all));
-            *turn = Turn::Ended(Ok(JobOutput { warning, ..result.into() }));
+
+            let retention_warning = match deletion_result {
+                Ok(()) => expire::future_date_warning(snapshots).map(JobFailure::from),
+                Err(error) => Some(error.into_failure()),
+            };
+            let state = self.ledger.series(self.backup).repositories.remove(location).unwrap_or_default();
+            let live_image_warning = state.live_image.map(|image| sources::live_image_warning(&image).into());
+            let warning = JobFailure::combine_all(
+                [damage_warning, live_image_warning, retention_warning].into_iter().flatten(),
+            );
+            let summary = format!("{summary}{}", expire::describe_unclaimed(self.backup, snapshots));
+            *phase = RepositoryPhase::Finished(Ok(JobOutput { warning, ..summary.into() }));
         }
     }
 
-    /// In a full repository, no backup would succeed to let a lowered `keep` take effect.
-    fn make_room(
+    /// Returns a warning if the new snapshot may share data with a damaged one.
+    fn damage_warning(&self, tool: &dyn RepositoryTool, snapshots: &[BackupSnapshot]) -> Option<JobFailure> {
+        let damage = self.ledger.damage(self.backup, tool)?;
+        // Some tools store chains, each of which begins with a full backup. A new chain shares no data with a
+        // damaged one.
+        if snapshots.iter().any(|snapshot| snapshot.chain.is_some()) {
+            return None;
+        }
+        let message = format!(
+            "this backup may not be restorable, and no old ones are deleted, until `palisade backup verify {}` has passed: {}",
+            self.backup.settings.name, damage.description
+        );
+        Some(JobFailure::new(JobFailureCause::Corrupt, message))
+    }
+
+    /// Applies the retention policy if the backup has failed because the repository is full. Retention
+    /// normally follows a successful backup, so lowering `keep` would otherwise never free any space. Returns
+    /// `error`, extended by the outcome.
+    fn expire_if_full(
         &self,
         tool: &dyn RepositoryTool,
         earlier: &[BackupSnapshot],
-        mut stopped: JobError,
+        mut error: JobError,
     ) -> JobError {
-        let (Self { backup, run, ledger, .. }, place) = (self, &tool.repository().location);
-        if let JobError::Failed(JobFailure { cause: JobFailureCause::Full, message: text }) = &mut stopped
-            && !self.unknown.contains_key(place)
+        let Self { backup, run, ledger, .. } = self;
+        let location = &tool.repository().location;
+        if let JobError::Failed(JobFailure { cause: JobFailureCause::Full, message: text }) = &mut error
+            && !self.unknown_repositories.contains_key(location)
             && ledger.damage(backup, tool).is_none()
         {
-            run.history.borrow_mut().pruned_day.remove(place);
+            run.history.borrow_mut().pruned_day.remove(location);
             expire::run(backup, tool, &mut earlier.to_vec(), ledger, text, run)
-                .unwrap_or_else(|why| eprintln!("warning: {why}"));
-            if earlier.iter().any(|one| one.pin_note.is_some() || one.kept_until(SystemTime::now()).is_some())
-            {
+                .unwrap_or_else(|expiry_error| eprintln!("warning: {expiry_error}"));
+            if earlier.iter().any(|snapshot| {
+                snapshot.pin_note.is_some() || snapshot.kept_until(SystemTime::now()).is_some()
+            }) {
                 let name = &backup.settings.name;
                 *text += &format!(
                     ". To let retention delete a backup that an operator has made or pinned, run `palisade backup unpin {name} ID`"
                 );
             }
         }
-        stopped
+        error
     }
 
-    /// A tool that has failed may list what it has written so far as a backup like any other.
-    fn note_failed(&self, tool: &dyn RepositoryTool, earlier: &[BackupSnapshot], why: &JobError) {
-        let JobError::Failed(_) = why else { return };
-        let known: BTreeSet<_> = earlier.iter().map(|one| (&one.id, one.time)).collect();
-        // That the backup has failed is told even if the ledger takes no note.
-        let note = |change: &dyn Fn(&mut BackupLedger)| drop(BackupLedger::update(self.backup, None, change));
+    /// Marks as incomplete whatever a failed tool has written, since it may be listed like any other
+    /// snapshot.
+    fn record_failed_save(&self, tool: &dyn RepositoryTool, earlier: &[BackupSnapshot], error: &JobError) {
+        let JobError::Failed(_) = error else { return };
+        // An error from the ledger is ignored, so that it does not hide the failure of the backup.
+        let update_ledger =
+            |change: &dyn Fn(&mut BackupLedger)| drop(BackupLedger::update(self.backup, None, change));
         let ended_ms = time::now_ms();
-        let all = tool.snapshots(&JobRun::for_quick_queries()).ok();
+
         // A mount point without its file system may be listed as an empty repository.
-        let Some(all) = all.filter(|all| !all.is_empty() || earlier.is_empty()) else {
-            // A tool may date its backups in whole seconds.
-            let after_earlier = earlier.iter().map(|one| one.time_ms() + 1).filter(|ms| *ms <= ended_ms);
-            let begun_ms = after_earlier.fold(self.begun_ms / 1000 * 1000, u64::max);
-            return note(&|ledger| {
-                let stored = ledger.repository_entry_mut(self.backup, &tool.repository().location);
-                stored.record_failed_run(begun_ms..=ended_ms);
-                stored.has_unstored_marks |= earlier.iter().any(|one| one.stored_marks.is_some());
+        let listing = tool.snapshots(&JobRun::for_quick_queries()).ok();
+        let Some(snapshots) = listing.filter(|snapshots| !snapshots.is_empty() || earlier.is_empty()) else {
+            // Without a listing, the time span of the run is recorded. A tool may date its snapshots in whole
+            // seconds, so the start is rounded down, but not so far that it covers an earlier snapshot.
+            let after_earlier_ms =
+                earlier.iter().map(|snapshot| snapshot.time_ms() + 1).filter(|ms| *ms <= ended_ms);
+            let started_ms = after_earlier_ms.fold(self.started_ms / 1000 * 1000, u64::max);
+            update_ledger(&|ledger| {
+                let state = ledger.repository_entry_mut(self.backup, &tool.repository().location);
+                state.record_failed_run(started_ms..=ended_ms);
+                state.has_unstored_marks |= earlier.iter().any(|snapshot| snapshot.stored_marks.is_some());
             });
+            return;
         };
-        let is_ours = |one: &&BackupSnapshot| {
-            one.owner != SnapshotOwner::Manual
-                && one.origin.as_ref().is_none_or(|maker| *maker == self.backup.origin)
-        };
-        for new in
-            all.iter().filter(is_ours).filter(|one| one.complete && !known.contains(&(&one.id, one.time)))
-        {
-            note(&|ledger| ledger.record_incomplete(self.backup, new));
+
+        let known: BTreeSet<_> = earlier.iter().map(|snapshot| (&snapshot.id, snapshot.time)).collect();
+        for snapshot in &snapshots {
+            let may_be_from_this_host = snapshot.owner != SnapshotOwner::Manual
+                && snapshot.origin.as_ref().is_none_or(|origin| *origin == self.backup.origin);
+            let is_new = !known.contains(&(&snapshot.id, snapshot.time));
+            if may_be_from_this_host && is_new && snapshot.complete {
+                update_ledger(&|ledger| ledger.record_incomplete(self.backup, snapshot));
+            }
+        }
+    }
+
+    /// Combines the results of all repositories with the warnings of the run.
+    fn into_result(
+        self,
+        phases: Vec<RepositoryPhase>,
+        hook_error: Option<String>,
+    ) -> Result<JobOutput, JobError> {
+        let mut phases = phases.into_iter();
+        let result = self.backup.for_each_repository(|tool| {
+            let Some(RepositoryPhase::Finished(result)) = phases.next() else {
+                return Err("nothing was saved".to_owned().into());
+            };
+            let output = result?;
+            let Some(reason) = self.unknown_repositories.get(&tool.repository().location) else {
+                return Ok(output);
+            };
+            let failure = JobFailure::from(format!("{reason}. {}", output.summary));
+            Err(output.warning.into_iter().fold(failure, JobFailure::combine).into())
+        });
+
+        let mut warnings = Vec::new();
+        warnings.extend(expire::shrink_warning(self.backup, &self.ledger));
+        warnings.extend(hook_error.map(JobFailure::from));
+        warnings.extend(self.warnings);
+        match result {
+            Ok(output) => {
+                warnings.extend(output.warning);
+                Ok(JobOutput { warning: JobFailure::combine_all(warnings), ..output })
+            }
+            Err(JobError::Failed(failure)) => {
+                Err(warnings.into_iter().fold(failure, JobFailure::combine).into())
+            }
+            Err(error @ JobError::NoLongerAssigned(_)) => Err(error),
         }
     }
 }
 
-/// What a new backup is compared with after an upgrade, or after the loss of all hosts. The last backups may
-/// be empty already.
-fn largest(
+/// Whether a snapshot of this age makes the next scheduled backup unnecessary.
+fn is_recent(age: Duration, schedule: &Schedule) -> bool {
+    match schedule {
+        // A snapshot is dated after the start of its run, so it is not quite one interval old at the next
+        // run.
+        Schedule::Every(interval) => age < Duration::from_millis(interval.0).mul_f32(0.9),
+        Schedule::At(times) => {
+            due::overdue_by_times(times, age, SystemTime::now(), &time::local_zone()).is_none()
+        }
+    }
+}
+
+fn check_sources(tool: &dyn RepositoryTool, run: &JobRun<'_>) -> Result<(), JobError> {
+    let paths = tool.source_paths(run)?;
+    sources::check_exist(&paths)?;
+    Ok(sources::check_separate_storage(&paths, tool.repository())?)
+}
+
+/// Finds a size to compare the new snapshot with if the ledger has none, as after an upgrade or the loss of
+/// all hosts. This takes the largest of several samples, because the latest snapshots may already be empty.
+fn estimate_baseline(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
     earlier: &[BackupSnapshot],
     run: &JobRun<'_>,
 ) -> Option<SizeSample> {
-    let ours = earlier.iter().filter(|one| {
-        one.is_complete_and_unshrunk() && matches!(one.owner, SnapshotOwner::Own | SnapshotOwner::Unclaimed)
-    });
-    let ours: Vec<&BackupSnapshot> = ours.rev().collect();
-    let samples = ours.iter().step_by(ours.len().div_ceil(SAMPLES).max(1));
-    let (largest, bytes) =
-        samples.filter_map(|one| Some((one, tool.data_bytes(one, run)?))).max_by_key(|(_, bytes)| *bytes)?;
-    let newest = ours.first()?;
-    let was_filled =
+    let is_comparable = |snapshot: &&BackupSnapshot| {
+        snapshot.is_complete_and_unshrunk()
+            && matches!(snapshot.owner, SnapshotOwner::Own | SnapshotOwner::Unclaimed)
+    };
+    let newest_first: Vec<&BackupSnapshot> = earlier.iter().filter(is_comparable).rev().collect();
+    let samples = newest_first.iter().step_by(newest_first.len().div_ceil(BASELINE_SAMPLES).max(1));
+    let (largest, bytes) = samples
+        .filter_map(|snapshot| Some((snapshot, tool.data_bytes(snapshot, run)?)))
+        .max_by_key(|(_, bytes)| *bytes)?;
+
+    let newest = newest_first.first()?;
+    let has_lost_content =
         |path: &&PathBuf| sources::has_content(path) == Some(false) && tool.has_content(newest, path, run);
-    Some(SizeSample::new(largest, bytes, backup.paths.iter().filter(was_filled).cloned().collect()))
+    Some(SizeSample::new(largest, bytes, backup.paths.iter().filter(has_lost_content).cloned().collect()))
+}
+
+fn describe_saved(backup: &LocalBackup, saved: &SavedBackup, snapshot: &BackupSnapshot) -> String {
+    let added = saved
+        .added_bytes
+        .map(|bytes| format!(", of which {} are new", format_size(bytes)))
+        .unwrap_or_default();
+    let mut summary =
+        format!("saved {} in snapshot {}{added}", format_size(saved.bytes), snapshot.short_id());
+    if let Some(bytes) = saved.read_bytes {
+        summary += &format!(", after reading {}", format_size(bytes));
+    }
+    if backup.is_manual && backup.settings.retention.is_some() {
+        summary += &format!(". It stays for at least {MANUAL_HOLD_DAYS} days");
+    }
+    summary
 }

@@ -1,6 +1,7 @@
-//! The job `scrub-NAME`: looks for corruption in the live data. A corrupt standby of PostgreSQL is kept aside
-//! and made anew, if the primary has passed the same check. A primary is never touched: an operator moves the
-//! workload first.
+//! The job `scrub-NAME` looks for corruption in a workload's live data.
+//!
+//! A corrupt PostgreSQL standby is set aside and rebuilt automatically, provided that the primary has passed
+//! the same check. A corrupt primary is only reported, because an operator has to move the workload first.
 
 use std::process::Command;
 use std::time::Duration;
@@ -17,78 +18,90 @@ use crate::job::{JobAssignment, JobError, JobOutput};
 use crate::program;
 use crate::run::JobRun;
 
-/// By this exit status, `pg_amcheck` says that it has found corruption.
-const CORRUPT: i32 = 2;
-/// How often DRBD is asked how far it is.
+/// The exit status with which `pg_amcheck` reports corruption.
+const AMCHECK_CORRUPTION_STATUS: i32 = 2;
+/// How often the progress of DRBD's verification is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of lines of `pg_amcheck`'s output that are examined and reported.
+const FINDING_LINES_MAX: usize = 2;
 
 pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
     let scrub = backup.settings.scrub.as_ref().ok_or_else(|| "this backup has no `scrub`".to_owned())?;
     let workload = backup.workload.as_deref().unwrap_or_default();
     run.report_step("checking the live data");
     match &scrub.tool {
-        ScrubTool::Postgres(part) => postgres(&LiveDatabase::from_part(part), workload, &backup.host, run)?,
-        ScrubTool::Drbd(resource) => drbd(resource, workload, run)?,
-        ScrubTool::Program(words) => run.run_checked(&mut program::command_from_argv(words))?,
+        ScrubTool::Postgres(part) => {
+            scrub_postgres(&LiveDatabase::from_part(part), workload, &backup.host, run)?
+        }
+        ScrubTool::Drbd(resource) => scrub_drbd(resource, workload, run)?,
+        ScrubTool::Program(argv) => run.run_checked(&mut program::command_from_argv(argv))?,
     }
     Ok("found no corruption in the live data".to_owned().into())
 }
 
-/// For a job that runs on each host with a usable copy of this workload's data.
+/// Assigns a job to every host that has a usable replica of the workload's data.
 pub(super) fn assign_to_replica_hosts(name: &str, status: &Status) -> JobAssignment {
     let workload = status.workloads.iter().find(|workload| workload.name == name);
-    match workload
-        .and_then(|workload| workload.replication.as_ref())
-        .map(|copies| copies.replica_on(&status.host))
-    {
-        None => JobAssignment::Unknown,
-        Some(Some(own)) if own.is_in_sync && own.state.is_usable() => JobAssignment::Assigned,
-        Some(_) => {
+    let Some(replication) = workload.and_then(|workload| workload.replication.as_ref()) else {
+        return JobAssignment::Unknown;
+    };
+    match replication.replica_on(&status.host) {
+        Some(replica) if replica.is_in_sync && replica.state.is_usable() => JobAssignment::Assigned,
+        Some(_) | None => {
             JobAssignment::NotAssigned(format!("this host has no complete replica of the data of {name}"))
         }
     }
 }
 
-fn postgres(database: &LiveDatabase, workload: &str, host: &str, run: &JobRun<'_>) -> Result<(), JobError> {
+fn scrub_postgres(
+    database: &LiveDatabase,
+    workload: &str,
+    host: &str,
+    run: &JobRun<'_>,
+) -> Result<(), JobError> {
     let is_standby = database.query("select pg_is_in_recovery()", run)? == "t";
-    let mut check = database.program("pg_amcheck")?;
-    let (sockets, port) = database.socket_folder_and_port()?;
-    check
-        .args(["--all", "--port", &port, "--host"])
-        .arg(sockets)
-        .args((!is_standby).then_some("--install-missing"));
-    let mut found = Vec::new();
-    let ended = run.run_program(&mut check, &mut |line| {
-        found.extend((found.len() < 2).then(|| line.trim().to_owned()))
+    let mut amcheck = database.program("pg_amcheck")?;
+    let (socket_folder, port) = database.socket_folder_and_port()?;
+    amcheck.args(["--all", "--port", &port, "--host"]).arg(socket_folder);
+    if !is_standby {
+        amcheck.arg("--install-missing");
+    }
+    let mut findings = Vec::new();
+    let exit = run.run_program(&mut amcheck, &mut |line| {
+        if findings.len() < FINDING_LINES_MAX {
+            findings.push(line.trim().to_owned());
+        }
     })?;
-    let was_ended = found.iter().any(|line| is_interruption(line));
-    let found = found.join(" ");
-    if is_standby && ended.stderr_lines.iter().any(|line| line.ends_with(": no relations to check")) {
+
+    let was_interrupted = findings.iter().any(|line| is_interruption(line));
+    let findings = findings.join(" ");
+    if is_standby && exit.stderr_lines.iter().any(|line| line.ends_with(": no relations to check")) {
         return Err(JobError::NoLongerAssigned(
             "the primary has not installed the extension amcheck yet".to_owned(),
         ));
     }
-    if ended.status.code() != Some(CORRUPT) || was_ended {
-        return Ok(ended.check_success()?);
+    if exit.status.code() != Some(AMCHECK_CORRUPTION_STATUS) || was_interrupted {
+        return Ok(exit.check_success()?);
     }
-    let corrupt = format!("the replica of {workload} on {host} is corrupt: {found}");
-    let failed = |why| JobError::failed(JobFailureCause::Corrupt, why);
+
+    let message = format!("the replica of {workload} on {host} is corrupt: {findings}");
+    let corruption_error = |error| JobError::failed(JobFailureCause::Corrupt, error);
     if !is_standby {
-        return Err(failed(format!(
-            "{corrupt}. If `palisade backup list` shows that the other replica has passed its scrub, run `palisade workload move {workload} --reason corrupt`: this replica is then rebuilt. Otherwise restore a backup"
+        return Err(corruption_error(format!(
+            "{message}. If `palisade backup list` shows that the other replica has passed its scrub, run `palisade workload move {workload} --reason corrupt`: this replica is then rebuilt. Otherwise restore a backup"
         )));
     }
-    let primary = proven_primary(workload, run.files.0)
-        .map_err(|why| failed(format!("{corrupt}. It is not rebuilt, because {why}")))?;
-    write_as_postgres(&database.config_path(CORRUPT_DATA_MARKER), &found).map_err(failed)?;
-    rebuild(workload, host, &corrupt).map_err(failed)?;
-    // It fails until the new copy has passed.
-    Err(failed(format!("{corrupt}. It is kept aside, and rebuilt from {primary}")))
+    let primary = find_scrubbed_primary(workload, run.files.0)
+        .map_err(|error| corruption_error(format!("{message}. It is not rebuilt, because {error}")))?;
+    write_as_postgres(&database.config_path(CORRUPT_DATA_MARKER), &findings).map_err(corruption_error)?;
+    order_rebuild(workload, host, &message).map_err(corruption_error)?;
+    // The job keeps failing until the rebuilt replica has passed a scrub.
+    Err(corruption_error(format!("{message}. It is kept aside, and rebuilt from {primary}")))
 }
 
-/// Whether a line of `pg_amcheck` says that the server has ended the check, for which it has the same exit
-/// status as for corruption. A standby ends a query that is in the way of the primary's writes, and so does a
-/// server that stops. Other lines have the names of tables.
+/// Whether a line from `pg_amcheck` shows that the server has interrupted the check, which gives the same
+/// exit status as corruption. This happens when a server stops, or when a query on a standby conflicts with
+/// the primary's writes. Only the start of the message is compared, because other lines contain table names.
 fn is_interruption(line: &str) -> bool {
     let error = line.split_once(":  ").map_or(line, |(_, error)| error);
     [
@@ -97,41 +110,39 @@ fn is_interruption(line: &str) -> bool {
         "server closed the connection",
     ]
     .iter()
-    .any(|words| error.starts_with(words))
+    .any(|prefix| error.starts_with(prefix))
 }
 
-/// The host of the primary, if its last scrub has passed.
-fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
+/// Returns the host of the primary. Fails unless the primary has passed its last scrub.
+fn find_scrubbed_primary(workload_name: &str, job_name: &str) -> Result<String, String> {
     let status = crate::agent::status()?;
-    let primary = status
-        .workloads
-        .into_iter()
-        .find(|one| one.name == workload)
-        .and_then(|one| one.busy_hosts.into_iter().next());
-    let primary = primary.ok_or("no host runs the workload")?;
-    let there = crate::agent::status_at(&primary)?;
-    match there
+    let workload = status.workloads.into_iter().find(|workload| workload.name == workload_name);
+    let primary = workload
+        .and_then(|workload| workload.busy_hosts.into_iter().next())
+        .ok_or("no host runs the workload")?;
+
+    let has_passed = crate::agent::status_at(&primary)?
         .jobs
         .iter()
-        .any(|one| one.name == job && one.last_success_ago_ms.is_some() && one.failure.is_none())
-    {
-        true => Ok(primary),
-        false => Err(format!("the primary on {primary} has not passed its own scrub")),
+        .any(|job| job.name == job_name && job.last_success_ago_ms.is_some() && job.failure.is_none());
+    if !has_passed {
+        return Err(format!("the primary on {primary} has not passed its own scrub"));
     }
+    Ok(primary)
 }
 
-/// Gives the order of `palisade copy rebuild`.
-fn rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
+/// Sends the agent the same order as `palisade replica rebuild`.
+fn order_rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
     let reason: String = reason.chars().take(200).collect();
     let body = OrderBody { target_host: host.to_owned(), ..OrderBody::new(workload, &reason) };
     crate::agent::send_order(OrderKind::RebuildReplica, &body, None)
         .map(drop)
-        .map_err(|why| format!("{reason}. It cannot be rebuilt: {why}"))
+        .map_err(|error| format!("{reason}. It cannot be rebuilt: {error}"))
 }
 
-fn drbd(resource: &str, workload: &str, run: &JobRun<'_>) -> Result<(), JobError> {
+fn scrub_drbd(resource: &str, workload: &str, run: &JobRun<'_>) -> Result<(), JobError> {
     let drbdadm = |verb: &str| run.query(Command::new("drbdadm").args([verb, resource]));
-    drbdadm("verify").map_err(|why| format!("{why}. Both hosts must be connected, and the resource needs a setting such as `net {{ verify-alg crc32c; }}`"))?;
+    drbdadm("verify").map_err(|error| format!("{error}. Both hosts must be connected, and the resource needs a setting such as `net {{ verify-alg crc32c; }}`"))?;
     let minors: Vec<u32> =
         drbdadm("sh-minor")?.lines().filter_map(|minor| minor.trim().parse().ok()).collect();
     loop {

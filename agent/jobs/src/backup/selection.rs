@@ -1,11 +1,14 @@
-//! Which backup is restored or proven. A newer backup is never passed over without a word.
+//! Selects the snapshot for a restore or a restore test.
+//!
+//! The default is this cluster's newest snapshot that has no known flaw. If a newer snapshot is skipped, or
+//! the other repository has newer data, the operator is told about it.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
 
 use palisade_client::jobs::JobFailureCause;
 
-use super::ledger::BackupLedger;
+use super::ledger::{BackupLedger, BackupSeries};
 use super::tool::{self, RepositoryTool};
 use super::{BackupSnapshot, LocalBackup, SnapshotOwner, repository};
 use crate::failure::JobFailure;
@@ -13,210 +16,261 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// What an operator says about the backup, apart from its time.
+/// An operator's restrictions on the snapshot to select, apart from its time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SnapshotFilter<'a> {
-    /// The backup with this id.
+    /// Selects the snapshot with this id.
     pub snapshot_id: Option<&'a str>,
-    /// Only one that a proof has restored.
+    /// Considers only snapshots that have passed a restore test.
     pub restore_tested_only: bool,
-    /// One of the cluster with this name.
+    /// Considers only snapshots of the cluster with this name.
     pub cluster: Option<&'a str>,
-    /// Only from the repository at this place.
+    /// Considers only the repository at this location.
     pub repository: Option<&'a str>,
 }
 
-/// A backup, and what the operator has to know about it.
+/// A snapshot, with notices about it for the operator.
 #[derive(Debug)]
 pub(super) struct SelectedSnapshot {
     pub(super) snapshot: BackupSnapshot,
     pub(super) remarks: Vec<String>,
 }
 
-/// The backup of one repository for a restore. One that `replaces` live data loses newer writes only if the
-/// operator says so.
+/// What a restore does with the selected snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RestorePurpose {
+    ReplaceLiveData,
+    SeparateCopy,
+}
+
+/// Selects a snapshot in the repository of `tool`, and compares it with what the other repository offers.
+///
+/// Live data is replaced without the newest writes only if the operator has named the repository.
 pub(super) fn select_for_restore(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
-    at: Option<SystemTime>,
-    which: SnapshotFilter<'_>,
-    replaces: bool,
+    point_in_time: Option<SystemTime>,
+    filter: SnapshotFilter<'_>,
+    purpose: RestorePurpose,
     run: &JobRun<'_>,
 ) -> Result<SelectedSnapshot, JobError> {
     let ledger = BackupLedger::read(backup);
-    let of = |tool: &dyn RepositoryTool, run: &JobRun<'_>| {
-        let all = repository::list_snapshots(backup, tool, &ledger, run)?;
-        let all = if which.snapshot_id.is_some() { all } else { tool.snapshots_reaching(at, all, run)? };
-        Ok::<_, JobError>(choose(all, at, which, backup.settings.tool.paths(), SystemTime::now())?)
+    let select_in = |tool: &dyn RepositoryTool, run: &JobRun<'_>| {
+        let mut snapshots = repository::list_snapshots(backup, tool, &ledger, run)?;
+        if filter.snapshot_id.is_none() {
+            snapshots = tool.snapshots_reaching(point_in_time, snapshots, run)?;
+        }
+        let paths = backup.settings.tool.paths();
+        Ok::<_, JobError>(choose(snapshots, point_in_time, filter, paths, SystemTime::now())?)
     };
-    let mut chosen = of(tool, run)?;
-    let (place, stored) = (&tool.repository().location, ledger.series(backup).repositories);
-    let run_of = |one: &BackupSnapshot| {
-        stored
-            .get(&one.repository)?
-            .last_backup_and_run_ms
-            .filter(|(time_ms, _)| *time_ms == one.time_ms())
-            .map(|(_, run)| run)
-    };
-    for other in tool::tools_for(backup)
-        .iter()
-        .filter(|other| other.repository().location != *place && which.snapshot_id.is_none())
-    {
-        let there = &other.repository().location;
-        let is_first = backup.settings.repositories.first().is_some_and(|first| first.location == *place);
-        // The other one is asked first, because the log of a running database grows meanwhile.
-        let has_more_log = || {
-            at.is_none()
-                && other
-                    .last_wal_segment(&JobRun::for_quick_queries())
-                    .is_some_and(|end| Some(end) > tool.last_wal_segment(run))
-        };
-        match of(other.as_ref(), &JobRun::for_quick_queries()) {
-            Ok(_) if has_more_log() => {
-                let why = format!("{place} lacks the newest writes, which {there} has");
-                if (is_first || replaces) && which.repository.is_none() {
-                    return Err(format!("{why}. To restore without them, add --repository {place}").into());
-                }
-                chosen.remarks.push(format!("Warning: {why}"));
+    let mut selected = select_in(tool, run)?;
+    if filter.snapshot_id.is_some() {
+        return Ok(selected);
+    }
+
+    let location = &tool.repository().location;
+    let series = ledger.series(backup);
+    let is_first_repository =
+        backup.settings.repositories.first().is_some_and(|first| first.location == *location);
+    let needs_newest_writes =
+        (is_first_repository || purpose == RestorePurpose::ReplaceLiveData) && filter.repository.is_none();
+
+    for other in tool::tools_for(backup).iter().filter(|other| other.repository().location != *location) {
+        let other_location = &other.repository().location;
+        let alternative = match select_in(other.as_ref(), &JobRun::for_quick_queries()) {
+            Ok(alternative) => alternative.snapshot,
+            Err(error) => {
+                selected.remarks.push(format!("No newer backup was found in {other_location}: {error}"));
+                continue;
             }
-            // Each run saves into one repository after the other.
-            Ok(SelectedSnapshot { snapshot, .. }) if run_of(&snapshot).is_some() && run_of(&snapshot) == run_of(&chosen.snapshot) => {}
-            Ok(SelectedSnapshot { snapshot, .. }) if snapshot.time <= chosen.snapshot.time => {}
-            Ok(SelectedSnapshot { snapshot, .. }) => chosen.remarks.push(format!(
-                "The other repository has a newer backup, of {}. To restore that one, add --repository {there}",
-                time::format_utc(snapshot.time)
-            )),
-            Err(why) => chosen.remarks.push(format!("No newer backup was found in {there}: {why}")),
+        };
+
+        if point_in_time.is_none() && has_more_wal(other.as_ref(), tool, run) {
+            let problem = format!("{location} lacks the newest writes, which {other_location} has");
+            if needs_newest_writes {
+                return Err(format!("{problem}. To restore without them, add --repository {location}").into());
+            }
+            selected.remarks.push(format!("Warning: {problem}"));
+        } else if alternative.time > selected.snapshot.time
+            && !are_from_same_run(&alternative, &selected.snapshot, &series)
+        {
+            selected.remarks.push(format!(
+                "The other repository has a newer backup, of {}. To restore that one, add --repository {other_location}",
+                time::format_utc(alternative.time)
+            ));
         }
     }
-    Ok(chosen)
+    Ok(selected)
 }
 
-/// The backup of one repository for a proof.
+/// Whether the archive of `other` has later WAL than that of `tool`. `other` is queried first, because the
+/// WAL of a running database keeps growing.
+fn has_more_wal(other: &dyn RepositoryTool, tool: &dyn RepositoryTool, run: &JobRun<'_>) -> bool {
+    other
+        .last_wal_segment(&JobRun::for_quick_queries())
+        .is_some_and(|segment| Some(segment) > tool.last_wal_segment(run))
+}
+
+/// A run saves to one repository after the other, so its snapshots differ in time but are equally current.
+fn are_from_same_run(first: &BackupSnapshot, second: &BackupSnapshot, series: &BackupSeries) -> bool {
+    let run_started_ms = |snapshot: &BackupSnapshot| {
+        let last = series.repositories.get(&snapshot.repository)?.last_backup?;
+        if last.time_ms == snapshot.time_ms() { Some(last.run_started_ms) } else { None }
+    };
+    run_started_ms(first).is_some() && run_started_ms(first) == run_started_ms(second)
+}
+
+/// Selects the snapshot to test in one repository. Fails if the newest one has shrunk.
 pub(super) fn select_for_restore_test(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
     ledger: &BackupLedger,
     run: &JobRun<'_>,
 ) -> Result<BackupSnapshot, JobError> {
-    let mut all = repository::list_snapshots(backup, tool, ledger, run)?;
-    all.retain(|one| matches!(one.owner, SnapshotOwner::Own | SnapshotOwner::Unclaimed));
-    let newest =
-        all.iter().rfind(|one| one.owner == SnapshotOwner::Own && one.complete && one.age().is_some());
+    let mut snapshots = repository::list_snapshots(backup, tool, ledger, run)?;
+    snapshots.retain(|snapshot| matches!(snapshot.owner, SnapshotOwner::Own | SnapshotOwner::Unclaimed));
+    let newest = snapshots.iter().rfind(|snapshot| {
+        snapshot.owner == SnapshotOwner::Own && snapshot.complete && snapshot.age().is_some()
+    });
     if newest.is_some_and(|newest| newest.shrunk) {
-        let shrunk = || {
+        let default_failure = || {
             JobFailure::new(
                 JobFailureCause::BackupShrank,
                 "the newest backup has shrunk. Make a new one".to_owned(),
             )
         };
-        return Err(super::expire::shrink_warning(backup, ledger).unwrap_or_else(shrunk).into());
+        return Err(super::expire::shrink_warning(backup, ledger).unwrap_or_else(default_failure).into());
     }
+
     let SelectedSnapshot { snapshot, .. } = choose(
-        tool.snapshots_reaching(None, all, run)?,
+        tool.snapshots_reaching(None, snapshots, run)?,
         None,
         SnapshotFilter::default(),
         &[],
         SystemTime::now(),
     )?;
-    match snapshot.complete {
-        true => Ok(snapshot),
-        false => Err("the repository has no complete backup".to_owned().into()),
+    if !snapshot.complete {
+        return Err("the repository has no complete backup".to_owned().into());
     }
+    Ok(snapshot)
 }
 
-/// The newest good backup that is not newer than `at`, of this cluster if it has one. `paths` are those that
-/// the configuration names.
+/// Picks the best snapshot that is not newer than `point_in_time`. `snapshots` must be sorted oldest first,
+/// and `paths` are the configured ones.
 fn choose(
-    all: Vec<BackupSnapshot>,
-    at: Option<SystemTime>,
-    which: SnapshotFilter<'_>,
+    snapshots: Vec<BackupSnapshot>,
+    point_in_time: Option<SystemTime>,
+    filter: SnapshotFilter<'_>,
     paths: &[PathBuf],
     now: SystemTime,
 ) -> Result<SelectedSnapshot, String> {
-    let names_cluster =
-        |one: &BackupSnapshot, name| one.origin.as_ref().is_some_and(|maker| maker.cluster == name);
-    let others =
-        all.iter().filter(|one| one.owner == SnapshotOwner::OtherCluster).find_map(|one| one.origin.clone());
-    let fits = |one: &BackupSnapshot| match (which.snapshot_id, which.cluster) {
-        (Some(id), _) => one.matches_id(id),
-        (None, Some(name)) => names_cluster(one, name),
-        (None, None) => is_default_candidate(one, paths),
-    };
-    let mut all: Vec<BackupSnapshot> = all.into_iter().filter(fits).collect();
-    match (which.snapshot_id, all.as_slice(), others) {
-        (Some(id), [], _) => {
-            return Err(format!(
-                "the repository has no backup `{id}`. `palisade backup list NAME` shows the ids"
-            ));
-        }
-        (Some(id), [_, _, ..], _) => {
-            return Err(format!("the ids of several backups begin with `{id}`. Write more of the id"));
-        }
-        (None, [], Some(other)) => {
-            return Err(format!(
-                "the repository has no such backup, but one of cluster {0}. To restore that one, add --cluster {0}",
-                other.cluster
-            ));
-        }
-        (None, [], None) => return Err("the repository has no such backup yet".to_owned()),
-        (_, [_, ..], _) => {}
+    let mut candidates = find_candidates(snapshots, filter, paths)?;
+    if filter.restore_tested_only {
+        candidates.retain(|snapshot| snapshot.restore_tested);
     }
-    all.retain(|one| one.restore_tested || !which.restore_tested_only);
-    let oldest = all.first().map(|oldest| time::format_utc(oldest.time));
-    // People type the whole seconds that `palisade backup list` shows.
-    all.retain(|one| at.is_none_or(|at| time::unix_seconds(one.time) <= time::unix_seconds(at)));
-    let rank = |one: &&BackupSnapshot| {
-        let is_named = at.is_some_and(|at| time::unix_seconds(at) == time::unix_seconds(one.time));
+    let oldest = candidates.first().map(|oldest| time::format_utc(oldest.time));
+    // Times are compared in whole seconds, because that is what `palisade backup list` shows.
+    let wanted_second = point_in_time.map(time::unix_seconds);
+    if let Some(wanted_second) = wanted_second {
+        candidates.retain(|snapshot| time::unix_seconds(snapshot.time) <= wanted_second);
+    }
+
+    // The criteria are in descending order of importance.
+    let rank = |snapshot: &&BackupSnapshot| {
+        let has_exact_time = wanted_second == Some(time::unix_seconds(snapshot.time));
+        let is_in_past = snapshot.age_at(now).is_some();
         (
-            is_named,
-            one.age_at(now).is_some(),
-            one.is_complete_and_unshrunk(),
-            one.owner == SnapshotOwner::Own,
-            one.owner != SnapshotOwner::Manual,
-            one.time,
+            has_exact_time,
+            is_in_past,
+            snapshot.is_complete_and_unshrunk(),
+            snapshot.owner == SnapshotOwner::Own,
+            snapshot.owner != SnapshotOwner::Manual,
+            snapshot.time,
         )
     };
-    let snapshot = all.iter().max_by_key(rank).cloned().ok_or_else(|| match oldest {
+    let snapshot = candidates.iter().max_by_key(rank).cloned().ok_or_else(|| match oldest {
         Some(oldest) => format!("the oldest backup is from {oldest}. Write this or a later time"),
         None => "the repository has no backup that has passed a restore test. Leave out --proven".to_owned(),
     })?;
+
     let mut remarks: Vec<String> =
-        flaws(&snapshot, now).map(|flaw| format!("Warning: this backup {flaw}")).collect();
-    if let Some(newer) = all.iter().rfind(|one| one.time > snapshot.time) {
+        describe_flaws(&snapshot, now).iter().map(|flaw| format!("Warning: this backup {flaw}")).collect();
+    if let Some(newer) = candidates.iter().rfind(|candidate| candidate.time > snapshot.time) {
         remarks.push(format!(
             "The newer backup of {} is passed over, because it {}. To restore that one, add --snapshot {}",
             time::format_utc(newer.time),
-            flaws(newer, now).next().unwrap_or_default(),
+            describe_flaws(newer, now).first().copied().unwrap_or_default(),
             newer.short_id()
         ));
     }
     Ok(SelectedSnapshot { snapshot, remarks })
 }
 
-/// What stands against a backup, as it follows "it".
-fn flaws(one: &BackupSnapshot, now: SystemTime) -> impl Iterator<Item = &'static str> {
-    let owner = match one.owner {
-        SnapshotOwner::Own => None,
-        SnapshotOwner::Unclaimed => {
-            Some("may be another cluster's, as it is from before an upgrade or from an unknown machine")
-        }
-        SnapshotOwner::Manual => Some("was not made by Palisade"),
-        SnapshotOwner::OtherCluster => Some("belongs to another cluster"),
-    };
-    let others = [
-        (!one.complete, "is incomplete: files are missing or damaged"),
-        (one.shrunk, "has much less data than the ones before"),
-        (one.age_at(now).is_none(), "is dated in the future"),
-    ];
-    others.into_iter().filter_map(|(has_it, flaw)| has_it.then_some(flaw)).chain(owner)
+/// Applies the filter's id or cluster. Fails if no snapshot matches, or if the id is ambiguous.
+fn find_candidates(
+    mut snapshots: Vec<BackupSnapshot>,
+    filter: SnapshotFilter<'_>,
+    paths: &[PathBuf],
+) -> Result<Vec<BackupSnapshot>, String> {
+    if let Some(id) = filter.snapshot_id {
+        snapshots.retain(|snapshot| snapshot.matches_id(id));
+        return match snapshots.len() {
+            0 => {
+                Err(format!("the repository has no backup `{id}`. `palisade backup list NAME` shows the ids"))
+            }
+            1 => Ok(snapshots),
+            _ => Err(format!("the ids of several backups begin with `{id}`. Write more of the id")),
+        };
+    }
+
+    let foreign_origin = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.owner == SnapshotOwner::OtherCluster)
+        .find_map(|snapshot| snapshot.origin.clone());
+    snapshots.retain(|snapshot| match filter.cluster {
+        Some(cluster) => snapshot.origin.as_ref().is_some_and(|origin| origin.cluster == cluster),
+        None => is_default_candidate(snapshot, paths),
+    });
+    if !snapshots.is_empty() {
+        return Ok(snapshots);
+    }
+    match foreign_origin {
+        Some(origin) => Err(format!(
+            "the repository has no such backup, but one of cluster {0}. To restore that one, add --cluster {0}",
+            origin.cluster
+        )),
+        None => Err("the repository has no such backup yet".to_owned()),
+    }
 }
 
-/// Whether a restore of these `paths` may take this backup without being told its id or its cluster.
-pub(super) fn is_default_candidate(one: &BackupSnapshot, paths: &[PathBuf]) -> bool {
-    match one.owner {
+/// Returns the reasons not to restore a snapshot. Each phrase completes a sentence that begins "this backup".
+fn describe_flaws(snapshot: &BackupSnapshot, now: SystemTime) -> Vec<&'static str> {
+    let mut flaws = Vec::new();
+    if !snapshot.complete {
+        flaws.push("is incomplete: files are missing or damaged");
+    }
+    if snapshot.shrunk {
+        flaws.push("has much less data than the ones before");
+    }
+    if snapshot.age_at(now).is_none() {
+        flaws.push("is dated in the future");
+    }
+    match snapshot.owner {
+        SnapshotOwner::Own => {}
+        SnapshotOwner::Unclaimed => {
+            flaws.push("may be another cluster's, as it is from before an upgrade or from an unknown machine")
+        }
+        SnapshotOwner::Manual => flaws.push("was not made by Palisade"),
+        SnapshotOwner::OtherCluster => flaws.push("belongs to another cluster"),
+    }
+    flaws
+}
+
+/// Whether a restore of `paths` may select this snapshot without being given its id or cluster.
+pub(super) fn is_default_candidate(snapshot: &BackupSnapshot, paths: &[PathBuf]) -> bool {
+    match snapshot.owner {
         SnapshotOwner::Own | SnapshotOwner::Unclaimed => true,
-        SnapshotOwner::Manual => paths.iter().any(|path| one.paths.contains(path)),
+        SnapshotOwner::Manual => paths.iter().any(|path| snapshot.paths.contains(path)),
         SnapshotOwner::OtherCluster => false,
     }
 }
@@ -231,38 +285,44 @@ mod tests {
     #[test]
     fn the_newest_good_backup_is_chosen_and_a_newer_one_is_named() {
         let hour = |hour: usize| palisade_os::time::from_unix_seconds(3600 * hour as u64);
-        let any = SnapshotFilter::default();
-        // One backup each hour: good, proven, incomplete, shrunk, unclaimed, manual, of other paths, of
-        // another cluster, future.
-        for (history, at, which, expected) in [
-            ("gg", None, any, "1: "),
-            ("ggg", Some(1), any, "1: "),
-            ("gi", None, any, "0: is incomplete"),
-            ("gi", Some(9), any, "0: --snapshot 1"),
-            ("gi", Some(1), any, "1: Warning: this backup is incomplete"),
-            ("gss", None, any, "0: much less data"),
-            ("gf", None, any, "0: in the future"),
-            ("gc", None, any, "0: "),
-            ("gu", None, any, "0: may be another cluster's"),
-            ("us", None, any, "0: much less data"),
-            ("um", None, any, "0: not made by Palisade"),
-            ("mo", None, any, "0: not made by Palisade"),
-            ("o", None, any, "has no such backup yet"),
-            ("c", None, any, "add --cluster other"),
-            ("gcg", None, SnapshotFilter { cluster: Some("other"), ..any }, "1: belongs to another cluster"),
-            ("gog", None, SnapshotFilter { snapshot_id: Some("1"), ..any }, "1: not made by Palisade"),
-            ("g", None, SnapshotFilter { snapshot_id: Some("7"), ..any }, "has no backup `7`"),
-            ("ppg", None, SnapshotFilter { restore_tested_only: true, ..any }, "1: "),
+        let no_filter = SnapshotFilter::default();
+        // `history` has one letter per hourly backup: (g)ood, (p)assed a restore test, (i)ncomplete,
+        // (s)hrunk, (u)nclaimed, (m)anual, manual with (o)ther paths, other (c)luster, (f)uture. `expected`
+        // is the selected id and part of a remark, or part of the error.
+        for (history, point_in_time, filter, expected) in [
+            ("gg", None, no_filter, "1: "),
+            ("ggg", Some(1), no_filter, "1: "),
+            ("gi", None, no_filter, "0: is incomplete"),
+            ("gi", Some(9), no_filter, "0: --snapshot 1"),
+            ("gi", Some(1), no_filter, "1: Warning: this backup is incomplete"),
+            ("gss", None, no_filter, "0: much less data"),
+            ("gf", None, no_filter, "0: in the future"),
+            ("gc", None, no_filter, "0: "),
+            ("gu", None, no_filter, "0: may be another cluster's"),
+            ("us", None, no_filter, "0: much less data"),
+            ("um", None, no_filter, "0: not made by Palisade"),
+            ("mo", None, no_filter, "0: not made by Palisade"),
+            ("o", None, no_filter, "has no such backup yet"),
+            ("c", None, no_filter, "add --cluster other"),
+            (
+                "gcg",
+                None,
+                SnapshotFilter { cluster: Some("other"), ..no_filter },
+                "1: belongs to another cluster",
+            ),
+            ("gog", None, SnapshotFilter { snapshot_id: Some("1"), ..no_filter }, "1: not made by Palisade"),
+            ("g", None, SnapshotFilter { snapshot_id: Some("7"), ..no_filter }, "has no backup `7`"),
+            ("ppg", None, SnapshotFilter { restore_tested_only: true, ..no_filter }, "1: "),
             (
                 "g",
                 None,
-                SnapshotFilter { restore_tested_only: true, ..any },
+                SnapshotFilter { restore_tested_only: true, ..no_filter },
                 "no backup that has passed a restore test",
             ),
-            ("cg", Some(0), any, "the oldest backup is from 1970-01-01T01:00:00Z"),
+            ("cg", Some(0), no_filter, "the oldest backup is from 1970-01-01T01:00:00Z"),
         ] {
-            let one = |(at, mark): (usize, char)| {
-                let good = snapshot(&at.to_string(), hour(if mark == 'f' { 99 } else { at }));
+            let marked_snapshot = |(index, mark): (usize, char)| {
+                let good = snapshot(&index.to_string(), hour(if mark == 'f' { 99 } else { index }));
                 let owners = [
                     ('u', SnapshotOwner::Unclaimed),
                     ('m', SnapshotOwner::Manual),
@@ -278,22 +338,25 @@ mod tests {
                         .find(|(known, _)| *known == mark)
                         .map_or(SnapshotOwner::Own, |(_, owner)| *owner),
                     paths: if mark == 'o' { vec!["/etc".into()] } else { good.paths.clone() },
-                    origin: (mark == 'c')
-                        .then(|| BackupOrigin { cluster: "other".to_owned(), machine_id: String::new() }),
+                    origin: if mark == 'c' {
+                        Some(BackupOrigin { cluster: "other".to_owned(), machine_id: String::new() })
+                    } else {
+                        None
+                    },
                     ..good
                 }
             };
-            let all = history.chars().enumerate().map(one).collect();
+            let snapshots = history.chars().enumerate().map(marked_snapshot).collect();
             match (
-                choose(all, at.map(hour), which, &["/srv/shop".into()], hour(10)),
+                choose(snapshots, point_in_time.map(hour), filter, &["/srv/shop".into()], hour(10)),
                 expected.split_once(": "),
             ) {
                 (Ok(SelectedSnapshot { snapshot, remarks }), Some((id, remark))) => {
-                    let is_said =
+                    let has_remark =
                         remarks.concat().contains(remark) && remarks.is_empty() == remark.is_empty();
-                    assert!(snapshot.id == id && is_said, "{history}: {} {remarks:?}", snapshot.id);
+                    assert!(snapshot.id == id && has_remark, "{history}: {} {remarks:?}", snapshot.id);
                 }
-                (Err(why), None) => assert!(why.contains(expected), "{history}: {why}"),
+                (Err(error), None) => assert!(error.contains(expected), "{history}: {error}"),
                 (chosen, _) => panic!("{history}: {chosen:?}"),
             }
         }

@@ -1,5 +1,8 @@
-//! Decides whether a backup has lost its data, as happens when a file system is not mounted. From then on
-//! nothing is deleted, until an operator accepts the size. It reads no clock and no file.
+//! Detects that a backup has lost much of its data, as happens when a file system is not mounted.
+//!
+//! Such backups succeed, so retention would eventually delete the last ones that have the data. A backup that
+//! has *shrunk* to less than half of the baseline, or in which a directory has become empty, therefore
+//! suspends all deletion until an operator accepts the new size. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -9,12 +12,11 @@ use serde::{Deserialize, Serialize};
 use super::{BackupSnapshot, format_size};
 use crate::time;
 
-/// Below this size, a backup halves when a single file is tidied up.
-const SHRINKS_FROM: u64 = 64 << 10;
-/// A backup is compared with the largest one of about so long before, so that data that disappears in steps
-/// is noticed too.
-const MEMORY_MS: u64 = 7 * 24 * 3_600_000;
-/// The most runs of shrunk backups, and of directories that may be empty, that are remembered (SAFE-12).
+/// Halving is ignored below this size, because removing a single file can cause it.
+const HALVING_BYTES_MIN: u64 = 64 << 10;
+/// The baseline is the largest backup of roughly this period, so that a loss in several steps is noticed too.
+const BASELINE_LIFETIME_MS: u64 = 7 * 24 * 3_600_000;
+/// The maximum length of each list in a [`SizeHistory`], which bounds its stored size (SAFE-12).
 const REMEMBERED_MAX: usize = 64;
 
 /// The size of one backup.
@@ -22,9 +24,9 @@ const REMEMBERED_MAX: usize = 64;
 pub(super) struct SizeSample {
     pub(super) time_ms: u64,
     pub(super) bytes: u64,
-    /// The saved directories and the mount points in them, as far as they had content.
+    /// The saved directories, and the mount points inside them, that were not empty.
     pub(super) filled: Vec<PathBuf>,
-    /// The bytes on each disk of a guest that are not zeros.
+    /// The amount of non-zero data on each disk of a guest.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "disks")]
     pub(super) disk_bytes: BTreeMap<PathBuf, u64>,
@@ -36,120 +38,133 @@ impl SizeSample {
     }
 }
 
-/// Backups in a row that have shrunk to about the same size.
+/// Consecutive backups that have shrunk to about the same size.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Shrunk {
+struct ShrunkPeriod {
     from_ms: u64,
     until_ms: u64,
     bytes: u64,
 }
 
-/// What is known of the sizes of a backup.
+/// The size history of one configured backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SizeHistory {
-    /// What the next backup is compared with. A backup that has shrunk never takes its place by itself.
+    /// The size that the next backup is compared with. A shrunk backup becomes the baseline only if an
+    /// operator accepts it.
     #[serde(rename = "usual")]
     pub(super) baseline: Option<SizeSample>,
     /// The newest backup.
     pub(super) last: Option<SizeSample>,
     /// The directories that have lost their content in the newest backup.
     emptied: Vec<PathBuf>,
-    /// An operator has accepted that these are empty at times.
+    /// The directories that an operator has accepted as being empty at times.
     may_be_empty: BTreeSet<PathBuf>,
-    shrunk: Vec<Shrunk>,
-    /// A repository may still mark these as shrunk.
-    accepted: Vec<Shrunk>,
-    /// Why nothing is deleted.
+    shrunk: Vec<ShrunkPeriod>,
+    /// The periods that an operator has accepted. A repository may still mark their backups as shrunk.
+    accepted: Vec<ShrunkPeriod>,
+    /// The reason why deletion is suspended.
     hold: Option<String>,
 }
 
 impl SizeHistory {
-    /// Notes a new backup. `empty` are the directories of [`Self::watched_folders`] that have no content now.
-    pub(super) fn record(&mut self, new: SizeSample, empty: &[PathBuf]) {
-        self.emptied = empty.to_vec();
-        match self.baseline.as_ref().and_then(|usual| loss(usual, &new, empty)) {
-            Some(why) => {
-                let goes_on = self.is_last_shrunk();
-                match self
-                    .shrunk
-                    .last_mut()
-                    .filter(|run| goes_on && !halves(run.bytes, new.bytes) && !halves(new.bytes, run.bytes))
-                {
-                    Some(run) if run.until_ms <= new.time_ms => run.until_ms = new.time_ms,
-                    Some(_) | None => self.shrunk.push(Shrunk {
-                        from_ms: new.time_ms,
-                        until_ms: new.time_ms,
-                        bytes: new.bytes,
-                    }),
-                }
-                self.shrunk.drain(..self.shrunk.len().saturating_sub(REMEMBERED_MAX));
-                self.hold = Some(why);
+    /// Records a new backup. `emptied_folders` lists the [watched folders](Self::watched_folders) that are
+    /// now empty.
+    pub(super) fn record(&mut self, new: SizeSample, emptied_folders: &[PathBuf]) {
+        self.emptied = emptied_folders.to_vec();
+        match self.baseline.as_ref().and_then(|baseline| describe_loss(baseline, &new, emptied_folders)) {
+            Some(reason) => {
+                self.record_shrunk(&new);
+                self.hold = Some(reason);
             }
-            None => {
-                let stays = |usual: &SizeSample| {
-                    usual.bytes > new.bytes && usual.time_ms.abs_diff(new.time_ms) < MEMORY_MS
-                };
-                let larger = self.baseline.take().filter(stays).unwrap_or_else(|| new.clone());
-                self.baseline = Some(SizeSample {
-                    filled: new.filled.clone(),
-                    disk_bytes: new.disk_bytes.clone(),
-                    ..larger
-                });
-            }
+            None => self.update_baseline(&new),
         }
         self.last = Some(new);
     }
 
-    /// An operator says that the size of the newest backup is right. Earlier backups that were much smaller
-    /// still count as shrunk.
+    /// Extends the latest period of shrunk backups, or begins a new one.
+    fn record_shrunk(&mut self, new: &SizeSample) {
+        if self.is_last_shrunk()
+            && let Some(period) = self.shrunk.last_mut()
+            && !has_halved(period.bytes, new.bytes)
+            && !has_halved(new.bytes, period.bytes)
+            && period.until_ms <= new.time_ms
+        {
+            period.until_ms = new.time_ms;
+        } else {
+            self.shrunk.push(ShrunkPeriod { from_ms: new.time_ms, until_ms: new.time_ms, bytes: new.bytes });
+        }
+        self.shrunk.drain(..self.shrunk.len().saturating_sub(REMEMBERED_MAX));
+    }
+
+    /// A larger baseline keeps its total size until it expires. The folders and disks always come from `new`.
+    fn update_baseline(&mut self, new: &SizeSample) {
+        let is_larger_and_recent = |baseline: &SizeSample| {
+            baseline.bytes > new.bytes && baseline.time_ms.abs_diff(new.time_ms) < BASELINE_LIFETIME_MS
+        };
+        let larger = self.baseline.take().filter(is_larger_and_recent).unwrap_or_else(|| new.clone());
+        self.baseline =
+            Some(SizeSample { filled: new.filled.clone(), disk_bytes: new.disk_bytes.clone(), ..larger });
+    }
+
+    /// Accepts the size of the newest backup as correct. Earlier backups that were much smaller still count
+    /// as shrunk.
     pub(super) fn accept_last_size(&mut self) {
         if self.is_last_shrunk() {
             self.accepted.extend(self.shrunk.pop());
             self.accepted.drain(..self.accepted.len().saturating_sub(REMEMBERED_MAX));
         }
-        let room = REMEMBERED_MAX.saturating_sub(self.may_be_empty.len());
-        self.may_be_empty.extend(self.emptied.drain(..).take(room));
-        (self.baseline, self.hold) = (self.last.clone(), None);
+        let free_slots = REMEMBERED_MAX.saturating_sub(self.may_be_empty.len());
+        self.may_be_empty.extend(self.emptied.drain(..).take(free_slots));
+        self.baseline = self.last.clone();
+        self.hold = None;
     }
 
-    /// The directories that must not lose their content.
+    /// Returns the directories that must not become empty.
     pub(super) fn watched_folders(&self) -> impl Iterator<Item = &PathBuf> {
-        self.baseline.iter().flat_map(|usual| &usual.filled).filter(|path| !self.may_be_empty.contains(*path))
+        self.baseline
+            .iter()
+            .flat_map(|baseline| &baseline.filled)
+            .filter(|path| !self.may_be_empty.contains(*path))
     }
 
-    /// Why nothing may be deleted.
+    /// Returns the reason if deletion is suspended.
     pub(super) fn deletion_hold_reason(&self) -> Option<&str> {
         self.hold.as_deref()
     }
 
     pub(super) fn is_shrunk(&self, time_ms: u64) -> bool {
-        self.shrunk.iter().any(|run| (run.from_ms..=run.until_ms).contains(&time_ms))
+        self.shrunk.iter().any(|period| (period.from_ms..=period.until_ms).contains(&time_ms))
     }
 
     pub(super) fn is_accepted(&self, time_ms: u64) -> bool {
-        self.accepted.iter().any(|run| (run.from_ms..=run.until_ms).contains(&time_ms))
+        self.accepted.iter().any(|period| (period.from_ms..=period.until_ms).contains(&time_ms))
     }
 
     pub(super) fn is_last_shrunk(&self) -> bool {
-        self.last.as_ref().zip(self.shrunk.last()).is_some_and(|(last, run)| run.until_ms == last.time_ms)
+        self.last
+            .as_ref()
+            .zip(self.shrunk.last())
+            .is_some_and(|(last, period)| period.until_ms == last.time_ms)
     }
 }
 
-fn halves(before: u64, now: u64) -> bool {
-    (before >= SHRINKS_FROM && now < before / 2) || (before > 0 && now == 0)
+fn has_halved(before: u64, now: u64) -> bool {
+    (before >= HALVING_BYTES_MIN && now < before / 2) || (before > 0 && now == 0)
 }
 
-fn loss(usual: &SizeSample, new: &SizeSample, empty: &[PathBuf]) -> Option<String> {
+/// Describes the data that `new` has lost compared with `baseline`, if the loss is significant.
+fn describe_loss(baseline: &SizeSample, new: &SizeSample, emptied_folders: &[PathBuf]) -> Option<String> {
     let time = time::format_utc_ms(new.time_ms);
-    if halves(usual.bytes, new.bytes) {
-        let (now, before) = (format_size(new.bytes), format_size(usual.bytes));
+    if has_halved(baseline.bytes, new.bytes) {
+        let now = format_size(new.bytes);
+        let before = format_size(baseline.bytes);
         return Some(format!(
             "the backup of {time} has {now}, so it is less than half as large as the one before ({before})"
         ));
     }
     let is_wiped = |(disk, now): &(&PathBuf, &u64)| {
-        usual.disk_bytes.get(*disk).is_some_and(|before| halves(*before, **now))
+        baseline.disk_bytes.get(*disk).is_some_and(|before| has_halved(*before, **now))
     };
     if let Some((disk, _)) = new.disk_bytes.iter().find(is_wiped) {
         return Some(format!(
@@ -157,7 +172,7 @@ fn loss(usual: &SizeSample, new: &SizeSample, empty: &[PathBuf]) -> Option<Strin
             disk.display()
         ));
     }
-    Some(format!("{} has lost its content in the backup of {time}", empty.first()?.display()))
+    Some(format!("{} has lost its content in the backup of {time}", emptied_folders.first()?.display()))
 }
 
 #[cfg(test)]
@@ -166,8 +181,8 @@ mod tests {
 
     #[test]
     fn a_shrink_holds_until_an_operator_accepts_the_size() {
-        // One backup a day with so many MiB. `a`: accepted. `e`: a small directory is empty. The result marks
-        // the shrunk ones.
+        // `history` lists daily backups by their size in MiB. `e` is a backup in which a small directory is
+        // empty, and `a` is an operator's acceptance. `shrunk` has an `s` for each shrunk backup.
         for (history, shrunk, holds) in [
             ("8 9 5", "...", false),
             ("8 0 0", ".ss", true),
@@ -180,15 +195,16 @@ mod tests {
             ("8 e", ".s", true),
             ("8 e a 8 e", "....", false),
         ] {
-            let (mut sizes, mut times) = (SizeHistory::default(), Vec::new());
+            let mut sizes = SizeHistory::default();
+            let mut times = Vec::new();
             for word in history.split(' ') {
                 if word == "a" {
                     sizes.accept_last_size();
                     continue;
                 }
-                let (time_ms, uploads) =
-                    (times.len() as u64 * 24 * 3_600_000, vec![PathBuf::from("/uploads")]);
-                let (filled, empty) = if word == "e" {
+                let time_ms = times.len() as u64 * 24 * 3_600_000;
+                let uploads = vec![PathBuf::from("/uploads")];
+                let (filled, emptied_folders) = if word == "e" {
                     (Vec::new(), sizes.watched_folders().cloned().collect())
                 } else {
                     (uploads, Vec::new())
@@ -200,7 +216,7 @@ mod tests {
                         filled,
                         disk_bytes: BTreeMap::new(),
                     },
-                    &empty,
+                    &emptied_folders,
                 );
                 times.push(time_ms);
             }

@@ -1,5 +1,8 @@
-//! What is known of a backup stands in its repository too, as tags or annotations, so that it outlasts the
-//! cluster. The ledger has the newest word, until the repository has taken it.
+//! Stores properties of snapshots, such as "pinned" or "restore tested", in the repository itself.
+//!
+//! These *marks* are restic tags or pgBackRest annotations, so they survive the loss of the whole cluster. A
+//! change is first made in the ledger (the cluster's shared record of a backup), which takes precedence until
+//! the repository has been updated.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,14 +18,15 @@ use super::{BackupSnapshot, LocalBackup, SnapshotOwner, repository};
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// So long new marks wait for other runs on this host. Otherwise the last of these stores them.
+/// How long to wait for other runs on this host to release the marks. After that, storing them is left to the
+/// last of those runs.
 const OTHER_RUNS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const PROVEN: &str = "palisade-proven";
+const RESTORE_TESTED_MARK: &str = "palisade-proven";
 pub(super) const SHRUNK_MARK: &str = "palisade-shrunk";
 pub(super) const MANUAL_MARK: &str = "palisade-by-hand";
 pub(super) const PINNED_MARK: &str = "palisade-pinned";
-/// A backup in which files are missing.
+/// Marks a snapshot in which files are missing.
 pub(super) const INCOMPLETE_MARK: &str = "incomplete";
 
 /// The marks of one backup.
@@ -36,20 +40,20 @@ pub(super) struct SnapshotMarks {
 }
 
 impl SnapshotMarks {
-    pub(super) fn from_lookup(has: impl Fn(&str) -> bool) -> Self {
+    pub(super) fn from_lookup(has_mark: impl Fn(&str) -> bool) -> Self {
         Self {
-            restore_tested: has(PROVEN),
-            shrunk: has(SHRUNK_MARK),
-            incomplete: has(INCOMPLETE_MARK),
-            manual: has(MANUAL_MARK),
-            pinned: has(PINNED_MARK),
+            restore_tested: has_mark(RESTORE_TESTED_MARK),
+            shrunk: has_mark(SHRUNK_MARK),
+            incomplete: has_mark(INCOMPLETE_MARK),
+            manual: has_mark(MANUAL_MARK),
+            pinned: has_mark(PINNED_MARK),
         }
     }
 
-    /// Each name, and whether the backup has that mark.
+    /// Returns the name of each mark, and whether it is set.
     pub(super) fn named_flags(self) -> [(&'static str, bool); 5] {
         [
-            (PROVEN, self.restore_tested),
+            (RESTORE_TESTED_MARK, self.restore_tested),
             (SHRUNK_MARK, self.shrunk),
             (INCOMPLETE_MARK, self.incomplete),
             (MANUAL_MARK, self.manual),
@@ -58,73 +62,86 @@ impl SnapshotMarks {
     }
 }
 
-/// A tag gives a snapshot of restic another id. While this file is open, no run on this host changes a mark
-/// of the backup.
+/// Keeps all runs on this host from changing the backup's marks until the returned file is closed. Readers
+/// need this because changing a tag gives a restic snapshot a new id.
 pub(super) fn lock_marks(backup: &LocalBackup) -> Option<File> {
-    lock_file(backup).filter(|file| file.lock_shared().is_ok())
+    open_lock_file(backup).filter(|file| file.lock_shared().is_ok())
 }
 
-fn lock_file(backup: &LocalBackup) -> Option<File> {
+fn open_lock_file(backup: &LocalBackup) -> Option<File> {
     File::create(Path::new(RUNTIME_FOLDER).join(format!("marks-{}", backup.settings.name))).ok()
 }
 
-/// Whether the repository lacks a change of the marks. Another cluster decides about its own backups.
-pub(super) fn has_unstored_marks(one: &BackupSnapshot) -> bool {
-    one.stored_marks.is_some_and(|stored| {
-        stored != wanted(one)
-            && (one.owner == SnapshotOwner::Own
-                || (stored.restore_tested && one.owner == SnapshotOwner::Unclaimed))
-    })
+/// Whether the marks in the repository have to be updated. Marks are changed only on this cluster's
+/// snapshots, and on unclaimed ones that are marked as restore tested.
+pub(super) fn has_unstored_marks(snapshot: &BackupSnapshot) -> bool {
+    let Some(stored) = snapshot.stored_marks else { return false };
+    let may_change = snapshot.owner == SnapshotOwner::Own
+        || (stored.restore_tested && snapshot.owner == SnapshotOwner::Unclaimed);
+    may_change && stored != wanted_marks(snapshot)
 }
 
-fn wanted(one: &BackupSnapshot) -> SnapshotMarks {
+fn wanted_marks(snapshot: &BackupSnapshot) -> SnapshotMarks {
     SnapshotMarks {
-        restore_tested: one.restore_tested,
-        shrunk: one.shrunk,
-        incomplete: !one.complete,
-        manual: one.manual,
-        pinned: one.pin_note.is_some(),
+        restore_tested: snapshot.restore_tested,
+        shrunk: snapshot.shrunk,
+        incomplete: !snapshot.complete,
+        manual: snapshot.manual,
+        pinned: snapshot.pin_note.is_some(),
     }
 }
 
-/// Writes the changes of the ledger into the repositories. After a failure, the next job of the backup tries
-/// again.
+/// Writes the pending changes from the ledger to the repositories. After a failure, the backup's next job
+/// tries again.
 pub(super) fn store(backup: &LocalBackup, run: &JobRun<'_>) {
-    let stored = BackupLedger::read(backup).series(backup).repositories;
+    let states = BackupLedger::read(backup).series(backup).repositories;
     let mut tools = tool::tools_for(backup);
-    tools.retain(|tool| {
-        stored.get(&tool.repository().location).is_some_and(|stored| stored.has_unstored_marks)
-    });
-    let is_free =
-        |file: &File| wait::until_true(OTHER_RUNS_TIMEOUT, POLL_INTERVAL, || file.try_lock().is_ok());
-    let Some(_alone) = lock_file(backup).filter(|file| !tools.is_empty() && is_free(file)) else { return };
+    tools
+        .retain(|tool| states.get(&tool.repository().location).is_some_and(|state| state.has_unstored_marks));
+
+    let Some(lock_file) = open_lock_file(backup) else { return };
+    if tools.is_empty()
+        || !wait::until_true(OTHER_RUNS_TIMEOUT, POLL_INTERVAL, || lock_file.try_lock().is_ok())
+    {
+        return;
+    }
     for tool in tools {
-        if let Err(why) = store_in(backup, tool.as_ref(), run) {
+        if let Err(error) = store_in_repository(backup, tool.as_ref(), run) {
             eprintln!(
-                "warning: {} does not say yet which backups are tested, pinned, shrunk or incomplete: {why}",
+                "warning: {} does not say yet which backups are tested, pinned, shrunk or incomplete: {error}",
                 tool.repository().location
             );
         }
     }
 }
 
-fn store_in(backup: &LocalBackup, tool: &dyn RepositoryTool, run: &JobRun<'_>) -> Result<(), JobError> {
-    let (ledger, place) = (BackupLedger::read(backup), &tool.repository().location);
-    let mut all = repository::list_snapshots(backup, tool, &ledger, run)?;
+fn store_in_repository(
+    backup: &LocalBackup,
+    tool: &dyn RepositoryTool,
+    run: &JobRun<'_>,
+) -> Result<(), JobError> {
+    let ledger = BackupLedger::read(backup);
+    let location = &tool.repository().location;
+    let mut snapshots = repository::list_snapshots(backup, tool, &ledger, run)?;
     let mut changes: BTreeMap<SnapshotMarks, Vec<BackupSnapshot>> = BTreeMap::new();
-    for one in all.iter().filter(|one| has_unstored_marks(one) && !tool.repository().append_only) {
-        changes.entry(wanted(one)).or_default().push(one.clone());
+    for snapshot in
+        snapshots.iter().filter(|snapshot| has_unstored_marks(snapshot) && !tool.repository().append_only)
+    {
+        changes.entry(wanted_marks(snapshot)).or_default().push(snapshot.clone());
     }
     if !changes.is_empty() {
-        changes.iter().try_for_each(|(marks, snapshots)| tool.set_marks(snapshots, *marks, run))?;
-        all = repository::list_snapshots(backup, tool, &ledger, run)?;
+        for (marks, group) in &changes {
+            tool.set_marks(group, *marks, run)?;
+        }
+        snapshots = repository::list_snapshots(backup, tool, &ledger, run)?;
     }
-    let is_left = !changes.is_empty() && all.iter().any(has_unstored_marks);
+
+    let is_still_pending = !changes.is_empty() && snapshots.iter().any(has_unstored_marks);
     BackupLedger::update(backup, None, |ledger| {
-        ledger.repository_entry_mut(backup, place).has_unstored_marks = is_left;
+        ledger.repository_entry_mut(backup, location).has_unstored_marks = is_still_pending;
         if backup.workload.is_some() {
-            ledger.record_listing(backup, place, &all);
+            ledger.record_listing(backup, location, &snapshots);
         }
     })?;
-    if is_left { Err("it has not taken the marks".to_owned().into()) } else { Ok(()) }
+    if is_still_pending { Err("it has not taken the marks".to_owned().into()) } else { Ok(()) }
 }

@@ -1,5 +1,8 @@
-//! Restored files take the place of the present ones, by renaming alone. So it is quick, and can be taken
-//! back. It is never taken back once the workload may have written to the restored files.
+//! Replaces live files with restored ones using only renames, which is quick and can be undone.
+//!
+//! All renames of one restore form a *swap*, which is stored on disk before it is applied, so that it can be
+//! undone after a crash. The previous files are *set aside* under a new name. An interrupted swap is never
+//! undone once the workload may have written to the restored files.
 
 mod exchange;
 mod legacy;
@@ -21,29 +24,29 @@ use crate::mounts::{MountLayout, exists};
 use crate::time;
 pub(super) use exchange::FileExchange;
 
-/// The names of data that a restore has set aside, as patterns of restic. A backup leaves them out.
+/// restic patterns that match data which a restore has set aside. Backups exclude such data.
 pub(super) const SET_ASIDE_PATTERNS: [&str; 2] = [
     "*before-restore-of-[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]T*Z*",
     "*failed-restore-of-[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]T*Z*",
 ];
-/// In the name of the previous data.
-const BEFORE: &str = "before-restore-of-";
-/// In the name of restored data that the workload has changed, and that was taken back.
+/// Marks the name of the previous data.
+const BEFORE_RESTORE_PREFIX: &str = "before-restore-of-";
+/// Marks the name of restored data that was rolled back after the workload had changed it.
 const FAILED_RESTORE_PREFIX: &str = "failed-restore-of-";
-/// So many bytes of a name are kept in front of these words. A name has at most 255.
-const NAME_MAX: usize = 200;
+/// The original name is cut to this length, so that the marker and a time fit into the limit of 255 bytes.
+const NAME_BYTES_MAX: usize = 200;
 
-/// All renamings of one restore.
+/// All renames of one restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestoreSwap {
     #[serde(default)]
     pub(super) exchanges: Vec<FileExchange>,
-    /// What version 0.3 has noted instead.
+    /// The renames in the format of version 0.3, which had no `exchanges`.
     #[serde(flatten)]
-    earlier: legacy::LegacyRenames,
+    legacy: legacy::LegacyRenames,
     /// The workload whose files these are.
     pub(super) workload: Option<String>,
-    /// The PostgreSQL cluster whose standby must not run meanwhile.
+    /// The PostgreSQL cluster whose standby must be stopped while the files are renamed.
     pub(super) database: Option<LiveDatabase>,
 }
 
@@ -53,113 +56,130 @@ impl RestoreSwap {
         workload: Option<String>,
         database: Option<LiveDatabase>,
     ) -> Self {
-        Self { exchanges, earlier: legacy::LegacyRenames::default(), workload, database }
+        Self { exchanges, legacy: legacy::LegacyRenames::default(), workload, database }
     }
 
-    /// Renames everything. The caller has noted this swap as a leftover, so a half-done one is taken back.
+    /// Performs all renames. The caller must have registered this swap as a leftover, so that it is undone if
+    /// it is interrupted.
     pub(super) fn apply(&self) -> Result<(), String> {
-        // The restored data must be on the disk before it has its name, and the names before the workload
-        // starts.
+        // The restored data must be on disk before it is renamed, and the renames before the workload starts.
         self.exchanges.iter().try_for_each(FileExchange::sync)?;
         self.exchanges.iter().try_for_each(FileExchange::apply)?;
         self.exchanges.iter().try_for_each(FileExchange::sync)
     }
 
-    /// Takes back what was renamed, however far that had got. Returns why all files stay as they are instead.
+    /// Undoes the renames that have happened. If the files may have been used since, they are left alone, and
+    /// a message for the operator is returned.
     ///
     /// # Errors
-    /// The workload is left with a part of the previous files. The caller tries again later.
+    /// Fails if the workload may be left with a mix of restored and previous files. The caller tries again
+    /// later.
     pub(crate) fn undo(&self) -> Result<Option<String>, String> {
-        // An agent that does not answer may run the workload.
-        let is_asked = self.workload.is_some()
-            && !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET));
-        let status = is_asked.then(crate::agent::status).transpose()?;
-        let workload =
-            status.as_ref().zip(self.workload.as_ref()).and_then(|(all, name)| all.workload_named(name));
-        let is_running = workload.is_some_and(|workload| !workload.busy_hosts.is_empty());
-        // A standby is not stopped for files that stay.
-        let _held = if is_running || self.may_be_used(false) { None } else { self.hold_standby_stopped()? };
+        let is_running = self.is_workload_running()?;
+        // There is no need to stop the standby if the files will be left alone.
+        let _standby_lock =
+            if is_running || self.may_be_used(false) { None } else { self.hold_standby_stopped()? };
         self.undo_unless_running(is_running)
     }
 
-    /// Keeps the standby from running, and so from writing, until the file is closed.
+    /// Fails if an agent exists but does not answer, because it may be running the workload.
+    fn is_workload_running(&self) -> Result<bool, String> {
+        let Some(name) = &self.workload else { return Ok(false) };
+        if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
+            return Ok(false);
+        }
+        let status = crate::agent::status()?;
+        Ok(status.workload_named(name).is_some_and(|workload| !workload.busy_hosts.is_empty()))
+    }
+
+    /// Keeps the standby stopped, so that it cannot write, until the returned file is closed.
     pub(super) fn hold_standby_stopped(&self) -> Result<Option<File>, String> {
         self.database.as_ref().map(LiveDatabase::hold_standby_stopped).transpose()
     }
 
-    /// As [`Self::undo`], for a caller that [holds](Self::hold_standby_stopped) the standby.
+    /// Like [`Self::undo`], for a caller that already [holds](Self::hold_standby_stopped) the standby
+    /// stopped.
     pub(super) fn undo_unless_running(&self, is_running: bool) -> Result<Option<String>, String> {
         let layout = MountLayout::read()?;
         self.exchanges.iter().try_for_each(|exchange| exchange.check_mounted(&layout))?;
         if self.may_be_used(is_running) {
-            return self.left_as_it_is();
+            return self.describe_kept_state();
         }
-        self.earlier.undo()?;
+        self.legacy.undo()?;
         self.exchanges.iter().rev().try_for_each(FileExchange::undo)?;
         Ok(None)
     }
 
+    /// Whether the workload may have used the files since the swap began.
     fn may_be_used(&self, is_running: bool) -> bool {
         let mut begun = self.exchanges.iter().filter(|exchange| exchange.has_begun());
-        self.earlier.has_placed()
-            || is_running && self.earlier.has_begun()
+        self.legacy.has_placed()
+            || (is_running && self.legacy.has_begun())
             || begun.any(|exchange| is_running || exchange.has_outside_changes())
     }
 
-    fn left_as_it_is(&self) -> Result<Option<String>, String> {
-        let (mut targets, mut kept) = (self.earlier.targets(), self.earlier.set_aside_paths());
+    /// Describes a swap that cannot be undone. The result is an error for as long as the swap is incomplete
+    /// and previous files remain set aside.
+    fn describe_kept_state(&self) -> Result<Option<String>, String> {
+        let mut targets = self.legacy.targets();
         targets.extend(self.exchanges.iter().map(|exchange| exchange.target.clone()));
-        kept.extend(self.exchanges.iter().filter_map(FileExchange::set_aside_path));
-        let (targets, is_empty, kept) = (format_paths(&targets), kept.is_empty(), format_paths(&kept));
-        let said = format!(
+        let mut set_aside_paths = self.legacy.set_aside_paths();
+        set_aside_paths.extend(self.exchanges.iter().filter_map(FileExchange::set_aside_path));
+        let is_complete = self.legacy.is_complete() && self.exchanges.iter().all(FileExchange::is_complete);
+
+        let targets = format_paths(&targets);
+        let set_aside = format_paths(&set_aside_paths);
+        let message = format!(
             "a restore to {targets} was interrupted. It was not taken back, because the files may have been used since"
         );
-        match self.earlier.is_complete() && self.exchanges.iter().all(FileExchange::is_complete) {
-            _ if is_empty => Ok(Some(format!("{said}. Check that they are complete"))),
-            true => Ok(Some(format!(
-                "{said}. All restored files are in their place. The previous files are in {kept}"
-            ))),
-            false => Err(format!(
-                "{said}. They can be a mix of restored and previous files. Stop the workload, and move the previous files back from {kept}, or run `palisade restore` again. This message ends when you have moved or deleted {kept}"
-            )),
+        if set_aside_paths.is_empty() {
+            Ok(Some(format!("{message}. Check that they are complete")))
+        } else if is_complete {
+            Ok(Some(format!(
+                "{message}. All restored files are in their place. The previous files are in {set_aside}"
+            )))
+        } else {
+            Err(format!(
+                "{message}. They can be a mix of restored and previous files. Stop the workload, and move the previous files back from {set_aside}, or run `palisade restore` again. This message ends when you have moved or deleted {set_aside}"
+            ))
         }
     }
 }
 
-/// A free name for the present content, which tells what has taken its place. A mount point keeps it inside.
-pub(super) fn set_aside_name(target: &Path, is_mount: bool, time: SystemTime) -> PathBuf {
-    unused_name(target, is_mount, BEFORE, time)
+/// Returns an unused path for the current content of `target`. The name includes the `time` of the data that
+/// replaces it. For a mount point, the path lies inside the target.
+pub(super) fn set_aside_name(target: &Path, is_mount_point: bool, time: SystemTime) -> PathBuf {
+    unused_name(target, is_mount_point, BEFORE_RESTORE_PREFIX, time)
 }
 
-fn unused_name(target: &Path, is_mount: bool, words: &str, time: SystemTime) -> PathBuf {
+fn unused_name(target: &Path, is_mount_point: bool, marker: &str, time: SystemTime) -> PathBuf {
     let time = time::format_utc(time);
-    let (folder, name) = if is_mount {
+    let (folder, name) = if is_mount_point {
         (target, String::new())
     } else {
         let name = target.file_name().unwrap_or_default().to_string_lossy();
-        let begin = name.get(..name.floor_char_boundary(NAME_MAX)).unwrap_or_default();
-        (target.parent().unwrap_or(target), format!("{begin}."))
+        let shortened = name.get(..name.floor_char_boundary(NAME_BYTES_MAX)).unwrap_or_default();
+        (target.parent().unwrap_or(target), format!("{shortened}."))
     };
-    let named = |number: u32| {
+    let candidate = |number: u32| {
         let number = if number == 1 { String::new() } else { format!("-{number}") };
-        folder.join(format!("{name}{words}{time}{number}"))
+        folder.join(format!("{name}{marker}{time}{number}"))
     };
-    (1..u32::MAX).map(named).find(|path| !exists(path)).unwrap_or_else(|| named(1))
+    (1..u32::MAX).map(candidate).find(|path| !exists(path)).unwrap_or_else(|| candidate(1))
 }
 
-/// Whether an entry of a mount point is not a part of the data: the file system keeps it there, or a restore
-/// has made it.
+/// Whether a directory entry belongs to the file system or to a restore, rather than to the workload's data.
 pub(super) fn is_reserved_entry(name: &OsStr) -> bool {
-    let is_set_aside = |words: &&str| {
-        let time = name.to_str().and_then(|name| name.split_once(words)?.1.split_inclusive('Z').next());
+    let is_set_aside = |marker: &&str| {
+        let time = name.to_str().and_then(|name| name.split_once(marker)?.1.split_inclusive('Z').next());
         time.and_then(time::parse).is_some()
     };
     name == "lost+found"
         || name.as_bytes().starts_with(STAGE_PREFIX.as_bytes())
-        || [BEFORE, FAILED_RESTORE_PREFIX].iter().any(is_set_aside)
+        || [BEFORE_RESTORE_PREFIX, FAILED_RESTORE_PREFIX].iter().any(is_set_aside)
 }
 
-/// FNV-1a. Its results are stored, so they must be the same in every release.
+/// Computes the FNV-1a hash. Results are stored, so they must not change between releases.
 pub(super) fn checksum(bytes: &[u8]) -> u64 {
     bytes
         .iter()

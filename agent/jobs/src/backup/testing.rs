@@ -1,4 +1,4 @@
-//! Backups for the tests of decisions.
+//! Builds clusters, backups and snapshots for unit tests.
 
 use std::time::SystemTime;
 
@@ -6,7 +6,7 @@ use palisade_config::Cluster;
 
 use super::{BackupSnapshot, LocalBackup, SnapshotOwner};
 
-/// A cluster of the host a, with further tables.
+/// Returns a cluster with the single host `a`. `tables` is appended to its configuration.
 pub(crate) fn cluster(tables: &str) -> Cluster {
     let text = format!(
         "[cluster]\nname = \"t\"\nkeys = [{{ id = 1, file = \"/k\" }}]\n\
@@ -15,7 +15,7 @@ pub(crate) fn cluster(tables: &str) -> Cluster {
     Cluster::parse(&text, "t").unwrap()
 }
 
-/// A backup of /srv/shop with the repositories /first and /second, and further settings.
+/// Returns a backup of /srv/shop to the repositories /first and /second, with additional `settings`.
 pub(crate) fn backup(settings: &str) -> LocalBackup {
     let text = format!(
         "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\nsystemd = \"shop.service\"\n\
@@ -26,7 +26,7 @@ pub(crate) fn backup(settings: &str) -> LocalBackup {
     LocalBackup::new(&cluster, &cluster.backups[0], "a")
 }
 
-/// A good backup of that cluster in /first.
+/// Returns a complete snapshot in /first that belongs to the test cluster.
 pub(super) fn snapshot(id: &str, time: SystemTime) -> BackupSnapshot {
     thread_local!(static BACKUP: LocalBackup = backup(""));
     let new = |backup: &LocalBackup| {

@@ -1,8 +1,8 @@
-//! Warns of backups that are gone from a repository although they were to be kept.
+//! Warns about backups that have disappeared from a repository although they should have been kept.
 //!
-//! Each backup and each check of a repository compares its listing with the inventory in the ledger. The
-//! warning lasts until the backups are back, or until an operator accepts their loss. It never fails a job,
-//! and never holds up retention.
+//! Each backup and each verification compares the repository's listing with the *inventory* of expected
+//! backups in the ledger, the cluster's shared record of a backup. The warning lasts until the backups are
+//! back, or until an operator accepts their loss. It never fails a job or suspends retention.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -19,13 +19,13 @@ use crate::run::JobRun;
 
 /// restic counts calendar days, of which one can be an hour short in the server's time zone.
 const DAYLIGHT_SAVING_SLACK: Duration = Duration::from_secs(3600);
-/// The most backups that one record of the audit log names.
+/// The maximum number of backups named in one audit record.
 const NAMES_PER_RECORD: usize = 8;
-/// The most records for one comparison. Each is a round trip to all hosts.
+/// The maximum number of audit records per comparison, since each takes a round trip to all hosts.
 const RECORDS_MAX: usize = 16;
 
-/// Notes the backups that are missing in `listed`, and returns the warning about all that have vanished from
-/// this repository.
+/// Records the expected backups that are not `listed`, and returns a warning if any have vanished from this
+/// repository, now or earlier.
 ///
 /// `ledger` must have been read before the repository was listed. Otherwise it could expect a backup that was
 /// made in between.
@@ -37,47 +37,49 @@ pub(super) fn check(
     listed: &[BackupSnapshot],
     run: &JobRun<'_>,
 ) -> Option<JobFailure> {
-    let place = &tool.repository().location;
-    let before = ledger.inventory(backup, place, identity);
-    let mut missing = before.missing_from(listed);
+    let location = &tool.repository().location;
+    let old_inventory = ledger.inventory(backup, location, identity);
+    let mut missing = old_inventory.missing_from(listed);
     let mut listed = listed.to_vec();
-    // A listing takes no lock, so it can lack a snapshot that is just being tagged. If the second one fails,
-    // the first one counts.
+    // Listing takes no lock, so it can miss a snapshot that is just being tagged. A second listing rules that
+    // out, unless it fails.
     if !missing.is_empty()
-        && let Ok(again) = repository::list_snapshots(backup, tool, ledger, run)
+        && let Ok(second_listing) = repository::list_snapshots(backup, tool, ledger, run)
     {
-        let missing_again: BTreeSet<KnownBackup> = before.missing_from(&again).into_iter().collect();
+        let missing_again: BTreeSet<KnownBackup> =
+            old_inventory.missing_from(&second_listing).into_iter().collect();
         missing.retain(|known| missing_again.contains(known));
-        listed = again;
+        listed = second_listing;
     }
-    let lost = find_lost(backup, tool.repository(), ledger, &before, &missing, &listed, SystemTime::now());
+    let lost =
+        find_lost(backup, tool.repository(), ledger, &old_inventory, &missing, &listed, SystemTime::now());
     let apply = |inventory: &mut BackupInventory| {
         inventory.note_returned(&listed);
         inventory.note_missing(&missing, &lost)
     };
 
-    let mut inventory = before.clone();
+    let mut inventory = old_inventory.clone();
     apply(&mut inventory);
-    if inventory != before {
-        let mut new = Vec::new();
-        let recorded = BackupLedger::update(backup, None, |ledger| {
-            new = apply(ledger.inventory_mut(backup, place, identity));
+    if inventory != old_inventory {
+        let mut newly_vanished = Vec::new();
+        let result = BackupLedger::update(backup, None, |ledger| {
+            newly_vanished = apply(ledger.inventory_mut(backup, location, identity));
         })
         .and_then(|ledger| {
-            inventory = ledger.inventory(backup, place, identity);
-            write_to_audit_log(backup, place, &new)
+            inventory = ledger.inventory(backup, location, identity);
+            write_to_audit_log(backup, location, &newly_vanished)
         });
-        if let Err(why) = recorded {
-            eprintln!("warning: {why}");
+        if let Err(error) = result {
+            eprintln!("warning: {error}");
         }
     }
-    Some(warning(backup, tool.repository(), &inventory.describe_vanished(place)?))
+    Some(warning(backup, tool.repository(), &inventory.describe_vanished(location)?))
 }
 
-/// Those of the `missing` backups that no retention was to delete.
+/// Returns the `missing` backups whose absence is not explained by retention.
 ///
-/// Palisade's own deletions leave the inventory beforehand. Its rules are still applied here, because a host
-/// may have deleted backups and died before this host learnt of that.
+/// Palisade removes backups from the inventory before it deletes them. Its retention rules are still applied
+/// here, because a host may have deleted backups and died before the others learned of it.
 fn find_lost(
     backup: &LocalBackup,
     repository: &Repository,
@@ -87,36 +89,40 @@ fn find_lost(
     listed: &[BackupSnapshot],
     now: SystemTime,
 ) -> Vec<KnownBackup> {
-    // The ledger knows whether an operator has pinned or unpinned one since the last backup.
-    let gone = ledger
+    // An operator may have pinned or unpinned a backup since the inventory was recorded.
+    let missing_snapshots = ledger
         .annotate_snapshots(backup, missing.iter().map(|known| known.to_snapshot(repository)).collect());
-    let pinned_ms: BTreeSet<u64> =
-        gone.iter().filter(|one| one.pin_note.is_some()).map(BackupSnapshot::time_ms).collect();
+    let pinned_ms: BTreeSet<u64> = missing_snapshots
+        .iter()
+        .filter(|snapshot| snapshot.pin_note.is_some())
+        .map(BackupSnapshot::time_ms)
+        .collect();
     let newest = listed
         .iter()
-        .filter(|one| one.owner == SnapshotOwner::Own && one.age_at(now).is_some())
-        .max_by_key(|one| one.time);
+        .filter(|snapshot| snapshot.owner == SnapshotOwner::Own && snapshot.age_at(now).is_some())
+        .max_by_key(|snapshot| snapshot.time);
 
     let expired_ms: BTreeSet<u64> = match &backup.settings.retention {
         // Without `keep`, an administrator's own programs may rotate their backups by themselves.
         None if matches!(backup.settings.tool, BackupTool::Command(_)) => {
-            gone.iter().map(BackupSnapshot::time_ms).collect()
+            missing_snapshots.iter().map(BackupSnapshot::time_ms).collect()
         }
         None => BTreeSet::new(),
-        Some(keep) if repository.append_only => {
-            let period = restic::server_retention(backup, keep).saturating_sub(DAYLIGHT_SAVING_SLACK);
-            let is_expired = |one: &&BackupSnapshot| {
-                newest
-                    .is_some_and(|newest| newest.time.duration_since(one.time).is_ok_and(|age| age >= period))
+        Some(policy) if repository.append_only => {
+            let period = restic::server_retention(backup, policy).saturating_sub(DAYLIGHT_SAVING_SLACK);
+            let is_expired = |snapshot: &&BackupSnapshot| {
+                newest.is_some_and(|newest| {
+                    newest.time.duration_since(snapshot.time).is_ok_and(|age| age >= period)
+                })
             };
-            gone.iter().filter(is_expired).map(BackupSnapshot::time_ms).collect()
+            missing_snapshots.iter().filter(is_expired).map(BackupSnapshot::time_ms).collect()
         }
-        Some(keep) => {
-            let all = [listed, &gone].concat();
-            let outdated = retention::find_outdated(&all, keep, &ledger.series(backup), now);
+        Some(policy) => {
+            let all_snapshots = [listed, &missing_snapshots].concat();
+            let outdated = retention::find_outdated(&all_snapshots, policy, &ledger.series(backup), now);
             let outdated_ms: BTreeSet<u64> = outdated.iter().map(BackupSnapshot::time_ms).collect();
-            // An outdated backup may have been kept for its chain. So the rules excuse it only if the ledger
-            // has missed a whole run.
+            // An outdated backup may still have been needed by the incremental backups in its chain.
+            // Retention therefore explains its absence only if the ledger has missed a whole run.
             let has_missed_a_run = newest.map(BackupSnapshot::time_ms) > inventory.newest_expected_ms();
             missing
                 .iter()
@@ -134,12 +140,12 @@ fn find_lost(
     lost
 }
 
-fn write_to_audit_log(backup: &LocalBackup, place: &str, lost: &[KnownBackup]) -> Result<(), String> {
+fn write_to_audit_log(backup: &LocalBackup, location: &str, lost: &[KnownBackup]) -> Result<(), String> {
     let name = &backup.settings.name;
-    for some in lost.chunks(NAMES_PER_RECORD).take(RECORDS_MAX) {
-        let names: Vec<String> = some.iter().map(KnownBackup::describe).collect();
+    for batch in lost.chunks(NAMES_PER_RECORD).take(RECORDS_MAX) {
+        let names: Vec<String> = batch.iter().map(KnownBackup::describe).collect();
         backup.write_to_journal(&format!(
-            "backups of {name} have vanished from {place}: {}",
+            "backups of {name} have vanished from {location}: {}",
             names.join(", ")
         ))?;
     }
@@ -159,32 +165,36 @@ fn warning(backup: &LocalBackup, repository: &Repository, vanished: &str) -> Job
 }
 
 impl LocalBackup {
-    /// A sentence for each repository from which backups have vanished, until an operator accepts that.
+    /// Describes the unaccepted losses of each repository.
     #[must_use]
     pub fn describe_vanished(&self) -> Vec<String> {
         let mut sentences = Vec::new();
-        for (place, stored) in BackupLedger::read(self).series(self).repositories {
-            sentences.extend(stored.inventories.values().filter_map(|one| one.describe_vanished(&place)));
+        for (location, state) in BackupLedger::read(self).series(self).repositories {
+            sentences.extend(
+                state.inventories.values().filter_map(|inventory| inventory.describe_vanished(&location)),
+            );
         }
         sentences
     }
 
-    /// Ends the warning about vanished backups. `by` names the operator and the reason for the audit log.
+    /// Ends the warning about vanished backups. `attribution` names the operator and the reason for the audit
+    /// log.
     ///
     /// # Errors
-    /// The agent does not answer.
-    pub fn accept_vanished(&self, by: &str) -> Result<(), String> {
-        let record = format!("the loss of vanished backups of {} was accepted, {by}", self.settings.name);
-        BackupLedger::update(self, Some(&record), |ledger| {
+    /// Fails if the agent does not answer.
+    pub fn accept_vanished(&self, attribution: &str) -> Result<(), String> {
+        let audit_message =
+            format!("the loss of vanished backups of {} was accepted, {attribution}", self.settings.name);
+        BackupLedger::update(self, Some(&audit_message), |ledger| {
             for repository in &self.settings.repositories {
-                let Some(stored) = ledger.series_mut(self).repositories.get_mut(&repository.location) else {
+                let Some(state) = ledger.series_mut(self).repositories.get_mut(&repository.location) else {
                     continue;
                 };
-                let lost = stored.inventories.values_mut().flat_map(BackupInventory::accept_vanished);
-                // A repository has a limited number of pins, and `backup unpin` cannot find a backup that is
-                // gone.
+                let lost = state.inventories.values_mut().flat_map(BackupInventory::accept_vanished);
+                // The pins are released here, because their number is limited and `backup unpin` cannot find
+                // a backup that is gone.
                 for known in lost.filter(|known| known.pinned) {
-                    stored.holds.set(&known.to_snapshot(repository), RetentionHold::Released);
+                    state.holds.set(&known.to_snapshot(repository), RetentionHold::Released);
                 }
             }
         })
@@ -201,17 +211,17 @@ mod tests {
 
     const DAY_S: u64 = 24 * 3600;
 
-    /// Backups are named by their days. The ledger has seen the `known` ones, and the one of day 1 is pinned.
-    /// Returns the lost ones.
+    /// Returns the lost backups, each identified by its day. The inventory contains the `known` ones, and the
+    /// backup of day 1 is pinned.
     fn lost_days(keep: &str, append_only: bool, in_chain: bool, known: &[u64], listed: &[u64]) -> Vec<u64> {
         let backup = testing::backup(keep);
         let mut repository = backup.settings.repositories[0].clone();
         repository.append_only = append_only;
-        // Each listing has other ids, as after a new tag.
+        // The ids differ between listings, as they do after a change of tags.
         let snapshots = |days: &[u64], prefix: &str| -> Vec<BackupSnapshot> {
             let snapshot = |day: &u64| BackupSnapshot {
-                pin_note: (*day == 1).then(String::new),
-                chain: in_chain.then(|| day.to_string()),
+                pin_note: if *day == 1 { Some(String::new()) } else { None },
+                chain: if in_chain { Some(day.to_string()) } else { None },
                 ..testing::snapshot(&format!("{prefix}{day}"), from_unix_seconds(day * DAY_S))
             };
             days.iter().map(snapshot).collect()

@@ -1,5 +1,8 @@
-//! The job `verify-NAME`: reads a part of each repository every day, so that all of it is read within four
-//! weeks. The date says which part, so the next host goes on where the last one stopped.
+//! The job `verify-NAME` reads one part of each repository every day, so that all data is read within four
+//! weeks.
+//!
+//! The part is derived from the date, so after a failover the next host continues where the previous one
+//! stopped. A run that an operator requests reads everything.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,51 +17,56 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
     let today = time::unix_seconds(SystemTime::now()) / INTERVAL.as_secs();
-    let parts = if run.is_requested_by_operator {
+    let due_parts = if run.is_requested_by_operator {
         vec![None]
     } else {
-        parts(run.history.borrow().verified_day, today)
+        due_parts(run.history.borrow().verified_day, today)
     };
     let ledger = BackupLedger::read(backup);
-    let verified = backup.for_each_repository(|tool| {
+    let output = backup.for_each_repository(|tool| {
         let lock = tool.lock_for_reading();
         let identity = repository::read_recording_damage(backup, tool, lock.as_ref(), || {
             repository::check_known(backup, tool, &ledger, run)
         })?;
-        let mut read = Vec::new();
-        for part in &parts {
-            let words =
+        let mut verified_parts = Vec::new();
+        for part in &due_parts {
+            let description =
                 part.map_or_else(|| "all data".to_owned(), |part| format!("part {part} of {VERIFY_PARTS}"));
-            run.report_step(&format!("reading {words}"));
-            read.extend(
-                repository::read_recording_damage(backup, tool, lock.as_ref(), || tool.verify(*part, run))?
-                    .then_some(words),
-            );
+            run.report_step(&format!("reading {description}"));
+            let was_read =
+                repository::read_recording_damage(backup, tool, lock.as_ref(), || tool.verify(*part, run))?;
+            if was_read {
+                verified_parts.push(description);
+            }
         }
-        if parts == [None] && ledger.damage(backup, tool).is_some() {
+        let has_read_everything = due_parts == [None];
+        if has_read_everything && ledger.damage(backup, tool).is_some() {
             BackupLedger::record_verdict(backup, tool, RepositoryVerdict::Sound)?;
         }
-        // Reading can take hours, in which backups are made and deleted.
+
+        // The ledger is read again, because verifying can take hours, during which backups come and go.
         let ledger = BackupLedger::read(backup);
         let listed = repository::list_snapshots(backup, tool, &ledger, run)?;
         let warning = vanished::check(backup, tool, &identity, &ledger, &listed, run);
-        let summary = match read.is_empty() {
-            true => "nothing is to be read today".to_owned(),
-            false => format!("read {} without an error", read.join(", ")),
+        let summary = if verified_parts.is_empty() {
+            "nothing is to be read today".to_owned()
+        } else {
+            format!("read {} without an error", verified_parts.join(", "))
         };
         Ok(JobOutput { warning, ..summary.into() })
     })?;
     run.history.borrow_mut().verified_day = Some(today);
-    Ok(verified)
+    Ok(output)
 }
 
-/// Today's part, and those of the days that were missed, or on which it failed. `None`: all data.
-fn parts(last: Option<u64>, today: u64) -> Vec<Option<u64>> {
-    let first = last.map_or(today, |last| today.min(last + 1));
-    if today - first + 1 >= VERIFY_PARTS {
+/// Returns the parts for today and for all days since the last successful run. A part of `None` stands for
+/// all data, as in `RepositoryTool::verify`.
+fn due_parts(last_verified_day: Option<u64>, today: u64) -> Vec<Option<u64>> {
+    let first_day = last_verified_day.map_or(today, |last_verified_day| today.min(last_verified_day + 1));
+    if today - first_day + 1 >= VERIFY_PARTS {
         return vec![None];
     }
-    (first..=today).map(|day| Some(day % VERIFY_PARTS + 1)).collect()
+    (first_day..=today).map(|day| Some(day % VERIFY_PARTS + 1)).collect()
 }
 
 #[cfg(test)]
@@ -66,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_part_is_left_out_whatever_the_clock_does() {
+    fn no_part_is_skipped_when_the_clock_jumps() {
         for (last, today, expected, case) in [
             (None, 28, vec![Some(1)], "the first run"),
             (Some(54), 55, vec![Some(28)], "as usual"),
@@ -74,7 +82,7 @@ mod tests {
             (Some(54), 20_000, vec![None], "the clock jumped forward"),
             (Some(20_000), 57, vec![Some(2)], "the clock jumped back"),
         ] {
-            assert_eq!(parts(last, today), expected, "{case}");
+            assert_eq!(due_parts(last, today), expected, "{case}");
         }
     }
 }

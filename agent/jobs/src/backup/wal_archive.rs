@@ -1,5 +1,7 @@
-//! The job `archive-NAME`: sees to it that PostgreSQL's log reaches each repository without a gap, and raises
-//! an alarm if it does not.
+//! The job `archive-NAME` makes sure that PostgreSQL's write-ahead log (WAL) reaches each repository.
+//!
+//! A restore can replay the WAL only up to its first gap. The job therefore sends any missing segments that
+//! it can still find, and fails, which raises an alarm, if a gap remains or archiving falls behind.
 
 use std::time::Duration;
 
@@ -13,57 +15,65 @@ use crate::job::{JobAssignment, JobError, JobOutput, assign_to_workload_host};
 use crate::run::JobRun;
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(120);
-/// A complete segment of the log reaches the repository sooner. Together with `archive_timeout`, this is the
-/// five minutes that may be lost.
-const LATE_S: u64 = 60;
-const OLDEST_WAITING_S: &str = "select coalesce(extract(epoch from now() - min(modification)), 0)::bigint from pg_ls_archive_statusdir() where name like '%.ready'";
+/// The time within which a finished WAL segment must be archived. Together with `archive_timeout`, this
+/// limits the loss of data to five minutes.
+const ARCHIVE_DELAY_MAX_S: u64 = 60;
+const ARCHIVE_DELAY_QUERY: &str = "select coalesce(extract(epoch from now() - min(modification)), 0)::bigint from pg_ls_archive_statusdir() where name like '%.ready'";
 
 pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
     let Some(first) = PgBackRest::for_each_repository(backup).next() else { return Ok(JobOutput::default()) };
     first.check_archiving(run)?;
-    let (mut sent, mut failures) = (0, Vec::<JobFailure>::new());
+
+    let mut sent_count = 0;
+    let mut failures: Vec<JobFailure> = Vec::new();
     for tool in PgBackRest::for_each_repository(backup) {
         match tool.claim_stanza(run).and_then(|()| tool.fill_archive_gaps(run)) {
             Ok(filled) => {
-                sent += filled.sent_files;
+                sent_count += filled.sent_files;
                 failures.extend(filled.gap_reason.map(JobFailure::from));
             }
-            Err(JobError::Failed(why)) => {
-                failures.push(why.with_prefix(&format!(
+            Err(JobError::Failed(error)) => {
+                failures.push(error.with_prefix(&format!(
                     "the WAL of PostgreSQL does not reach {}",
                     tool.repository().location
                 )));
             }
-            Err(elsewhere @ JobError::NoLongerAssigned(_)) => return Err(elsewhere),
+            Err(error @ JobError::NoLongerAssigned(_)) => return Err(error),
         }
     }
-    let waiting_s = || Ok::<u64, JobError>(first.database.query(OLDEST_WAITING_S, run)?.parse().unwrap_or(0));
-    // PostgreSQL tries again only after a minute, or with the next segment.
-    if waiting_s()? > LATE_S
-        && let Err(why) = first.switch_wal(run)
-        && let late_s @ LATE_S.. = waiting_s()?
+
+    let read_delay_s =
+        || Ok::<u64, JobError>(first.database.query(ARCHIVE_DELAY_QUERY, run)?.parse().unwrap_or(0));
+    // PostgreSQL retries only after a minute or with the next segment, so a new segment is forced first.
+    if read_delay_s()? > ARCHIVE_DELAY_MAX_S
+        && let Err(error) = first.switch_wal(run)
+        && let delay_s @ ARCHIVE_DELAY_MAX_S.. = read_delay_s()?
     {
-        let time = format_duration(late_s * 1000);
-        let late = format!(
+        let time = format_duration(delay_s * 1000);
+        let effect = format!(
             "the WAL of PostgreSQL has not reached the repository for {time}, so later writes are in no backup"
         );
-        failures.push(why.into_failure().with_prefix(&late));
+        failures.push(error.into_failure().with_prefix(&effect));
     }
-    JobFailure::combine_all(failures).map_or(Ok(()), Err)?;
-    match sent {
+
+    if let Some(failure) = JobFailure::combine_all(failures) {
+        return Err(failure.into());
+    }
+    match sent_count {
         0 => Ok("the archive has the WAL of PostgreSQL".to_owned().into()),
-        sent => Ok(format!("sent {sent} WAL segments that the archive lacked").into()),
+        sent_count => Ok(format!("sent {sent_count} WAL segments that the archive lacked").into()),
     }
 }
 
-/// Before a restore from the repository at `place`: a database that still runs here sends the rest of its
-/// log. A broken one cannot, and is restored all the same.
-pub(super) fn flush_before_restore(backup: &LocalBackup, place: &str, run: &JobRun<'_>) {
+/// Makes a database that still runs on this host archive the rest of its WAL to the repository at `location`.
+/// Errors are ignored, because a broken database must be restorable too.
+pub(super) fn flush_before_restore(backup: &LocalBackup, location: &str, run: &JobRun<'_>) {
     let runs_here = |name: &str| {
         crate::agent::status()
             .is_ok_and(|status| assign_to_workload_host(name, &status) == JobAssignment::Assigned)
     };
-    let Some(tool) = PgBackRest::for_each_repository(backup).find(|tool| tool.repository().location == place)
+    let Some(tool) =
+        PgBackRest::for_each_repository(backup).find(|tool| tool.repository().location == location)
     else {
         return;
     };

@@ -1,5 +1,8 @@
-//! The scheduler's look at the records of the backups, which other hosts change, and at the restores of this
-//! host.
+//! Lets the job scheduler react to changes that concern backups.
+//!
+//! Other hosts update the *ledger*, the cluster's shared record of a backup. The watcher imports their job
+//! results from it, and requests a new readiness check when the requirements for this host change. It also
+//! publishes the restores that are running on this host.
 
 mod restores;
 
@@ -15,50 +18,61 @@ use super::LocalBackup;
 use super::ledger::{self, BackupLedger};
 use crate::notes;
 
-/// What a host has to be ready for, beside the settings: the ids of the repositories by their places, and the
-/// users.
-type Needs = (BTreeMap<String, BTreeSet<String>>, BTreeMap<String, u32>);
+/// The parts of a ledger on which the result of the readiness check depends.
+#[derive(PartialEq, Eq)]
+struct HostRequirements {
+    /// The accepted repository ids, by location.
+    repository_ids: BTreeMap<String, BTreeSet<String>>,
+    owner_uids: BTreeMap<String, u32>,
+}
+
+/// The last version of a ledger that the watcher has processed.
+struct SeenLedger {
+    head: NoteHead,
+    requirements: HostRequirements,
+}
 
 #[derive(Default)]
 pub(crate) struct BackupWatcher {
     settings: Option<Vec<Backup>>,
-    /// By the name of the note.
-    seen: BTreeMap<String, (NoteHead, Needs)>,
+    /// Keyed by the name of the note that holds the ledger.
+    seen: BTreeMap<String, SeenLedger>,
     restores: RestorePublisher,
 }
 
 impl BackupWatcher {
-    /// Shows the runs of the other hosts to this host's programs. If a backup needs something new, the host
-    /// checks again that it is ready.
     pub(crate) fn poll(&mut self, cluster: &Cluster, status: &Status) {
         super::first_start::clear_for_running(status);
         self.restores.poll(cluster, status);
+
         let mut has_changed = self.settings.as_ref() != Some(&cluster.backups);
-        for backup in &cluster.backups {
-            let name = ledger::note_name(backup);
-            let head = status.notes.iter().find(|head| head.name == name);
-            let Some(head) = head.filter(|head| self.seen.get(&name).is_none_or(|(seen, _)| seen != *head))
-            else {
+        for settings in &cluster.backups {
+            let name = ledger::note_name(settings);
+            let Some(head) = status.notes.iter().find(|head| head.name == name) else { continue };
+            let seen = self.seen.get(&name);
+            if seen.is_some_and(|seen| seen.head == *head) {
                 continue;
-            };
+            }
             let Ok(Some(ledger)) = notes::read::<BackupLedger>(&name) else { continue };
-            let backup = LocalBackup::new(cluster, backup, &status.host);
+            let backup = LocalBackup::new(cluster, settings, &status.host);
             ledger.import_job_records(&backup);
+
             let series = ledger.series(&backup);
-            let needs = (
-                series
+            let requirements = HostRequirements {
+                repository_ids: series
                     .repositories
                     .into_iter()
-                    .map(|(place, stored)| (place, stored.repository_ids))
+                    .map(|(location, state)| (location, state.repository_ids))
                     .collect(),
-                series.owner_uids,
-            );
-            has_changed |= self.seen.get(&name).is_none_or(|(_, seen)| *seen != needs);
-            self.seen.insert(name, (head.clone(), needs));
+                owner_uids: series.owner_uids,
+            };
+            has_changed |= seen.is_none_or(|seen| seen.requirements != requirements);
+            self.seen.insert(name, SeenLedger { head: head.clone(), requirements });
         }
+
         if has_changed && !cluster.backups.is_empty() {
             self.settings = Some(cluster.backups.clone());
-            // Otherwise, the job runs within a day.
+            // If the request fails, the job still runs within a day.
             drop(JobFiles(BACKUP_READINESS_JOB).request_run());
         }
     }

@@ -1,5 +1,7 @@
-//! Lets the disk work while a tool restores. Linux would keep gigabytes in memory for half a minute, and
-//! write them while the workload is stopped.
+//! Flushes restored data to disk while the backup tool is still writing.
+//!
+//! Linux would otherwise keep gigabytes in the page cache for half a minute. They would then have to be
+//! written while the workload is stopped, which prolongs the outage.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,31 +13,32 @@ use nix::unistd::syncfs;
 use crate::job::JobError;
 use crate::with_path;
 
-/// The pause between two rounds, in which the tool writes enough for the next one.
+/// The pause between two syncs.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Does `work`, and meanwhile syncs the file system of `folder` again and again. A failed `work` does not
-/// wait for the disk.
+/// Runs `work` while repeatedly syncing the file system of `folder`. If `work` fails, this returns without
+/// waiting for the disk.
 pub(super) fn sync_during<T>(
     folder: &Path,
     work: impl FnOnce() -> Result<T, JobError>,
 ) -> Result<T, JobError> {
-    let (open, (working, ended)) = (File::open(folder).map_err(with_path(folder))?, channel::<()>());
-    // Only a descriptor that was open all the time is sure to learn of each failed write, so it also makes
-    // the last round.
+    let folder_handle = File::open(folder).map_err(with_path(folder))?;
+    let (done_sender, done_receiver) = channel::<()>();
+    // The thread also does the final sync, because only a descriptor that was open all along is sure to
+    // report every failed write.
     let thread = std::thread::spawn(move || {
         loop {
-            match ended.recv_timeout(INTERVAL) {
-                Err(RecvTimeoutError::Timeout) => syncfs(&open)?,
-                Ok(()) => return syncfs(&open),
+            match done_receiver.recv_timeout(INTERVAL) {
+                Err(RecvTimeoutError::Timeout) => syncfs(&folder_handle)?,
+                Ok(()) => return syncfs(&folder_handle),
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
         }
     });
-    let done = work()?;
-    // The thread has ended if a write has failed.
-    let _ = working.send(());
-    let synced = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    synced.map_err(std::io::Error::from).map_err(with_path(folder))?;
-    Ok(done)
+    let output = work()?;
+    // Sending fails if the thread has already exited with a write error, which `join` then returns.
+    let _ = done_sender.send(());
+    let sync_result = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    sync_result.map_err(std::io::Error::from).map_err(with_path(folder))?;
+    Ok(output)
 }

@@ -58,7 +58,8 @@ impl<'a> DiskExport<'a> {
             let scratch =
                 folder.path.join(format!("backup-{}{WORK_NAME_MARKER}{target}", std::process::id()));
             leftovers::remove(&scratch)?;
-            let (target, scratch) = (escape_xml(target), escape_xml(&scratch.to_string_lossy()));
+            let target = escape_xml(target);
+            let scratch = escape_xml(&scratch.to_string_lossy());
             let _ = write!(
                 job_xml,
                 "<disk name='{target}' backup='yes' type='file'><scratch file='{scratch}'/></disk>"

@@ -11,7 +11,7 @@ use palisade_os::destroy;
 
 use crate::backup::fuse::{self, IoErrorSlot, VirtualFile};
 use crate::backup::restore::{STAGE_PREFIX, create_stage};
-use crate::backup::selection::{self, SelectedSnapshot, SnapshotFilter};
+use crate::backup::selection::{self, RestorePurpose, SelectedSnapshot, SnapshotFilter};
 use crate::backup::tool::restic::{BackupView, ReadLock};
 use crate::backup::tool::{self, BackupSnapshot, RepositoryTool};
 use crate::backup::{LocalBackup, snapshot_marks};
@@ -58,7 +58,14 @@ impl<'a> GuestFiles<'a> {
                 continue;
             }
             let _locks = (snapshot_marks::lock_marks(backup), tool.lock_for_reading());
-            match selection::select_for_restore(backup, tool.as_ref(), point_in_time, filter, false, run) {
+            match selection::select_for_restore(
+                backup,
+                tool.as_ref(),
+                point_in_time,
+                filter,
+                RestorePurpose::SeparateCopy,
+                run,
+            ) {
                 Ok(SelectedSnapshot { snapshot, remarks }) => {
                     return Ok(Self { tool, snapshot, remarks, device, run, _locks });
                 }

@@ -1,10 +1,12 @@
-//! Has QEMU fill the overlays of a running guest from its backup. Each step reads what is there, so the copy
-//! resumes after any interruption.
+//! Has QEMU copy the data of a backup into the *overlays* of a running guest, which are the qcow2 images that
+//! it runs from during a live restore.
 //!
-//! `virsh blockpull` alone would do the whole copy, but at its end QEMU removes the backing file from the
-//! overlay's header without first writing its cached tables (`stream_prepare` in `block/stream.c`). A crash
-//! would then leave holes in the disk. So the copy is a stream job that stops before that step. The overlay
-//! is flushed, and only then does `virsh blockpull`, which finds nothing left to copy, change the header.
+//! Each step starts by reading the current state, so the copy resumes after any interruption.
+//!
+//! `virsh blockpull` alone could do the whole copy. At its end, however, QEMU removes the backing file from
+//! the overlay's header without first writing its cached tables (`stream_prepare` in `block/stream.c`), so a
+//! crash would leave holes in the disk. The copy is therefore a stream job that stops before that step. The
+//! overlay is flushed, and only then does `virsh blockpull`, with nothing left to copy, change the header.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -33,14 +35,14 @@ use crate::{disks, with_path};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failed step.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// At its speed limit, the copy would need this many seconds to fill the storage.
+/// The speed is limited so that the copy needs at least this many seconds to fill the remaining space.
 const SECONDS_TO_FILL_MIN: u64 = 5;
-/// Below this many bytes in a second, the storage counts as full.
+/// The storage counts as full if the speed limit falls below this many bytes per second.
 const SPEED_MIN: u64 = 256 << 10;
 const COPYING_STEP: &str = "copying the disks";
 pub(super) const WAITING_FOR_GUEST_STEP: &str = "waiting until the virtual machine runs";
 
-/// What the copier is doing, for the job's own thread.
+/// The copier's progress, which the job's main thread reports.
 #[derive(Default)]
 pub(super) struct CopyStatus(Mutex<JobProgress>);
 
@@ -53,7 +55,7 @@ impl CopyStatus {
         *lock(&self.0) = progress;
     }
 
-    /// Keeps the bytes of the last report.
+    /// Changes the step, but keeps the byte counts.
     fn report_step(&self, step: &str) {
         step.clone_into(&mut lock(&self.0).step);
     }
@@ -63,7 +65,7 @@ impl CopyStatus {
 pub(super) enum CopyStep {
     Finished,
     Working(JobProgress),
-    /// With a phrase such as [`WAITING_FOR_GUEST_STEP`].
+    /// Holds a description such as [`WAITING_FOR_GUEST_STEP`].
     Waiting(&'static str),
 }
 
@@ -78,23 +80,34 @@ struct BlockJob {
     error: Option<String>,
 }
 
+/// A failed step. The failure is shown in place of the progress until the copy gets further than before.
+struct CopyFailure {
+    message: String,
+    progress_before: JobProgress,
+}
+
+impl CopyFailure {
+    fn is_overcome_by(&self, progress: &JobProgress) -> bool {
+        self.progress_before.step != progress.step || self.progress_before.done_bytes < progress.done_bytes
+    }
+}
+
 pub(super) struct DiskCopier<'a> {
     record: LiveRestore,
     status: &'a CopyStatus,
     run: JobRun<'static>,
-    /// The last failure, and how far the copy had got by then. It is shown until the copy gets further.
-    setback: Option<(String, JobProgress)>,
-    /// Whether libvirt should have a job that moves a disk to its final place.
+    last_failure: Option<CopyFailure>,
+    /// Whether a libvirt job that moves a disk to its final place has been started, and should still exist.
     is_relocating: bool,
 }
 
 impl<'a> DiskCopier<'a> {
     pub(super) fn new(record: LiveRestore, status: &'a CopyStatus) -> Self {
-        Self { record, status, run: JobRun::for_queries(), setback: None, is_relocating: false }
+        Self { record, status, run: JobRun::for_queries(), last_failure: None, is_relocating: false }
     }
 
-    /// Returns the record when all disks are in place. `None`: the record was removed or replaced before
-    /// that.
+    /// Copies until all disks are in place, and returns the final record. Returns `None` if the record is
+    /// removed or replaced before that.
     pub(super) fn run(mut self) -> Option<LiveRestore> {
         let mut last_progress = JobProgress::default();
         self.status.report_step(WAITING_FOR_GUEST_STEP);
@@ -106,9 +119,8 @@ impl<'a> DiskCopier<'a> {
                 Ok(CopyStep::Finished) => return Some(self.record),
                 Ok(CopyStep::Waiting(step)) => self.status.report_step(step),
                 Ok(CopyStep::Working(progress)) => {
-                    self.setback
-                        .take_if(|(_, at)| at.step != progress.step || at.done_bytes < progress.done_bytes);
-                    if self.setback.is_none() {
+                    self.last_failure.take_if(|failure| failure.is_overcome_by(&progress));
+                    if self.last_failure.is_none() {
                         self.status.report(progress.clone());
                         last_progress = progress;
                     }
@@ -116,11 +128,12 @@ impl<'a> DiskCopier<'a> {
                 Err(error) => {
                     self.is_relocating = false;
                     let step = format!("trying again after an error: {error}");
-                    if self.setback.as_ref().is_none_or(|(known, _)| *known != step) {
+                    if self.last_failure.as_ref().is_none_or(|failure| failure.message != step) {
                         eprintln!("palisade-jobs: {step}");
                     }
                     self.status.report_step(&step);
-                    self.setback = Some((step, last_progress.clone()));
+                    self.last_failure =
+                        Some(CopyFailure { message: step, progress_before: last_progress.clone() });
                     wait::pause(RETRY_DELAY);
                 }
             }
@@ -128,24 +141,26 @@ impl<'a> DiskCopier<'a> {
         }
     }
 
-    /// All overlays are filled before any disk moves on, because that ends the guest's need for the
-    /// repository.
+    /// Advances the restore by one step. All overlays are filled before any disk is relocated, so that the
+    /// guest becomes independent of the repository as early as possible.
     fn take_step(&mut self) -> Result<CopyStep, JobError> {
         let running = guest::running_definition(&self.record.domain)?;
-        // This is read before the definition, which the command may still have to put into its place.
+        // This must be checked before the saved definition is read, which `palisade restore` may be about to
+        // replace.
         let is_being_replaced = self.is_being_replaced()?;
-        let next = match saved_definition(&self.record.domain) {
+        let next_definition = match saved_definition(&self.record.domain) {
             Some(xml) => Some(GuestDefinition::parse(&xml)?),
-            // The guest may no longer be protected.
+            // A guest that Palisade no longer protects has no saved definition.
             None => running.clone(),
         };
-        let mut used = Vec::new();
+
+        let mut used_disks = Vec::new();
         for disk in &self.record.disks {
-            if is_being_replaced || !is_abandoned(disk, running.as_ref(), next.as_ref()) {
-                used.push(disk.clone());
+            if is_being_replaced || !is_abandoned(disk, running.as_ref(), next_definition.as_ref()) {
+                used_disks.push(disk.clone());
             }
         }
-        for disk in &used {
+        for disk in &used_disks {
             if self.needs_backup(disk)? {
                 return self.fill_overlay(disk, running.as_ref());
             }
@@ -153,19 +168,22 @@ impl<'a> DiskCopier<'a> {
         if is_being_replaced {
             return Ok(CopyStep::Waiting(WAITING_FOR_GUEST_STEP));
         }
-        for disk in &used {
-            // QEMU does not flush the header from which it has removed the backing file.
+
+        for disk in &used_disks {
+            // QEMU does not flush the header after removing the backing file from it.
             File::open(&disk.overlay).and_then(|file| file.sync_all()).map_err(with_path(&disk.overlay))?;
         }
-        let must_move =
+        let needs_relocation =
             |disk: &&LiveDisk| disk.final_place.as_ref().is_some_and(|place| place.given_up_reason.is_none());
-        if let Some(disk) = used.iter().find(must_move) {
-            let begins = !std::mem::replace(&mut self.is_relocating, true);
-            let step = relocation::take_step(&mut self.record, disk, running.as_ref(), begins, self.status)?;
+        if let Some(disk) = used_disks.iter().find(needs_relocation) {
+            let may_start_copy = !self.is_relocating;
+            self.is_relocating = true;
+            let step =
+                relocation::take_step(&mut self.record, disk, running.as_ref(), may_start_copy, self.status)?;
             self.is_relocating = matches!(step, CopyStep::Working(_));
             return Ok(step);
         }
-        relocation::remove_used_overlays(&self.record, next.as_ref())?;
+        relocation::remove_used_overlays(&self.record, next_definition.as_ref())?;
         Ok(CopyStep::Finished)
     }
 
@@ -182,7 +200,7 @@ impl<'a> DiskCopier<'a> {
         }
     }
 
-    /// Whether `palisade restore` is exchanging the disks of this guest, or may still take them back.
+    /// Whether `palisade restore` is replacing this guest's disks, or may still roll them back.
     fn is_being_replaced(&self) -> Result<bool, String> {
         let command = JobFiles(RESTORE_JOB);
         let leftovers: Vec<Leftover> = command.read_leftovers().map_err(|error| error.to_string())?;
@@ -208,8 +226,9 @@ impl<'a> DiskCopier<'a> {
             )
             .into());
         }
+
         let node = format!("libvirt-{}-format", attached.index);
-        let id = format!("palisade-restore-{}", disk.target);
+        let job_id = format!("palisade-restore-{}", disk.target);
         let jobs: Vec<BlockJob> =
             serde_json::from_value(self.run_command("query-block-jobs", &json!({}))?)
                 .map_err(|error| format!("QEMU's list of block jobs cannot be read: {error}"))?;
@@ -217,34 +236,36 @@ impl<'a> DiskCopier<'a> {
         // polls.
         let speed_limit = disks::usable_bytes(&disk.overlay)? / SECONDS_TO_FILL_MIN;
         let has_room = speed_limit >= SPEED_MIN;
-        let Some(job) = jobs.into_iter().find(|job| job.device == id) else {
+        let Some(job) = jobs.into_iter().find(|job| job.device == job_id) else {
             if !has_room {
                 return Err(format!("{} has no room to grow. Free some space", disk.overlay.display()).into());
             }
-            let arguments = json!({ "job-id": id, "device": node, "speed": speed_limit, "auto-finalize": false, "auto-dismiss": false });
+            let arguments = json!({ "job-id": job_id, "device": node, "speed": speed_limit, "auto-finalize": false, "auto-dismiss": false });
             self.run_command("block-stream", &arguments)?;
             return Ok(CopyStep::Working(JobProgress {
                 step: COPYING_STEP.to_owned(),
                 ..self.status.progress()
             }));
         };
+
         match job.status.as_str() {
             "concluded" => {
-                self.run_command("job-dismiss", &json!({ "id": id }))?;
+                self.run_command("job-dismiss", &json!({ "id": job_id }))?;
                 let reason = job.error.unwrap_or_else(|| "it was cancelled".to_owned());
                 return Err(format!("the copy of disk {} has stopped: {reason}", disk.target).into());
             }
             "pending" if !self.is_being_replaced()? => {
                 check_no_internal_snapshot(running, disk)?;
-                self.detach_backup(&attached.target, &disk.overlay, &node, &id)?;
+                self.detach_backup(&attached.target, &disk.overlay, &node, &job_id)?;
             }
-            // Each guest with an image on a full file system would stand still.
-            "running" if !has_room => drop(self.run_command("job-cancel", &json!({ "id": id }))?),
+            // A full file system would pause every guest that has an image on it.
+            "running" if !has_room => drop(self.run_command("job-cancel", &json!({ "id": job_id }))?),
             "running" => {
-                self.run_command("block-job-set-speed", &json!({ "device": id, "speed": speed_limit }))?;
+                self.run_command("block-job-set-speed", &json!({ "device": job_id, "speed": speed_limit }))?;
             }
             _ => {}
         }
+
         let step = match self.record.disks.len() {
             1 => COPYING_STEP.to_owned(),
             _ => format!("copying disk {}", disk.target),
@@ -257,8 +278,9 @@ impl<'a> DiskCopier<'a> {
         }))
     }
 
-    /// The stream job `id` has copied everything into the overlay, which QEMU knows as `node`.
-    fn detach_backup(&self, target: &str, overlay: &Path, node: &str, id: &str) -> Result<(), JobError> {
+    /// Makes the overlay independent of the backup, once the stream job `job_id` has copied everything.
+    /// `node` is QEMU's name for the overlay.
+    fn detach_backup(&self, target: &str, overlay: &Path, node: &str, job_id: &str) -> Result<(), JobError> {
         let flush = json!({ "command-line": format!("qemu-io {node} flush") });
         if let Some(error) =
             self.run_command("human-monitor-command", &flush)?.as_str().filter(|text| !text.trim().is_empty())
@@ -269,10 +291,10 @@ impl<'a> DiskCopier<'a> {
         if has_data_in_backing_file(overlay, &self.run)? {
             return Err(format!("QEMU has not written all of the copy to {}", overlay.display()).into());
         }
-        // This fails if the guest has restarted since the job was read, so that the flush has not covered the
-        // copy.
-        self.run_command("job-cancel", &json!({ "id": id }))?;
-        self.run_command("job-dismiss", &json!({ "id": id }))?;
+        // Cancelling fails if the guest has restarted since the job was queried, in which case the flush did
+        // not cover the copied data.
+        self.run_command("job-cancel", &json!({ "id": job_id }))?;
+        self.run_command("job-dismiss", &json!({ "id": job_id }))?;
         self.run.run_checked(&mut guest::virsh_for(
             &self.record.domain,
             &["blockpull", "--wait", "--path", target],
@@ -284,7 +306,7 @@ impl<'a> DiskCopier<'a> {
     }
 }
 
-/// Whether the tables in the file of an overlay still leave any data to its backing file.
+/// Whether an overlay, as currently stored on disk, still refers to its backing file for any data.
 fn has_data_in_backing_file(overlay: &Path, run: &JobRun<'_>) -> Result<bool, JobError> {
     #[derive(Deserialize)]
     struct Extent {
@@ -321,7 +343,7 @@ fn check_no_internal_snapshot(guest: &GuestDefinition, disk: &LiveDisk) -> Resul
     .into())
 }
 
-/// The disk that has this file or device as its top layer.
+/// Finds the writable disk whose top layer is the given file or device.
 pub(super) fn find_disk_on<'a>(
     guest: &'a GuestDefinition,
     path: &Path,
@@ -334,8 +356,8 @@ pub(super) fn find_disk_on<'a>(
     Ok(None)
 }
 
-/// Whether the guest has left this overlay, both as it runs and for its next start. Without a definition,
-/// that is not known.
+/// Whether the guest uses the overlay neither now nor at its next start. If there is no definition for the
+/// next start, the overlay counts as used.
 fn is_abandoned(disk: &LiveDisk, running: Option<&GuestDefinition>, next: Option<&GuestDefinition>) -> bool {
     let may_use_overlay = |guest: &GuestDefinition| {
         // An image that is missing now may be a snapshot on top of the overlay.
@@ -344,7 +366,7 @@ fn is_abandoned(disk: &LiveDisk, running: Option<&GuestDefinition>, next: Option
     !next.is_none_or(may_use_overlay) && !running.is_some_and(may_use_overlay)
 }
 
-/// What `qemu-img info` says about an overlay that is in use.
+/// Returns the output of `qemu-img info` for an overlay that may be in use.
 pub(super) fn read_image_info(overlay: &Path) -> Result<Value, JobError> {
     let mut command = Command::new("qemu-img");
     command.args(["info", "--force-share", "--output=json", "-f", "qcow2", "--"]).arg(overlay);
@@ -352,9 +374,9 @@ pub(super) fn read_image_info(overlay: &Path) -> Result<Value, JobError> {
     Ok(serde_json::from_str(&answer).map_err(with_path(overlay))?)
 }
 
-/// Either path may lead through a link.
-fn is_same_path(one: &Path, other: &Path) -> bool {
-    one == other || crate::mounts::are_same_file(one, other)
+/// Compares two paths, either of which may contain symbolic links.
+fn is_same_path(first: &Path, second: &Path) -> bool {
+    first == second || crate::mounts::are_same_file(first, second)
 }
 
 #[cfg(test)]

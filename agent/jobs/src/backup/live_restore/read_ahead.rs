@@ -1,8 +1,9 @@
-//! Fetches the pieces that follow a large read, several at a time.
+//! Speeds up a live restore by prefetching from the repository.
 //!
-//! QEMU copies a disk with one read after the other, so each would otherwise wait for the repository. The
-//! small, scattered reads of a booting guest fetch only what they need. While there are such reads, fewer
-//! pieces are fetched ahead, so that the guest gets its share of a slow link.
+//! A disk is stored in *pieces* of a fixed size. QEMU copies a disk with one large read after another, each
+//! of which would have to wait for the repository. A large read therefore starts parallel fetches of the
+//! following pieces. The small, scattered reads of a booting guest fetch only what they need. While they
+//! occur, fewer pieces are prefetched, so that the guest gets its share of a slow link.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,24 +16,24 @@ use crate::backup::tool::restic::{PARALLEL_READS, PIECE_BYTES, PieceId, piece_ra
 
 /// The size of the reads by which QEMU copies a disk.
 const LARGE_READ_BYTES: usize = 512 << 10;
-/// The number of pieces that are fetched ahead for this long after a read of the guest has needed the
-/// repository.
-const PIECES_BESIDE_GUEST: usize = 2;
+/// The number of pieces to prefetch while the guest has priority.
+const PREFETCH_WHILE_GUEST_READS: usize = 2;
+/// The guest has priority for this long after one of its reads has needed the repository.
 const GUEST_PRIORITY_TIME: Duration = Duration::from_secs(1);
 /// This many pieces of 4 MiB stay in memory. The copy and one large read of the guest both fit.
 const CACHED_PIECES_MAX: usize = 2 * PARALLEL_READS;
 
-/// Is set when the fetch has ended. `None`: it has failed.
+/// The result of a fetch, which is set when the fetch ends. The value is `None` if it has failed.
 type FetchedPiece = Arc<OnceLock<Option<Vec<u8>>>>;
 
 pub(super) struct ReadAhead<R> {
     /// The size of each disk.
     disk_bytes: Vec<u64>,
-    /// Reads within one piece.
+    /// Reads from the backup. A read must not cross the boundary of a piece.
     source: Arc<R>,
     /// The oldest piece comes first.
     pieces: Mutex<VecDeque<(PieceId, FetchedPiece)>>,
-    /// When a read that was not fetched ahead has last ended.
+    /// When the latest read that missed the cache ended.
     last_direct_read: Mutex<Option<Instant>>,
 }
 
@@ -51,11 +52,12 @@ impl<R: Fn(usize, &mut [u8], u64) -> io::Result<()> + Send + Sync + 'static> Rea
             self.begin_fetching(PieceId { disk, number: offset / PIECE_BYTES });
         }
         while !buffer.is_empty() {
-            let inside = (offset % PIECE_BYTES) as usize;
-            let (part, rest) = buffer.split_at_mut(buffer.len().min(PIECE_BYTES as usize - inside));
+            let offset_in_piece = (offset % PIECE_BYTES) as usize;
+            let (part, rest) = buffer.split_at_mut(buffer.len().min(PIECE_BYTES as usize - offset_in_piece));
             let piece = self.find(PieceId { disk, number: offset / PIECE_BYTES });
-            let cached =
-                piece.as_ref().and_then(|piece| piece.wait().as_ref()?.get(inside..inside + part.len()));
+            let cached = piece
+                .as_ref()
+                .and_then(|piece| piece.wait().as_ref()?.get(offset_in_piece..offset_in_piece + part.len()));
             match cached {
                 Some(data) => part.copy_from_slice(data),
                 None => {
@@ -76,8 +78,8 @@ impl<R: Fn(usize, &mut [u8], u64) -> io::Result<()> + Send + Sync + 'static> Rea
     fn begin_fetching(&self, first: PieceId) {
         let disk_bytes = self.disk_bytes.get(first.disk).copied().unwrap_or(0);
         let is_guest_reading =
-            lock(&self.last_direct_read).is_some_and(|at| at.elapsed() < GUEST_PRIORITY_TIME);
-        let count = if is_guest_reading { PIECES_BESIDE_GUEST } else { PARALLEL_READS };
+            lock(&self.last_direct_read).is_some_and(|time| time.elapsed() < GUEST_PRIORITY_TIME);
+        let count = if is_guest_reading { PREFETCH_WHILE_GUEST_READS } else { PARALLEL_READS };
         let mut pieces = lock(&self.pieces);
         for number in (first.number..disk_bytes.div_ceil(PIECE_BYTES)).take(count) {
             let id = PieceId { number, ..first };
@@ -85,12 +87,14 @@ impl<R: Fn(usize, &mut [u8], u64) -> io::Result<()> + Send + Sync + 'static> Rea
                 continue;
             }
             if pieces.len() >= CACHED_PIECES_MAX {
-                // A piece that is still being fetched stays, which limits the threads and their memory.
+                // A piece that is still being fetched is never evicted, which bounds the number of threads
+                // and their memory.
                 let Some(oldest) = pieces.iter().position(|(_, piece)| piece.get().is_some()) else { return };
                 pieces.remove(oldest);
             }
             let piece = FetchedPiece::default();
-            let (source, result) = (Arc::clone(&self.source), Arc::clone(&piece));
+            let source = Arc::clone(&self.source);
+            let result = Arc::clone(&piece);
             let fetch = move || {
                 let range = piece_range(number, disk_bytes);
                 let mut data = vec![0; (range.end - range.start) as usize];
@@ -139,7 +143,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(8))]
         #[test]
-        fn a_read_gives_the_data_of_its_place_or_an_error_for_an_unreadable_piece(
+        fn a_read_returns_the_right_data_unless_it_covers_an_unreadable_piece(
             reads in prop::collection::vec((0..2_usize, 0..DISK_BYTES / 512, 1..10_000_u64), 1..6),
             unreadable in 0..41_u64,
         ) {
@@ -149,7 +153,8 @@ mod tests {
                 if offset / PIECE_BYTES == unreadable { Err(io::ErrorKind::Other.into()) } else { Ok(()) }
             });
             for (disk, sector, sectors) in reads {
-                let (start, end) = (sector * 512, DISK_BYTES.min((sector + sectors) * 512));
+                let start = sector * 512;
+                let end = DISK_BYTES.min((sector + sectors) * 512);
                 let mut expected = vec![0; (end - start) as usize];
                 let mut data = expected.clone();
                 fill(disk, &mut expected, start);

@@ -1,4 +1,8 @@
-//! The record of an unfinished live restore, from which its job resumes after any interruption.
+//! Stores the state of an unfinished live restore, so that its job can resume after any interruption.
+//!
+//! During a live restore, a guest (virtual machine) runs from *overlays*: qcow2 images that read the data
+//! they lack from the backup, through a socket. Both `palisade restore` and the job change the record, under
+//! a lock.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -35,22 +39,22 @@ pub struct LiveRestore {
     /// The id that stays valid if restic gives the snapshot another tag.
     pub(in crate::backup) snapshot_id: String,
     pub(in crate::backup) snapshot_time_ms: u64,
-    /// The socket that the overlays name. It also identifies this restore.
+    /// The socket from which the overlays read the backup. Its path also identifies this restore.
     pub(in crate::backup) socket: PathBuf,
-    /// The machine gets zeros for damaged data. Otherwise it waits.
+    /// Whether the guest reads zeros in place of damaged data, instead of waiting for a repair.
     pub(in crate::backup) skips_damaged_data: bool,
-    /// Describes the first place at which that has happened.
+    /// A warning that names the first damaged data that was replaced with zeros.
     pub(in crate::backup) skipped_damage: Option<String>,
     pub(in crate::backup) disks: Vec<LiveDisk>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::backup) struct LiveDisk {
-    /// Such as `vda`.
+    /// The disk's target name, such as `vda`.
     pub(in crate::backup) target: String,
     pub(in crate::backup) overlay: PathBuf,
     pub(in crate::backup) overlay_identity: CreatedFile,
-    /// `None`: the overlay is already in the place of the disk.
+    /// `None` if the overlay is already at the disk's final path.
     pub(in crate::backup) final_place: Option<FinalPlace>,
 }
 
@@ -61,17 +65,18 @@ pub(in crate::backup) struct FinalPlace {
     pub(in crate::backup) is_device: bool,
     /// The WWID or UUID that the device had when the operator agreed, if it has one.
     pub(in crate::backup) device_id: Option<String>,
-    /// The files that have the previous content.
+    /// The files in which the previous content is kept.
     pub(in crate::backup) kept_files: Vec<PathBuf>,
-    /// SAFE-14: the boot in which the content of the device was saved.
+    /// SAFE-14: a device is overwritten only after its content has been saved. This is the id of the boot in
+    /// which that happened.
     pub(in crate::backup) preserved_in_boot: Option<String>,
-    /// SAFE-14: the raw file that this restore has created.
+    /// SAFE-14: the only raw file that this restore may overwrite is the one that it has created itself.
     pub(in crate::backup) created_file: Option<CreatedFile>,
-    /// Why the disk stays in its overlay for good.
+    /// The reason if the move was given up, so that the disk stays in its overlay permanently.
     pub(in crate::backup) given_up_reason: Option<String>,
 }
 
-/// What a new record has replaced, for the case that its restore is taken back.
+/// A new record together with the one that it has replaced, which a rollback reinstates.
 #[must_use]
 pub struct ReplacedRecord {
     new: LiveRestore,
@@ -79,20 +84,21 @@ pub struct ReplacedRecord {
 }
 
 impl LiveRestore {
-    /// The unfinished live restore from this backup on this host.
+    /// Reads this host's unfinished live restore of the given backup, if there is one.
     ///
     /// # Errors
-    /// The record cannot be read.
+    /// Fails if the record cannot be read.
     pub fn read(backup: &str) -> Result<Option<Self>, String> {
         LIVE_RESTORE.read(&record_path(backup)).map_err(|error| error.to_string())
     }
 
-    /// The present record of this restore. `None`: it was removed, or belongs to another restore now.
+    /// Reads the current record of this restore. Returns `None` if it has been removed, or replaced by that
+    /// of another restore.
     pub(super) fn reread(&self) -> Result<Option<Self>, String> {
         Ok(Self::read(&self.backup)?.filter(|stored| stored.socket == self.socket))
     }
 
-    /// Stores a new record, and has its job started.
+    /// Stores this as a new record, and wakes the scheduler to start its job.
     pub(in crate::backup) fn begin(self) -> Result<ReplacedRecord, String> {
         let lock = lock_records()?;
         let previous = Self::read(&self.backup)?;
@@ -102,7 +108,7 @@ impl LiveRestore {
         Ok(ReplacedRecord { new: self, previous })
     }
 
-    /// Changes the stored record, and this copy with it.
+    /// Applies `change` to the stored record, and updates `self` to match.
     pub(super) fn update(&mut self, change: impl FnOnce(&mut Self)) -> Result<(), String> {
         let _lock = lock_records()?;
         let mut stored = self.reread()?.ok_or("the live restore has ended")?;
@@ -112,18 +118,18 @@ impl LiveRestore {
         Ok(())
     }
 
-    /// Lets the restore go on with zeros in place of damaged data.
+    /// Lets the restore continue with zeros in place of damaged data.
     ///
     /// # Errors
-    /// The restore has ended, or the disk does not take the record.
+    /// Fails if the restore has ended, or if the record cannot be written.
     pub fn skip_damaged_data(&mut self) -> Result<(), String> {
         self.update(|record| record.skips_damaged_data = true)
     }
 
-    /// Ends this restore, and with it its job.
+    /// Removes the record, which also ends the job.
     ///
     /// # Errors
-    /// The record cannot be removed.
+    /// Fails if the record cannot be removed.
     pub fn remove(&self) -> Result<(), String> {
         let _lock = lock_records()?;
         if self.reread()?.is_none() {
@@ -136,7 +142,7 @@ impl LiveRestore {
             .map_err(with_path(&path))
     }
 
-    /// Whether its job is still needed.
+    /// Whether the restore is still in progress. An unreadable record counts as in progress.
     #[must_use]
     pub fn is_unfinished(&self) -> bool {
         self.reread() != Ok(None)
@@ -148,10 +154,10 @@ impl LiveRestore {
         file::replace(&path, &bytes, FileAccess::Private, Durability::PowerFailure).map_err(with_path(&path))
     }
 
-    /// Waits until the machine can read its backup.
+    /// Waits until the guest can read its backup.
     ///
     /// # Errors
-    /// The job has not got that far in time.
+    /// Fails if the job does not start serving the backup in time.
     pub fn wait_until_served(&self) -> Result<(), String> {
         if wait::until_true(SERVER_START_TIMEOUT, POLL_INTERVAL, || overlay::is_served(&self.socket)) {
             return Ok(());
@@ -174,7 +180,7 @@ impl LiveRestore {
         )
     }
 
-    /// The warning for an operator who replaces the disks of this restore.
+    /// Returns the warning for an operator who is about to replace the disks of this restore.
     pub(in crate::backup) fn describe_replacement(&self) -> String {
         format!(
             "Warning: this ends the unfinished live restore of the backup of {}. Its disks are kept, but they lack whatever was not copied yet",
@@ -203,16 +209,16 @@ impl LiveRestore {
 }
 
 impl ReplacedRecord {
-    /// The restore that has begun.
+    /// Returns the restore that has just begun.
     #[must_use]
     pub fn new_restore(&self) -> &LiveRestore {
         &self.new
     }
 
-    /// Ends the new restore, and resumes the previous one. The machine must be stopped.
+    /// Ends the new restore, and resumes the previous one. The guest must be stopped.
     ///
     /// # Errors
-    /// The disk does not take the record.
+    /// Fails if the record cannot be written or removed.
     pub fn roll_back(self) -> Result<(), String> {
         match self.previous {
             Some(previous) => previous.begin().map(drop),
@@ -221,7 +227,7 @@ impl ReplacedRecord {
     }
 }
 
-/// The command and the job both change records.
+/// Locks all records against concurrent changes, until the returned file is closed.
 fn lock_records() -> Result<File, String> {
     let folder = Path::new(RECORDS_FOLDER);
     let lock = || {
@@ -233,7 +239,7 @@ fn lock_records() -> Result<File, String> {
     lock().map_err(with_path(folder))
 }
 
-/// If this fails, the scheduler finds the record at its next regular turn.
+/// If this fails, the scheduler finds the record on its next regular pass.
 fn wake_scheduler() {
     let request = serde_json::to_vec(&JobsRequest::NoteChanged).unwrap_or_default();
     drop(UnixStream::connect(JOBS_SOCKET).and_then(|mut scheduler| scheduler.write_all(&request)));

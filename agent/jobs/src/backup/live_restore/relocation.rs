@@ -1,9 +1,9 @@
-//! Moves a disk of a running guest from its filled overlay to its final place, which is a raw file or a
-//! device.
+//! Moves a disk of a running guest from its filled overlay to its *final place*, a raw file or a device.
 //!
-//! Neither of these can be an overlay itself. The previous content of the place is kept first. libvirt then
-//! copies the disk and switches the guest over. Until that switch the overlay has all data, so an interrupted
-//! move simply begins again.
+//! A live restore runs each disk from a qcow2 overlay, which a raw file or a device cannot be. Once the
+//! overlay is complete, the previous content of the final place is preserved. libvirt then copies the disk
+//! and switches the guest over. The overlay has all data until that switch, so an interrupted move simply
+//! starts again.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -26,12 +26,13 @@ use crate::job::JobError;
 use crate::mounts::exists;
 use crate::{agent, disks, with_path};
 
-/// With `begins`, a disk without a block job gets one. Otherwise its job has failed.
+/// Advances the move of `disk` by one step. If the disk has no block job, one is started if `may_start_copy`
+/// is set. Otherwise the missing job counts as failed.
 pub(super) fn take_step(
     record: &mut LiveRestore,
     disk: &LiveDisk,
     running: Option<&GuestDefinition>,
-    begins: bool,
+    may_start_copy: bool,
     status: &CopyStatus,
 ) -> Result<CopyStep, JobError> {
     let Some(place) = &disk.final_place else { return Ok(CopyStep::Finished) };
@@ -43,18 +44,19 @@ pub(super) fn take_step(
         return Ok(CopyStep::Waiting("waiting until the new disks are in the saved definition"));
     };
     // Neither a raw file nor a device can keep a snapshot.
-    if begins && read_image_info(&disk.overlay)?.get("snapshots").is_some() {
+    if may_start_copy && read_image_info(&disk.overlay)?.get("snapshots").is_some() {
         give_up(record, disk, "it has a snapshot")?;
         return Ok(CopyStep::Waiting("keeping the overlay"));
     }
+
     if place.is_device {
-        clear_device(record, disk, place, status)?;
+        prepare_device_for_overwrite(record, disk, place, status)?;
     } else if !place.created_file.is_some_and(|created| created.owns(&place.path)) {
         create_raw_file(record, disk, place)?;
         return Ok(CopyStep::Waiting("preparing the raw file"));
     }
     let progress =
-        copy_disks_as_raw(&record.domain, &[(attached.target.clone(), place.path.clone())], begins)?;
+        copy_disks_as_raw(&record.domain, &[(attached.target.clone(), place.path.clone())], may_start_copy)?;
     Ok(CopyStep::Working(JobProgress {
         step: format!("moving disk {} to {}", disk.target, place.path.display()),
         done_bytes: progress.copied_bytes,
@@ -63,21 +65,22 @@ pub(super) fn take_step(
     }))
 }
 
-/// Another host can start the guest from a filled overlay on shared storage. The disk then stays there.
+/// Waits for the guest to start. If it has started on another host, which is possible with a filled overlay
+/// on shared storage, the disk stays in the overlay.
 fn wait_for_guest(record: &mut LiveRestore, disk: &LiveDisk) -> Result<CopyStep, JobError> {
     let status = agent::status()?;
     let workload = status.workload_named(&record.workload);
-    if let Some(other) =
+    if let Some(other_host) =
         workload.and_then(|workload| workload.running_host()).filter(|host| *host != status.host)
     {
-        give_up(record, disk, &format!("the guest has moved to {other}"))?;
+        give_up(record, disk, &format!("the guest has moved to {other_host}"))?;
     }
     Ok(CopyStep::Waiting(WAITING_FOR_GUEST_STEP))
 }
 
-/// SAFE-14: returns only if the device is still the one that the operator has agreed to, and its content is
-/// kept.
-fn clear_device(
+/// SAFE-14: succeeds only if the device is still the one that the operator agreed to overwrite, and its
+/// content has been preserved.
+fn prepare_device_for_overwrite(
     record: &mut LiveRestore,
     disk: &LiveDisk,
     place: &FinalPlace,
@@ -90,10 +93,15 @@ fn clear_device(
         ));
     }
     // After a reboot, the path of a device without an id may lead to another disk.
-    let boot = host::boot_id()?;
-    if place.preserved_in_boot.as_ref().is_some_and(|then| place.device_id.is_some() || *then == boot) {
+    let boot_id = host::boot_id()?;
+    if place
+        .preserved_in_boot
+        .as_ref()
+        .is_some_and(|saved_boot_id| place.device_id.is_some() || *saved_boot_id == boot_id)
+    {
         return Ok(());
     }
+
     let step = format!("saving the previous content of {device}");
     let spare_bytes = || {
         if !record.is_unfinished() {
@@ -105,13 +113,13 @@ fn clear_device(
         status.report(JobProgress { step: step.clone(), done_bytes, total_bytes, unchanged_ms: None });
     };
     let kept = devices::preserve_device(&record.domain, &place.path, &disk.overlay, spare_bytes, report)?;
-    change_place(record, disk, |place| {
+    update_final_place(record, disk, |place| {
         place.kept_files.push(kept.content_file);
-        place.preserved_in_boot = Some(boot);
+        place.preserved_in_boot = Some(boot_id);
     })
 }
 
-/// SAFE-14: whatever is at the place is renamed.
+/// Creates an empty raw file at the final place. SAFE-14: an existing file is renamed, never overwritten.
 fn create_raw_file(record: &mut LiveRestore, disk: &LiveDisk, place: &FinalPlace) -> Result<(), JobError> {
     let path = &place.path;
     let bytes = virtual_size(&disk.overlay)?;
@@ -121,7 +129,7 @@ fn create_raw_file(record: &mut LiveRestore, disk: &LiveDisk, place: &FinalPlace
     }
     if exists(path) {
         let kept = set_aside_name(path, false, from_unix_ms(record.snapshot_time_ms));
-        change_place(record, disk, |place| place.kept_files.push(kept.clone()))?;
+        update_final_place(record, disk, |place| place.kept_files.push(kept.clone()))?;
         rename_no_replace(path, &kept).map_err(with_path(path))?;
     }
     let create = || {
@@ -133,7 +141,7 @@ fn create_raw_file(record: &mut LiveRestore, disk: &LiveDisk, place: &FinalPlace
         CreatedFile::from_path(path)
     };
     let created = create().map_err(with_path(path))?;
-    Ok(change_place(record, disk, |place| place.created_file = Some(created))?)
+    Ok(update_final_place(record, disk, |place| place.created_file = Some(created))?)
 }
 
 fn virtual_size(overlay: &Path) -> Result<u64, JobError> {
@@ -144,10 +152,10 @@ fn virtual_size(overlay: &Path) -> Result<u64, JobError> {
 fn give_up(record: &mut LiveRestore, disk: &LiveDisk, reason: &str) -> Result<(), String> {
     let warning =
         format!("disk {} stays the qcow2 image {}, because {reason}", disk.target, disk.overlay.display());
-    change_place(record, disk, |place| place.given_up_reason = Some(warning))
+    update_final_place(record, disk, |place| place.given_up_reason = Some(warning))
 }
 
-fn change_place(
+fn update_final_place(
     record: &mut LiveRestore,
     disk: &LiveDisk,
     change: impl FnOnce(&mut FinalPlace),
@@ -160,18 +168,18 @@ fn change_place(
     })
 }
 
-/// SAFE-14: removes the overlays of the disks that this restore has moved. The caller has checked that the
-/// guest has left them.
+/// Removes the overlays of the disks that this restore has moved. SAFE-14: the caller must have checked that
+/// the guest no longer uses them.
 pub(super) fn remove_used_overlays(
     record: &LiveRestore,
-    next: Option<&GuestDefinition>,
+    next_definition: Option<&GuestDefinition>,
 ) -> Result<(), String> {
-    let Some(next) = next else { return Ok(()) };
+    let Some(next_definition) = next_definition else { return Ok(()) };
     for disk in &record.disks {
         let Some(place) = &disk.final_place else { continue };
         let was_moved = place.given_up_reason.is_none()
             && (place.preserved_in_boot.is_some() || place.created_file.is_some())
-            && find_disk_on(next, &place.path)?.is_some();
+            && find_disk_on(next_definition, &place.path)?.is_some();
         if was_moved && disk.overlay_identity.owns(&disk.overlay) {
             File::open(&place.path).and_then(|file| file.sync_all()).map_err(with_path(&place.path))?;
             disk.overlay_identity.remove(&disk.overlay).map_err(with_path(&disk.overlay))?;
@@ -212,10 +220,11 @@ mod tests {
             preserved_in_boot: Some(host::boot_id().unwrap()),
             ..FinalPlace::default()
         };
-        assert_eq!(clear_device(&mut record, &disk, &place, &CopyStatus::default()), Ok(()));
+        assert_eq!(prepare_device_for_overwrite(&mut record, &disk, &place, &CopyStatus::default()), Ok(()));
 
         place.device_id = Some("naa.6001405aaaaaaaaa".to_owned());
-        let error = clear_device(&mut record, &disk, &place, &CopyStatus::default()).unwrap_err();
+        let error =
+            prepare_device_for_overwrite(&mut record, &disk, &place, &CopyStatus::default()).unwrap_err();
         assert!(error.contains("is another disk than when the restore began"), "{error}");
     }
 }

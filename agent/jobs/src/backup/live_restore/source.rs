@@ -1,8 +1,9 @@
 //! Keeps a backup readable for a running guest, through outages of the repository and restarts of restic.
 //!
-//! A read that fails does not reach the guest. It waits in [`BackupSource`] while [`SourceKeeper`] finds out
-//! the cause. After an outage, the keeper opens the backup again and the read is repeated. Only a piece that
-//! restic twice reports as damaged makes a read fail.
+//! The backup is read through a *view*, which a restic process provides, and each disk is stored in *pieces*
+//! of a fixed size. A failed read is not passed on to the guest. It waits in [`BackupSource`] while
+//! [`SourceKeeper`] finds the cause. After an outage, the keeper opens a new view and the read is repeated. A
+//! read fails only if restic twice reports its piece as damaged.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,17 +21,17 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// If no read has ended for this long, the keeper asks the repository whether it is still there.
+/// If reads are stalled for this long, the keeper checks whether the repository is still reachable.
 const PROBE_AFTER: Duration = Duration::from_secs(10);
-/// After this long, restic is started again even if the repository answers, because its connections may be
-/// dead.
+/// If reads are stalled for this long, restic is restarted even if the repository answers, because its
+/// connections may be dead.
 const RESTART_AFTER: Duration = Duration::from_secs(120);
 /// Damaged pieces are tried again after this time, because the repository may have been repaired.
 const RETRY_DAMAGE_AFTER: Duration = Duration::from_secs(60);
-/// The smallest blob of restic. A damaged piece is salvaged in parts of this size.
+/// The size of restic's smallest blob. A damaged piece is salvaged in parts of this size.
 const SALVAGE_BYTES: usize = 512 << 10;
 
-/// The side of the threads that read.
+/// The backup as seen by the threads that serve the guest's reads.
 #[derive(Default)]
 pub(super) struct BackupSource {
     state: Mutex<SourceState>,
@@ -41,8 +42,8 @@ pub(super) struct BackupSource {
 struct SourceState {
     /// `None` during an outage.
     view: Option<Arc<BackupView>>,
-    /// The pieces that could not be read from the present view, for an unknown reason.
-    unexplained: BTreeSet<PieceId>,
+    /// The pieces that could not be read from the current view, and that the keeper has yet to examine.
+    undiagnosed: BTreeSet<PieceId>,
     damaged: BTreeSet<PieceId>,
     skips_damaged_data: bool,
     /// The number of reads that are waiting for restic.
@@ -53,7 +54,7 @@ struct SourceState {
 }
 
 impl BackupSource {
-    /// Reads within one piece. This waits for as long as the repository is away.
+    /// Reads a range that lies within one piece. This blocks for as long as the repository is unavailable.
     pub(super) fn read(&self, disk: usize, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let piece = PieceId { disk, number: offset / PIECE_BYTES };
         loop {
@@ -62,20 +63,25 @@ impl BackupSource {
             let mut state = lock(&self.state);
             state.pending_reads -= 1;
             state.last_activity = Some(Instant::now());
-            let is_present_view = state.view.as_ref().is_some_and(|present| Arc::ptr_eq(present, &view));
+            let is_current_view = state.view.as_ref().is_some_and(|current| Arc::ptr_eq(current, &view));
             if result.is_ok() {
                 return Ok(());
-            } else if !is_present_view {
+            }
+            if !is_current_view {
                 continue;
-            } else if !state.damaged.contains(&piece) {
-                state.unexplained.insert(piece);
+            }
+            if !state.damaged.contains(&piece) {
+                state.undiagnosed.insert(piece);
                 continue;
-            } else if !state.skips_damaged_data {
+            }
+            if !state.skips_damaged_data {
                 return result;
             }
+
             drop(state);
             salvage(&view, disk, buffer, offset);
-            // An outage in the meantime must not turn sound data into zeros.
+            // If the view has closed meanwhile, intact data may have been replaced with zeros, so the read is
+            // repeated.
             if view.is_open() {
                 return Ok(());
             }
@@ -89,7 +95,7 @@ impl BackupSource {
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
             if let Some(view) = state.view.clone()
-                && !state.unexplained.contains(&piece)
+                && !state.undiagnosed.contains(&piece)
             {
                 if state.pending_reads == 0 {
                     state.last_activity = Some(Instant::now());
@@ -101,7 +107,7 @@ impl BackupSource {
         }
     }
 
-    /// Makes all present and later reads fail.
+    /// Makes all pending and future reads fail.
     pub(super) fn shut_down(&self) {
         self.close_view();
         self.change(|state| state.is_shut_down = true);
@@ -128,6 +134,7 @@ impl BackupSource {
     }
 }
 
+/// Reads as much of a damaged piece as possible, and fills the rest with zeros.
 fn salvage(view: &BackupView, disk: usize, buffer: &mut [u8], offset: u64) {
     for (part, offset) in buffer.chunks_mut(SALVAGE_BYTES).zip((offset..).step_by(SALVAGE_BYTES)) {
         if view.read(disk, part, offset).is_err() {
@@ -136,14 +143,14 @@ fn salvage(view: &BackupView, disk: usize, buffer: &mut [u8], offset: u64) {
     }
 }
 
-/// The side of the job's own thread.
+/// Opens and supervises the view of a [`BackupSource`], on the job's main thread.
 pub(super) struct SourceKeeper<'a> {
     backup: &'a LocalBackup,
     tool: &'a dyn RepositoryTool,
     source: &'a BackupSource,
     last_probe: Instant,
-    /// The first error of the present outage. Later ones differ in their details, which would look like
-    /// progress.
+    /// The first error of the current outage. Later errors differ in their details, so reporting them would
+    /// look like progress.
     outage: Option<String>,
     /// The first damage that was found, and when.
     damage: Option<(String, Instant)>,
@@ -158,8 +165,8 @@ impl<'a> SourceKeeper<'a> {
         Self { backup, tool, source, last_probe: Instant::now(), outage: None, damage: None }
     }
 
-    /// Does what is due to keep the backup readable, and returns its disks. The error says what the restore
-    /// is waiting for.
+    /// Does whatever is needed to keep the backup readable, and returns its disks. An error describes what
+    /// the restore is waiting for.
     pub(super) fn maintain(
         &mut self,
         record: &LiveRestore,
@@ -178,9 +185,9 @@ impl<'a> SourceKeeper<'a> {
     }
 
     fn keep_open(&mut self, record: &LiveRestore, run: &JobRun<'_>) -> Result<Arc<BackupView>, JobError> {
-        let present = lock(&self.source.state).view.clone();
-        if let Some(view) = present
-            && self.is_sound(&view, run)?
+        let current = lock(&self.source.state).view.clone();
+        if let Some(view) = current
+            && self.check_view(&view, run)?
         {
             return Ok(view);
         }
@@ -188,13 +195,13 @@ impl<'a> SourceKeeper<'a> {
         let view = Arc::new(self.open(record, run)?);
         self.source.change(|state| {
             state.view = Some(Arc::clone(&view));
-            state.unexplained.clear();
+            state.undiagnosed.clear();
         });
         Ok(view)
     }
 
-    /// False if restic has to be started again.
-    fn is_sound(&mut self, view: &BackupView, run: &JobRun<'_>) -> Result<bool, JobError> {
+    /// Diagnoses stalled and failed reads. Returns false if restic has to be restarted.
+    fn check_view(&mut self, view: &BackupView, run: &JobRun<'_>) -> Result<bool, JobError> {
         let stalled_for = self.source.stalled_for();
         if !view.is_open() || stalled_for > RESTART_AFTER {
             return Ok(false);
@@ -203,17 +210,18 @@ impl<'a> SourceKeeper<'a> {
             self.tool.identity(&JobRun::for_quick_queries())?;
             self.last_probe = Instant::now();
         }
-        let unexplained = lock(&self.source.state).unexplained.first().copied();
-        let Some(piece) = unexplained else { return Ok(true) };
+
+        let undiagnosed = lock(&self.source.state).undiagnosed.first().copied();
+        let Some(piece) = undiagnosed else { return Ok(true) };
         self.tool.identity(&JobRun::for_quick_queries())?;
         match repository::read_recording_damage(self.backup, self.tool, None, || {
             view.read_piece_again(piece, run)
         }) {
             Ok(_) => Ok(false),
-            Err(JobError::Failed(why)) if why.cause == JobFailureCause::Corrupt => {
-                self.damage.get_or_insert((why.message, Instant::now()));
+            Err(JobError::Failed(failure)) if failure.cause == JobFailureCause::Corrupt => {
+                self.damage.get_or_insert((failure.message, Instant::now()));
                 self.source.change(|state| {
-                    state.unexplained.remove(&piece);
+                    state.undiagnosed.remove(&piece);
                     state.damaged.insert(piece);
                 });
                 Ok(true)
@@ -224,9 +232,9 @@ impl<'a> SourceKeeper<'a> {
 
     fn open(&self, record: &LiveRestore, run: &JobRun<'_>) -> Result<BackupView, JobError> {
         let snapshots = self.tool.snapshots(run)?;
-        let snapshot = snapshots
-            .iter()
-            .find(|one| one.matches_id(&record.snapshot_id) && one.time_ms() == record.snapshot_time_ms);
+        let snapshot = snapshots.iter().find(|snapshot| {
+            snapshot.matches_id(&record.snapshot_id) && snapshot.time_ms() == record.snapshot_time_ms
+        });
         let view = snapshot.map(|snapshot| self.tool.open_view(snapshot, run)).transpose()?.flatten();
         view.ok_or_else(|| {
             let time = time::format_utc_ms(record.snapshot_time_ms);
@@ -242,15 +250,15 @@ impl<'a> SourceKeeper<'a> {
         let Some((reason, found_at)) = &self.damage else { return Ok(()) };
         if record.skips_damaged_data {
             if record.skipped_damage.is_none() {
-                let first_place = reason.split(": ").next().unwrap_or(reason);
+                let first_location = reason.split(": ").next().unwrap_or(reason);
                 let warning =
-                    format!("the disks have zeros in place of damaged data, first in {first_place}");
+                    format!("the disks have zeros in place of damaged data, first in {first_location}");
                 record.clone().update(|record| record.skipped_damage = Some(warning))?;
             }
             self.source.change(|state| state.skips_damaged_data = true);
             return Ok(());
         }
-        let waiting = format!(
+        let message = format!(
             "waiting for a repair of the backup, or for `palisade restore {} --salvage`, which puts zeros in place of the damage: {reason}",
             record.backup
         );
@@ -258,6 +266,6 @@ impl<'a> SourceKeeper<'a> {
             self.damage = None;
             self.source.change(|state| state.damaged.clear());
         }
-        Err(waiting)
+        Err(message)
     }
 }

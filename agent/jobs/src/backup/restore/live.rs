@@ -1,5 +1,7 @@
-//! The part of a restore's plan that `--live` adds: each disk becomes an overlay, and a record hands the rest
-//! over to a job.
+//! Plans and begins a live restore (`--live`), in which a guest starts before its disks are copied.
+//!
+//! Each disk is restored as an *overlay*: an empty qcow2 image that reads from the backup. A stored record
+//! then hands the copying over to the job in [`crate::backup::live_restore`].
 
 use std::path::PathBuf;
 
@@ -17,7 +19,7 @@ use crate::run::JobRun;
 use crate::with_path;
 
 pub(super) struct LivePlan {
-    /// Where the job is going to serve the backup.
+    /// The socket on which the job will serve the backup.
     pub(super) socket: PathBuf,
     disks: Vec<PlannedOverlay>,
 }
@@ -45,11 +47,12 @@ impl PlannedRestore<'_> {
         if !BackupView::is_available() {
             return Err("--live needs fusermount. Install the package fuse3".to_owned().into());
         }
+
         let mut disks = Vec::new();
-        for place in &self.paths {
-            let Some(disk) = placement.disk(&place.backup_path).cloned() else { continue };
+        for restored in &self.paths {
+            let Some(disk) = placement.disk(&restored.backup_path).cloned() else { continue };
             let final_place = match disk.format.as_str() {
-                _ if place.is_for_device => Some(FinalPlace {
+                _ if restored.is_for_device => Some(FinalPlace {
                     device_id: devices::device_id(&disk.path),
                     path: disk.path,
                     is_device: true,
@@ -66,27 +69,28 @@ impl PlannedRestore<'_> {
                 }
             };
             if final_place.is_some() {
-                placement.start_from_overlay(&place.backup_path, &place.target);
+                placement.start_from_overlay(&restored.backup_path, &restored.target);
             }
-            disks.push(PlannedOverlay { target: disk.target, path: place.target.clone(), final_place });
+            disks.push(PlannedOverlay { target: disk.target, path: restored.target.clone(), final_place });
         }
         check_xml_file(placement, &disks)?;
-        let mut room = 0;
-        for place in self.paths.iter().filter(|place| placement.disk(&place.backup_path).is_some()) {
-            room = room.max(place.spare_bytes()?);
+
+        let mut spare_bytes = 0;
+        for restored in self.paths.iter().filter(|restored| placement.disk(&restored.backup_path).is_some()) {
+            spare_bytes = spare_bytes.max(restored.spare_bytes()?);
         }
-        if stored_bytes > room {
+        if stored_bytes > spare_bytes {
             self.remarks.push(format!(
                 "Warning: the disks may grow to {}, and their storage can spare {}. The copy waits when it is full",
                 format_size(stored_bytes),
-                format_size(room)
+                format_size(spare_bytes)
             ));
         }
         self.live_plan = Some(LivePlan { socket: overlay::new_socket_path(&self.backup.host)?, disks });
         Ok(())
     }
 
-    /// The overlays must be in their places.
+    /// Stores the record that starts the job, if this is a live restore. The overlays must be in place.
     pub(super) fn begin_live_restore(&self) -> Result<Option<ReplacedRecord>, String> {
         let (Some(plan), Some(placement)) = (&self.live_plan, &self.guest_placement) else { return Ok(None) };
         let mut disks = Vec::new();
@@ -113,12 +117,13 @@ impl PlannedRestore<'_> {
         record.begin().map(Some)
     }
 
-    /// Only a restore of the whole guest can take the place of an unfinished live restore.
+    /// Warns if this restore ends an unfinished live restore. Fails if it would replace only a part of that
+    /// guest.
     pub(super) fn check_unfinished_live_restores(&mut self) -> Result<(), String> {
         if self.guest_placement.is_some() && !self.is_whole {
             self.backup
                 .check_no_live_restore()
-                .map_err(|why| format!("{why}. Wait for it, or leave out --only"))?;
+                .map_err(|error| format!("{error}. Wait for it, or leave out --only"))?;
         }
         let replaced = self.replaced_live_restores()?;
         self.remarks.extend(replaced.iter().map(LiveRestore::describe_replacement));
@@ -128,7 +133,7 @@ impl PlannedRestore<'_> {
     /// Ends the earlier live restores of the guest, after this restore has succeeded.
     ///
     /// # Errors
-    /// A record cannot be read or removed.
+    /// Fails if a record cannot be read or removed.
     pub fn end_replaced_live_restores(&self) -> Result<(), String> {
         self.replaced_live_restores()?.iter().try_for_each(LiveRestore::remove)
     }
@@ -144,11 +149,11 @@ impl PlannedRestore<'_> {
     }
 }
 
-/// A restore does not change the file of the setting `xml`, so the guest must be able to start from its
-/// overlays with that file.
+/// Checks that the guest can start from its overlays with the definition in its configured `xml` file, which
+/// a restore never changes.
 fn check_xml_file(placement: &GuestPlacement, disks: &[PlannedOverlay]) -> Result<(), String> {
     let Some(path) = &placement.guest.xml else { return Ok(()) };
-    // With that element, libvirt ignores the backing file that an image names.
+    // If the definition has this element, libvirt ignores the backing file that an image names.
     let fixes_backing_chain = file::read_text_or_empty(path)?.contains("<backingStore");
     if fixes_backing_chain || disks.iter().any(|disk| disk.final_place.is_some()) {
         return Err(format!(

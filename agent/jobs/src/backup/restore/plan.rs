@@ -1,4 +1,7 @@
-//! What a restore is going to do, and what is checked before the workload stops.
+//! Plans the restore of a guest (virtual machine), and describes a planned restore to the operator.
+//!
+//! The checks in this module run before the workload is stopped, so that a restore that cannot succeed causes
+//! no outage.
 
 use std::path::{Path, PathBuf};
 
@@ -18,24 +21,24 @@ use crate::run::JobRun;
 pub(super) struct GuestPlan {
     /// The argument of `--only`, as a path of the backup.
     pub(super) only_path: Option<PathBuf>,
-    /// `None`: the backup has no guest, or is restored as a copy.
+    /// `None` if the backup has no guest, or is restored as a separate copy.
     pub(super) placement: Option<GuestPlacement>,
-    /// The saved state, if it replaces the live one.
+    /// The guest's saved definition and related files, if they replace the live ones.
     pub(super) state: Option<Vec<u8>>,
 }
 
-/// Matches the guest in a backup with the present one.
+/// Matches the guest in a backup with the currently configured one, to decide where its parts go.
 pub(super) fn plan_guest(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
     snapshot: &BackupSnapshot,
-    wanted: &RestoreRequest<'_>,
+    request: &RestoreRequest<'_>,
     run: &JobRun<'_>,
 ) -> Result<GuestPlan, JobError> {
     let mut plan =
-        GuestPlan { only_path: wanted.only_path.map(Path::to_owned), placement: None, state: None };
-    if wanted.target_folder.is_some() {
-        if let Some(target) = wanted.only_path.filter(|only| only.is_relative())
+        GuestPlan { only_path: request.only_path.map(Path::to_owned), placement: None, state: None };
+    if request.target_folder.is_some() {
+        if let Some(target) = request.only_path.filter(|only| only.is_relative())
             && let Some(saved) = tool.saved_guest(snapshot, run)?
             && let Some(disk) = saved.disks.into_iter().find(|disk| target == Path::new(&disk.target))
         {
@@ -43,8 +46,9 @@ pub(super) fn plan_guest(
         }
         return Ok(plan);
     }
+
     let (Some(domain), Some(saved)) = (guest_domain(backup), tool.saved_guest(snapshot, run)?) else {
-        if wanted.new_guest_folder.is_some() {
+        if request.new_guest_folder.is_some() {
             return Err(
                 "--to needs the backup of a virtual machine. To restore files to another place, use --as DIR"
                     .to_owned()
@@ -53,18 +57,19 @@ pub(super) fn plan_guest(
         }
         return Ok(plan);
     };
+
     let cluster = crate::load_config()?;
     let mut guests = cluster.hosts.iter().flat_map(|host| guests_of(&cluster, host.id));
     let guest = guests.find(|guest| guest.domain == domain);
     let guest = guest.ok_or_else(|| format!("cluster.toml no longer has the guest {domain}"))?;
-    let placement = GuestPlacement::plan(guest, &saved, wanted.only_path, wanted.new_guest_folder)?;
+    let placement = GuestPlacement::plan(guest, &saved, request.only_path, request.new_guest_folder)?;
     if placement.state_folder().is_some() {
         plan.state = saved.state.map(|(_, bytes)| bytes);
     }
     Ok(GuestPlan { only_path: placement.only_path.clone(), placement: Some(placement), ..plan })
 }
 
-/// The setting `domain` of the guest that a backup saves.
+/// Returns the `domain` setting if the backup saves a guest.
 pub(in crate::backup) fn guest_domain(backup: &LocalBackup) -> Option<&str> {
     match &backup.settings.tool {
         BackupTool::ResticGuest { domain } | BackupTool::VirtNbdBackup { domain, .. } => Some(domain),
@@ -73,31 +78,38 @@ pub(in crate::backup) fn guest_domain(backup: &LocalBackup) -> Option<&str> {
 }
 
 impl PlannedRestore<'_> {
-    /// For the operator.
+    /// Returns the summary that the operator is asked to confirm.
     #[must_use]
     pub fn plan(&self) -> RestorePlan {
-        let names_backup = self.request.filter.snapshot_id.is_some();
-        let at = self.request.point_in_time.filter(|at| !names_backup || *at != self.snapshot.time);
+        let has_snapshot_id = self.request.filter.snapshot_id.is_some();
+        let point_in_time = self
+            .request
+            .point_in_time
+            .filter(|point_in_time| !has_snapshot_id || *point_in_time != self.snapshot.time);
+        let wal_replay = if self.backup.settings.archives_wal() {
+            Some(WalReplay::from_choice(point_in_time, has_snapshot_id))
+        } else {
+            None
+        };
         RestorePlan {
             backup_time: self.snapshot.time,
             backup_id: self.snapshot.short_id().to_owned(),
             repository: self.snapshot.repository.clone(),
-            wal_replay: self.backup.settings.archives_wal().then(|| WalReplay::from_choice(at, names_backup)),
+            wal_replay,
             host: self.backup.host.clone(),
-            paths: self.paths.iter().map(|place| place.live_path.clone()).collect(),
+            paths: self.paths.iter().map(|path| path.live_path.clone()).collect(),
             is_restore_tested: self.snapshot.restore_tested,
         }
     }
 
-    /// For a restore in the place of the live data.
+    /// Runs the checks for a restore that replaces live data, and collects their remarks.
     pub(super) fn check_replacement(&mut self) -> Result<(), JobError> {
-        if !self.snapshot.excludes.is_empty() && self.paths.iter().any(|place| place.set_aside_path.is_some())
-        {
+        if !self.snapshot.excludes.is_empty() && self.paths.iter().any(|path| path.set_aside_path.is_some()) {
             let patterns = self.snapshot.excludes.join(", ");
             self.remarks.push(format!("What the backup excludes stays as it is now: {patterns}"));
         }
         let Some(placement) = &self.guest_placement else { return Ok(()) };
-        for disk in self.paths.iter().filter_map(|place| placement.disk(&place.backup_path)) {
+        for disk in self.paths.iter().filter_map(|path| placement.disk(&path.backup_path)) {
             if disk.path != disk.saved_path {
                 self.remarks.push(format!(
                     "Disk {} was saved as {}, and is restored to {} in the format {}.",
@@ -108,26 +120,28 @@ impl PlannedRestore<'_> {
                 ));
             }
         }
-        // Only a program with the password can write a snapshot of restic.
+
+        // Anyone who can write to a virtnbdbackup repository can forge a backup. restic needs no such check,
+        // because writing a snapshot requires the password.
         if matches!(self.backup.settings.tool, BackupTool::VirtNbdBackup { .. })
             && !self.request.trusts_backup
         {
-            // A single disk needs no proof if the operator has typed its path, or if the present guest has
-            // supplied it.
-            let is_vouched_for = |place: &RestoredPath| {
-                let is_present_disk =
-                    placement.disk(&place.backup_path).is_some_and(|disk| disk.source.is_some());
-                self.request.only_path.is_some_and(|only| only == place.live_path || is_present_disk)
+            // A single disk needs no authentication if the operator has typed its path, or if the path comes
+            // from the current guest.
+            let is_confirmed = |path: &RestoredPath| {
+                let is_current_disk =
+                    placement.disk(&path.backup_path).is_some_and(|disk| disk.source.is_some());
+                self.request.only_path.is_some_and(|only| only == path.live_path || is_current_disk)
             };
-            let unnamed = self.paths.iter().filter(|place| !is_vouched_for(place));
-            let unnamed: Vec<_> = unnamed.map(|place| place.backup_path.as_path()).collect();
-            check_backup_authenticity(&placement.guest, self.guest_state.as_deref(), &unnamed).map_err(|why| {
-                format!("{why}. Restore it with --as DIR, and check its paths and its definition.xml. If they are right, add --trust-backup")
+            let unconfirmed = self.paths.iter().filter(|path| !is_confirmed(path));
+            let unconfirmed: Vec<_> = unconfirmed.map(|path| path.backup_path.as_path()).collect();
+            check_backup_authenticity(&placement.guest, self.guest_state.as_deref(), &unconfirmed).map_err(|error| {
+                format!("{error}. Restore it with --as DIR, and check its paths and its definition.xml. If they are right, add --trust-backup")
             })?;
         }
         match self.guest_state.as_ref().map(|state| check_start_requirements(placement, state)) {
             Some(Ok(remarks)) => self.remarks.extend(remarks),
-            Some(Err(why)) => self.start_obstacle = Some(why),
+            Some(Err(error)) => self.start_obstacle = Some(error),
             None => {}
         }
         Ok(())

@@ -1,7 +1,7 @@
-//! Decides whether the directory of a guest's missing disk is still on its storage.
+//! Checks that the storage for a guest's missing disk is available before the disk is restored.
 //!
-//! Storage that is neither mounted nor in /etc/fstab leaves only an empty directory. Disks that were restored
-//! there would fill the host's own disk, and would vanish from view when the storage returns.
+//! Storage that is neither mounted nor listed in /etc/fstab leaves only an empty directory. Disks restored
+//! into it would fill the host's own disk, and would be hidden when the storage is mounted again.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -11,37 +11,39 @@ use palisade_os::{file, host};
 use super::STAGE_PREFIX;
 use crate::mounts::{MountLayout, exists, is_directory};
 
-/// The folder beside the disks that has the states of guests.
+/// The folder, next to the disks, that holds the state (definition and related files) of each guest.
 const STATE_FOLDER: &str = ".palisade";
 
-/// Checks a `folder` without links in its path. If it is missing, it passes only if the caller `may_create`
-/// it.
+/// Checks the storage of `folder`, whose path must not contain symbolic links. A missing folder passes only
+/// if the caller `may_create` it.
 ///
-/// The host of a running guest saves its state also into a bare mount point. So a state counts as content
-/// only if it `has_seen_disk` there.
-pub(in crate::backup) fn check_storage_is_there(
+/// A running guest's state is saved even into a bare mount point. The state folder therefore counts as
+/// content only if `has_seen_disk` is set, meaning that a disk was present when the state was saved.
+pub(in crate::backup) fn check_storage_available(
     folder: &Path,
     may_create: bool,
     has_seen_disk: bool,
     layout: &MountLayout,
 ) -> Result<(), String> {
-    let nearest = folder.ancestors().find(|above| exists(above)).unwrap_or(folder);
-    // No other storage is usually mounted inside of a shared file system.
-    if !is_directory(nearest) || host::is_on_shared_fs(nearest).is_ok_and(|is_shared| is_shared) {
+    let existing_folder = folder.ancestors().find(|ancestor| exists(ancestor)).unwrap_or(folder);
+    // A directory on a shared file system is unlikely to be the mount point of further storage.
+    if !is_directory(existing_folder)
+        || host::is_on_shared_fs(existing_folder).is_ok_and(|is_shared| is_shared)
+    {
         return Ok(());
     }
-    let names = file::list(nearest)?;
+    let entries = file::list(existing_folder)?;
     let is_content = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default();
         !name.as_bytes().starts_with(STAGE_PREFIX.as_bytes()) && (name != STATE_FOLDER || has_seen_disk)
     };
-    if !names.iter().any(is_content) && !layout.is_mount_point(nearest) {
+    if !entries.iter().any(is_content) && !layout.is_mount_point(existing_folder) {
         return Err(format!(
             "{} is empty, and may be the mount point of storage that is not mounted. Mount the storage",
-            nearest.display()
+            existing_folder.display()
         ));
     }
-    if nearest != folder && !may_create {
+    if existing_folder != folder && !may_create {
         return Err(format!(
             "{} does not exist, so its storage may be gone. Mount the storage",
             folder.display()
@@ -64,7 +66,7 @@ mod tests {
             fs::create_dir_all(root.join(folder)).unwrap();
         }
         let layout = MountLayout::read().unwrap();
-        for (folder, may_create, has_seen_disk, is_there) in [
+        for (folder, may_create, has_seen_disk, is_available) in [
             ("used", false, false, true),
             ("state", false, true, true),
             ("state", false, false, false),
@@ -74,8 +76,8 @@ mod tests {
             ("gone", false, false, false),
             ("gone", true, false, true),
         ] {
-            let checked = check_storage_is_there(&root.join(folder), may_create, has_seen_disk, &layout);
-            assert_eq!(checked.is_ok(), is_there, "{folder}: {checked:?}");
+            let result = check_storage_available(&root.join(folder), may_create, has_seen_disk, &layout);
+            assert_eq!(result.is_ok(), is_available, "{folder}: {result:?}");
         }
     }
 }

@@ -3,13 +3,13 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::backup::ledger::BackupLedger;
+use crate::backup::ledger::{BackupLedger, LastBackup};
 use crate::backup::shrink_detection::SizeSample;
 use crate::backup::testing::{backup, snapshot};
 use crate::backup::{BackupOrigin, LocalBackup};
 
 #[test]
-fn the_last_good_backup_of_each_period_stays_with_its_chain() {
+fn the_newest_good_backup_of_each_period_is_kept_with_its_chain() {
     // 2026-12-20 is a Sunday, and the clocks of Europe went back at 2026-10-25T01:00Z.
     let times = [
         ("a", "2025-12-31T23:59Z"),
@@ -20,7 +20,8 @@ fn the_last_good_backup_of_each_period_stays_with_its_chain() {
         ("f", "2026-12-22T08:00Z"),
         ("g", "2026-12-22T08:30Z"),
     ];
-    // A mark for each backup: incomplete, proven, unclaimed.
+    // `chains` and `marks` have one letter per backup. The marks are `i` for incomplete, `p` for a passed
+    // restore test, and `u` for unclaimed. `expected` lists the outdated backups.
     for (rule, chains, marks, expected) in [
         ("last = 2", "", "", "abcde"),
         ("hourly = 5", "", "", "af"),
@@ -36,32 +37,32 @@ fn the_last_good_backup_of_each_period_stays_with_its_chain() {
         ("last = 1", "abbddff", ".u.....", "ade"),
     ] {
         let backup = backup(&format!("keep = {{ {rule} }}"));
-        let marked = |(at, (id, time)): (usize, (&str, &str))| BackupSnapshot {
-            chain: chains.get(at..=at).map(str::to_owned),
-            complete: marks.get(at..=at) != Some("i"),
-            restore_tested: marks.get(at..=at) == Some("p"),
-            owner: if marks.get(at..=at) == Some("u") {
+        let marked_snapshot = |(index, (id, time)): (usize, (&str, &str))| BackupSnapshot {
+            chain: chains.get(index..=index).map(str::to_owned),
+            complete: marks.get(index..=index) != Some("i"),
+            restore_tested: marks.get(index..=index) == Some("p"),
+            owner: if marks.get(index..=index) == Some("u") {
                 SnapshotOwner::Unclaimed
             } else {
                 SnapshotOwner::Own
             },
             ..snapshot(id, time::parse(time).unwrap())
         };
-        let snapshots: Vec<BackupSnapshot> = times.into_iter().enumerate().map(marked).collect();
+        let snapshots: Vec<BackupSnapshot> = times.into_iter().enumerate().map(marked_snapshot).collect();
         let now = time::parse("2026-12-24T00:00Z").unwrap();
         let outdated =
             find_outdated(&snapshots, &backup.settings.retention.unwrap(), &BackupSeries::default(), now);
         assert_eq!(
-            outdated.iter().map(|one| &*one.id).collect::<String>(),
+            outdated.iter().map(|snapshot| &*snapshot.id).collect::<String>(),
             expected,
             "{rule} {chains} {marks}"
         );
     }
 }
 
-/// What happens to a backup with two repositories.
+/// An event in the history of a backup with two repositories.
 #[derive(Clone, Copy, Debug)]
-enum Event {
+enum BackupEvent {
     Good,
     Empty,
     Incomplete,
@@ -70,114 +71,134 @@ enum Event {
     OfOtherCluster,
     OfTwinCluster,
     OfEarlierVersion,
-    Proof,
+    RestoreTest,
     Accepted,
 }
 
-/// The repositories, and what is true of them apart from the code under test.
-struct History {
+/// The content of the repositories, and facts about it that are tracked independently of the code under test.
+struct RetentionModel {
     backup: LocalBackup,
     ledger: BackupLedger,
-    stored: [Vec<BackupSnapshot>; 2],
+    snapshots_by_repository: [Vec<BackupSnapshot>; 2],
     foreign: BTreeSet<String>,
     with_data: BTreeSet<String>,
-    proven: BTreeSet<String>,
-    /// The size of the last complete backup, and the one that an operator expects.
+    restore_tested: BTreeSet<String>,
+    /// The size of the last complete backup.
     last: u64,
+    /// The size that an operator expects.
     expected: u64,
-    is_held: bool,
+    is_deletion_held: bool,
     deleted: usize,
 }
 
-impl History {
-    fn add(&mut self, at: usize, event: Event, now: SystemTime, begins_chain: bool) {
-        let id = format!("{at}-{}", time::unix_seconds(now));
+impl RetentionModel {
+    fn add(&mut self, index: usize, event: BackupEvent, now: SystemTime, begins_chain: bool) {
+        let id = format!("{index}-{}", time::unix_seconds(now));
         let own = self.backup.origin.clone();
-        let maker = match event {
-            Event::OfOtherCluster => Some(BackupOrigin { cluster: "other".to_owned(), ..own }),
-            Event::OfTwinCluster => Some(BackupOrigin { machine_id: "other".to_owned(), ..own }),
-            Event::OfEarlierVersion => None,
-            Event::Good | Event::Empty | Event::Incomplete | Event::FutureDated => Some(own),
-            Event::Proof | Event::Accepted => return,
+        let origin = match event {
+            BackupEvent::OfOtherCluster => Some(BackupOrigin { cluster: "other".to_owned(), ..own }),
+            BackupEvent::OfTwinCluster => Some(BackupOrigin { machine_id: "other".to_owned(), ..own }),
+            BackupEvent::OfEarlierVersion => None,
+            BackupEvent::Good | BackupEvent::Empty | BackupEvent::Incomplete | BackupEvent::FutureDated => {
+                Some(own)
+            }
+            BackupEvent::RestoreTest | BackupEvent::Accepted => return,
         };
-        let is_own = maker.as_ref() == Some(&self.backup.origin);
-        let ahead = Duration::from_secs(if matches!(event, Event::FutureDated) { 7 * DAY_S + 1 } else { 0 });
-        let last = self.stored[at].last().filter(|_| !begins_chain);
+        let is_own = origin.as_ref() == Some(&self.backup.origin);
+        let ahead = Duration::from_secs(if matches!(event, BackupEvent::FutureDated) {
+            7 * SECONDS_PER_DAY + 1
+        } else {
+            0
+        });
+        let last = if begins_chain { None } else { self.snapshots_by_repository[index].last() };
         let new = BackupSnapshot {
-            origin: maker,
+            origin,
             owner: SnapshotOwner::Unclaimed,
-            complete: !matches!(event, Event::Incomplete),
+            complete: !matches!(event, BackupEvent::Incomplete),
             chain: Some(last.map_or(id.as_str(), chain_id).to_owned()),
-            repository: self.backup.settings.repositories[at].location.clone(),
+            repository: self.backup.settings.repositories[index].location.clone(),
             ..snapshot(&id, now + ahead)
         };
         if !is_own {
             self.foreign.insert(id);
         } else if new.complete {
-            self.last = if matches!(event, Event::Empty) { 0 } else { 1 << 20 };
-            self.is_held |= self.last < self.expected;
+            self.last = if matches!(event, BackupEvent::Empty) { 0 } else { 1 << 20 };
+            self.is_deletion_held |= self.last < self.expected;
             self.expected = self.expected.max(self.last);
-            self.with_data.extend((self.last > 0).then_some(id));
-            self.ledger.repository_entry_mut(&self.backup, &new.repository).last_backup_and_run_ms =
-                Some((new.time_ms(), 0));
+            if self.last > 0 {
+                self.with_data.insert(id);
+            }
+            self.ledger.repository_entry_mut(&self.backup, &new.repository).last_backup =
+                Some(LastBackup { time_ms: new.time_ms(), run_started_ms: 0 });
             self.ledger
                 .series_mut(&self.backup)
                 .sizes
                 .record(SizeSample::new(&new, self.last, Vec::new()), &[]);
         }
-        self.stored[at].push(new);
+        self.snapshots_by_repository[index].push(new);
     }
 
-    fn newest(&self, at: usize, is_wanted: impl Fn(&BackupSnapshot) -> bool) -> Option<BackupSnapshot> {
-        let own = self.stored[at].iter().filter(|one| !self.foreign.contains(&one.id));
-        own.filter(|one| is_wanted(one)).max_by_key(|one| one.time).cloned()
+    fn newest(&self, index: usize, is_wanted: impl Fn(&BackupSnapshot) -> bool) -> Option<BackupSnapshot> {
+        let own = self.snapshots_by_repository[index]
+            .iter()
+            .filter(|snapshot| !self.foreign.contains(&snapshot.id));
+        own.filter(|snapshot| is_wanted(snapshot)).max_by_key(|snapshot| snapshot.time).cloned()
     }
 
-    fn prove(&mut self, at: usize) {
-        if let Some(newest) = self.newest(at, |one| one.complete) {
+    fn pass_restore_test(&mut self, index: usize) {
+        if let Some(newest) = self.newest(index, |snapshot| snapshot.complete) {
             self.ledger.record_restore_test(&self.backup, &newest, true);
-            self.proven.insert(newest.id);
+            self.restore_tested.insert(newest.id);
         }
     }
 
-    fn apply_keep(&mut self, at: usize, now: SystemTime) {
-        let listed = self.ledger.annotate_snapshots(&self.backup, self.stored[at].clone());
+    fn apply_retention(&mut self, index: usize, now: SystemTime) {
+        let listed =
+            self.ledger.annotate_snapshots(&self.backup, self.snapshots_by_repository[index].clone());
         let series = self.ledger.series(&self.backup);
         let outdated = find_outdated(&listed, &self.backup.settings.retention.unwrap(), &series, now);
-        let gone: BTreeSet<String> = outdated.iter().map(|one| one.id.clone()).collect();
-        assert!(gone.is_empty() || !self.is_held, "deleted after a shrink");
-        assert!(gone.is_disjoint(&self.foreign), "a foreign backup");
-        let guarded = [
-            ("complete", self.newest(at, |one| one.complete)),
-            ("proven", self.newest(at, |one| self.proven.contains(&one.id))),
-            ("with data", self.newest(at, |one| self.with_data.contains(&one.id))),
+        let deleted_ids: BTreeSet<String> = outdated.iter().map(|snapshot| snapshot.id.clone()).collect();
+        assert!(deleted_ids.is_empty() || !self.is_deletion_held, "deleted after a shrink");
+        assert!(deleted_ids.is_disjoint(&self.foreign), "a foreign backup");
+        let protected = [
+            ("complete", self.newest(index, |snapshot| snapshot.complete)),
+            ("proven", self.newest(index, |snapshot| self.restore_tested.contains(&snapshot.id))),
+            ("with data", self.newest(index, |snapshot| self.with_data.contains(&snapshot.id))),
         ];
-        for (kind, newest) in guarded {
-            assert!(newest.is_none_or(|one| !gone.contains(&one.id)), "the newest backup that is {kind}");
+        for (kind, newest) in protected {
+            assert!(
+                newest.is_none_or(|snapshot| !deleted_ids.contains(&snapshot.id)),
+                "the newest backup that is {kind}"
+            );
         }
-        let broken: BTreeSet<String> = self.stored[at]
-            .extract_if(.., |one| gone.contains(&one.id))
-            .map(|one| chain_id(&one).to_owned())
+        let affected_chains: BTreeSet<String> = self.snapshots_by_repository[index]
+            .extract_if(.., |snapshot| deleted_ids.contains(&snapshot.id))
+            .map(|snapshot| chain_id(&snapshot).to_owned())
             .collect();
-        assert!(self.stored[at].iter().all(|one| !broken.contains(chain_id(one))), "a part of a chain");
-        self.deleted += gone.len();
+        assert!(
+            self.snapshots_by_repository[index]
+                .iter()
+                .all(|snapshot| !affected_chains.contains(chain_id(snapshot))),
+            "a part of a chain"
+        );
+        self.deleted += deleted_ids.len();
     }
 }
 
-fn events() -> impl Strategy<Value = Event> {
+fn events() -> impl Strategy<Value = BackupEvent> {
     let others = [
-        Event::Incomplete,
-        Event::OfOtherCluster,
-        Event::OfTwinCluster,
-        Event::OfEarlierVersion,
-        Event::Proof,
+        BackupEvent::Incomplete,
+        BackupEvent::OfOtherCluster,
+        BackupEvent::OfTwinCluster,
+        BackupEvent::OfEarlierVersion,
+        BackupEvent::RestoreTest,
     ];
     prop_oneof![
-        16 => Just(Event::Good),
+        16 => Just(BackupEvent::Good),
         12 => prop::sample::select(others.to_vec()),
-        3 => Just(Event::Empty),
-        3 => Just(Event::Accepted),
-        1 => Just(Event::FutureDated),
+        3 => Just(BackupEvent::Empty),
+        3 => Just(BackupEvent::Accepted),
+        1 => Just(BackupEvent::FutureDated),
     ]
 }
 
@@ -187,29 +208,36 @@ proptest! {
     #[test]
     fn retention_never_deletes_a_foreign_backup_nor_the_last_good_one(
         (last, daily, weekly) in (1u32..4, 0u32..4, 0u32..3),
-        // Each with the hours before it, the repositories that are there, and whether it is a full backup.
+        // Each step has an event, the hours since the previous step, the availability of each repository, and
+        // whether it begins a chain.
         steps in prop::collection::vec((events(), 1u64..60, prop::array::uniform2(prop::bool::weighted(0.85)), prop::bool::weighted(0.7)), 1..80),
     ) {
         let backup = backup(&format!("keep = {{ last = {last}, daily = {daily}, weekly = {weekly} }}"));
-        let (ledger, stored, foreign, with_data, proven) = Default::default();
-        let mut history = History { backup, ledger, stored, foreign, with_data, proven, last: 0, expected: 0, is_held: false, deleted: 0 };
+        let (ledger, snapshots_by_repository, foreign, with_data, restore_tested) = Default::default();
+        let mut model = RetentionModel { backup, ledger, snapshots_by_repository, foreign, with_data, restore_tested, last: 0, expected: 0, is_deletion_held: false, deleted: 0 };
         let mut now = time::parse("2026-01-01T00:00Z").unwrap();
-        // Afterwards, old backups must go again: three weeks of good ones, whose size is accepted.
-        let calm = |event| (event, 24, [true; 2], true);
-        let end = [calm(Event::Good), calm(Event::Accepted)].into_iter().chain([calm(Event::Good); 21]);
-        for (event, hours, are_there, begins_chain) in steps.into_iter().chain(end) {
+        // Every history ends with three weeks of good backups whose size is accepted, so deletion must
+        // resume.
+        let daily_step = |event| (event, 24, [true; 2], true);
+        let end = [daily_step(BackupEvent::Good), daily_step(BackupEvent::Accepted)].into_iter().chain([daily_step(BackupEvent::Good); 21]);
+        for (event, hours, is_available, begins_chain) in steps.into_iter().chain(end) {
             now += Duration::from_secs(hours * 3600);
-            if matches!(event, Event::Accepted) && history.is_held {
-                history.ledger.series_mut(&history.backup).sizes.accept_last_size();
-                (history.expected, history.is_held) = (history.last, false);
+            if matches!(event, BackupEvent::Accepted) && model.is_deletion_held {
+                model.ledger.series_mut(&model.backup).sizes.accept_last_size();
+                model.expected = model.last;
+                model.is_deletion_held = false;
                 // An operator who accepts an empty backup gives up the data.
-                history.with_data.retain(|_| history.last > 0);
+                if model.last == 0 {
+                    model.with_data.clear();
+                }
             }
-            let there = || (0..2).filter(|at| are_there[*at]);
-            there().for_each(|at| history.add(at, event, now, begins_chain));
-            there().filter(|_| matches!(event, Event::Proof)).for_each(|at| history.prove(at));
-            there().for_each(|at| history.apply_keep(at, now));
+            let available = || (0..2).filter(|index| is_available[*index]);
+            available().for_each(|index| model.add(index, event, now, begins_chain));
+            if matches!(event, BackupEvent::RestoreTest) {
+                available().for_each(|index| model.pass_restore_test(index));
+            }
+            available().for_each(|index| model.apply_retention(index, now));
         }
-        prop_assert!(history.deleted >= 20, "only {} were deleted", history.deleted);
+        prop_assert!(model.deleted >= 20, "only {} were deleted", model.deleted);
     }
 }

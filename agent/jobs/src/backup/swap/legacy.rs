@@ -1,5 +1,7 @@
-//! The renamings that version 0.3 has noted. The note does not tell whether a restored file has been written
-//! to, so a restored file that is in its place always stays there.
+//! Undoes a restore that was interrupted under version 0.3, which recorded its renames in another format.
+//!
+//! That format cannot show whether a restored file has been written to. A restored file that is already in
+//! place is therefore never moved.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -14,20 +16,21 @@ use crate::mounts::exists;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LegacyRenames {
+    /// The source and destination of each rename.
     #[serde(default)]
     moves: Vec<(PathBuf, PathBuf)>,
-    /// The folders within mount points that were made for the present content.
+    /// The folders that were created inside mount points to hold the previous content.
     #[serde(default)]
     made: Vec<PathBuf>,
 }
 
 impl LegacyRenames {
-    /// The moves of restored files into their place.
-    fn inward(&self) -> impl Iterator<Item = &(PathBuf, PathBuf)> {
+    /// Returns the renames that put restored files in place.
+    fn moves_into_place(&self) -> impl Iterator<Item = &(PathBuf, PathBuf)> {
         self.moves.iter().filter(|(from, _)| is_staged(from))
     }
 
-    /// The moves of previous files out of their place that have happened.
+    /// Returns the renames that have already set previous files aside.
     fn set_aside(&self) -> impl DoubleEndedIterator<Item = &(PathBuf, PathBuf)> {
         self.moves.iter().filter(|(from, to)| !is_staged(from) && exists(to))
     }
@@ -36,37 +39,47 @@ impl LegacyRenames {
         self.set_aside().next().is_some()
     }
 
-    /// Whether restored files are in their place, or other files in the place of previous ones.
+    /// Whether any restored file is in place, or any other file has taken the place of a previous one.
     pub(super) fn has_placed(&self) -> bool {
-        self.inward().any(is_done) || self.set_aside().any(|(from, _)| exists(from))
+        self.moves_into_place().any(is_done) || self.set_aside().any(|(from, _)| exists(from))
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        let moved_out = |to: &PathBuf| {
+        let is_previous_set_aside = |to: &PathBuf| {
             self.moves.iter().all(|(from, kept)| from != to || is_staged(kept) || exists(kept))
         };
-        self.inward().all(|one| is_done(one) && moved_out(&one.1))
+        self.moves_into_place()
+            .all(|planned_move| is_done(planned_move) && is_previous_set_aside(&planned_move.1))
     }
 
     pub(super) fn targets(&self) -> Vec<PathBuf> {
-        let points = self.made.iter().filter_map(|kept| kept.parent());
+        let mount_points = self.made.iter().filter_map(|kept| kept.parent());
         outermost_paths(
-            &self.inward().map(|(_, to)| to.as_path()).chain(points).map(Path::to_owned).collect::<Vec<_>>(),
+            &self
+                .moves_into_place()
+                .map(|(_, to)| to.as_path())
+                .chain(mount_points)
+                .map(Path::to_owned)
+                .collect::<Vec<_>>(),
         )
     }
 
-    /// Where previous files are.
+    /// Returns the paths at which previous files are set aside.
     pub(super) fn set_aside_paths(&self) -> Vec<PathBuf> {
         let folder = |to: &PathBuf| self.made.iter().find(|made| to.starts_with(made)).unwrap_or(to).clone();
         let kept = self.set_aside().filter(|(_, to)| !is_staged(to)).map(|(_, to)| folder(to));
         outermost_paths(&kept.collect::<Vec<_>>())
     }
 
-    /// Brings the previous files back to their free places.
+    /// Moves the previous files back. Their original paths must be free.
     pub(super) fn undo(&self) -> Result<(), String> {
-        self.set_aside().rev().try_for_each(|(from, to)| rename(to, from))?;
-        // Only an empty folder can be removed this way.
-        self.made.iter().for_each(|folder| drop(remove_empty_folder(folder)));
+        for (from, to) in self.set_aside().rev() {
+            rename(to, from)?;
+        }
+        for folder in &self.made {
+            // A folder that is not empty stays.
+            drop(remove_empty_folder(folder));
+        }
         self.targets().iter().try_for_each(|target| sync_file_system(target))
     }
 }

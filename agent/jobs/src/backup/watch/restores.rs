@@ -1,8 +1,8 @@
-//! Keeps the note up to date that lists the restores of this host. `palisade_client::running_restores` reads
-//! it.
+//! Publishes the restores that are running on this host, so that all hosts can show them.
 //!
-//! The list is made from locks and records, so a killed command disappears from it by itself. An idle host
-//! only fails to find a lock and a record, and writes nothing.
+//! The list is stored in a *note*, a small document that is replicated to all cluster members and read by
+//! `palisade_client::running_restores`. It is derived from locks and records on disk, so a killed command
+//! drops off the list by itself. An idle host writes nothing.
 
 use std::collections::BTreeMap;
 use std::thread::{self, JoinHandle};
@@ -20,12 +20,12 @@ use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
 /// Each write of a note wakes the scheduler, so new progress alone is written at most this often. This is
 /// just below the scheduler's interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
-/// The job of a new live restore has started by then, and has replaced the record of an earlier one.
+/// Within this time, the job of a new live restore has started and replaced the record of any earlier job.
 const START_GRACE: Duration = Duration::from_secs(10);
 /// A live restore that copies nothing for this long needs an operator. Its virtual machine may hang
 /// meanwhile.
 const STALL_LIMIT: Duration = Duration::from_secs(180);
-/// Limits the failure of a job, because each status carries it (SAFE-12).
+/// Limits the length of a failure message, because every status reply carries it (SAFE-12).
 const FAILURE_BYTES_MAX: usize = 400;
 /// Limits the restores in a note, so that the note stays below `NOTE_BYTES_MAX` (SAFE-12).
 const RESTORES_MAX: usize = 48;
@@ -43,17 +43,17 @@ impl NoteContent for RestoresNote {
 
 #[derive(Default)]
 pub(super) struct RestorePublisher {
-    /// By the name of the backup.
+    /// Keyed by the name of the backup.
     live: BTreeMap<String, LiveRestoreTracker>,
-    /// The last write of the note, and when it began. A member that does not answer holds up only this
-    /// thread.
+    /// The thread that last wrote the note, and when it started. Writing in a thread keeps an unresponsive
+    /// member from blocking the scheduler.
     last_write: Option<(JoinHandle<()>, Instant)>,
 }
 
 impl RestorePublisher {
     pub(super) fn poll(&mut self, cluster: &Cluster, status: &Status) {
         let Some(host) = status.host_named(&status.host) else { return };
-        // After a failed reading, the note keeps its last list.
+        // If reading fails, the note keeps its previous list.
         let Ok(restores) = self.read_restores(cluster, &status.host) else { return };
         let name = running_restores::note_name(host.id);
         let head = status.notes.iter().find(|head| head.name == name);
@@ -71,7 +71,7 @@ impl RestorePublisher {
         let write = move || {
             let note = RestoresNote { restores };
             let change = |_, _: &Status| Ok(NoteChange::unjournaled(note.clone()));
-            // The next poll tries again.
+            // After a failure, the next poll tries again.
             drop(notes::update(&name, RequiredHosts::LocalOnly, change));
         };
         self.last_write = thread::Builder::new().spawn(write).ok().map(|thread| (thread, Instant::now()));
@@ -136,9 +136,9 @@ fn differ_only_in_progress(new: &[RunningRestore], old: &[RunningRestore]) -> bo
 struct LiveRestoreTracker {
     first_seen: Instant,
     last_advanced: Instant,
-    /// The copied bytes of the last step that has counted any.
+    /// The byte count of the latest step that reported one.
     done_bytes: Option<u64>,
-    /// The start of the run that has advanced last.
+    /// The start time of the job run that most recently made progress.
     advancing_run: Option<DualTimestamp>,
 }
 
@@ -147,8 +147,8 @@ impl LiveRestoreTracker {
         Self { first_seen: now, last_advanced: now, done_bytes: None, advancing_run: None }
     }
 
-    /// Takes a reading of the job, and says whether the restore needs an operator. `progress` is absent while
-    /// the job does not run.
+    /// Updates the tracker, and returns the problem if the restore needs an operator. `progress` is `None`
+    /// while the job is not running.
     fn assess(
         &mut self,
         progress: Option<&JobProgress>,
@@ -169,7 +169,7 @@ impl LiveRestoreTracker {
         // A record keeps the failure of the previous run for the whole next run, which may take hours.
         let has_recovered = progress.is_some() && self.advancing_run == record.last_started_at;
         let failure = record.last_outcome(progress.is_some()).and_then(|outcome| outcome.failure);
-        if let Some(reason) = failure.filter(|_| !has_recovered) {
+        if !has_recovered && let Some(reason) = failure {
             return Some(LiveRestoreTrouble::Failed { reason: truncate_line(&reason, FAILURE_BYTES_MAX) });
         }
         let Some(progress) = progress else { return Some(LiveRestoreTrouble::NotRunning) };
@@ -189,7 +189,7 @@ mod tests {
 
     use super::*;
 
-    /// The record during the run with this number. All earlier runs have failed.
+    /// Returns the job record during the given run, assuming that all earlier runs have failed.
     fn record_of_run(number: u64) -> JobRecord {
         let failed = RunOutcome { failure: Some("no room".to_owned()), ..RunOutcome::default() };
         JobRecord {
