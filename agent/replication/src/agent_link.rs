@@ -1,4 +1,8 @@
-//! The connection to the agent. A new connection replaces the last one, as a restarted agent makes it.
+//! The Unix socket between a replica's keeper and the agent.
+//!
+//! The *keeper* is the process that manages this host's replica of a workload's data. It outlives the agent,
+//! so it listens, and each restarted agent connects again. Both sides send one JSON message per line. A new
+//! connection replaces the previous one.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -15,45 +19,54 @@ use palisade_core::status::ReplicaStatus;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::sync::lock;
 
-/// An agent that does not read for so long is gone.
-const WRITE_LIMIT: Duration = Duration::from_secs(2);
+/// If a write to the agent blocks for this long, the connection is dropped.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Something that the agent has done.
+/// An event that the listener thread passes to the keeper's loop.
 pub(crate) enum AgentEvent {
-    /// It may be another process than before. Reports go to it only after [`AgentLink::connect`], so it gets none about an order of the last one.
+    /// An agent has connected, possibly a new process. Reports reach it only after [`AgentLink::connect`], so
+    /// that it never receives a report about an order of the previous agent.
     Connected(UnixStream),
     Command(ReplicaKeeperCommand),
 }
 
-/// The agent's end of the last connection.
+/// A shared handle for sending messages to the agent that connected most recently.
 #[derive(Clone, Default)]
 pub(crate) struct AgentLink {
     stream: Arc<Mutex<Option<UnixStream>>>,
-    /// The answer to [`AgentLink::request_peer_statuses`]. It is not an event, because a promotion waits for it.
-    others: Arc<Mutex<Option<Vec<ReplicaStatus>>>>,
+    /// The answer to [`AgentLink::request_peer_statuses`]. It bypasses the event queue, because a promotion
+    /// waits for the answer and blocks the keeper's loop in the meantime.
+    peer_statuses: Arc<Mutex<Option<Vec<ReplicaStatus>>>>,
 }
 
 impl AgentLink {
+    /// Directs all further messages to `stream`.
     pub(crate) fn connect(&self, stream: UnixStream) {
         *lock(&self.stream) = Some(stream);
     }
 
-    /// What a lost agent misses, the next one learns from [`crate::keeper::ReplicaStore::configure`].
+    /// Sends a message, or drops it if no agent is connected. Nothing is lost, because the keeper reports its
+    /// whole state again when the next agent triggers [`crate::keeper::ReplicaStore::configure`].
     pub(crate) fn send(&self, message: &ReplicaKeeperMessage) {
         let Ok(mut line) = serde_json::to_vec(message) else { return };
         line.push(b'\n');
-        let mut stream = lock(&self.stream);
-        stream.take_if(|stream| stream.write_all(&line).is_err());
+
+        let mut connection = lock(&self.stream);
+        if let Some(stream) = connection.as_mut()
+            && stream.write_all(&line).is_err()
+        {
+            *connection = None;
+        }
     }
 
-    /// Has the other hosts asked about their copies, and forgets an earlier answer.
+    /// Asks the agent for the status of the replicas on the other hosts, and discards any earlier answer.
     pub(crate) fn request_peer_statuses(&self) {
         self.take_peer_statuses();
         self.send(&ReplicaKeeperMessage::AskOthers);
     }
 
     pub(crate) fn take_peer_statuses(&self) -> Option<Vec<ReplicaStatus>> {
-        lock(&self.others).take()
+        lock(&self.peer_statuses).take()
     }
 
     pub(crate) fn report(&self, report: ReplicaReport) {
@@ -61,50 +74,53 @@ impl AgentLink {
     }
 }
 
-/// Makes a socket that only root can open.
+/// Creates a socket that only root can open. Fails if another process is listening at `path`.
 pub(crate) fn bind(path: &Path) -> Result<UnixListener, String> {
     if UnixStream::connect(path).is_ok() {
         return Err(format!("{}: another program already keeps this replica", path.display()));
     }
+
     drop(DatalessFile.remove(path));
-    let bind = || -> std::io::Result<UnixListener> {
+    let bind_privately = || -> std::io::Result<UnixListener> {
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
         Ok(listener)
     };
-    bind().map_err(|error| format!("{}: {error}", path.display()))
+    bind_privately().map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Removes a socket. The thread that waits at it gets a last connection, so that it can end.
+/// Removes a socket. One last connection wakes the thread that is blocked in `accept`, so that it can exit.
 pub(crate) fn unbind(path: &Path) {
     drop(UnixStream::connect(path));
     drop(DatalessFile.remove(path));
 }
 
-/// Accepts agents at this socket, until nobody takes the events any more.
+/// Starts a thread that accepts agents at `path` and forwards their commands to `events`. The thread exits
+/// when an agent connects after the receiver has been dropped.
 pub(crate) fn listen(path: &Path, events: Sender<AgentEvent>) -> Result<AgentLink, String> {
-    let (listener, agent) = (bind(path)?, AgentLink::default());
-    let of_thread = agent.clone();
+    let listener = bind(path)?;
+    let agent = AgentLink::default();
+    let listener_link = agent.clone();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let Ok(reader) = stream.try_clone() else { continue };
-            drop(stream.set_write_timeout(Some(WRITE_LIMIT)));
+            drop(stream.set_write_timeout(Some(WRITE_TIMEOUT)));
             if events.send(AgentEvent::Connected(stream)).is_err() {
                 return;
             }
-            // One agent at a time: the next connection is accepted when this one has ended.
-            read(reader, &events, &of_thread);
+            // Only one agent is served at a time. The next one is accepted when this connection closes.
+            forward_commands(reader, &events, &listener_link);
         }
     });
     Ok(agent)
 }
 
-fn read(stream: UnixStream, events: &Sender<AgentEvent>, agent: &AgentLink) {
+fn forward_commands(stream: UnixStream, events: &Sender<AgentEvent>, agent: &AgentLink) {
     for line in BufReader::new(stream).lines() {
         let Ok(line) = line else { return };
         match serde_json::from_str::<ReplicaKeeperCommand>(&line) {
-            Ok(ReplicaKeeperCommand::OtherReplicas(others)) => {
-                *lock(&agent.others) = Some(others);
+            Ok(ReplicaKeeperCommand::OtherReplicas(peer_statuses)) => {
+                *lock(&agent.peer_statuses) = Some(peer_statuses);
             }
             Ok(command) => {
                 if events.send(AgentEvent::Command(command)).is_err() {

@@ -1,5 +1,12 @@
-//! DRBD resources. DRBD sends each write to the other host before it acknowledges the write (protocol C). When it loses the other host, all
-//! writes wait until its handler `fence-peer` has ended, which ends only after the engine has left the other copy out.
+//! Manages a replica that is a DRBD resource.
+//!
+//! DRBD sends each write to the peer before acknowledging it (protocol C). When it loses the peer, it freezes
+//! all I/O and calls its `fence-peer` handler. Palisade's handler returns only once the cluster has agreed to
+//! continue without the peer's replica, so a stale replica is never mistaken for a complete one.
+//!
+//! This module is run by the *keeper*, the process that manages the replicas on this host. Its orders come
+//! from the *engine*, the part of the agent that makes all decisions. The *sync set* is the engine's record
+//! of which replicas have every acknowledged write.
 
 mod discard;
 mod disk;
@@ -32,73 +39,94 @@ use crate::keeper::{POLL_INTERVAL, ReplicaStore};
 use crate::pause;
 use crate::replica_file::ReplicaFile;
 
-/// How often a state is reported that has not changed, because a new agent does not know it.
+/// How often an unchanged state is reported again, in case the agent has restarted and forgotten it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the files of a resource are read while nothing happens to it.
-const FULL_LOOK: Duration = Duration::from_secs(1);
-/// Between two attempts to connect, or to attach a disk.
+/// How often the configuration and the replica file are read while the resource's state is steady.
+const FULL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay between two attempts to connect, or to attach a disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Somebody may change the settings of DRBD.
-const CHECK_AGAIN: Duration = Duration::from_secs(300);
-/// How long programs may take to close the device. The agent hears the cause before its kill is over, and tries again.
-const CLOSING: Duration = Duration::from_millis(2500);
-/// How long a promotion may take to end after its handler has refused it.
-const PROMOTION_ENDS: Duration = Duration::from_secs(20);
+/// How long a check of DRBD's configuration stays valid. An administrator may edit it at any time.
+const CONFIG_CHECK_MAX_AGE: Duration = Duration::from_secs(300);
+/// How long a demotion waits for other programs to close the device. This is short so that the agent learns
+/// the cause before its attempt to kill the workload times out, and can retry.
+const DEVICE_CLOSE_TIMEOUT: Duration = Duration::from_millis(2500);
+/// How long `drbdadm primary` may take to exit after the `fence-peer` handler has refused the promotion.
+const PROMOTION_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One resource.
+/// This host's replica of one DRBD resource.
 pub(crate) struct DrbdReplica {
     resource: DrbdResource,
     settings: Option<ReplicaSettings>,
-    /// The folder of the file about the attached disks.
+    /// The folder that holds the [`ReplicaFile`] of the attached disks.
     replica_file_folder: Option<PathBuf>,
-    /// The last report about the disk.
     last_disk_report: Option<ReplicaReport>,
     last_state: Option<ResourceState>,
     fence_handlers: FencePeerHandlers,
+    /// Whether the socket for the `fence-peer` handlers is open.
     is_listening: bool,
-    /// The hosts that writes wait for. `None`: the engine has not said so yet.
+    /// The hosts that must have a write before it is acknowledged, or `None` until the engine names them.
     writes_wait_for: Option<Vec<HostId>>,
-    /// When the settings of DRBD were last checked, and the result.
-    checked: Option<(Instant, Result<(), String>)>,
-    /// An order that is carried out when the copy is complete.
+    config_check: Option<ConfigCheck>,
+    /// The number of a `WaitForStandbys` order, which is confirmed once the peer is in sync.
     pending_wait_order: Option<u64>,
+    /// The host and number of an `AwaitCatchUp` order, which is confirmed once the peer is in sync.
     pending_catch_up_order: Option<(HostId, u64)>,
     promotion: Option<DrbdPromotion>,
-    /// The last sync set accepts a loss of writes that the one before it did not accept.
+    /// Whether this host has stored a sync set with a new generation, which means that an operator has
+    /// accepted a loss of writes. The next promotion resets this flag.
     accepts_loss: bool,
+    /// The primary that this standby was ordered to follow.
     following_host: Option<HostId>,
-    /// The disk went away while the writes went on.
+    /// Whether the local disk was detached while the resource kept accepting writes.
     has_missed_writes: bool,
-    /// Why the disk is not in use, with the way out.
+    /// Why the local disk is not in use, and how to repair it.
     disk_problem: Option<String>,
-    /// Why DRBD cannot listen for the other host.
+    /// Why DRBD cannot listen for the peer.
     address_problem: Option<String>,
-    /// When the state could last not be read, and why.
-    unreadable: Option<(Instant, String)>,
-    peer_progress: Other,
+    /// The time and the error of the last attempt to read DRBD's state, if it failed.
+    last_read_error: Option<(Instant, String)>,
+    peer_progress: PeerProgress,
+    /// The earliest time for the next attempt to connect, to attach the disk or to resume I/O.
     next_attempt_at: Instant,
-    next_full_look: Instant,
-    /// This host has tried to connect since DRBD was last connected.
+    next_full_poll_at: Instant,
+    /// Whether this host has run `drbdadm connect` since DRBD was last connected.
     has_tried_connecting: bool,
+    /// Whether the local writes have been discarded since this standby was last in sync.
     was_reinitialised: bool,
-    /// The last report says that this copy cannot follow the primary.
+    /// Set when this standby reports that it cannot follow the primary, and used by the engine's answer.
     discardable_writes: Option<DiscardableWrites>,
-    /// An operator wants all data copied again.
+    /// Whether an operator has ordered a full resynchronisation.
     is_rebuild_ordered: bool,
-    /// DRBD may still allow two primaries.
+    /// Whether DRBD's `allow-two-primaries` option may still be on.
     allows_two_primaries: bool,
-    /// When the engine was last told that the copy is open.
+    /// When the engine was last told that the replica is open for a live migration.
     migration_open_reported_at: Instant,
-    /// Why the disk could not be opened for the last guest that was to arrive.
-    not_opened: Option<String>,
+    /// Why the replica could not be opened for the last incoming live migration.
+    migration_open_error: Option<String>,
     details: ReplicaDetails,
 }
 
-/// The other host's copy, as the primary sees it.
-struct Other {
-    last_followed_at: Instant,
-    last_progress: (u64, Instant),
-    last_report: Option<(bool, Instant)>,
+/// The cached result of checking DRBD's configuration.
+struct ConfigCheck {
+    checked_at: Instant,
+    result: Result<(), String>,
+}
+
+/// What the primary has observed about the peer's replica.
+struct PeerProgress {
+    last_in_sync_at: Instant,
+    /// The value of DRBD's I/O counter at `last_progress_at`.
+    progress_kib: u64,
+    /// When the counter last changed, or no write was waiting for the peer.
+    last_progress_at: Instant,
+    last_report: Option<PeerReport>,
+}
+
+/// What the primary last told the engine about the peer.
+#[derive(Clone, Copy)]
+struct PeerReport {
+    is_following: bool,
+    sent_at: Instant,
 }
 
 impl DrbdReplica {
@@ -113,7 +141,7 @@ impl DrbdReplica {
             fence_handlers: FencePeerHandlers::default(),
             is_listening: false,
             writes_wait_for: None,
-            checked: None,
+            config_check: None,
             pending_wait_order: None,
             pending_catch_up_order: None,
             promotion: None,
@@ -122,37 +150,44 @@ impl DrbdReplica {
             has_missed_writes: false,
             disk_problem: None,
             address_problem: None,
-            unreadable: None,
-            peer_progress: Other { last_followed_at: now, last_progress: (0, now), last_report: None },
+            last_read_error: None,
+            peer_progress: PeerProgress {
+                last_in_sync_at: now,
+                progress_kib: 0,
+                last_progress_at: now,
+                last_report: None,
+            },
             next_attempt_at: now,
-            next_full_look: now,
+            next_full_poll_at: now,
             has_tried_connecting: false,
             was_reinitialised: false,
             discardable_writes: None,
             is_rebuild_ordered: false,
             allows_two_primaries: false,
             migration_open_reported_at: now,
-            not_opened: None,
+            migration_open_error: None,
             details: ReplicaDetails::default(),
         }
     }
 
-    /// The reason why this resource would lose writes as it is configured.
+    /// Fails if the kernel module is unsupported, or if the resource's configuration could lose writes.
     pub(crate) fn check_config(&self) -> Result<(), String> {
         state::check_module()?;
         self.resource.check_config()
     }
 
-    /// Why this resource would lose writes, as it was read a short time ago, because a takeover must not wait for a reading.
+    /// Checks the resource's configuration, reusing a recent result so that a takeover does not have to wait
+    /// for `drbdadm`.
     fn check_config_cached(&mut self) -> Result<(), String> {
         let now = Instant::now();
-        if let Some((at, result)) = &self.checked
-            && now < *at + CHECK_AGAIN
+        if let Some(check) = &self.config_check
+            && now < check.checked_at + CONFIG_CHECK_MAX_AGE
         {
-            return result.clone();
+            return check.result.clone();
         }
+
         let result = self.resource.check_config();
-        self.checked = Some((now, result.clone()));
+        self.config_check = Some(ConfigCheck { checked_at: now, result: result.clone() });
         result
     }
 
@@ -160,66 +195,116 @@ impl DrbdReplica {
         self.settings.as_ref().ok_or_else(|| "the agent has not sent its settings yet".to_owned())
     }
 
-    /// The host with the other copy, and its name for people.
+    /// Returns the ID and the name of the host that has the other replica.
     fn peer_host(&self) -> Result<(HostId, String), String> {
         let settings = self.settings()?;
-        let mut others = settings.hosts.iter().filter(|(host, _)| **host != settings.local_host);
-        match (others.next(), others.next()) {
-            (Some((host, there)), None) => Ok((*host, there.name.clone())),
+        let mut peers = settings.hosts.iter().filter(|(host, _)| **host != settings.local_host);
+        match (peers.next(), peers.next()) {
+            (Some((host, peer)), None) => Ok((*host, peer.name.clone())),
             _ => Err("DRBD 8.4 connects two hosts: write two hosts into `hosts` of the workload".to_owned()),
         }
     }
 
-    /// Where the agent gives its orders.
+    /// The socket at which the agent sends its orders for this resource.
     fn socket_path(&self) -> PathBuf {
         keeper_socket(Path::new(fence_peer::SOCKET_FOLDER), "drbd", &self.resource.name)
     }
 
-    /// Whether nothing has happened since the last full look.
-    fn is_calm(&self, state: ResourceState, now: Instant) -> bool {
-        now < self.next_full_look
+    /// Whether a full poll can be skipped: none is due, both replicas are still in sync, and no role is
+    /// changing.
+    fn is_steady(&self, state: ResourceState, now: Instant) -> bool {
+        now < self.next_full_poll_at
             && self.promotion.is_none()
             && (!self.allows_two_primaries || (state.is_primary && state.peer_is_primary))
             && self.last_state.is_some_and(|last| state.is_in_sync_with_roles_of(last))
     }
 
-    fn tell_minors(&self) -> Result<(), String> {
+    /// Writes the resource's device numbers to a file, so that the agent can look up its state in
+    /// `/proc/drbd`.
+    fn publish_minors(&self) -> Result<(), String> {
         let minors: String = self.resource.minors()?.iter().map(|minor| format!("{minor}\n")).collect();
-        // Without the file, the agent asks a program.
+        // A failure is harmless, because without the file the agent runs a program to get the state.
         drop(write_if_changed(&drbd_minors_file(&self.socket_path()), &minors, 0o600));
         Ok(())
     }
 
     fn check_address(&mut self) -> Result<(), String> {
-        let checked = self.resource.check_listen_address();
-        self.address_problem = checked.clone().err();
-        checked
+        let result = self.resource.check_listen_address();
+        self.address_problem = result.clone().err();
+        result
     }
 
-    /// The state at some time from `since` on, and that time.
-    fn read(&mut self, since: Instant) -> Result<(Instant, Option<ResourceState>), String> {
-        if let Some((_, why)) = self.unreadable.as_ref().filter(|(at, _)| since < *at + RETRY_INTERVAL) {
-            return Err(why.clone());
+    /// Returns a reading of DRBD's state that was taken at or after `since`, together with its time. After a
+    /// failure, the same error is returned for [`RETRY_INTERVAL`].
+    fn read_state(&mut self, since: Instant) -> Result<(Instant, Option<ResourceState>), String> {
+        if let Some((failed_at, error)) = &self.last_read_error
+            && since < *failed_at + RETRY_INTERVAL
+        {
+            return Err(error.clone());
         }
-        // Without the module, `drbdadm` expects the configuration of another version.
-        let read =
+
+        // The first reading only checks that the kernel module is loaded. Without it, `drbdadm` would parse
+        // the configuration as that of another DRBD version, and fail with a misleading error.
+        let reading =
             state::read_since(&[], since).and_then(|_| state::read_since(self.resource.minors()?, since));
-        self.unreadable = read.as_ref().err().map(|why| (since, why.clone()));
-        read
+        self.last_read_error = reading.as_ref().err().map(|error| (since, error.clone()));
+        reading
     }
 
-    fn instruct_handlers(&self, may_write: bool) {
-        self.fence_handlers.answer(match &self.writes_wait_for {
-            _ if !may_write => FencePeerAnswer::Refuse,
-            Some(hosts) if hosts.is_empty() => FencePeerAnswer::Proceed,
-            Some(_) | None => FencePeerAnswer::Wait,
-        });
+    /// Tells the `fence-peer` handlers whether DRBD may continue without the peer. `may_write` is true while
+    /// this host is the primary or is being promoted.
+    fn update_fence_answer(&self, may_write: bool) {
+        let answer = if !may_write {
+            FencePeerAnswer::Refuse
+        } else if self.writes_wait_for.as_ref().is_some_and(Vec::is_empty) {
+            FencePeerAnswer::Proceed
+        } else {
+            FencePeerAnswer::Wait
+        };
+        self.fence_handlers.answer(answer);
     }
 
-    /// Lets frozen writes fail. Otherwise not even SIGKILL ends a program that waits for one. No write is lost that was acknowledged.
+    /// Makes frozen writes fail, because not even SIGKILL ends a process that is blocked on one. None of
+    /// these writes has been acknowledged.
     fn fail_frozen_writes(&self) -> Result<(), String> {
         self.resource.run_drbdadm(&["detach", "--force"])?;
         self.resource.run_drbdadm(&["resume-io"]).map(drop)
+    }
+
+    /// Carries out [`ReplicaOrder::WaitForStandbys`]. An empty list of `hosts` lets the primary continue
+    /// without its peer.
+    fn wait_for_standbys(
+        &mut self,
+        hosts: Vec<HostId>,
+        order_number: u64,
+        agent: &AgentLink,
+    ) -> Result<(), String> {
+        let is_primary = self.resource.is_primary()?;
+        let must_wait_for_peer = !hosts.is_empty();
+        let was_open_for_migration = self.adopt_migration_as_primary()?;
+        let previous_hosts = self.writes_wait_for.replace(hosts);
+        let was_waiting_for_peer = previous_hosts.map_or(was_open_for_migration, |hosts| !hosts.is_empty());
+        self.pending_wait_order = None;
+        self.update_fence_answer(is_primary || self.promotion.is_some());
+
+        if must_wait_for_peer && is_primary {
+            self.pending_wait_order = Some(order_number);
+            return Ok(());
+        }
+
+        if must_wait_for_peer {
+            // With a valid configuration, DRBD waits for the peer or the handler from its first write on.
+            self.check_config_cached()?;
+        } else if was_waiting_for_peer
+            && is_primary
+            && !self.resource.state()?.is_some_and(ResourceState::depends_on_peer)
+        {
+            // By itself, DRBD would take 10 seconds to notice that the peer is silent.
+            self.resource.run_drbdadm(&["disconnect", "--force"])?;
+            self.next_attempt_at = Instant::now();
+        }
+        agent.report(ReplicaReport::WaitOrderConfirmed(order_number));
+        Ok(())
     }
 }
 
@@ -237,11 +322,13 @@ impl ReplicaStore for DrbdReplica {
         let name = &self.resource.name;
         let state = self.resource.state()?;
         let state = state.ok_or_else(|| format!("run `drbdadm up {name}` on both hosts first"))?;
-        let is_new = state.disk == DiskState::Inconsistent && state.peer_disk == DiskState::Inconsistent;
+
+        let is_new_pair = state.disk == DiskState::Inconsistent && state.peer_disk == DiskState::Inconsistent;
         match state.disk {
             DiskState::UpToDate | DiskState::Consistent => {}
-            // The first copy of a new pair: neither host has any data yet, and each sees that of the other.
-            DiskState::Inconsistent if is_new && state.connection == ConnectionState::Connected => {
+            // Neither disk of a new pair has data yet. A forced promotion makes this disk the source of the
+            // initial synchronisation.
+            DiskState::Inconsistent if is_new_pair && state.connection == ConnectionState::Connected => {
                 self.resource.run_drbdadm(&["primary", "--force"])?;
                 self.resource.run_drbdadm(&["secondary"])?;
             }
@@ -264,20 +351,24 @@ impl ReplicaStore for DrbdReplica {
             self.fence_handlers.listen(&self.resource.name)?;
             self.is_listening = true;
         }
+
         self.settings = Some(settings);
-        self.next_full_look = Instant::now();
+        self.next_full_poll_at = Instant::now();
         self.last_disk_report = None;
         self.peer_progress.last_report = None;
-        self.checked = None;
+        self.config_check = None;
+
         if self.is_open_for_migration() {
             agent.report(ReplicaReport::OpenForMigration);
         }
-        if let (_, Some(state)) = self.read(Instant::now())? {
-            // A promotion of a killed keeper may wait for its handler, and DRBD carries out no other command until then.
-            self.instruct_handlers(state.is_primary || self.promotion.is_some());
-            self.tell_minors()?;
+
+        if let (_, Some(state)) = self.read_state(Instant::now())? {
+            // A promotion that a killed keeper left behind may be waiting for its handler, and DRBD accepts
+            // no other command until the handler has an answer.
+            self.update_fence_answer(state.is_primary || self.promotion.is_some());
+            self.publish_minors()?;
             self.check_config_cached()?;
-            // DRBD rejects the settings while it has two primaries.
+            // DRBD rejects the configured settings while it has two primaries.
             self.allows_two_primaries =
                 self.is_open_for_migration() || (state.is_primary && state.peer_is_primary);
             if !self.allows_two_primaries {
@@ -288,62 +379,45 @@ impl ReplicaStore for DrbdReplica {
     }
 
     fn handle_order(&mut self, order: ReplicaOrder, agent: &AgentLink) -> Result<(), String> {
-        self.next_full_look = Instant::now();
+        self.next_full_poll_at = Instant::now();
         match order {
             ReplicaOrder::StoreSyncSet(sync_set) => {
                 let file = self.read_replica_file()?;
-                let is_new = |loss| !file.sync_set.generations.contains(loss);
-                if sync_set.written_by.is_some_and(|by| by.host == file.host) {
-                    // A generation may be stored before the takeover that starts it.
+                let is_new = |generation| !file.sync_set.generations.contains(generation);
+                if sync_set.written_by.is_some_and(|writer| writer.host == file.host) {
+                    // The flag accumulates, because a new generation may be stored some time before the
+                    // takeover that uses it.
                     self.accepts_loss |= sync_set.generations.iter().any(is_new);
                     self.clear_following()?;
                 }
                 self.write_replica_file(&ReplicaFile { sync_set: sync_set.clone(), ..file })?;
                 agent.report(ReplicaReport::SyncSetStored(sync_set));
             }
-            ReplicaOrder::WaitForStandbys { hosts, order_number: order } => {
-                let is_primary = self.resource.is_primary()?;
-                let waits = !hosts.is_empty();
-                let was_open = self.promote_if_open()?;
-                let waited = self.writes_wait_for.replace(hosts).map_or(was_open, |hosts| !hosts.is_empty());
-                self.pending_wait_order = None;
-                self.instruct_handlers(is_primary || self.promotion.is_some());
-                if waits && is_primary {
-                    self.pending_wait_order = Some(order);
-                    return Ok(());
-                }
-                if waits {
-                    // From its first write on, DRBD waits for the other host or for the handler.
-                    self.check_config_cached()?;
-                } else if waited
-                    && is_primary
-                    && !self.resource.state()?.is_some_and(ResourceState::depends_on_peer)
-                {
-                    // DRBD itself notices only after 10 seconds that the other host is silent.
-                    self.resource.run_drbdadm(&["disconnect", "--force"])?;
-                    self.next_attempt_at = Instant::now();
-                }
-                agent.report(ReplicaReport::WaitOrderConfirmed(order));
+            ReplicaOrder::WaitForStandbys { hosts, order_number } => {
+                self.wait_for_standbys(hosts, order_number, agent)?
             }
-            ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
-                self.pending_catch_up_order = Some((host, order))
+            ReplicaOrder::AwaitCatchUp { host, order_number } => {
+                self.pending_catch_up_order = Some((host, order_number));
             }
             ReplicaOrder::FollowPrimary(host) => {
                 self.following_host = Some(host);
                 self.has_tried_connecting = false;
             }
-            ReplicaOrder::Reinitialise { keeps_old_replica: keeps_old, .. } => {
+            ReplicaOrder::Reinitialise { keeps_old_replica, .. } => {
                 self.last_disk_report = None;
-                self.reinitialise(keeps_old)?;
+                self.reinitialise(keeps_old_replica)?;
             }
-            // The keeper does that for every kind of data.
+            // The keeper's loop handles this order for every kind of replica.
             ReplicaOrder::StopReplicating => {}
-            // The engine orders these only for a database.
+            // The engine orders tasks only for databases.
             ReplicaOrder::RunTask(_) => {}
-            // It is not tried again: by then, the migration may be given up.
-            ReplicaOrder::OpenForMigration => self.not_opened = self.open_for_migration(agent).err(),
+            // The error is stored instead of returned, so that the order is not retried after the migration
+            // has been abandoned.
+            ReplicaOrder::OpenForMigration => {
+                self.migration_open_error = self.open_for_migration(agent).err()
+            }
             ReplicaOrder::Rebuild => {
-                // It may not be connected.
+                // This fails harmlessly if the resource is already disconnected.
                 drop(self.resource.run_drbdadm(&["disconnect"]));
                 self.is_rebuild_ordered = true;
                 self.has_tried_connecting = true;
@@ -360,6 +434,7 @@ impl ReplicaStore for DrbdReplica {
         if state.disk <= DiskState::Inconsistent {
             return Err(format!("the disk of DRBD resource {name} is not complete on this host"));
         }
+
         let accepts_loss = std::mem::take(&mut self.accepts_loss)
             && self.writes_wait_for.as_ref().is_some_and(Vec::is_empty);
         if state.disk == DiskState::Outdated && !accepts_loss {
@@ -367,11 +442,12 @@ impl ReplicaStore for DrbdReplica {
                 "DRBD knows that the disk of resource {name} lacks writes on this host. Start the other host, or accept the loss by `palisade workload start` with --accept-loss"
             ));
         }
-        // An operator has accepted the loss of the writes that this disk lacks.
+
+        // An outdated disk gets this far only if an operator has accepted the loss, so force it.
         self.promotion = Some(DrbdPromotion::begin(&self.resource, state.disk == DiskState::Outdated));
         self.following_host = None;
         self.peer_progress.last_report = None;
-        self.instruct_handlers(true);
+        self.update_fence_answer(true);
         Ok(())
     }
 
@@ -384,45 +460,55 @@ impl ReplicaStore for DrbdReplica {
     fn demote(&mut self) -> Result<(), String> {
         self.writes_wait_for = None;
         self.has_tried_connecting = self.has_tried_connecting && self.resource.is_primary() == Ok(false);
-        self.next_full_look = Instant::now();
-        // A start that has failed ends here. The administrator may correct the settings before the next one.
-        self.checked.take_if(|(_, result)| result.is_err());
-        self.instruct_handlers(false);
-        // SAFE-1: otherwise the resource could become primary after its stop.
-        if self.promotion.as_mut().is_some_and(|promotion| !promotion.stop_and_wait(PROMOTION_ENDS)) {
+        self.next_full_poll_at = Instant::now();
+        // A failed start ends with a demotion. Forget a failed check, because the administrator may correct
+        // the configuration before the next start.
+        self.config_check.take_if(|check| check.result.is_err());
+        self.update_fence_answer(false);
+
+        // SAFE-1: a promotion that is still running could make the resource primary after it has been
+        // reported as stopped.
+        if self.promotion.as_mut().is_some_and(|promotion| !promotion.stop_and_wait(PROMOTION_EXIT_TIMEOUT)) {
             return Err(format!("`drbdadm primary {}` does not end. See `dmesg`", self.resource.name));
         }
         self.promotion = None;
+
         if self.is_open_for_migration() {
-            // Unless a guest has written, this also succeeds while DRBD is frozen, and the disk stays attached.
+            // Try a plain demotion first. Unless the guest has written, it succeeds even while I/O is frozen,
+            // and leaves the disk attached.
             drop(self.resource.demote());
         }
-        let end = Instant::now() + CLOSING;
+
+        let deadline = Instant::now() + DEVICE_CLOSE_TIMEOUT;
         while self.resource.is_primary()? {
             if self.resource.state()?.is_some_and(|state| state.is_io_frozen) {
                 self.fail_frozen_writes()?;
             }
             match self.resource.demote() {
                 Ok(()) => break,
-                Err(why) if Instant::now() > end => return Err(why),
+                Err(error) if Instant::now() > deadline => return Err(error),
                 Err(_) => pause(Duration::from_millis(50)),
             }
         }
         self.close_after_migration()
     }
 
-    /// Nothing waits for what a complete standby sees.
+    /// A standby that is in sync is polled less often, because no client waits for what it observes.
     fn time_to_next_poll(&self) -> Duration {
-        let is_standby = self.last_state.is_some_and(|last| !last.is_primary && last.is_in_sync());
-        if is_standby && !self.allows_two_primaries { FULL_LOOK / 2 } else { POLL_INTERVAL }
+        let is_synced_standby = self.last_state.is_some_and(|last| !last.is_primary && last.is_in_sync());
+        if is_synced_standby && !self.allows_two_primaries { FULL_POLL_INTERVAL / 2 } else { POLL_INTERVAL }
     }
 
     fn poll(&mut self, agent: &AgentLink) -> Result<(), String> {
-        // The keeper has waited for at least `LOOK`, so no order of this resource is newer than such a reading.
-        let age = if self.promotion.is_some() { Duration::ZERO } else { POLL_INTERVAL / 2 };
-        let since = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
-        let (now, state) = self.read(since)?;
-        if let Some(state) = state.filter(|state| self.is_calm(*state, now)) {
+        // A reading that another resource's thread took recently can be reused. The keeper has been idle for
+        // at least `POLL_INTERVAL`, so such a reading is newer than our last order.
+        let max_age = if self.promotion.is_some() { Duration::ZERO } else { POLL_INTERVAL / 2 };
+        let since = Instant::now().checked_sub(max_age).unwrap_or_else(Instant::now);
+        let (now, state) = self.read_state(since)?;
+
+        if let Some(state) = state
+            && self.is_steady(state, now)
+        {
             if self.allows_two_primaries && self.is_open_for_migration() {
                 self.poll_migration(state, now, agent);
             } else if state.is_primary {
@@ -430,26 +516,30 @@ impl ReplicaStore for DrbdReplica {
             }
             return Ok(());
         }
-        self.next_full_look = now + FULL_LOOK;
-        if self.resource.has_grown() && self.replica_file_folder.is_some() {
+
+        self.next_full_poll_at = now + FULL_POLL_INTERVAL;
+        if self.resource.reload_if_volume_added() && self.replica_file_folder.is_some() {
             self.replica_file_folder = Some(self.state_folder()?);
             return Ok(());
         }
-        self.tell_minors()?;
+        self.publish_minors()?;
         let Some(state) = state.filter(|state| state.disk != DiskState::Absent || state.is_primary) else {
             return self.attach(agent);
         };
         self.handle_lost_connection(state);
-        // SAFE-13: the engine hears of a failed disk before it hears that the other copy lags.
-        let noted = self.poll_disk(state, agent);
+
+        // SAFE-13: report a failed local disk before reporting that the peer lags. Otherwise the engine could
+        // drop the only good replica from the sync set.
+        let disk_result = self.poll_disk(state, agent);
         let may_write = state.is_primary || self.promotion.is_some();
-        self.instruct_handlers(may_write);
+        self.update_fence_answer(may_write);
         if !may_write {
-            // People see the result, and a start fails with it.
+            // Refresh the cached check, which the status shows and which the next promotion uses.
             drop(self.check_config_cached());
         }
         self.forbid_two_primaries(state);
-        let looked = if self.is_open_for_migration() {
+
+        let role_result = if self.is_open_for_migration() {
             self.poll_migration(state, now, agent);
             Ok(())
         } else if may_write {
@@ -457,24 +547,25 @@ impl ReplicaStore for DrbdReplica {
         } else {
             self.poll_standby(state, now, agent)
         };
-        noted.and(looked).and(self.report_disk(state.disk, agent))
+        disk_result.and(role_result).and(self.report_disk(state.disk, agent))
     }
 
     fn details(&self) -> ReplicaDetails {
-        let objection = self.checked.as_ref().and_then(|(_, result)| result.clone().err());
-        let unreadable = self.unreadable.as_ref().map(|(_, why)| why.clone());
-        let problems =
-            [&unreadable, &objection, &self.disk_problem, &self.address_problem, &self.details.problem];
-        let problem = problems.into_iter().find_map(Clone::clone);
-        let notes = self
-            .not_opened
-            .iter()
-            .map(|why| format!("the disk was not opened for the last live migration: {why}"));
-        ReplicaDetails { problem, notes: notes.collect(), ..self.details.clone() }
+        let config_error = self.config_check.as_ref().and_then(|check| check.result.clone().err());
+        let read_error = self.last_read_error.as_ref().map(|(_, error)| error.clone());
+        let problems_by_priority =
+            [&read_error, &config_error, &self.disk_problem, &self.address_problem, &self.details.problem];
+        let problem = problems_by_priority.into_iter().find_map(Clone::clone);
+
+        let mut notes = Vec::new();
+        if let Some(error) = &self.migration_open_error {
+            notes.push(format!("the disk was not opened for the last live migration: {error}"));
+        }
+        ReplicaDetails { problem, notes, ..self.details.clone() }
     }
 }
 
-/// The process goes on with the other resources.
+/// Removes the resource's runtime files, because the process keeps running for its other resources.
 impl Drop for DrbdReplica {
     fn drop(&mut self) {
         if self.is_listening {
@@ -484,7 +575,7 @@ impl Drop for DrbdReplica {
     }
 }
 
-/// The handler `fence-peer`. Returns its exit status.
+/// Runs DRBD's `fence-peer` handler, and returns its exit status.
 pub(crate) fn fence_peer(resource: &str) -> u8 {
     fence_peer::wait_for_answer(resource)
 }

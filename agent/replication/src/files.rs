@@ -1,4 +1,4 @@
-//! Files and disks, with errors that name them.
+//! Helpers for files and disk space, whose errors include the path.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 pub(crate) use palisade_os::file::with_path;
 use palisade_os::file::{self, Durability, FileAccess};
 
-/// The new content survives a power failure.
+/// Replaces the file atomically and durably, unless it already contains `text`.
 pub(crate) fn write_if_changed(path: &Path, text: &str, mode: u32) -> Result<(), String> {
     if fs::read_to_string(path).is_ok_and(|old| old == text) {
         return Ok(());
@@ -19,16 +19,16 @@ pub(crate) fn sync_folder(folder: &Path) -> Result<(), String> {
     file::sync_folder(folder).map_err(with_path(folder))
 }
 
-/// The room on the disk of this folder.
+/// Returns the available space on the file system that holds `folder`.
 pub(crate) fn free_bytes(folder: &Path) -> Result<u64, String> {
     Ok(free_and_total_bytes(folder)?.0)
 }
 
-/// The room on the disk of this folder, and the size of this disk.
+/// Returns the available space and the total size of the file system that holds `folder`.
 pub(crate) fn free_and_total_bytes(folder: &Path) -> Result<(u64, u64), String> {
-    let disk =
+    let stats =
         nix::sys::statvfs::statvfs(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
-    let bytes = |blocks| u64::from(blocks).saturating_mul(u64::from(disk.fragment_size()));
-    Ok((bytes(disk.blocks_available()), bytes(disk.blocks())))
+    let bytes = |blocks| u64::from(blocks).saturating_mul(u64::from(stats.fragment_size()));
+    Ok((bytes(stats.blocks_available()), bytes(stats.blocks())))
 }

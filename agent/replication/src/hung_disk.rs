@@ -1,4 +1,8 @@
-//! A disk that has stopped answering. Each access to it hangs, so the keeper only answers the agent until the disk works again.
+//! Detects a disk that has stopped responding, and keeps answering the agent until the disk recovers.
+//!
+//! The *keeper* is the process that manages this host's replica of a database. Any access to a hung disk
+//! would block it too, and the agent could then not move the workload to another host. So the keeper kills
+//! the database, stays away from the disk, and queues the agent's orders for later.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -19,21 +23,24 @@ use palisade_proto::replication::{ReplicaState, SyncSet};
 use crate::agent_link::{AgentEvent, AgentLink};
 use crate::keeper::POLL_INTERVAL;
 
-/// The data program has written nothing for far longer by then.
+/// How long the test write may take. This can be short, because the test runs only after the database has
+/// been unable to write for much longer.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-const HANGS: &str = "the disk of the data does not answer. The database was killed, and does not start on this host meanwhile. `dmesg` may show why";
+const HUNG_DISK_MESSAGE: &str = "the disk of the data does not answer. The database was killed, and does not start on this host meanwhile. `dmesg` may show why";
 
-/// A write that has not ended yet.
+/// A disk on which a test write has not finished yet.
 pub(crate) struct HungDisk {
-    answer: Receiver<()>,
-    /// The one beside the data.
+    /// Disconnects when the test write finishes.
+    write_finished: Receiver<()>,
+    /// The list of complete replicas that is stored on the disk, which cannot be read while the disk hangs.
     sync_set: SyncSet,
 }
 
 impl HungDisk {
-    /// Writes a file without a name into each folder. An error is an answer, too.
-    pub(crate) fn detect(folders: Vec<PathBuf>, sync_set: SyncSet, patience: Duration) -> Option<Self> {
-        let (sender, answer) = channel();
+    /// Writes an unnamed file into each folder, and returns `None` if that finishes within `timeout`. A write
+    /// that fails counts as finished, because the disk has responded.
+    pub(crate) fn detect(folders: Vec<PathBuf>, sync_set: SyncSet, timeout: Duration) -> Option<Self> {
+        let (sender, write_finished) = channel();
         std::thread::spawn(move || {
             for folder in folders {
                 let file =
@@ -42,77 +49,86 @@ impl HungDisk {
             }
             drop(sender);
         });
-        (answer.recv_timeout(patience) == Err(RecvTimeoutError::Timeout)).then_some(Self { answer, sync_set })
+
+        if write_finished.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
+            Some(Self { write_finished, sync_set })
+        } else {
+            None
+        }
     }
 
-    /// Returns when the disk answers, with the events that have waited for it.
+    /// Answers the agent until the disk responds, and returns the events that were deferred in the meantime.
     ///
-    /// SAFE-1: every process of the data program has got SIGKILL. One that still waits for the disk never acknowledges a write.
+    /// SAFE-1: a demotion can be confirmed at once, because every database process has been sent SIGKILL. A
+    /// process that is still blocked on the disk will never acknowledge a write.
     pub(crate) fn wait(
         self,
         agent: &AgentLink,
         events: &Receiver<AgentEvent>,
-        mut new_agent: impl FnMut(),
+        mut on_new_agent: impl FnMut(),
     ) -> VecDeque<AgentEvent> {
-        let why = Some(HANGS.to_owned());
+        let problem = Some(HUNG_DISK_MESSAGE.to_owned());
         let details = ReplicaDetails {
             activity: "waits for its disk".to_owned(),
-            problem: why.clone(),
-            takeover_obstacle: why,
+            problem: problem.clone(),
+            takeover_obstacle: problem,
             version: Some(VERSION.to_owned()),
             ..ReplicaDetails::default()
         };
-        let greet = || {
-            let messages = [
-                ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER),
-                ReplicaKeeperMessage::Details(Box::new(details.clone())),
-            ];
-            messages.iter().for_each(|message| agent.send(message));
-            // So this host does not start the workload, and a new primary does not wait for this copy. The file beside the data stays true.
+        let send_status = || {
+            agent.send(&ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER));
+            agent.send(&ReplicaKeeperMessage::Details(Box::new(details.clone())));
+            // Report the replica as partial, so that this host does not start the workload and a new primary
+            // does not wait for it. The state that is stored on the disk stays unchanged.
             agent.report(ReplicaReport::FoundOnDisk {
                 state: ReplicaState::Partial,
                 sync_set: self.sync_set.clone(),
             });
             Instant::now() + KEEPALIVE_INTERVAL
         };
-        let (mut next_sign, mut waiting) = (greet(), VecDeque::new());
-        agent.send(&ReplicaKeeperMessage::StoppedUnexpectedly);
         let answer = |number, result| {
-            [ReplicaKeeperMessage::CommandStarted(number), ReplicaKeeperMessage::CommandDone(number, result)]
-                .iter()
-                .for_each(|one| agent.send(one));
+            agent.send(&ReplicaKeeperMessage::CommandStarted(number));
+            agent.send(&ReplicaKeeperMessage::CommandDone(number, result));
         };
-        while self.answer.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+
+        let mut next_status_at = send_status();
+        let mut deferred = VecDeque::new();
+        agent.send(&ReplicaKeeperMessage::StoppedUnexpectedly);
+        while self.write_finished.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
             match events.recv_timeout(POLL_INTERVAL) {
-                // A new agent gives its settings and orders again.
+                // A new agent sends its settings and orders again, so the deferred ones are dropped.
                 Ok(AgentEvent::Connected(stream)) => {
                     agent.connect(stream);
-                    new_agent();
-                    (next_sign, waiting) = (greet(), VecDeque::new());
+                    on_new_agent();
+                    next_status_at = send_status();
+                    deferred.clear();
                 }
                 Ok(AgentEvent::Command(ReplicaKeeperCommand::Demote(number))) => answer(number, Ok(())),
                 Ok(AgentEvent::Command(ReplicaKeeperCommand::Promote(number))) => {
-                    answer(number, Err(HANGS.to_owned()))
+                    answer(number, Err(HUNG_DISK_MESSAGE.to_owned()))
                 }
                 Ok(AgentEvent::Command(command)) => {
-                    // SAFE-12: the newest command of each kind says all that the earlier ones did.
-                    waiting.retain(
-                        |old| !matches!(old, AgentEvent::Command(old) if kind(old) == kind(&command)),
+                    // SAFE-12: the queue stays bounded, because a command supersedes earlier ones of its
+                    // kind.
+                    deferred.retain(
+                        |old| !matches!(old, AgentEvent::Command(old) if command_kind(old) == command_kind(&command)),
                     );
-                    waiting.push_back(AgentEvent::Command(command));
+                    deferred.push_back(AgentEvent::Command(command));
                 }
-                Err(RecvTimeoutError::Timeout) if Instant::now() >= next_sign => next_sign = greet(),
+                Err(RecvTimeoutError::Timeout) if Instant::now() >= next_status_at => {
+                    next_status_at = send_status()
+                }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
-        waiting
+        deferred
     }
 }
 
-fn kind(command: &ReplicaKeeperCommand) -> impl PartialEq + use<> {
-    (
-        discriminant(command),
-        if let ReplicaKeeperCommand::Order(order) = command { Some(discriminant(order)) } else { None },
-    )
+/// Returns a value that is equal for two commands of the same kind. Each type of order is its own kind.
+fn command_kind(command: &ReplicaKeeperCommand) -> impl PartialEq + use<> {
+    let order_kind =
+        if let ReplicaKeeperCommand::Order(order) = command { Some(discriminant(order)) } else { None };
+    (discriminant(command), order_kind)
 }

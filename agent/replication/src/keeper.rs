@@ -1,4 +1,7 @@
-//! The loop that every kind of data has in common: it takes the agent's orders, and looks at the data in between.
+//! The main loop of a *keeper*, the process or thread that manages this host's replica of a workload's data.
+//!
+//! The loop carries out the agent's commands, retries orders that have failed, and polls the replica whenever
+//! no command is waiting. Everything that depends on the kind of data is behind the [`ReplicaStore`] trait.
 
 use std::collections::VecDeque;
 use std::mem::discriminant;
@@ -18,89 +21,96 @@ use crate::agent_link::{AgentEvent, AgentLink};
 use crate::hung_disk::HungDisk;
 use crate::pause;
 
-/// How often the data is looked at. The clients of a primary may wait until a change is seen.
+/// How often the replica is polled. A primary's clients may be blocked until a change is noticed.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the data is looked at while clients wait for a step, such as a promotion.
+/// How often the replica is polled while clients are waiting for a step to finish, such as a promotion.
 pub(crate) const FAST_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The time between two attempts to carry out an order that fails.
-const ATTEMPT: Duration = Duration::from_secs(1);
+/// The delay before a failed order is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A program with data of which each host keeps a copy, such as PostgreSQL. Its reports go to the agent.
+/// This host's replica of one kind of data, such as a PostgreSQL cluster or a DRBD resource.
 pub(crate) trait ReplicaStore {
-    /// The user whose rights the keeper needs. `None`: those of root.
+    /// The user that the keeper must run as, or `None` for root.
     fn user(&self) -> Option<&'static str>;
 
-    /// Ends the work that an earlier keeper at this socket has left behind, and that would do harm.
+    /// Stops any harmful work that a previous keeper at this socket has left running.
     fn clean_up_previous_keeper(&mut self, _socket: &Path) -> Result<(), String> {
         Ok(())
     }
 
-    /// Whether the data accepts writes on this host, or is about to. SAFE-1: a failed reading is an error, and never `false`.
+    /// Whether the replica accepts writes on this host, or is about to. SAFE-1: if that cannot be determined,
+    /// the result must be an error and never `false`, or the workload could be started on a second host.
     fn accepts_writes(&self) -> Result<bool, String>;
 
-    /// Declares the data on this host as the origin of all copies.
+    /// Declares the data on this host to be the source from which all other replicas are made.
     fn declare_origin(&self, host: HostId) -> Result<(), String>;
 
-    /// A new agent numbers its orders anew, so no report about an earlier order may follow. It gives its own orders again.
+    /// Drops all pending confirmations when a new agent connects. The new agent restarts the numbering of
+    /// orders, so it would misread a report about an earlier order.
     fn forget_order_numbers(&mut self);
 
-    /// The first command of an agent, and each change of the configuration.
+    /// Applies the settings, which the agent sends as its first command and after each configuration change.
     fn configure(&mut self, settings: ReplicaSettings, agent: &AgentLink) -> Result<(), String>;
 
-    /// Orders are carried out one after the other. Reports about them may follow later. At [`ReplicaOrder::Rebuild`], the data program stops, and
-    /// the next [`ReplicaOrder::Reinitialise`] removes the old copy before it copies anything. From that order on, the engine takes the copy for partial,
-    /// so its state has to be reported again, even if the order fails or has no effect.
+    /// Carries out one order. Reports about it may be sent later.
+    ///
+    /// On [`ReplicaOrder::Rebuild`], the store stops its server, and the next [`ReplicaOrder::Reinitialise`]
+    /// removes the old replica before copying anything. From that order on, the agent considers the replica
+    /// partial, so the store must report its state again even if the order fails or has no effect.
     fn handle_order(&mut self, order: ReplicaOrder, agent: &AgentLink) -> Result<(), String>;
 
-    /// Lets the data accept writes. It returns when the data does, or when [`ReplicaStore::promotion_result`] is to be asked.
+    /// Makes the replica accept writes. The promotion may continue after this returns, and
+    /// [`ReplicaStore::promotion_result`] tells when it has finished.
     fn promote(&mut self, agent: &AgentLink) -> Result<(), String>;
 
-    /// The result of a promotion that goes on after [`ReplicaStore::promote`] has returned, because it depends on later orders. `None`: it still goes
-    /// on.
+    /// Returns the result of the last promotion, or `None` while it is still running. A store overrides this
+    /// if its promotions depend on later orders.
     fn promotion_result(&mut self) -> Option<Result<(), String>> {
         Some(Ok(()))
     }
 
-    /// Ends all writes. It returns when no write is possible any more.
+    /// Stops all writes, and returns only when no further write is possible.
     fn demote(&mut self) -> Result<(), String>;
 
-    /// Stops the data program for good.
+    /// Stops the replica's server permanently.
     fn shut_down(&mut self) -> Result<(), String> {
         self.demote()
     }
 
-    /// How long the keeper waits for an order before it looks at the data.
+    /// How long the keeper waits for a command before it polls the replica.
     fn time_to_next_poll(&self) -> Duration {
         POLL_INTERVAL
     }
 
-    /// Looks at the data, and reports what has changed.
+    /// Checks the replica, and reports any changes to the agent.
     fn poll(&mut self, agent: &AgentLink) -> Result<(), String>;
 
-    /// The last look has killed the data program, and has found that its disk hangs. The next look reports the copy again.
+    /// Returns the hung disk if the store has found one and has killed its server. The next poll must report
+    /// the replica's state again.
     fn take_hung_disk(&mut self) -> Option<HungDisk> {
         None
     }
 
-    /// For people.
+    /// Describes the replica for the status display.
     fn details(&self) -> ReplicaDetails;
 }
 
-fn obey(
+/// Carries out `order`, and queues it for a retry if it fails.
+fn execute_order(
     store: &mut dyn ReplicaStore,
     order: ReplicaOrder,
-    failed: &mut Vec<ReplicaOrder>,
+    failed_orders: &mut Vec<ReplicaOrder>,
     agent: &AgentLink,
 ) -> Result<(), String> {
-    let done = store.handle_order(order.clone(), agent);
-    if done.is_err() {
-        failed.push(order);
+    let result = store.handle_order(order.clone(), agent);
+    if result.is_err() {
+        failed_orders.push(order);
     }
-    done
+    result
 }
 
-/// A primary goes on, because only the agent may stop a workload.
-fn end(store: &mut dyn ReplicaStore) -> Result<(), String> {
+/// Shuts the replica down. A primary keeps running, because only the agent may stop a workload.
+fn shut_down_unless_primary(store: &mut dyn ReplicaStore) -> Result<(), String> {
     if store.accepts_writes()? {
         return Err(
             "the configuration no longer has this replica, but its data still accepts writes".to_owned()
@@ -109,111 +119,132 @@ fn end(store: &mut dyn ReplicaStore) -> Result<(), String> {
     store.shut_down()
 }
 
-/// Keeps the copy until the agent ends it. Each line of the log begins with `prefix`.
+/// Manages the replica until the agent orders replication to stop. Each log line begins with `log_prefix`.
 pub(crate) fn keep_replica(
     mut store: Box<dyn ReplicaStore>,
-    prefix: &str,
+    log_prefix: &str,
     agent: &AgentLink,
     events: &Receiver<AgentEvent>,
 ) {
     let mut is_configured = false;
-    let mut said = String::new();
-    let mut told = ReplicaDetails::default();
-    let mut promotion = None;
-    // Such as a sync set for which the disk had no room.
-    let mut failed: Vec<ReplicaOrder> = Vec::new();
-    let mut next_attempt = Instant::now();
-    let mut is_to_end = false;
-    let mut next_sign = Instant::now();
-    let mut waiting = VecDeque::new();
+    let mut last_logged_error = String::new();
+    let mut last_sent_details = ReplicaDetails::default();
+    // The command number of the promotion in progress.
+    let mut pending_promotion = None;
+    // An order can fail temporarily, for example because the disk is full.
+    let mut failed_orders: Vec<ReplicaOrder> = Vec::new();
+    let mut next_retry_at = Instant::now();
+    let mut is_stop_ordered = false;
+    let mut next_keepalive_at = Instant::now();
+    // Events that arrived while the disk was hung.
+    let mut deferred_events = VecDeque::new();
+
     loop {
         if let Some(disk) = store.take_hung_disk() {
-            waiting = disk.wait(agent, events, || {
+            deferred_events = disk.wait(agent, events, || {
                 store.forget_order_numbers();
-                failed.clear();
+                failed_orders.clear();
             });
-            told = ReplicaDetails::default();
+            last_sent_details = ReplicaDetails::default();
         }
-        if Instant::now() >= next_sign {
-            next_sign = Instant::now() + KEEPALIVE_INTERVAL;
+
+        if Instant::now() >= next_keepalive_at {
+            next_keepalive_at = Instant::now() + KEEPALIVE_INTERVAL;
             agent.send(&ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER));
         }
-        let wait = if promotion.is_some() { FAST_POLL_INTERVAL } else { store.time_to_next_poll() };
-        let done = match waiting.pop_front().map_or_else(|| events.recv_timeout(wait), Ok) {
+
+        let timeout =
+            if pending_promotion.is_some() { FAST_POLL_INTERVAL } else { store.time_to_next_poll() };
+        let event = match deferred_events.pop_front() {
+            Some(event) => Ok(event),
+            None => events.recv_timeout(timeout),
+        };
+
+        let result = match event {
             Ok(AgentEvent::Connected(stream)) => {
                 agent.connect(stream);
                 agent.send(&ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER));
                 store.forget_order_numbers();
-                failed.clear();
+                failed_orders.clear();
                 Ok(())
             }
             Ok(AgentEvent::Command(ReplicaKeeperCommand::Configure(settings))) => {
-                (is_configured, is_to_end) = (true, false);
-                told = ReplicaDetails::default();
+                is_configured = true;
+                is_stop_ordered = false;
+                last_sent_details = ReplicaDetails::default();
                 store.configure(settings, agent)
             }
             Ok(AgentEvent::Command(ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating))) => {
-                is_to_end = true;
+                is_stop_ordered = true;
                 Ok(())
             }
-            Err(RecvTimeoutError::Timeout) if is_to_end => match end(&mut *store) {
-                Ok(()) => return,
-                failed @ Err(_) => {
-                    pause(ATTEMPT);
-                    failed
+            Err(RecvTimeoutError::Timeout) if is_stop_ordered => {
+                match shut_down_unless_primary(&mut *store) {
+                    Ok(()) => return,
+                    Err(error) => {
+                        pause(RETRY_INTERVAL);
+                        Err(error)
+                    }
                 }
-            },
+            }
             Ok(AgentEvent::Command(ReplicaKeeperCommand::Order(order))) => {
-                failed.retain(|old| discriminant(old) != discriminant(&order));
-                obey(&mut *store, order, &mut failed, agent)
+                failed_orders.retain(|old| discriminant(old) != discriminant(&order));
+                execute_order(&mut *store, order, &mut failed_orders, agent)
             }
             Ok(AgentEvent::Command(ReplicaKeeperCommand::Promote(number))) => {
                 agent.send(&ReplicaKeeperMessage::CommandStarted(number));
                 match store.promote(agent) {
-                    Ok(()) => promotion = Some(number),
-                    failed @ Err(_) => agent.send(&ReplicaKeeperMessage::CommandDone(number, failed)),
+                    Ok(()) => pending_promotion = Some(number),
+                    Err(error) => agent.send(&ReplicaKeeperMessage::CommandDone(number, Err(error))),
                 }
                 Ok(())
             }
             Ok(AgentEvent::Command(ReplicaKeeperCommand::Demote(number))) => {
-                promotion = None;
+                pending_promotion = None;
                 agent.send(&ReplicaKeeperMessage::CommandStarted(number));
                 agent.send(&ReplicaKeeperMessage::CommandDone(number, store.demote()));
                 Ok(())
             }
             Err(RecvTimeoutError::Timeout)
-                if is_configured && !failed.is_empty() && Instant::now() > next_attempt =>
+                if is_configured && !failed_orders.is_empty() && Instant::now() > next_retry_at =>
             {
-                next_attempt = Instant::now() + ATTEMPT;
-                let again = std::mem::take(&mut failed);
-                let done = again.into_iter().map(|order| obey(&mut *store, order, &mut failed, agent));
-                done.fold(Ok(()), Result::and)
+                next_retry_at = Instant::now() + RETRY_INTERVAL;
+                // Every order is retried, and the first error is the one that gets logged.
+                let mut first_error = Ok(());
+                for order in std::mem::take(&mut failed_orders) {
+                    let result = execute_order(&mut *store, order, &mut failed_orders, agent);
+                    first_error = first_error.and(result);
+                }
+                first_error
             }
             Err(RecvTimeoutError::Timeout) if is_configured => store.poll(agent),
             Ok(AgentEvent::Command(ReplicaKeeperCommand::OtherReplicas(_)))
             | Err(RecvTimeoutError::Timeout) => Ok(()),
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        if let Some(number) = promotion
-            && let Some(promoted) = store.promotion_result()
+
+        if let Some(number) = pending_promotion
+            && let Some(promotion_result) = store.promotion_result()
         {
-            promotion = None;
-            agent.send(&ReplicaKeeperMessage::CommandDone(number, promoted));
+            pending_promotion = None;
+            agent.send(&ReplicaKeeperMessage::CommandDone(number, promotion_result));
         }
-        // A failure comes back at each look.
-        let why = done.err().unwrap_or_default();
-        if why != said && !why.is_empty() {
-            eprintln!("{prefix}{why}");
+
+        // A lasting failure recurs at every poll, so it is logged only when it changes.
+        let error = result.err().unwrap_or_default();
+        if error != last_logged_error && !error.is_empty() {
+            eprintln!("{log_prefix}{error}");
         }
-        said = why;
+        last_logged_error = error;
+
         let details = store.details();
-        if details != told {
+        if details != last_sent_details {
             let version = Some(VERSION.to_owned());
             agent.send(&ReplicaKeeperMessage::Details(Box::new(ReplicaDetails {
                 version,
                 ..details.clone()
             })));
-            told = details;
+            last_sent_details = details;
         }
     }
 }

@@ -1,8 +1,12 @@
-//! Keeps this host's copy of a workload's data, as the agent orders it. The agent starts this program by `palisade keep-copy` for each
-//! database, and by `palisade keep-drbd` for all DRBD resources together. Each kind of data has a module of its own that implements
-//! `ReplicaStore`. The program and the data go on when the agent ends.
+//! Manages this host's replicas of workload data on behalf of the agent.
 //!
-//! `setup` and `upgrade` have the work of each host for `palisade copy setup` and `palisade copy upgrade`.
+//! Each replica has a *keeper*, which carries out the agent's orders and reports the replica's state. The
+//! agent starts `palisade keep-copy` for each database or scripted replica, and a single `palisade keep-drbd`
+//! for all DRBD resources. Keepers and their replicas keep running when the agent exits. Each kind of data
+//! has a module that implements `ReplicaStore`.
+//!
+//! [`setup`] and [`upgrade`] contain the steps that each host performs for `palisade replica setup` and
+//! `palisade replica upgrade`.
 
 mod agent_link;
 mod drbd;
@@ -35,81 +39,84 @@ use palisade_postgres::SettingError as PostgresError;
 use palisade_proto::HostId;
 use replica_file::ReplicaFile;
 
-/// The exit status of `status` for data that accepts no writes on this host (Linux Standard Base).
-const STOPPED: u8 = 3;
+/// The exit status of `status` for a replica that accepts no writes. The Linux Standard Base defines it as
+/// "not running".
+const EXIT_STOPPED: u8 = 3;
 
-/// The pause before a keeper that has ended starts again.
-const RESTART: Duration = Duration::from_secs(1);
-/// The time in which PostgreSQL has to stop.
-const END_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delay before a crashed keeper is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// How long a keeper may take to stop PostgreSQL and exit.
+const KEEPER_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What to do with a copy.
+/// A subcommand of `palisade keep-copy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeeperAction {
-    /// Leave a process behind that keeps the copy.
+    /// Start a supervisor in the background, and return.
     Start,
-    /// Be that process.
+    /// Run a keeper as a child process, and restart it whenever it crashes.
     Supervise,
-    /// Be its child, which does the work.
+    /// Run the keeper itself.
     Keep,
-    /// End all writes on this host.
+    /// Stop all writes on this host.
     Stop,
-    /// End with status 0 if the data accepts writes on this host, and with 3 if not.
+    /// Exit with status 0 if the replica accepts writes on this host, and with 3 if it does not.
     Status,
 }
 
-/// Does what the agent asks for the data with this kind and name. `socket` is where the agent reaches the keeper.
+/// Performs `action` on the replica with this kind and name. The agent reaches the keeper at `socket`.
 ///
 /// # Errors
-/// A text for people.
-pub fn run(verb: KeeperAction, kind: &str, name: &str, socket: &Path) -> Result<ExitCode, String> {
-    let mut store = match find(kind, name) {
+/// Fails if the replica cannot be found, or if the action fails.
+pub fn run(action: KeeperAction, kind: &str, name: &str, socket: &Path) -> Result<ExitCode, String> {
+    let mut store = match open_store(kind, name) {
         Ok(store) => store,
-        Err(missing) => {
-            return match verb {
-                KeeperAction::Status if missing.is_stopped()? => Ok(ExitCode::from(STOPPED)),
-                KeeperAction::Stop if missing.is_stopped()? => Ok(ExitCode::SUCCESS),
+        Err(error) => {
+            return match action {
+                KeeperAction::Status if error.is_stopped()? => Ok(ExitCode::from(EXIT_STOPPED)),
+                KeeperAction::Stop if error.is_stopped()? => Ok(ExitCode::SUCCESS),
                 KeeperAction::Start
                 | KeeperAction::Supervise
                 | KeeperAction::Keep
                 | KeeperAction::Stop
-                | KeeperAction::Status => Err(missing.into()),
+                | KeeperAction::Status => Err(error.into()),
             };
         }
     };
-    let again = |verb| -> Result<Command, String> {
+
+    let keeper_command = |subcommand| -> Result<Command, String> {
         let mut command = Command::new(command_line_program()?);
-        command.args(["keep-copy", verb, kind, name]).arg(socket).stdin(Stdio::null()).current_dir("/");
+        command.args(["keep-copy", subcommand, kind, name]).arg(socket).stdin(Stdio::null()).current_dir("/");
         Ok(command)
     };
-    match verb {
+
+    match action {
         KeeperAction::Start => {
-            again("supervise")?.process_group(0).spawn().map_err(|error| error.to_string())?;
+            keeper_command("supervise")?.process_group(0).spawn().map_err(|error| error.to_string())?;
             Ok(ExitCode::SUCCESS)
         }
-        KeeperAction::Supervise => supervise(&mut again("keep")?, socket),
+        KeeperAction::Supervise => supervise(&mut keeper_command("keep")?, socket),
         KeeperAction::Keep => {
-            let (events, received) = channel();
+            let (events, receiver) = channel();
             let agent = agent_link::listen(socket, events)?;
             store.clean_up_previous_keeper(socket)?;
             if let Some(user) = store.user() {
                 become_user(user)?;
             }
-            keeper::keep_replica(store, "", &agent, &received);
+            keeper::keep_replica(store, "", &agent, &receiver);
             Ok(ExitCode::SUCCESS)
         }
         KeeperAction::Stop => store.demote().map(|()| ExitCode::SUCCESS),
         KeeperAction::Status => {
-            Ok(if store.accepts_writes()? { ExitCode::SUCCESS } else { ExitCode::from(STOPPED) })
+            Ok(if store.accepts_writes()? { ExitCode::SUCCESS } else { ExitCode::from(EXIT_STOPPED) })
         }
     }
 }
 
-/// Keeps all DRBD resources for which the agent asks at this socket, and ends with the last one. `in_background`: leaves a process behind that
-/// does so.
+/// Manages the DRBD resources that the agent requests at `socket`, until none is left. With `in_background`,
+/// this starts a separate process for that, and returns at once.
 ///
 /// # Errors
-/// A text for people.
+/// Fails if the socket cannot be created, or if the process cannot be started.
 pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
     if !in_background {
         return drbd::shared_process::keep_resources(socket);
@@ -119,7 +126,8 @@ pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
     command.spawn().map(drop).map_err(|error| error.to_string())
 }
 
-/// Whether a keeper may be running for this database. A killed keeper leaves its socket behind, but releases its lock.
+/// Whether a keeper may be running for this database. A killed keeper leaves its socket behind, but releases
+/// its lock.
 fn has_keeper(cluster: &palisade_postgres::PgCluster) -> bool {
     match std::fs::File::open(keeper_socket(cluster).with_added_extension("lock")) {
         Ok(lock) => lock.try_lock().is_err(),
@@ -133,10 +141,11 @@ fn keeper_socket(cluster: &palisade_postgres::PgCluster) -> PathBuf {
     palisade_client::replication::keeper_socket(folder, "postgres", &cluster.to_string())
 }
 
-/// Has the keepers of all databases stop their standbys and end. Only while no agent runs, which would start them again.
+/// Orders the keepers of all databases to stop their standbys, and waits until they have exited. Call this
+/// only while the agent is stopped, because it would restart them.
 ///
 /// # Errors
-/// A text for people.
+/// Fails if a keeper cannot be reached, or does not exit in time.
 pub fn stop_keepers() -> Result<(), String> {
     let order = serde_json::to_string(&ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating))
         .map_err(|error| error.to_string())?;
@@ -145,45 +154,48 @@ pub fn stop_keepers() -> Result<(), String> {
         UnixStream::connect(&socket)
             .and_then(|mut keeper| writeln!(keeper, "{order}"))
             .map_err(files::with_path(&socket))?;
-        if !wait::until_true(END_TIMEOUT, keeper::POLL_INTERVAL, || !has_keeper(cluster)) {
+        if !wait::until_true(KEEPER_EXIT_TIMEOUT, keeper::POLL_INTERVAL, || !has_keeper(cluster)) {
             return Err(format!("the keeper of PostgreSQL {cluster} has not ended"));
         }
     }
     Ok(())
 }
 
-/// Starts the keeper again whenever it has crashed. The data goes on meanwhile.
+/// Runs the keeper, and restarts it whenever it crashes. The replica keeps running in the meantime.
 fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
     let path = palisade_client::replication::supervisor_lock_file(socket);
     let lock = std::fs::File::create(&path).map_err(files::with_path(&path))?;
-    // The agent starts another one if it finds no keeper in such a moment.
+    // If the agent finds no keeper during a restart, it starts a second supervisor, which exits here.
     if lock.try_lock().is_err() {
         return Ok(ExitCode::SUCCESS);
     }
+
     loop {
-        let ended = keeper.status().map_err(|error| error.to_string())?;
-        if ended.success() {
+        let status = keeper.status().map_err(|error| error.to_string())?;
+        if status.success() {
             drop(DatalessFile.remove(socket));
-            // A program that still copies data ends, too, and so does this process.
+            // Terminate the whole process group: this supervisor, and any child that is still copying data.
             return killpg(getpgrp(), Signal::SIGTERM)
                 .map(|()| ExitCode::SUCCESS)
                 .map_err(|error| error.to_string());
         }
-        eprintln!("the keeper of the replica has ended and starts again: {ended}");
-        pause(RESTART);
+        eprintln!("the keeper of the replica has ended and starts again: {status}");
+        pause(RESTART_DELAY);
     }
 }
 
-/// Declares the data on this host as the origin of all copies.
+/// Declares the data on this host to be the source from which all other replicas are made.
 ///
 /// # Errors
-/// A text for people.
+/// Fails if the data cannot be found, is unsuitable, or cannot be marked.
 pub fn declare_origin(kind: &str, name: &str, host: HostId) -> Result<(), String> {
-    find(kind, name)?.declare_origin(host)
+    open_store(kind, name)?.declare_origin(host)
 }
 
-/// Palisade's file in the folder of a `copy`, as it was before a restore. The file describes this host's part in the replication, so the
-/// one in a backup must never take its place.
+/// The state file of a scripted replica, saved before a backup is restored into its folder.
+///
+/// The file describes this host's current part in the replication, so the older version in a backup must
+/// never replace it.
 #[derive(Debug)]
 pub struct SavedReplicaFile {
     folder: PathBuf,
@@ -191,18 +203,18 @@ pub struct SavedReplicaFile {
 }
 
 impl SavedReplicaFile {
-    /// Reads the file of the stopped workload.
+    /// Reads the state file in `folder`. The workload must be stopped.
     ///
     /// # Errors
-    /// A text for people.
+    /// Fails if the file cannot be read, or was written by a later release.
     pub fn read(folder: &Path) -> Result<Self, String> {
         Ok(Self { folder: folder.to_owned(), file: ReplicaFile::find(folder)? })
     }
 
-    /// Writes it into the restored folder, or removes the restored file if there was none before.
+    /// Writes the saved file back. If there was none, removes the one that came with the backup.
     ///
     /// # Errors
-    /// A text for people.
+    /// Fails if the file cannot be written or removed.
     pub fn restore(&self) -> Result<(), String> {
         match &self.file {
             Some(file) => file.write(&self.folder),
@@ -211,7 +223,7 @@ impl SavedReplicaFile {
     }
 }
 
-/// The handler `fence-peer` of DRBD: waits until this DRBD resource may go on without the other host.
+/// Runs DRBD's `fence-peer` handler, which waits until the resource may continue without its peer.
 #[must_use]
 pub fn fence_peer(resource: &str) -> ExitCode {
     ExitCode::from(drbd::fence_peer(resource))
@@ -220,77 +232,83 @@ pub fn fence_peer(resource: &str) -> ExitCode {
 /// Checks whether DRBD is configured on this host so that this resource loses no acknowledged write.
 ///
 /// # Errors
-/// The setting of DRBD that has to change, for people.
+/// The message names the DRBD setting that has to change.
 pub fn check_drbd(resource: &str) -> Result<(), String> {
     drbd::DrbdReplica::new(resource).check_config()
 }
 
-/// What is missing on this host of an administrator's own programs, for people.
+/// Returns a message for each folder or program that a scripted replica needs and this host lacks.
 #[must_use]
-pub fn check_scripted(copy: &CustomReplica) -> Vec<String> {
-    scripted::missing_requirements(copy)
+pub fn check_scripted(replica: &CustomReplica) -> Vec<String> {
+    scripted::missing_requirements(replica)
 }
 
-/// Why the data cannot be kept.
-enum NoStore {
+/// Why a [`ReplicaStore`] could not be opened.
+enum OpenStoreError {
     Postgres(PostgresError),
     /// The kind or the name is not valid.
     Arguments(String),
 }
 
-impl NoStore {
-    /// SAFE-1: a failed reading does not prove that the data accepts no writes.
+impl OpenStoreError {
+    /// Whether this error proves that the replica accepts no writes. SAFE-1: a failure to read the replica's
+    /// settings is not enough, because its server may still be running.
     fn is_stopped(&self) -> Result<bool, String> {
         match self {
             Self::Postgres(PostgresError::NoSuchCluster(_)) => Ok(true),
-            // A typing error on a host without a server must not keep the workload from running elsewhere.
+            // A typo in the configuration of a host without a running server must not keep the workload from
+            // running elsewhere.
             Self::Postgres(PostgresError::Unreadable { cluster, .. }) => Ok(!cluster.may_be_running()?),
             Self::Arguments(_) => Ok(false),
         }
     }
 }
 
-impl From<NoStore> for String {
-    fn from(missing: NoStore) -> Self {
-        match missing {
-            NoStore::Postgres(error) => error.into(),
-            NoStore::Arguments(why) => why,
+impl From<OpenStoreError> for String {
+    fn from(error: OpenStoreError) -> Self {
+        match error {
+            OpenStoreError::Postgres(error) => error.into(),
+            OpenStoreError::Arguments(message) => message,
         }
     }
 }
 
-fn find(kind: &str, name: &str) -> Result<Box<dyn ReplicaStore>, NoStore> {
+fn open_store(kind: &str, name: &str) -> Result<Box<dyn ReplicaStore>, OpenStoreError> {
     match kind {
         "postgres" => {
-            let cluster = name.parse().map_err(NoStore::Arguments)?;
-            Ok(Box::new(postgres::PostgresReplica::find(cluster).map_err(NoStore::Postgres)?))
+            let cluster = name.parse().map_err(OpenStoreError::Arguments)?;
+            Ok(Box::new(postgres::PostgresReplica::find(cluster).map_err(OpenStoreError::Postgres)?))
         }
-        "copy" => Ok(Box::new(scripted::ScriptedReplica::from_json(name).map_err(NoStore::Arguments)?)),
+        "copy" => {
+            Ok(Box::new(scripted::ScriptedReplica::from_json(name).map_err(OpenStoreError::Arguments)?))
+        }
         "drbd" => Ok(Box::new(drbd::DrbdReplica::new(name))),
-        _ => Err(NoStore::Arguments(format!("{kind} is not a kind of data that Palisade replicates"))),
+        _ => Err(OpenStoreError::Arguments(format!("{kind} is not a kind of data that Palisade replicates"))),
     }
 }
 
-/// Gives up the rights of root for good.
+/// Permanently drops root privileges, and continues as the user `name`.
 ///
 /// # Errors
-/// A text for people.
+/// Fails if the user does not exist, or if the process may not change its user.
 pub fn become_user(name: &str) -> Result<(), String> {
     let user =
         User::from_name(name).ok().flatten().ok_or_else(|| format!("the user {name} does not exist"))?;
-    let with_nul = std::ffi::CString::new(name).map_err(|error| error.to_string())?;
-    let become_it = || {
-        initgroups(&with_nul, user.gid)?;
+    let c_name = std::ffi::CString::new(name).map_err(|error| error.to_string())?;
+    let switch_user = || {
+        initgroups(&c_name, user.gid)?;
         setgid(user.gid)?;
         setuid(user.uid)
     };
-    become_it().map_err(|error| format!("cannot become the user {name}: {error}"))
+    switch_user().map_err(|error| format!("cannot become the user {name}: {error}"))
 }
 
-/// Keepers always start through the command line, because it accepts their arguments in every release, also after a downgrade.
+/// Returns the path of the `palisade` command. Keepers are always started through it, because it accepts
+/// their arguments in every release, even after a downgrade.
 fn command_line_program() -> Result<PathBuf, String> {
-    let own = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
-    Ok(own.with_file_name("palisade"))
+    let current_program =
+        std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+    Ok(current_program.with_file_name("palisade"))
 }
 
 #[cfg(test)]
@@ -298,9 +316,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_cluster_is_stopped_and_a_failure_is_not() {
+    fn a_missing_cluster_counts_as_stopped_but_invalid_arguments_are_errors() {
         let status = |kind, name| run(KeeperAction::Status, kind, name, Path::new("/nonexistent"));
-        assert_eq!(status("postgres", "1/missing"), Ok(ExitCode::from(STOPPED)));
+        assert_eq!(status("postgres", "1/missing"), Ok(ExitCode::from(EXIT_STOPPED)));
         assert!(status("copy", "{").is_err() && status("unknown", "").is_err());
     }
 }

@@ -1,4 +1,9 @@
-//! What `palisade replica setup` and `remove` have each host do with its PostgreSQL cluster.
+//! The steps that each host performs on its PostgreSQL cluster for `palisade replica setup` and
+//! `palisade replica remove`.
+//!
+//! The *origin* is the host that has the existing database. The setup checks that every host can run this
+//! database, and gives the other hosts its configuration. The data itself is copied later, by the *keeper*
+//! process that manages each host's replica.
 
 mod config_backup;
 mod facts;
@@ -26,56 +31,60 @@ pub use requirements::{DatabaseFolder, DatabaseRequirements, SetupFindings};
 pub use crate::postgres::hand_back::{remove_settings, verify_writes};
 use crate::replica_file::ReplicaFile;
 
-/// Whether Debian starts the cluster at boot.
-pub fn set_autostart(cluster: &PgCluster, is_on: bool) -> Result<(), String> {
+/// Sets whether Debian starts the cluster at boot.
+pub fn set_autostart(cluster: &PgCluster, is_enabled: bool) -> Result<(), String> {
     let path = cluster.config_folder().join(START_CONF_FILE);
-    fs::write(&path, if is_on { "auto\n" } else { "manual\n" }).map_err(with_path(&path))?;
-    reload_units();
+    fs::write(&path, if is_enabled { "auto\n" } else { "manual\n" }).map_err(with_path(&path))?;
+    reload_systemd_units();
     Ok(())
 }
 
-/// Stops an earlier replica on the host `me`, and marks it so that it never starts. Its keeper sets it aside before it copies the new data.
-pub fn discard_replica(cluster: &PgCluster, me: HostId) -> Result<(), String> {
+/// Stops a leftover replica on this host, and marks it so that it is never started again. The keeper sets the
+/// old data aside before it copies the new data.
+pub fn discard_replica(cluster: &PgCluster, local_host: HostId) -> Result<(), String> {
     stop(cluster)?;
-    ReplicaFile::discarded(me).write(&cluster.data_dir()?)
+    ReplicaFile::discarded(local_host).write(&cluster.data_dir()?)
 }
 
-/// systemd's generator reads [`START_CONF_FILE`], and makes the link of the unit anew.
-fn reload_units() {
+/// Makes systemd's generator read [`START_CONF_FILE`] again, which enables or disables the cluster's unit.
+fn reload_systemd_units() {
     drop(systemd::daemon_reload());
 }
 
-/// Stops the cluster without Palisade.
+/// Stops the cluster directly with `pg_ctlcluster`, without involving the agent.
 pub fn stop(cluster: &PgCluster) -> Result<(), String> {
     if !cluster.is_running()? {
         return Ok(());
     }
-    let stopped = program::stdout(control(cluster).args(["stop", "--mode", "fast"]), TimeLimit::Unlimited);
+    let stop_result =
+        program::stdout(pg_ctlcluster(cluster).args(["stop", "--mode", "fast"]), TimeLimit::Unlimited);
     if !cluster.is_running()? {
         return Ok(());
     }
-    let why = stopped.map_or_else(String::from, |_| "its process is still there".to_owned());
-    Err(format!("PostgreSQL {cluster} does not stop: {why}"))
+
+    let reason = match stop_result {
+        Ok(_) => "its process is still there".to_owned(),
+        Err(error) => error.into(),
+    };
+    Err(format!("PostgreSQL {cluster} does not stop: {reason}"))
 }
 
-/// Starts the cluster without Palisade.
+/// Starts the cluster directly with `pg_ctlcluster`, without involving the agent.
 pub fn start(cluster: &PgCluster) -> Result<(), String> {
     if cluster.is_running()? {
         return Ok(());
     }
-    let started = program::stdout(control(cluster).arg("start"), TimeLimit::Unlimited);
+    let start_result = program::stdout(pg_ctlcluster(cluster).arg("start"), TimeLimit::Unlimited);
     if cluster.is_running()? {
         return Ok(());
     }
-    let why = cluster
-        .data_dir()
-        .ok()
-        .and_then(|data| cluster.last_error(&data))
-        .or(started.err().map(String::from));
-    Err(format!("PostgreSQL {cluster} does not start: {}", why.unwrap_or_default()))
+
+    let logged_error = cluster.data_dir().ok().and_then(|data_dir| cluster.last_error(&data_dir));
+    let reason = logged_error.or(start_result.err().map(String::from));
+    Err(format!("PostgreSQL {cluster} does not start: {}", reason.unwrap_or_default()))
 }
 
-fn control(cluster: &PgCluster) -> Command {
+fn pg_ctlcluster(cluster: &PgCluster) -> Command {
     let mut command = Command::new("pg_ctlcluster");
     command.args([&cluster.version.to_string(), &cluster.name]);
     command

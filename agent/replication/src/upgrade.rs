@@ -1,6 +1,11 @@
-//! The work of each host in a major upgrade of PostgreSQL. `palisade copy upgrade` gives the tasks.
+//! The steps that each host performs in a major upgrade of PostgreSQL. `palisade replica upgrade` coordinates
+//! them.
 //!
-//! A host deletes only a cluster that its record names as created by the upgrade, and never one that may have accepted writes.
+//! The upgrade creates a new cluster next to the old one, which stays intact so that the operator can go
+//! back. The *origin* host runs `pg_upgrade`, and the other hosts then copy its data.
+//!
+//! Each host keeps an [`UpgradeRecord`] of what it has created. It deletes only a cluster that this record
+//! names, and never one that may have accepted writes.
 
 mod configuration;
 mod data;
@@ -22,16 +27,17 @@ use palisade_postgres::{OWNER_USER, PgCluster};
 use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};
 
-/// It has a file for each workload.
-const RECORDS: &str = "/var/lib/palisade/upgrades";
-/// Twice the time in which PostgreSQL has to stop.
-const END_TIMEOUT: Duration = Duration::from_secs(120);
+/// Holds one [`UpgradeRecord`] for each workload.
+const RECORDS_FOLDER: &str = "/var/lib/palisade/upgrades";
+/// Twice the time that PostgreSQL is given to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One upgrade, as all hosts know it. Each of its steps can be repeated, and may leave this process without the rights of root.
+/// The parameters of an upgrade, which are the same on all hosts. Every step can be repeated safely. Some
+/// steps permanently drop this process's root privileges.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MajorUpgrade {
-    /// Its name in cluster.toml.
+    /// The workload's name in `cluster.toml`.
     pub workload: String,
     /// The previous cluster.
     pub old: PgCluster,
@@ -40,36 +46,37 @@ pub struct MajorUpgrade {
     /// The host whose data is upgraded.
     #[serde(rename = "origin")]
     pub origin_host: String,
-    /// Whether pgBackRest saves the database.
+    /// Whether pgBackRest backs up the database.
     pub has_backup: bool,
 }
 
-/// What this host has created for an upgrade. It is on the disk before the things that it names.
+/// What this host has created for an upgrade. The record is written before the folders that it names.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UpgradeRecord {
-    /// The upgrade that it is about.
+    /// The upgrade that this record belongs to.
     pub upgrade: MajorUpgrade,
     #[serde(rename = "places")]
     folders: UpgradeFolders,
-    /// The configuration names the new cluster, or has named it. So it may have writes.
+    /// Whether Palisade's configuration names the new cluster, or has named it. If so, it may have writes.
     is_reserved: bool,
 }
 
 impl MajorUpgrade {
-    /// Fails if this host lacks the new version.
+    /// Fails if the new version of PostgreSQL is not installed on this host.
     pub fn check_programs(&self) -> Result<(), String> {
         let version = self.new.version;
-        match self.new.program_path("pg_upgrade").exists() {
-            true => Ok(()),
-            false => {
-                Err(format!("PostgreSQL {version} is not installed. Run `apt install postgresql-{version}`"))
-            }
+        if !self.new.program_path("pg_upgrade").exists() {
+            return Err(format!(
+                "PostgreSQL {version} is not installed. Run `apt install postgresql-{version}`"
+            ));
         }
+        Ok(())
     }
 
-    /// Fails if the new cluster has no place on this host.
+    /// Fails if the new cluster's folders already exist, or if there is not enough space for them.
     pub fn check_folders(&self) -> Result<(), String> {
-        let (new, PgCluster { version, name }) = (&self.new, &self.new);
+        let new = &self.new;
+        let PgCluster { version, name } = new;
         if new.exists() {
             return Err(format!(
                 "a PostgreSQL cluster {new} exists already. If you do not need its data, run `pg_dropcluster --stop {version} {name}`"
@@ -86,7 +93,7 @@ impl MajorUpgrade {
         UpgradeFolders::plan(&self.old, new)?.check(&self.old)
     }
 
-    /// Creates the new cluster, without the data.
+    /// Creates the new cluster with an empty data directory.
     pub fn create_cluster(&self) -> Result<(), String> {
         let record = UpgradeRecord {
             folders: UpgradeFolders::plan(&self.old, &self.new)?,
@@ -101,74 +108,84 @@ impl MajorUpgrade {
         configuration::copy(&record)
     }
 
-    /// Runs `pg_upgrade --check`. Returns what an operator has to know.
+    /// Runs `pg_upgrade --check`. Returns a note for the operator, if there is one.
     pub fn run_upgrade_check(&self) -> Result<Option<String>, String> {
         data::run_upgrade_check(&self.record()?)
     }
 
-    /// Notes that the configuration is about to name the new cluster.
-    pub fn reserve_new_cluster(&self, me: HostId) -> Result<(), String> {
+    /// Records that Palisade's configuration is about to name the new cluster, which protects it from
+    /// deletion.
+    pub fn reserve_new_cluster(&self, local_host: HostId) -> Result<(), String> {
         let record = UpgradeRecord { upgrade: self.clone(), is_reserved: true, ..self.record()? };
+        // Fail early if another cluster has taken the place of ours.
         record.new_cluster()?;
         record.write()?;
         become_data_owner()?;
-        marks::mark_empty(&self.old.data_dir()?, &record.folders.data, me)
+        marks::mark_empty(&self.old.data_dir()?, &record.folders.data, local_host)
     }
 
-    /// Runs `pg_upgrade`. Returns what is left for an operator.
-    pub fn convert_data(&self, me: HostId) -> Result<Option<String>, String> {
+    /// Runs `pg_upgrade`, unless it has already succeeded. Returns a remaining task for the operator, if any.
+    pub fn convert_data(&self, local_host: HostId) -> Result<Option<String>, String> {
         let record = self.record()?;
-        if marks::is_usable(&record.folders.data, me)? { Ok(None) } else { data::convert(&record, me) }
+        if marks::is_usable(&record.folders.data, local_host)? {
+            Ok(None)
+        } else {
+            data::convert(&record, local_host)
+        }
     }
 
     /// Whether the new cluster may have writes of its own. Fails if the previous cluster is gone.
-    pub fn may_have_writes(&self, me: HostId) -> Result<bool, String> {
-        let old = self.old.data_dir().ok().filter(|data| data.join("PG_VERSION").exists());
-        let old =
-            old.ok_or_else(|| format!("PostgreSQL {} no longer exists, so there is no way back", self.old))?;
+    pub fn may_have_writes(&self, local_host: HostId) -> Result<bool, String> {
+        let old_data = self.old.data_dir().ok().filter(|data| data.join("PG_VERSION").exists());
+        let Some(old_data) = old_data else {
+            return Err(format!("PostgreSQL {} no longer exists, so there is no way back", self.old));
+        };
         let record = self.record()?;
-        Ok(record.is_reserved && marks::may_have_writes(&old, &record.folders.data, me)?)
+        Ok(record.is_reserved && marks::may_have_writes(&old_data, &record.folders.data, local_host)?)
     }
 
-    /// Notes that the new cluster has no writes, and that the configuration no longer names it.
+    /// Records that the new cluster has no writes, and that Palisade's configuration no longer names it.
     pub fn release_new_cluster(&self) -> Result<(), String> {
         UpgradeRecord { upgrade: self.clone(), is_reserved: false, ..self.record()? }.write()
     }
 
-    /// Deletes the new cluster.
+    /// Deletes the new cluster, unless it is reserved.
     pub fn remove_cluster(&self) -> Result<(), String> {
-        let (Self { workload, new, .. }, Some(record)) = (self, self.known()?) else { return Ok(()) };
+        let Self { workload, new, .. } = self;
+        let Some(record) = self.find_record()? else { return Ok(()) };
         if record.is_reserved {
             return Err(format!(
                 "PostgreSQL {new} may be in use, so it stays. To return to the previous version, run `palisade replica upgrade back {workload}`"
             ));
         }
-        let own = record.new_cluster()?;
+
+        let new_cluster = record.new_cluster()?;
         wait_until_stopped(new)?;
-        own.remove_data()?;
-        own.remove_all(&new.config_folder()).map_err(with_path(&new.config_folder()))
+        new_cluster.remove_data()?;
+        new_cluster.remove_all(&new.config_folder()).map_err(with_path(&new.config_folder()))
     }
 
-    /// Deletes the record.
+    /// Deletes this host's [`UpgradeRecord`].
     pub fn remove_record(&self) -> Result<(), String> {
         let path = UpgradeRecord::path(&self.workload);
         PrivateFiles.remove(&path).map_err(with_path(&path))
     }
 
-    fn known(&self) -> Result<Option<UpgradeRecord>, String> {
+    /// Returns this host's record, unless it is missing or belongs to an upgrade to a different cluster.
+    fn find_record(&self) -> Result<Option<UpgradeRecord>, String> {
         Ok(UpgradeRecord::read(&self.workload)?.filter(|record| record.upgrade.new == self.new))
     }
 
     fn record(&self) -> Result<UpgradeRecord, String> {
         let missing =
             || format!("this host has not created PostgreSQL {}. Prepare the upgrade again", self.new);
-        self.known()?.ok_or_else(missing)
+        self.find_record()?.ok_or_else(missing)
     }
 }
 
-/// The newest major version whose server this host has.
+/// Returns the newest major version of the PostgreSQL server that is installed on this host.
 pub fn newest_version() -> Option<u32> {
-    // Without a listing, the operator is asked to name the version.
+    // If the folder cannot be listed, the operator is asked to name the version.
     let entries = file::list("/usr/lib/postgresql".as_ref()).ok()?;
     let servers = entries.iter().filter(|entry| entry.join("bin/postgres").exists());
     servers.filter_map(|entry| entry.file_name()?.to_str()?.parse().ok()).max()
@@ -176,14 +193,16 @@ pub fn newest_version() -> Option<u32> {
 
 impl UpgradeRecord {
     fn path(workload: &str) -> PathBuf {
-        Path::new(RECORDS).join(format!("{workload}.json"))
+        Path::new(RECORDS_FOLDER).join(format!("{workload}.json"))
     }
 
+    /// Verifies that the new cluster is still the one that this upgrade created, which allows deleting its
+    /// files.
     fn new_cluster(&self) -> Result<folders::UpgradedCluster<'_>, String> {
         self.folders.verify_ownership(&self.upgrade.old, &self.upgrade.new)
     }
 
-    /// The upgrade of this workload that was prepared last.
+    /// Reads the record of the upgrade that was most recently prepared for `workload`.
     pub fn read(workload: &str) -> Result<Option<Self>, String> {
         MAJOR_UPGRADE.read(&Self::path(workload)).map_err(|error| error.to_string())
     }
@@ -191,30 +210,38 @@ impl UpgradeRecord {
     fn write(&self) -> Result<(), String> {
         let path = Self::path(&self.upgrade.workload);
         let write = || {
-            fs::create_dir_all(RECORDS)?;
+            fs::create_dir_all(RECORDS_FOLDER)?;
             file::replace(&path, &MAJOR_UPGRADE.encode(self)?, FileAccess::Umask, Durability::PowerFailure)
         };
         write().map_err(with_path(&path))
     }
 }
 
-/// Waits until a cluster has stopped for good.
+/// Waits until a cluster has stopped permanently, and then drops root privileges.
 ///
-/// The program that keeps a copy ends some time after the configuration has dropped its cluster. Until then, it may start the server.
-/// Afterwards, this process has the rights of the data's owner.
+/// The keeper (the process that manages the replica) exits some time after the cluster has been removed from
+/// Palisade's configuration. It may restart the server until then, so this waits for the keeper too.
 pub fn wait_until_stopped(cluster: &PgCluster) -> Result<(), String> {
-    if !wait::until_true(END_TIMEOUT, POLL_INTERVAL, || {
-        !crate::has_keeper(cluster) && cluster.is_running().is_ok_and(|is_running| !is_running)
-    }) {
+    let has_stopped =
+        || !crate::has_keeper(cluster) && cluster.is_running().is_ok_and(|is_running| !is_running);
+    if !wait::until_true(STOP_TIMEOUT, POLL_INTERVAL, has_stopped) {
         return Err(format!("PostgreSQL {cluster} has not stopped. Its log in /var/log/postgresql says why"));
     }
     become_data_owner()?;
-    // A killed server leaves this file. Debian's programs then ask the port, and take the server of the other version for this one.
-    let pid_file = cluster.read_setting("external_pid_file").ok().filter(|file| !file.is_empty());
-    pid_file.map_or(Ok(()), |file| ServerMarkerFiles.remove(file.as_ref()).map_err(with_path(file.as_ref())))
+
+    // A killed server leaves its PID file behind. Debian's tools then probe the port, and mistake the server
+    // of the other version for this one.
+    if let Ok(pid_file) = cluster.read_setting("external_pid_file")
+        && !pid_file.is_empty()
+    {
+        let pid_file = Path::new(&pid_file);
+        ServerMarkerFiles.remove(pid_file).map_err(with_path(pid_file))?;
+    }
+    Ok(())
 }
 
-/// Root follows no link in the folders of PostgreSQL, which their owner can change.
+/// Drops root privileges. PostgreSQL's user can place symbolic links in its folders, and root must not follow
+/// them.
 fn become_data_owner() -> Result<(), String> {
     crate::become_user(OWNER_USER)
 }

@@ -1,25 +1,31 @@
-//! When the writes on a standby's disk that its primary lacks may be discarded.
+//! Guards the discarding of writes that a standby has and its primary lacks.
+//!
+//! DRBD refuses to connect two disks that have diverged until one side gives up its changes. The only way to
+//! do that here is through a [`DiscardableWrites`] value, which only a successful check creates.
 
 use super::resource::DrbdResource;
 
-/// SAFE-14: none of these writes was acknowledged, or an operator has given them up.
+/// Proof that the standby's own writes may be discarded (SAFE-14): either none of them was acknowledged to a
+/// client, or an operator has given them up.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct DiscardableWrites(());
 
 impl DiscardableWrites {
-    /// `is_rebuild_ordered`: an operator has ordered a new copy. `None`: the writes must stay.
+    /// Returns `None` if the writes must be kept. `has_acknowledged_writes` is called only if no operator has
+    /// ordered a rebuild.
     pub(super) fn check(
-        is_rebuilt: bool,
-        has_acknowledged: impl FnOnce() -> Result<bool, String>,
+        is_rebuild_ordered: bool,
+        has_acknowledged_writes: impl FnOnce() -> Result<bool, String>,
     ) -> Result<Option<Self>, String> {
-        Ok((is_rebuilt || !has_acknowledged()?).then_some(Self(())))
+        if is_rebuild_ordered || !has_acknowledged_writes()? { Ok(Some(Self(()))) } else { Ok(None) }
     }
 
-    /// Connects so that the primary's blocks replace those that differ, or `all` blocks.
-    pub(super) fn discard(self, resource: &DrbdResource, all: bool) -> Result<(), String> {
-        // It may not be connected.
+    /// Reconnects so that the primary's blocks replace those that differ. With `is_full_resync`, they replace
+    /// every block.
+    pub(super) fn discard(self, resource: &DrbdResource, is_full_resync: bool) -> Result<(), String> {
+        // This fails harmlessly if the resource is already disconnected.
         drop(resource.run_drbdadm(&["disconnect"]));
-        if all {
+        if is_full_resync {
             resource.run_drbdadm(&["invalidate"])?;
         }
         resource.run_drbdadm(&["connect", "--discard-my-data"]).map(drop)
@@ -32,14 +38,14 @@ mod tests {
 
     #[test]
     fn safe_14_acknowledged_writes_are_discarded_only_for_an_operator() {
-        for (is_rebuilt, has_acknowledged, may_discard) in [
+        for (is_rebuild_ordered, has_acknowledged, may_discard) in [
             (false, Ok(false), Some(true)),
             (false, Ok(true), Some(false)),
             (true, Ok(true), Some(true)),
             (false, Err("drbdadm has failed".to_owned()), None),
         ] {
-            let checked = DiscardableWrites::check(is_rebuilt, || has_acknowledged);
-            assert_eq!(checked.ok().map(|writes| writes.is_some()), may_discard);
+            let result = DiscardableWrites::check(is_rebuild_ordered, || has_acknowledged);
+            assert_eq!(result.ok().map(|writes| writes.is_some()), may_discard);
         }
     }
 }

@@ -1,6 +1,9 @@
-//! This host's disk: attaching it, what it is worth, and its failure (PROTOCOL, "Copies", rule 9).
+//! Attaches the local disk of a DRBD resource, tracks whether its data is complete, and handles its failure.
 //!
-//! A disk has no place for the file that says what the copy is worth. It lies in the agent's folder, under the names of the disks.
+//! The *replica file* records whether a replica is usable, together with the last *sync set* (the list of
+//! replicas that have every acknowledged write). A block device has no room for such a file, so it is kept in
+//! the agent's state directory, in a folder named after the IDs of the disks. A replaced disk therefore never
+//! inherits the state of its predecessor. See also `witness/proto/PROTOCOL.md`, "Copies", rule 9.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,23 +19,29 @@ use crate::agent_link::AgentLink;
 use crate::files::{with_path, write_if_changed};
 use crate::replica_file::ReplicaFile;
 
-const FOLDER: &str = "/var/lib/palisade/copies";
-/// This file exists if the disk has been a complete standby since this host last was the primary.
-const HAS_FOLLOWED: &str = "has-followed";
+const REPLICAS_FOLDER: &str = "/var/lib/palisade/copies";
+/// This file exists if the disk has been a fully synchronised standby since this host was last the primary.
+const HAS_FOLLOWED_MARKER: &str = "has-followed";
 
 impl DrbdReplica {
-    /// A resource keeps its folder when it gets one more volume. DRBD knows whether that volume is complete.
+    /// Returns the folder for the replica file of the current disks.
+    ///
+    /// When a volume is added, the existing folder is renamed, so that the resource keeps its state. DRBD
+    /// itself tracks whether the new volume is complete.
     pub(super) fn state_folder(&self) -> Result<PathBuf, String> {
-        let named = |disks: &str| Path::new(FOLDER).join(format!("drbd-{}-{disks}", self.resource.name));
-        let disks = self.resource.disk_ids()?;
-        let (folder, before) = (named(&disks), disks.rsplit_once('-').map(|(earlier, _)| named(earlier)));
-        if let Some(before) = before
-            && file::exists(&before)?
+        let folder_for =
+            |disks: &str| Path::new(REPLICAS_FOLDER).join(format!("drbd-{}-{disks}", self.resource.name));
+        let disk_ids = self.resource.disk_ids()?;
+        let folder = folder_for(&disk_ids);
+
+        let previous_folder = disk_ids.rsplit_once('-').map(|(all_but_last, _)| folder_for(all_but_last));
+        if let Some(previous_folder) = previous_folder
+            && file::exists(&previous_folder)?
             && !file::exists(&folder)?
         {
-            rename_no_replace(&before, &folder)
-                .and_then(|()| palisade_os::file::sync_folder(Path::new(FOLDER)))
-                .map_err(with_path(&before))?;
+            rename_no_replace(&previous_folder, &folder)
+                .and_then(|()| file::sync_folder(Path::new(REPLICAS_FOLDER)))
+                .map_err(with_path(&previous_folder))?;
         }
         Ok(folder)
     }
@@ -42,10 +51,10 @@ impl DrbdReplica {
     }
 
     pub(super) fn read_replica_file(&self) -> Result<ReplicaFile, String> {
-        let me = self.settings()?.local_host;
+        let local_host = self.settings()?.local_host;
         match &self.replica_file_folder {
-            Some(folder) => ReplicaFile::read(folder, me, true),
-            None => Ok(ReplicaFile::new(me, ReplicaState::Absent, SyncSet::default())),
+            Some(folder) => ReplicaFile::read(folder, local_host, true),
+            None => Ok(ReplicaFile::new(local_host, ReplicaState::Absent, SyncSet::default())),
         }
     }
 
@@ -53,47 +62,54 @@ impl DrbdReplica {
         write_replica_file(self.attached_folder()?, file)
     }
 
-    /// Reports what the disk is worth, if that has changed.
+    /// Reports the replica's state to the agent if it has changed.
     pub(super) fn report_disk(&mut self, disk: DiskState, agent: &AgentLink) -> Result<(), String> {
         let mut file = self.read_replica_file()?;
         if file.state == ReplicaState::Usable && disk <= DiskState::Inconsistent {
             file.state = ReplicaState::Partial;
         }
-        let found = file.to_report();
-        if self.last_disk_report.as_ref() != Some(&found) {
-            agent.report(found.clone());
-            self.last_disk_report = Some(found);
+
+        let report = file.to_report();
+        if self.last_disk_report.as_ref() != Some(&report) {
+            agent.report(report.clone());
+            self.last_disk_report = Some(report);
         }
         Ok(())
     }
 
     /// Attaches the disk after a boot, and again after it has failed.
     pub(super) fn attach(&mut self, agent: &AgentLink) -> Result<(), String> {
-        self.has_missed_writes |=
-            self.last_state.take().is_some_and(|last| !last.is_primary && last.peer_is_primary);
+        let last_state = self.last_state.take();
+        let was_following_primary =
+            last_state.is_some_and(|state| !state.is_primary && state.peer_is_primary);
+        self.has_missed_writes |= was_following_primary;
         "waits for its disk".clone_into(&mut self.details.activity);
-        let attached = if Instant::now() < self.next_attempt_at { Ok(()) } else { self.try_to_attach() };
-        attached.and(self.report_disk(DiskState::Absent, agent))
+        let attach_result = if Instant::now() < self.next_attempt_at { Ok(()) } else { self.try_to_attach() };
+        attach_result.and(self.report_disk(DiskState::Absent, agent))
     }
 
     fn try_to_attach(&mut self) -> Result<(), String> {
         self.next_attempt_at = Instant::now() + RETRY_INTERVAL;
         self.check_config_cached()?;
         if self.resource.has_only_secondaries()? {
-            // DRBD attaches no disk again to a resource whose writes have failed before. And `drbdadm attach` ends at the first volume that
-            // an earlier attempt has attached, such as while LVM activated one volume after the other.
+            // Take the resource down first, for two reasons. DRBD does not attach a disk to a resource whose
+            // writes have failed. And `drbdadm attach` stops at the first volume that is already attached,
+            // which happens if an earlier attempt ran while LVM was still activating the volumes.
             self.resource.run_drbdadm(&["down"])?;
         }
-        let attached = self.resource.attach();
-        self.disk_problem = attached.as_ref().err().map(|why| {
-            let (disks, name) = (self.resource.backing_disks(), &self.resource.name);
-            format!("the disk {disks} cannot be used ({why}). Repair it, or replace it and run `drbdadm create-md {name}`")
+
+        let attach_result = self.resource.attach();
+        self.disk_problem = attach_result.as_ref().err().map(|error| {
+            let disks = self.resource.backing_disks();
+            let name = &self.resource.name;
+            format!("the disk {disks} cannot be used ({error}). Repair it, or replace it and run `drbdadm create-md {name}`")
         });
-        attached?;
+        attach_result?;
+
         self.has_tried_connecting = false;
-        // A new disk has no data that could be outdated.
+        // Mark a disk that has missed writes as outdated. A replacement disk has no data, and needs no mark.
         if self.has_missed_writes
-            && self.resource.state()?.is_some_and(|new| new.disk > DiskState::Inconsistent)
+            && self.resource.state()?.is_some_and(|state| state.disk > DiskState::Inconsistent)
         {
             self.resource.run_drbdadm(&["outdate"])?;
         }
@@ -101,61 +117,70 @@ impl DrbdReplica {
         Ok(())
     }
 
-    /// Notices that the disk of a primary has failed, and that it is complete again.
+    /// Updates the replica file when the primary's disk fails, and when it is back in sync.
     pub(super) fn poll_disk(&mut self, state: ResourceState, agent: &AgentLink) -> Result<(), String> {
         if state.disk == DiskState::Absent {
             self.replica_file_folder = self.replica_file_folder.take().or_else(|| self.last_folder());
         } else if self.last_state.is_none_or(|last| last.disk == DiskState::Absent) {
-            // It may be another disk than before.
+            // The disk has just been attached, and may be a replacement.
             self.replica_file_folder = Some(self.state_folder()?);
         }
-        let before = self.last_state.replace(state);
+
+        let previous_state = self.last_state.replace(state);
         if state.is_in_sync() && (state.is_primary || state.peer_is_primary) {
             self.has_missed_writes = false;
         }
+
         if !state.is_primary || state.disk > DiskState::Inconsistent {
             self.disk_problem = None;
             if state.is_primary && state.is_in_sync() {
                 // An administrator may have attached the disk again.
-                self.write_state(ReplicaState::Partial, ReplicaState::Usable)?;
+                self.change_replica_state(ReplicaState::Partial, ReplicaState::Usable)?;
             }
             return Ok(());
         }
+
+        // This host is the primary, and its disk has failed.
         if self.disk_problem.is_none() {
-            let (disks, name) = (self.resource.backing_disks(), &self.resource.name);
+            let disks = self.resource.backing_disks();
+            let name = &self.resource.name;
             self.disk_problem = Some(format!(
                 "the disk {disks} has failed, and the workload moves as soon as the other host can run it. Then repair the disk, or replace it and run `drbdadm create-md {name}`"
             ));
         }
-        // The agent's folder may be on the same failed controller, so the report does not wait for the file.
+        // Report before writing the replica file, which may be behind the same failed controller.
         self.report_disk(state.disk, agent)?;
-        // Without the other disk no write succeeds. Then this disk lacks nothing if it comes back.
-        let was_copied = before
-            .map_or(self.read_replica_file()?.sync_set.complete_replicas.len() > 1, |before| {
-                before.is_peer_in_sync()
-            });
-        self.has_missed_writes |= state.is_peer_in_sync() || was_copied;
+
+        // Writes can continue only on the peer's disk. If that was not in sync, no write has succeeded, and
+        // the local disk will be complete if it comes back.
+        let has_second_complete_replica = self.read_replica_file()?.sync_set.complete_replicas.len() > 1;
+        let was_peer_in_sync =
+            previous_state.map_or(has_second_complete_replica, ResourceState::is_peer_in_sync);
+        self.has_missed_writes |= state.is_peer_in_sync() || was_peer_in_sync;
         if self.has_missed_writes {
-            self.write_state(ReplicaState::Usable, ReplicaState::Partial)
+            self.change_replica_state(ReplicaState::Usable, ReplicaState::Partial)
         } else {
             Ok(())
         }
     }
 
-    /// A failed disk does not tell its name. The folder that was written last is that of the disk under which this host became the primary.
+    /// Finds the state folder of a failed disk, whose ID cannot be read. The most recently modified folder of
+    /// this resource belongs to the disk with which this host became the primary.
     fn last_folder(&self) -> Option<PathBuf> {
         let prefix = format!("drbd-{}-", self.resource.name);
         let is_own = |name: &str| {
             name.strip_prefix(&prefix).is_some_and(|disks| disks.split('-').all(super::resource::is_disk_id))
         };
-        // It may be on the failed controller, and the report of the disk must not depend on it. The next look tries again.
-        let folders: Vec<_> = file::entries(FOLDER.as_ref()).collect::<Result<_, _>>().ok()?;
+        // Errors are ignored, because this folder may be behind the failed controller too, and the failure
+        // must be reported anyway. The next poll tries again.
+        let folders: Vec<_> = file::entries(REPLICAS_FOLDER.as_ref()).collect::<Result<_, _>>().ok()?;
         let own = folders.into_iter().filter(|entry| entry.file_name().to_str().is_some_and(is_own));
         own.max_by_key(|entry| entry.metadata().and_then(|folder| folder.modified()).ok())
             .map(|entry| entry.path())
     }
 
-    fn write_state(&self, from: ReplicaState, to: ReplicaState) -> Result<(), String> {
+    /// Changes the recorded state to `to` if it is currently `from`.
+    fn change_replica_state(&self, from: ReplicaState, to: ReplicaState) -> Result<(), String> {
         let file = self.read_replica_file()?;
         if file.state == from {
             self.write_replica_file(&ReplicaFile::new(file.host, to, file.sync_set))
@@ -164,24 +189,26 @@ impl DrbdReplica {
         }
     }
 
-    /// This standby has all data of the primary.
+    /// Records that this standby has all of the primary's data.
     pub(super) fn mark_following(&self) -> Result<(), String> {
         let file = self.read_replica_file()?;
         if file.state == ReplicaState::Partial {
             self.write_replica_file(&ReplicaFile::new(file.host, ReplicaState::Usable, SyncSet::default()))?;
         }
-        write_if_changed(&self.attached_folder()?.join(HAS_FOLLOWED), "", 0o600)
+        write_if_changed(&self.attached_folder()?.join(HAS_FOLLOWED_MARKER), "", 0o600)
     }
 
-    /// This host is about to become the primary. The next write of the copy's file makes the change durable.
+    /// Removes [`HAS_FOLLOWED_MARKER`] before this host becomes the primary. The next write of the replica
+    /// file makes the removal durable.
     pub(super) fn clear_following(&self) -> Result<(), String> {
-        let path = self.attached_folder()?.join(HAS_FOLLOWED);
+        let path = self.attached_folder()?.join(HAS_FOLLOWED_MARKER);
         PrivateFiles.remove(&path).map_err(with_path(&path))
     }
 
-    /// Whether all writes on this disk have come from a primary. They were acknowledged, so only an operator may discard them.
+    /// Whether every write on this disk came from a primary on another host. Such writes were acknowledged to
+    /// clients, so only an operator may discard them.
     pub(super) fn has_only_replicated_writes(&self) -> Result<bool, String> {
-        let path = self.attached_folder()?.join(HAS_FOLLOWED);
+        let path = self.attached_folder()?.join(HAS_FOLLOWED_MARKER);
         path.try_exists().map_err(with_path(&path))
     }
 }

@@ -1,5 +1,9 @@
-//! The second primary of a live migration (PROTOCOL, "Live migration with copies"). Its handler `fence-peer` waits until the engine says for
-//! which hosts writes wait, so none of its writes is acknowledged without the other host until then.
+//! Runs a DRBD resource with two primaries while a virtual machine is live-migrated to this host.
+//!
+//! The destination must open the disk for writing while the source still has it open. Such a replica is *open
+//! for migration*: DRBD treats it as a primary, but the cluster still treats it as a standby. Its
+//! `fence-peer` handler gets no answer until the agent says which hosts writes must wait for, so until then
+//! no write is acknowledged without the peer. See `witness/proto/PROTOCOL.md`, "Live migration with copies".
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,25 +20,28 @@ use crate::agent_link::AgentLink;
 use crate::files::with_path;
 
 impl DrbdReplica {
-    fn mark(&self) -> PathBuf {
+    fn migration_marker(&self) -> PathBuf {
         open_marker_file(&self.socket_path())
     }
 
-    /// The mark outlives this program, and the agent reads it too.
+    /// The state is kept in a marker file, because it must survive a restart of this process, and because the
+    /// agent reads it too.
     pub(super) fn is_open_for_migration(&self) -> bool {
-        self.mark().exists()
+        self.migration_marker().exists()
     }
 
+    /// Makes this standby a second DRBD primary.
     pub(super) fn open_for_migration(&mut self, agent: &AgentLink) -> Result<(), String> {
-        if !self
-            .resource
-            .state()?
-            .is_some_and(|state| state.is_in_sync() && state.peer_is_primary && !state.is_primary)
-        {
+        let state = self.resource.state()?;
+        let is_synced_standby =
+            state.is_some_and(|state| state.is_in_sync() && state.peer_is_primary && !state.is_primary);
+        if !is_synced_standby {
             return Err("it is not a complete standby that is connected to its primary".to_owned());
         }
-        (self.writes_wait_for, self.allows_two_primaries) = (None, true);
-        fs::write(self.mark(), "").map_err(with_path(&self.mark()))?;
+
+        self.writes_wait_for = None;
+        self.allows_two_primaries = true;
+        fs::write(self.migration_marker(), "").map_err(with_path(&self.migration_marker()))?;
         // DRBD passes this setting on to the other host.
         self.resource.run_drbdadm(&["net-options", "--allow-two-primaries=yes"])?;
         self.resource.run_drbdadm(&["primary"])?;
@@ -43,25 +50,32 @@ impl DrbdReplica {
         Ok(())
     }
 
-    /// An open copy becomes the primary. False: it was not open.
-    pub(super) fn promote_if_open(&mut self) -> Result<bool, String> {
-        if !file::exists(&self.mark())? {
+    /// Completes an incoming migration by turning the open replica into the regular primary. Returns `false`
+    /// if the replica was not open for migration.
+    pub(super) fn adopt_migration_as_primary(&mut self) -> Result<bool, String> {
+        if !file::exists(&self.migration_marker())? {
             return Ok(false);
         }
-        (self.following_host, self.peer_progress.last_report, self.peer_progress.last_followed_at) =
-            (None, None, Instant::now());
-        PrivateFiles.remove(&self.mark()).map(|()| true).map_err(with_path(&self.mark()))
+
+        self.following_host = None;
+        self.peer_progress.last_report = None;
+        self.peer_progress.last_in_sync_at = Instant::now();
+        PrivateFiles
+            .remove(&self.migration_marker())
+            .map(|()| true)
+            .map_err(with_path(&self.migration_marker()))
     }
 
-    /// Removes the mark, after the resource has become secondary.
+    /// Removes the marker file. Call this only after the resource has become secondary.
     pub(super) fn close_after_migration(&mut self) -> Result<(), String> {
-        if !file::exists(&self.mark())? {
+        if !file::exists(&self.migration_marker())? {
             return Ok(());
         }
-        PrivateFiles.remove(&self.mark()).map_err(with_path(&self.mark()))
+        PrivateFiles.remove(&self.migration_marker()).map_err(with_path(&self.migration_marker()))
     }
 
-    /// A kill may end without closing the copy, and the agent's looks take an open copy for stopped. So the engine hears of it again.
+    /// Reminds the agent periodically that the replica is open. Killing the workload may fail to close the
+    /// replica, and the agent's own status checks see an open replica as stopped.
     pub(super) fn poll_migration(&mut self, state: ResourceState, now: Instant, agent: &AgentLink) {
         if now > self.migration_open_reported_at + REPORT_INTERVAL {
             self.migration_open_reported_at = now;
@@ -73,18 +87,25 @@ impl DrbdReplica {
         "is open for a guest that migrates to this host".clone_into(&mut self.details.activity);
     }
 
-    /// The other host may have allowed two primaries for both, and can no longer take that back. DRBD refuses a host whose setting differs.
+    /// Assumes that two primaries are allowed whenever the connection has just been lost.
+    ///
+    /// The peer may have enabled the option for both hosts, and can no longer disable it here. DRBD refuses
+    /// to reconnect while the two hosts disagree about it.
     pub(super) fn handle_lost_connection(&mut self, state: ResourceState) {
-        self.allows_two_primaries |= state.connection == ConnectionState::Connecting
-            && self.last_state.is_some_and(|last| last.connection == ConnectionState::Connected);
+        let was_connected = self.last_state.is_some_and(|last| last.connection == ConnectionState::Connected);
+        if was_connected && state.connection == ConnectionState::Connecting {
+            self.allows_two_primaries = true;
+        }
     }
 
-    /// Without a connection, the next one gets its settings from the configuration.
+    /// Disables `allow-two-primaries` once it is no longer needed. A failure is retried at the next poll.
     pub(super) fn forbid_two_primaries(&mut self, state: ResourceState) {
-        // A takeover must not wait for this, and DRBD changes no setting during a promotion.
+        // This must not delay a takeover, and DRBD changes no option during a promotion anyway.
         let is_busy = self.promotion.is_some() || state.is_io_frozen;
-        let has_two = state.is_primary && state.peer_is_primary;
-        if self.allows_two_primaries && !is_busy && !has_two && !self.is_open_for_migration() {
+        let has_two_primaries = state.is_primary && state.peer_is_primary;
+        if self.allows_two_primaries && !is_busy && !has_two_primaries && !self.is_open_for_migration() {
+            // A standalone resource has no network options. It gets them from the configuration when it
+            // connects.
             self.allows_two_primaries = state.connection != ConnectionState::StandAlone
                 && self.resource.run_drbdadm(&["net-options", "--allow-two-primaries=no"]).is_err();
         }

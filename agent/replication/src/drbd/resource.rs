@@ -1,4 +1,7 @@
-//! What `drbdadm` does with one resource, and tells about it.
+//! Runs `drbdadm`, `drbdsetup` and `drbdmeta` for one DRBD resource, and interprets their output.
+//!
+//! A resource consists of one or more volumes. Each volume is a device `/dev/drbdN`, and N is its *minor*
+//! number.
 
 use std::cell::OnceCell;
 use std::net::{SocketAddr, TcpListener};
@@ -6,20 +9,24 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use palisade_drbd::{ResourceState, VolumeStates};
-use palisade_os::program::{self, ProgramErrorKind, TimeLimit};
+use palisade_os::program::{self, ProgramError, ProgramErrorKind, TimeLimit};
 
 use super::settings;
 use super::state;
 
-/// A promotion waits for the fence of the other host, and `drbdadm` has time limits of its own.
-const LIMIT: TimeLimit = TimeLimit::Unlimited;
+/// No time limit applies, because a promotion waits until the peer is fenced, and `drbdadm` has its own
+/// timeouts.
+const TIME_LIMIT: TimeLimit = TimeLimit::Unlimited;
+
+/// How `drbdsetup` prints the code of the error "Device is held open by someone".
+const DEVICE_IN_USE_CODE: &str = "(-12)";
 
 /// One resource of DRBD's configuration.
 #[derive(Clone, Debug)]
 pub(super) struct DrbdResource {
     pub(super) name: String,
     minors: OnceCell<Vec<u32>>,
-    /// When a file was last replaced in DRBD's configuration.
+    /// The modification time of `/etc/drbd.d` when it was last checked.
     configured_at: Option<SystemTime>,
 }
 
@@ -28,32 +35,35 @@ impl DrbdResource {
         Self { name: name.to_owned(), minors: OnceCell::new(), configured_at: None }
     }
 
-    /// Whether the configuration has got another volume for it, as by `palisade guest add-disk`.
-    pub(super) fn has_grown(&mut self) -> bool {
-        let at = std::fs::metadata("/etc/drbd.d").and_then(|folder| folder.modified()).ok();
-        if std::mem::replace(&mut self.configured_at, at) == at {
+    /// Picks up a volume that was added to the configuration, for example by `palisade guest add-disk`.
+    /// Returns whether there was one.
+    pub(super) fn reload_if_volume_added(&mut self) -> bool {
+        let modified_at = std::fs::metadata("/etc/drbd.d").and_then(|folder| folder.modified()).ok();
+        if modified_at == self.configured_at {
             return false;
         }
-        let (Some(before), anew) = (self.minors.get(), Self { configured_at: at, ..Self::new(&self.name) })
-        else {
-            return false;
-        };
-        // A volume that DRBD does not have yet would make the whole resource look stopped.
-        let has_grown = anew.minors().is_ok_and(|now| now.len() > before.len() && now.starts_with(before))
-            && anew.state().is_ok_and(|state| state.is_some());
-        if has_grown {
-            *self = anew;
+        self.configured_at = modified_at;
+        let Some(old_minors) = self.minors.get() else { return false };
+
+        let reloaded = Self { configured_at: modified_at, ..Self::new(&self.name) };
+        let has_new_volume = reloaded
+            .minors()
+            .is_ok_and(|minors| minors.len() > old_minors.len() && minors.starts_with(old_minors));
+        // A volume that the kernel does not have yet would make the whole resource look stopped.
+        if has_new_volume && reloaded.state().is_ok_and(|state| state.is_some()) {
+            *self = reloaded;
+            return true;
         }
-        has_grown
+        false
     }
 
-    /// The numbers of its devices on this host.
+    /// Returns the minor numbers of the resource's volumes on this host. The result is cached.
     pub(super) fn minors(&self) -> Result<&[u32], String> {
         if let Some(minors) = self.minors.get() {
             return Ok(minors);
         }
-        let told = self.run_drbdadm(&["sh-minor"])?;
-        let minors: Vec<u32> = told.lines().filter_map(|line| line.trim().parse().ok()).collect();
+        let output = self.run_drbdadm(&["sh-minor"])?;
+        let minors: Vec<u32> = output.lines().filter_map(|line| line.trim().parse().ok()).collect();
         if minors.is_empty() {
             let name = &self.name;
             return Err(format!(
@@ -74,128 +84,147 @@ impl DrbdResource {
 
     /// Whether at least one volume is up, and none is primary.
     pub(super) fn has_only_secondaries(&self) -> Result<bool, String> {
-        let each = self.minors()?.iter().map(|minor| state::read(&[*minor]));
-        let up: Vec<ResourceState> = each.filter_map(Result::transpose).collect::<Result<_, _>>()?;
-        Ok(!up.is_empty() && up.iter().all(|volume| !volume.is_primary))
+        let readings = self.minors()?.iter().map(|minor| state::read(&[*minor]));
+        let running_volumes: Vec<ResourceState> =
+            readings.filter_map(Result::transpose).collect::<Result<_, _>>()?;
+        Ok(!running_volumes.is_empty() && running_volumes.iter().all(|volume| !volume.is_primary))
     }
 
-    /// Runs `drbdadm` with these words and the name of the resource.
-    pub(super) fn run_drbdadm(&self, words: &[&str]) -> Result<String, String> {
-        program::stdout(Command::new("drbdadm").args(words).arg(&self.name), LIMIT).map_err(|error| {
-            let is_missing = matches!(error.kind, ProgramErrorKind::NotStarted(_));
-            let hint = if is_missing { ". It comes with the package drbd-utils" } else { "" };
-            format!("DRBD resource {}: {error}{hint}", self.name)
-        })
+    /// Runs `drbdadm` with `arguments`, followed by the name of the resource, and returns its output.
+    pub(super) fn run_drbdadm(&self, arguments: &[&str]) -> Result<String, String> {
+        program::stdout(Command::new("drbdadm").args(arguments).arg(&self.name), TIME_LIMIT).map_err(
+            |error| {
+                let is_missing = matches!(error.kind, ProgramErrorKind::NotStarted(_));
+                let hint = if is_missing { ". It comes with the package drbd-utils" } else { "" };
+                format!("DRBD resource {}: {error}{hint}", self.name)
+            },
+        )
     }
 
-    /// Makes the volumes secondary that are still primary. A kill gives this little time, so each attempt goes on where the last one ended.
+    /// Demotes each volume that is still primary. When a workload is killed there is little time for this, so
+    /// a repeated call skips the volumes that are already secondary.
     pub(super) fn demote(&self) -> Result<(), String> {
-        for minor in self.minors()? {
-            if state::read(&[*minor])?.is_some_and(|state| state.is_primary) {
-                program::stdout(Command::new("drbdsetup").args(["secondary", &minor.to_string()]), LIMIT).map_err(|why| {
-                    // The code of "Device is held open by someone".
-                    match why.to_string().contains("(-12)") {
-                        true => format!(
-                            "another program has /dev/drbd{minor} open. `fuser -v /dev/drbd{minor}` and `lsblk /dev/drbd{minor}` name it"
-                        ),
-                        false => format!("DRBD resource {}: {why}", self.name),
-                    }
-                })?;
+        for &minor in self.minors()? {
+            if state::read(&[minor])?.is_some_and(|state| state.is_primary) {
+                program::stdout(
+                    Command::new("drbdsetup").args(["secondary", &minor.to_string()]),
+                    TIME_LIMIT,
+                )
+                .map_err(|error| self.describe_demotion_error(minor, &error))?;
             }
         }
         Ok(())
     }
 
-    /// The reason why this resource would lose writes as it is configured.
-    pub(super) fn check_config(&self) -> Result<(), String> {
-        // A dry run shows the commands with all settings that apply, also those that the resource has from the section `common`.
-        let [commands, handler, autostart] =
-            [&["--dry-run", "up"], &["--dry-run", "fence-peer"], &["--dry-run", "sh-b-pri"]]
-                .map(|words| self.run_drbdadm(words));
-        let commands = commands?;
-        let hosts =
-            self.run_drbdadm(&["dump"])?.lines().filter(|line| line.trim_start().starts_with("on ")).count();
-        // Without a handler or an automatic promotion, these two may also end with an error.
-        let (handler, autostart) = (handler.unwrap_or_default(), autostart.unwrap_or_default());
-        settings::check(&commands, &handler, &autostart, hosts)
-            .map_err(|why| format!("DRBD resource {}: {why}", self.name))
+    fn describe_demotion_error(&self, minor: u32, error: &ProgramError) -> String {
+        if error.to_string().contains(DEVICE_IN_USE_CODE) {
+            format!(
+                "another program has /dev/drbd{minor} open. `fuser -v /dev/drbd{minor}` and `lsblk /dev/drbd{minor}` name it"
+            )
+        } else {
+            format!("DRBD resource {}: {error}", self.name)
+        }
     }
 
-    /// Attaches the disk if that has not been done since the boot. The other host is not connected yet.
+    /// Fails if the resource is configured in a way that could lose acknowledged writes.
+    pub(super) fn check_config(&self) -> Result<(), String> {
+        // A dry run prints the commands with all effective settings, including those inherited from the
+        // `common` section.
+        let up_commands = self.run_drbdadm(&["--dry-run", "up"]);
+        // These two may fail if no handler or no promotion at boot is configured.
+        let handler_command = self.run_drbdadm(&["--dry-run", "fence-peer"]).unwrap_or_default();
+        let boot_commands = self.run_drbdadm(&["--dry-run", "sh-b-pri"]).unwrap_or_default();
+        let up_commands = up_commands?;
+
+        let config = self.run_drbdadm(&["dump"])?;
+        let host_count = config.lines().filter(|line| line.trim_start().starts_with("on ")).count();
+        settings::check(&up_commands, &handler_command, &boot_commands, host_count)
+            .map_err(|error| format!("DRBD resource {}: {error}", self.name))
+    }
+
+    /// Creates the resource if necessary and attaches its disks, without connecting to the peer.
     pub(super) fn attach(&self) -> Result<(), String> {
-        // What exists already is an error for DRBD, and the last step shows whether all went well.
+        // The first two steps fail if their object already exists. A real failure also makes the last step
+        // fail.
         drop(self.run_drbdadm(&["new-resource"]));
         drop(self.run_drbdadm(&["new-minor"]));
         self.run_drbdadm(&["attach"]).map(drop)
     }
 
-    /// Has a running resource take over settings that were changed in the configuration.
+    /// Applies changed options from the configuration to the running resource.
     pub(super) fn apply_settings(&self) -> Result<(), String> {
         let changes = self.run_drbdadm(&["--dry-run", "adjust"])?;
         for line in changes.lines().filter(|line| line.contains("-options ")) {
             let mut words = line.split_whitespace();
             let Some(program) = words.next() else { continue };
-            program::stdout(Command::new(program).args(words), LIMIT)?;
+            program::stdout(Command::new(program).args(words), TIME_LIMIT)?;
         }
         Ok(())
     }
 
-    /// Whether DRBD can listen at its address. If not, it gives up the connection just as after a split brain.
+    /// Fails if DRBD cannot listen at its configured address. DRBD itself would just become standalone, which
+    /// looks the same as a split brain.
     pub(super) fn check_listen_address(&self) -> Result<(), String> {
-        let Some(address) = own_address(&self.run_drbdadm(&["--dry-run", "connect"])?) else { return Ok(()) };
-        TcpListener::bind(address).map(drop).map_err(|error| {
-            match error.kind() == std::io::ErrorKind::AddrInUse {
-                true => {
-                    format!(
-                        "another program uses TCP port {}, which DRBD needs. `ss -tanp` names that program",
-                        address.port()
-                    )
-                }
-                false => {
-                    format!("DRBD cannot listen at {address}: {error}. Check that this host has the address")
-                }
+        let connect_command = self.run_drbdadm(&["--dry-run", "connect"])?;
+        let Some(address) = parse_local_address(&connect_command) else { return Ok(()) };
+
+        match TcpListener::bind(address) {
+            Ok(_) => Ok(()),
+            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => Err(format!(
+                "another program uses TCP port {}, which DRBD needs. `ss -tanp` names that program",
+                address.port()
+            )),
+            Err(error) => {
+                Err(format!("DRBD cannot listen at {address}: {error}. Check that this host has the address"))
             }
-        })
-    }
-
-    /// Names the disks of this resource by numbers that DRBD has written on them when it was set up. So another disk has another name.
-    pub(super) fn disk_ids(&self) -> Result<String, String> {
-        let [devices, places] = [self.run_drbdadm(&["sh-md-dev"])?, self.run_drbdadm(&["sh-md-idx"])?];
-        let mut names = Vec::new();
-        for ((minor, device), place) in self.minors()?.iter().zip(devices.lines()).zip(places.lines()) {
-            // The two programs have different words for DRBD's data on a disk of its own.
-            let place = if place == "flexible" { "flex-external" } else { place };
-            // The disk may be in use, and the number never changes.
-            let words = ["--force", &minor.to_string(), "v08", device, place, "read-dev-uuid"];
-            let told = program::stdout(Command::new("drbdmeta").args(words), LIMIT)?;
-            let name = told.split_whitespace().rfind(|word| is_disk_id(word));
-            names.push(name.ok_or_else(|| format!("`drbdmeta` does not name the disk {device}"))?.to_owned());
         }
-        Ok(names.join("-"))
     }
 
-    /// The devices below DRBD, for people.
+    /// Returns the IDs that DRBD wrote to the disks when their metadata was created, joined by `-`. A
+    /// replacement disk has a different ID.
+    pub(super) fn disk_ids(&self) -> Result<String, String> {
+        let devices = self.run_drbdadm(&["sh-md-dev"])?;
+        let metadata_indexes = self.run_drbdadm(&["sh-md-idx"])?;
+        let mut ids = Vec::new();
+        for ((minor, device), index) in
+            self.minors()?.iter().zip(devices.lines()).zip(metadata_indexes.lines())
+        {
+            // `drbdadm` and `drbdmeta` use different terms for metadata on a separate disk.
+            let index = if index == "flexible" { "flex-external" } else { index };
+            // `--force` allows reading a disk that is in use, which is safe because the ID never changes.
+            let arguments = ["--force", &minor.to_string(), "v08", device, index, "read-dev-uuid"];
+            let output = program::stdout(Command::new("drbdmeta").args(arguments), TIME_LIMIT)?;
+            let id = output.split_whitespace().rfind(|word| is_disk_id(word));
+            ids.push(id.ok_or_else(|| format!("`drbdmeta` does not name the disk {device}"))?.to_owned());
+        }
+        Ok(ids.join("-"))
+    }
+
+    /// Names the resource's backing devices, for use in messages.
     pub(super) fn backing_disks(&self) -> String {
-        let told =
+        let output =
             self.run_drbdadm(&["sh-ll-dev"]).unwrap_or_else(|_| format!("of DRBD resource {}", self.name));
-        told.lines().collect::<Vec<_>>().join(" or ")
+        output.lines().collect::<Vec<_>>().join(" or ")
     }
 
-    /// Whether a write waits for the other host. The requests of a scrub are unanswered too, also while they wait for this host's own disk.
+    /// Whether a write is waiting for the peer. During an online verification, DRBD also counts the
+    /// verification's requests as pending, even while they wait for the local disk, so more evidence is
+    /// needed.
     pub(super) fn has_write_awaiting_peer(&self, state: ResourceState) -> bool {
-        let writes =
+        let has_write_in_flight =
             || self.minors().is_ok_and(|minors| minors.iter().any(|minor| state::is_writing(*minor)));
-        state.awaits_peer && (!state.is_verifying || (!state.awaits_disk && writes()))
+        state.awaits_peer && (!state.is_verifying || (!state.awaits_disk && has_write_in_flight()))
     }
 }
 
-/// The first address in a command such as `drbdsetup-84 connect shop ipv4:10.0.0.1:7789 ipv4:10.0.0.2:7789`.
-fn own_address(command: &str) -> Option<SocketAddr> {
+/// Returns the first address in a command such as `drbdsetup-84 connect shop ipv4:10.0.0.1:7789
+/// ipv4:10.0.0.2:7789`.
+fn parse_local_address(command: &str) -> Option<SocketAddr> {
     // The dry run may quote the brackets of an IPv6 address for the shell.
     command.replace('\\', "").split_whitespace().find_map(|word| word.split_once(':')?.1.parse().ok())
 }
 
-/// Whether this word is a number by which DRBD names a disk.
+/// Whether `word` has the form of a DRBD device UUID: 16 hexadecimal digits.
 pub(super) fn is_disk_id(word: &str) -> bool {
     word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -1,16 +1,27 @@
-//! Settings of DRBD with which acknowledged writes could be lost, or with which DRBD itself could decide which data is lost.
+//! Rejects DRBD settings that could lose acknowledged writes, or that would let DRBD decide by itself which
+//! host's data to discard.
+//!
+//! The settings are taken from the output of `drbdadm --dry-run`, so DRBD's configuration files are never
+//! parsed.
 
-/// The words that `drbd.conf` has for the handler.
-pub(super) const HANDLER: &str = "palisade drbd-fence-peer";
+/// The command that `drbd.conf` must name as its `fence-peer` handler.
+pub(super) const FENCE_PEER_COMMAND: &str = "palisade drbd-fence-peer";
 
-/// Checks the commands that `drbdadm` would run to bring the resource up, to call the handler, and to promote it at boot.
-pub(super) fn check(commands: &str, handler: &str, autostart: &str, hosts: usize) -> Result<(), String> {
+/// Checks the commands that `drbdadm` would run to bring the resource up, to call the `fence-peer` handler,
+/// and to promote the resource at boot. The error explains the first unsafe setting.
+pub(super) fn check(
+    up_commands: &str,
+    handler_command: &str,
+    boot_commands: &str,
+    host_count: usize,
+) -> Result<(), String> {
     let option = |name: &str| {
         let name = format!("--{name}=");
-        commands.split_whitespace().find_map(|word| word.strip_prefix(name.as_str()))
+        up_commands.split_whitespace().find_map(|word| word.strip_prefix(name.as_str()))
     };
-    if hosts != 2 {
-        return Err(format!("its configuration names {hosts} hosts, and DRBD 8.4 connects two"));
+
+    if host_count != 2 {
+        return Err(format!("its configuration names {host_count} hosts, and DRBD 8.4 connects two"));
     }
     if option("fencing") != Some("resource-and-stonith") {
         return Err(
@@ -18,18 +29,19 @@ pub(super) fn check(commands: &str, handler: &str, autostart: &str, hosts: usize
         );
     }
     // The dry run quotes the space for the shell.
-    if !handler.replace('\\', "").contains(HANDLER) {
+    if !handler_command.replace('\\', "").contains(FENCE_PEER_COMMAND) {
         return Err(format!(
-            "DRBD does not ask Palisade before it goes on without its replica. Write `fence-peer \"/usr/bin/{HANDLER}\";` into the section `handlers`"
+            "DRBD does not ask Palisade before it goes on without its replica. Write `fence-peer \"/usr/bin/{FENCE_PEER_COMMAND}\";` into the section `handlers`"
         ));
     }
-    if autostart.contains(" primary ") {
+    if boot_commands.contains(" primary ") {
         return Err(
             "DRBD promotes it at boot. Remove `become-primary-on` from the section `startup`".to_owned()
         );
     }
-    // Each option with its safe value, which is also what DRBD does without the option.
-    for (name, safe, why) in [
+
+    // For each of these options, the safe value is also DRBD's default.
+    for (name, safe_value, risk) in [
         ("protocol", "C", "DRBD would acknowledge writes that only one host has"),
         ("allow-two-primaries", "no", "two hosts could write at the same time"),
         ("on-congestion", "block", "DRBD would acknowledge writes that only one host has"),
@@ -38,9 +50,9 @@ pub(super) fn check(commands: &str, handler: &str, autostart: &str, hosts: usize
         ("after-sb-2pri", "disconnect", "DRBD would choose by itself which data is lost"),
         ("rr-conflict", "disconnect", "DRBD would choose by itself which data is lost"),
     ] {
-        if let Some(value) = option(name).filter(|value| *value != safe) {
+        if let Some(value) = option(name).filter(|value| *value != safe_value) {
             return Err(format!(
-                "with `{name} {value}`, {why}. Remove this setting from the section `net` of the resource or of `common`"
+                "with `{name} {value}`, {risk}. Remove this setting from the section `net` of the resource or of `common`"
             ));
         }
     }
@@ -51,35 +63,45 @@ pub(super) fn check(commands: &str, handler: &str, autostart: &str, hosts: usize
 mod tests {
     use super::*;
 
-    /// The words are those of `drbdadm` 9.22 with DRBD 8.4.
+    /// The inputs are taken from `drbdadm` 9.22 with DRBD 8.4.
     #[test]
     fn settings_that_could_lose_writes_are_refused() {
-        let up = |disk: &str, net: &str| {
+        let up_with = |disk_options: &str, net_options: &str| {
             format!(
-                "drbdsetup-84 attach 0 /dev/vda /dev/vda internal {disk}\ndrbdsetup-84 connect shop ipv4:10.0.0.1:7789 ipv4:10.0.0.2:7789 {net}\n"
+                "drbdsetup-84 attach 0 /dev/vda /dev/vda internal {disk_options}\ndrbdsetup-84 connect shop ipv4:10.0.0.1:7789 ipv4:10.0.0.2:7789 {net_options}\n"
             )
         };
         let fencing = "--fencing=resource-and-stonith";
-        let ours = "/bin/sh -c /usr/bin/palisade\\ drbd-fence-peer\n";
-        for net in ["", "--protocol=C --allow-two-primaries=no --after-sb-0pri=disconnect --max-buffers=8000"]
+        let palisade_handler = "/bin/sh -c /usr/bin/palisade\\ drbd-fence-peer\n";
+        for net_options in
+            ["", "--protocol=C --allow-two-primaries=no --after-sb-0pri=disconnect --max-buffers=8000"]
         {
-            assert_eq!(check(&up(fencing, net), ours, "", 2), Ok(()));
+            assert_eq!(check(&up_with(fencing, net_options), palisade_handler, "", 2), Ok(()));
         }
-        for (disk, net, handler, autostart, hosts, why) in [
-            (fencing, "", ours, "", 3, "names 3 hosts"),
-            ("", "", ours, "", 2, "`fencing resource-and-stonith;`"),
-            ("--fencing=resource-only", "", ours, "", 2, "`fencing resource-and-stonith;`"),
+        for (disk_options, net_options, handler_command, boot_commands, host_count, expected_error) in [
+            (fencing, "", palisade_handler, "", 3, "names 3 hosts"),
+            ("", "", palisade_handler, "", 2, "`fencing resource-and-stonith;`"),
+            ("--fencing=resource-only", "", palisade_handler, "", 2, "`fencing resource-and-stonith;`"),
             (fencing, "", "", "", 2, "`fence-peer \"/usr/bin/palisade drbd-fence-peer\";`"),
             (fencing, "", "/bin/sh -c /usr/lib/drbd/crm-fence-peer.sh", "", 2, "does not ask Palisade"),
-            (fencing, "", ours, "drbdsetup-84 primary 0\n", 2, "`become-primary-on`"),
-            (fencing, "--protocol=A", ours, "", 2, "`protocol A`"),
-            (fencing, "--allow-two-primaries=yes", ours, "", 2, "`allow-two-primaries yes`"),
-            (fencing, "--on-congestion=pull-ahead", ours, "", 2, "`on-congestion pull-ahead`"),
-            (fencing, "--after-sb-1pri=discard-secondary", ours, "", 2, "`after-sb-1pri discard-secondary`"),
-            (fencing, "--rr-conflict=violently", ours, "", 2, "`rr-conflict violently`"),
+            (fencing, "", palisade_handler, "drbdsetup-84 primary 0\n", 2, "`become-primary-on`"),
+            (fencing, "--protocol=A", palisade_handler, "", 2, "`protocol A`"),
+            (fencing, "--allow-two-primaries=yes", palisade_handler, "", 2, "`allow-two-primaries yes`"),
+            (fencing, "--on-congestion=pull-ahead", palisade_handler, "", 2, "`on-congestion pull-ahead`"),
+            (
+                fencing,
+                "--after-sb-1pri=discard-secondary",
+                palisade_handler,
+                "",
+                2,
+                "`after-sb-1pri discard-secondary`",
+            ),
+            (fencing, "--rr-conflict=violently", palisade_handler, "", 2, "`rr-conflict violently`"),
         ] {
-            let refused = check(&up(disk, net), handler, autostart, hosts).unwrap_err();
-            assert!(refused.contains(why), "{refused}");
+            let error =
+                check(&up_with(disk_options, net_options), handler_command, boot_commands, host_count)
+                    .unwrap_err();
+            assert!(error.contains(expected_error), "{error}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! One process for all resources of a host. Each resource has its own thread and its own socket, so a disk that hangs delays no other one.
+//! The process `palisade keep-drbd`, which manages all DRBD resources of a host.
+//!
+//! The agent requests each resource at a common socket. The resource then gets its own thread and its own
+//! socket, so that a hung disk does not delay the other resources.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
@@ -7,62 +10,79 @@ use std::path::Path;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
 use palisade_client::replication::KeepResourceRequest;
 
 use super::DrbdReplica;
 use crate::{agent_link, keeper};
 
-/// An agent that does not say what it wants within this time is gone.
-const READ_LIMIT: Duration = Duration::from_secs(2);
+/// A connection is dropped if its request does not arrive within this time.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// When the peer is lost, each resource has about ten files open, so the usual limit of 1024 is too low.
+const OPEN_FILES_LIMIT: rlim_t = 8192;
 
 enum Event {
-    Asked(KeepResourceRequest),
-    Ended(String),
+    /// The agent wants this resource to be managed.
+    Requested(KeepResourceRequest),
+    /// The thread of the resource with this name has exited.
+    Finished(String),
 }
 
-/// Returns when the last resource has ended.
+/// Serves requests at `socket` until the thread of the last resource has exited.
 pub(crate) fn keep_resources(socket: &Path) -> Result<(), String> {
-    // When the other host is lost, each resource has about ten files open. The usual limit is 1024.
-    if let Ok((_, most)) = getrlimit(Resource::RLIMIT_NOFILE) {
-        let _ = setrlimit(Resource::RLIMIT_NOFILE, most.min(8192), most);
+    if let Ok((_, hard_limit)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard_limit.min(OPEN_FILES_LIMIT), hard_limit);
     }
+
     let listener = agent_link::bind(socket)?;
-    let (events, received) = channel();
-    let asked = events.clone();
+    let (events, receiver) = channel();
+    let requests = events.clone();
     std::thread::spawn(move || {
-        listener.incoming().flatten().filter_map(read).try_for_each(|one| asked.send(Event::Asked(one)))
+        for request in listener.incoming().flatten().filter_map(read_request) {
+            if requests.send(Event::Requested(request)).is_err() {
+                return;
+            }
+        }
     });
-    let mut kept = BTreeSet::new();
-    for event in received {
+    let mut running_resources = BTreeSet::new();
+    for event in receiver {
         match event {
-            Event::Asked(resource) if kept.insert(resource.name.clone()) => {
+            Event::Requested(resource) => {
+                // The agent repeats its request until the resource's socket exists.
+                let is_new = running_resources.insert(resource.name.clone());
+                if !is_new {
+                    continue;
+                }
                 let events = events.clone();
                 std::thread::spawn(move || {
-                    keep_one(&resource).unwrap_or_else(|why| eprintln!("{why}"));
-                    drop(events.send(Event::Ended(resource.name)));
+                    if let Err(error) = keep_resource(&resource) {
+                        eprintln!("{error}");
+                    }
+                    drop(events.send(Event::Finished(resource.name)));
                 });
             }
-            // The agent asks until the socket of the resource is there.
-            Event::Asked(_) => {}
-            Event::Ended(name) if kept.remove(&name) && kept.is_empty() => break,
-            Event::Ended(_) => {}
+            Event::Finished(name) => {
+                let was_running = running_resources.remove(&name);
+                if was_running && running_resources.is_empty() {
+                    break;
+                }
+            }
         }
     }
     agent_link::unbind(socket);
     Ok(())
 }
 
-fn read(stream: UnixStream) -> Option<KeepResourceRequest> {
-    stream.set_read_timeout(Some(READ_LIMIT)).ok()?;
+fn read_request(stream: UnixStream) -> Option<KeepResourceRequest> {
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT)).ok()?;
     serde_json::from_str(&BufReader::new(stream).lines().next()?.ok()?).ok()
 }
 
-fn keep_one(KeepResourceRequest { name, socket }: &KeepResourceRequest) -> Result<(), String> {
-    let (events, received) = channel();
+fn keep_resource(KeepResourceRequest { name, socket }: &KeepResourceRequest) -> Result<(), String> {
+    let (events, receiver) = channel();
     let agent = agent_link::listen(socket, events)?;
-    keeper::keep_replica(Box::new(DrbdReplica::new(name)), &format!("{name}: "), &agent, &received);
-    drop(received);
+    keeper::keep_replica(Box::new(DrbdReplica::new(name)), &format!("{name}: "), &agent, &receiver);
+    drop(receiver);
     agent_link::unbind(socket);
     Ok(())
 }

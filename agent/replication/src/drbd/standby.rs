@@ -1,4 +1,10 @@
-//! A standby connects to its primary. If DRBD refuses that, the standby is made anew.
+//! The standby's periodic work: connecting to the primary, and resynchronising if DRBD refuses the
+//! connection.
+//!
+//! DRBD refuses to connect a disk that has writes which the primary lacks. The standby then reports that it
+//! cannot follow. If the agent answers with an order to reinitialise, the standby discards those writes.
+//!
+//! The *sync set* that is stored with a replica lists the replicas that had every acknowledged write.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +17,9 @@ use super::{DrbdReplica, RETRY_INTERVAL};
 use crate::agent_link::AgentLink;
 use crate::replica_file::ReplicaFile;
 
-/// DRBD does not tell why it refuses a connection, and the cause may pass.
-const AFTER_REFUSAL: Duration = Duration::from_secs(30);
+/// The delay before a refused connection is tried again. DRBD gives no reason, and the cause may be
+/// temporary.
+const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 impl DrbdReplica {
     pub(super) fn poll_standby(
@@ -28,73 +35,92 @@ impl DrbdReplica {
             self.details.problem = None;
             self.mark_following()?;
         }
+
         if self.following_host.is_none() {
             "waits for a primary".clone_into(&mut self.details.activity);
             return Ok(());
         }
-        let (_, name) = self.peer_host()?;
+
+        let (_, primary_name) = self.peer_host()?;
         self.details.activity = match state.connection {
             ConnectionState::Connected if state.disk <= DiskState::Inconsistent => {
-                format!("is synchronised with {name}")
+                format!("is synchronised with {primary_name}")
             }
-            ConnectionState::Connected => format!("follows {name}"),
-            ConnectionState::StandAlone | ConnectionState::Connecting => format!("waits for {name}"),
+            ConnectionState::Connected => format!("follows {primary_name}"),
+            ConnectionState::StandAlone | ConnectionState::Connecting => format!("waits for {primary_name}"),
         };
+
         if state.connection == ConnectionState::Connected {
-            (self.has_tried_connecting, self.address_problem) = (false, None);
+            self.has_tried_connecting = false;
+            self.address_problem = None;
         }
         if state.connection != ConnectionState::StandAlone || now < self.next_attempt_at {
             return Ok(());
         }
+
         self.next_attempt_at = now + RETRY_INTERVAL;
-        self.check_address().inspect_err(|_| self.has_tried_connecting &= self.is_rebuild_ordered)?;
+        if let Err(error) = self.check_address() {
+            // The last attempt may have failed because of the address, so it is no evidence of diverged data.
+            if !self.is_rebuild_ordered {
+                self.has_tried_connecting = false;
+            }
+            return Err(error);
+        }
         if self.has_tried_connecting {
-            // DRBD has refused, so it has found writes on this disk that the primary lacks.
+            // DRBD is standalone again, so it has found writes on this disk that the primary lacks.
             return self.request_discard(agent);
         }
+
         self.has_tried_connecting = true;
-        // The primary has left this copy out. From now on DRBD may change the disk, so its old sync set is removed.
+        // The primary has dropped this replica from its sync set. Once connected, DRBD may overwrite the
+        // disk, so the stored sync set must be cleared first.
         let file = self.read_replica_file()?;
         self.write_replica_file(&ReplicaFile { sync_set: SyncSet::default(), ..file })?;
         self.resource.run_drbdadm(&["connect"]).map(drop)
     }
 
+    /// Asks the agent for permission to discard this disk's own writes. If they may have been acknowledged,
+    /// asks the operator instead.
     pub(super) fn request_discard(&mut self, agent: &AgentLink) -> Result<(), String> {
         self.discardable_writes =
             DiscardableWrites::check(self.is_rebuild_ordered, || self.has_only_replicated_writes())?;
         if self.discardable_writes.is_some() {
             agent.report(ReplicaReport::CannotFollow);
         } else {
-            let (_, name) = self.peer_host()?;
+            let (_, primary_name) = self.peer_host()?;
             self.details.problem = Some(format!(
-                "DRBD does not synchronise this disk, and `dmesg` says why. The disk may have acknowledged writes that {name} lacks, if the disk of {name} has failed or was restored from a snapshot. Save them if you need them, and then rebuild this replica with `palisade replica rebuild`"
+                "DRBD does not synchronise this disk, and `dmesg` says why. The disk may have acknowledged writes that {primary_name} lacks, if the disk of {primary_name} has failed or was restored from a snapshot. Save them if you need them, and then rebuild this replica with `palisade replica rebuild`"
             ));
-            (self.has_tried_connecting, self.next_attempt_at) = (false, Instant::now() + AFTER_REFUSAL);
+            self.has_tried_connecting = false;
+            self.next_attempt_at = Instant::now() + REFUSAL_RETRY_INTERVAL;
         }
         Ok(())
     }
 
-    /// The primary goes on without this copy, so the writes that only this copy has may be lost.
-    pub(super) fn reinitialise(&mut self, keeps_old: bool) -> Result<(), String> {
+    /// Discards the writes that only this disk has, now that the primary no longer relies on it. With
+    /// `keeps_old_replica`, the writes may be valuable, so that step is left to the operator.
+    pub(super) fn reinitialise(&mut self, keeps_old_replica: bool) -> Result<(), String> {
         let Some(writes) = self.discardable_writes.take() else { return Ok(()) };
         let name = &self.resource.name;
-        let connect = format!("`drbdadm connect --discard-my-data {name}`");
-        if keeps_old {
+        let connect_command = format!("`drbdadm connect --discard-my-data {name}`");
+        if keeps_old_replica {
             self.details.problem = Some(format!(
-                "this disk has writes that no other host has, because their loss was accepted or a backup was restored. Save them if you need them, and then run {connect}"
+                "this disk has writes that no other host has, because their loss was accepted or a backup was restored. Save them if you need them, and then run {connect_command}"
             ));
             return Ok(());
         }
+
         if self.was_reinitialised && !self.is_rebuild_ordered {
             self.details.problem = Some(format!(
                 "DRBD does not synchronise this disk, and `dmesg` says why. If its data has nothing to do with that of the primary, replace all of it with \
                  `drbdadm down {name}`, `drbdadm create-md {name}` and `drbdadm up {name}`"
             ));
-            self.next_attempt_at = Instant::now() + AFTER_REFUSAL;
+            self.next_attempt_at = Instant::now() + REFUSAL_RETRY_INTERVAL;
         }
+
         self.was_reinitialised = true;
-        let me = self.settings()?.local_host;
-        self.write_replica_file(&ReplicaFile::new(me, ReplicaState::Partial, SyncSet::default()))?;
+        let local_host = self.settings()?.local_host;
+        self.write_replica_file(&ReplicaFile::new(local_host, ReplicaState::Partial, SyncSet::default()))?;
         writes.discard(&self.resource, std::mem::take(&mut self.is_rebuild_ordered))
     }
 }

@@ -1,4 +1,7 @@
-//! The readings of DRBD's state that the threads of all resources share.
+//! Reads the state of DRBD from the kernel.
+//!
+//! `/proc/drbd` lists all resources of the host, so the threads of all resources share the most recent
+//! reading. A resource is identified by its *minors*, the numbers of its devices.
 
 use std::fs;
 use std::process::Command;
@@ -9,20 +12,20 @@ use palisade_drbd::{DrbdStateError, ResourceState, VolumeStates, check_version};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::sync::lock;
 
-/// The present state. `None` if the resource has not been brought up.
+/// Returns the current state of a resource, or `None` if it has not been brought up.
 pub(super) fn read(minors: &[u32]) -> Result<Option<ResourceState>, String> {
     read_since(minors, Instant::now()).map(|(_, state)| state)
 }
 
-/// The state at some time from `since` on, and that time. The file has all resources of the host, so they share their readings.
+/// Returns a reading that was taken at or after `since`, together with its time.
 pub(super) fn read_since(minors: &[u32], since: Instant) -> Result<(Instant, Option<ResourceState>), String> {
-    static LAST: Mutex<Option<(Instant, VolumeStates)>> = Mutex::new(None);
-    let mut last = lock(&LAST);
-    let (at, volumes) = match &mut *last {
+    static LAST_READING: Mutex<Option<(Instant, VolumeStates)>> = Mutex::new(None);
+    let mut last = lock(&LAST_READING);
+    let (read_at, volumes) = match &mut *last {
         Some(reading) if reading.0 >= since => reading,
-        old => old.insert((Instant::now(), VolumeStates::read()?)),
+        stale => stale.insert((Instant::now(), VolumeStates::read()?)),
     };
-    Ok((*at, volumes.combined_state(minors)))
+    Ok((*read_at, volumes.combined_state(minors)))
 }
 
 /// Whether a reading shows a resource as primary. SAFE-1: an error means that this is unknown.
@@ -39,25 +42,29 @@ pub(super) fn is_primary<'a>(
     }
 }
 
-/// Whether a program waits for a write to this device. The file has the numbers of reads and of writes.
+/// Whether a write to this device is in flight. The file `inflight` holds two numbers: reads, then writes.
 pub(super) fn is_writing(minor: u32) -> bool {
     let requests = fs::read_to_string(format!("/sys/block/drbd{minor}/inflight")).unwrap_or_default();
     requests.split_whitespace().nth(1) != Some("0")
 }
 
-/// Whether the module is the supported one: the loaded module, or else the one that `modprobe` would load.
+/// Fails if the kernel module has an unsupported version. If none is loaded, this checks the module that
+/// `modprobe` would load.
 pub(super) fn check_module() -> Result<(), String> {
-    if let Some(loaded) =
-        Some(VolumeStates::read().map(drop)).filter(|loaded| *loaded != Err(DrbdStateError::NotLoaded))
-    {
-        return Ok(loaded?);
+    match VolumeStates::read() {
+        Ok(_) => return Ok(()),
+        Err(DrbdStateError::NotLoaded) => {}
+        Err(error) => return Err(error.into()),
     }
-    let installed =
+
+    let modinfo =
         program::output(Command::new("modinfo").args(["--field=version", "drbd"]), TimeLimit::QUICK_QUERY);
-    Ok(installed
-        .ok()
-        .filter(|version| !version.stdout.is_empty())
-        .map_or(Ok(()), |version| check_version(&version.stdout))?)
+    if let Ok(modinfo) = modinfo
+        && !modinfo.stdout.is_empty()
+    {
+        check_version(&modinfo.stdout)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

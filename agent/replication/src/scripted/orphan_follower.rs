@@ -1,4 +1,9 @@
-//! A `follow` that has outlived its keeper. The next keeper must end it, or it could overwrite the data after a promotion (SAFE-13).
+//! Kills a `follow` program that has outlived the process that started it.
+//!
+//! `follow` is the administrator's program that copies data from the primary. It is started by the replica's
+//! *keeper* process. If the keeper crashes, an orphaned `follow` could overwrite the data after this host has
+//! been promoted, and so destroy acknowledged writes (SAFE-13). Each keeper therefore records the process in
+//! a file, which the next keeper checks.
 
 use std::fs;
 use std::path::Path;
@@ -10,28 +15,29 @@ use palisade_os::host;
 
 use crate::files::with_path;
 
-/// Notes in this file that the process leads the group of a running `follow`.
+/// Records in `file` that `follow` is running as `pid`, which also leads its process group.
 pub(super) fn record_pid(file: &Path, pid: u32) -> Result<(), String> {
-    fs::write(file, identity(pid.cast_signed())?.unwrap_or_default()).map_err(with_path(file))
+    fs::write(file, process_identity(pid.cast_signed())?.unwrap_or_default()).map_err(with_path(file))
 }
 
-/// Kills the recorded `follow` with its group, if it still runs. A server that a finished `follow` has left behind goes on.
-/// An error means that it is unknown whether `follow` still runs.
+/// Kills the recorded `follow` and its process group if it is still running. If `follow` has finished, any
+/// server that it started keeps running. An error means that it is unknown whether `follow` is running.
 pub(super) fn kill_recorded(file: &Path) -> Result<(), String> {
     let recorded = read_text_or_empty(file)?;
     if let Some((pid, _)) = recorded.split_once(' ')
         && let Ok(pid) = pid.parse()
-        && identity(pid)?.as_ref() == Some(&recorded)
+        && process_identity(pid)?.as_ref() == Some(&recorded)
     {
         eprintln!("`follow` has outlived the previous keeper, and is killed");
-        // It may have ended in this moment.
+        // The process may have exited in the meantime.
         let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
     }
     Ok(())
 }
 
-/// The number of a running process and the time of its start, which no other process of this boot has (proc(5), fields 3 and 22).
-fn identity(pid: i32) -> Result<Option<String>, ReadError> {
+/// Returns the ID and start time of a process, which together are unique within a boot. Returns `None` if the
+/// process has exited or is a zombie. See proc(5), fields 3 and 22 of `stat`.
+fn process_identity(pid: i32) -> Result<Option<String>, ReadError> {
     let stat = host::read_process_file(pid, "stat")?;
     let fields = stat.rsplit_once(") ").map(|(_, fields)| fields).filter(|fields| !fields.starts_with('Z'));
     let start_time = fields.and_then(|fields| fields.split(' ').nth(19));
@@ -61,11 +67,13 @@ mod tests {
         follow.args(["-c", "sleep 120 & read line; echo $line; wait; echo survived"]).process_group(0);
         let mut follow = follow.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut output = BufReader::new(follow.stdout.take().unwrap()).lines();
-        // An earlier process with the same number.
+
+        // The record names an earlier process that had the same ID, so nothing is killed.
         fs::write(&file, format!("{} 1", follow.id())).unwrap();
         kill_recorded(&file).unwrap();
         std::io::Write::write_all(follow.stdin.as_mut().unwrap(), b"runs\n").unwrap();
         assert_eq!(output.next().unwrap().unwrap(), "runs");
+
         record_pid(&file, follow.id()).unwrap();
         kill_recorded(&file).unwrap();
         // The output ends only when `sleep` has ended too.

@@ -1,4 +1,7 @@
-//! An administrator's program: how it is run, and how it ends. It writes its errors to the keeper's log, and may leave a server behind.
+//! Runs the programs that an administrator has configured for a scripted replica.
+//!
+//! Each program runs in its own process group, and inherits our standard error, so that its messages appear
+//! in our log. A program may start a server that keeps running after the program has exited.
 
 use std::collections::BTreeMap;
 use std::process::{ExitStatus, Stdio};
@@ -6,56 +9,56 @@ use std::time::Duration;
 
 use palisade_os::program::{self, ProcessGroup, ProgramError, ProgramErrorKind, RunningProgram, TimeLimit};
 
-/// More output than this is ignored.
+/// Output beyond this many bytes is ignored.
 const OUTPUT_MAX: usize = 64 * 1024;
-/// The exit status of a program that a signal has ended.
-const KILLED: i32 = 128;
+/// The exit status that is reported for a program that was killed by a signal.
+const EXIT_KILLED: i32 = 128;
 
-/// What a program learns, by the names of its environment variables.
+/// The environment variables that are passed to a program.
 pub(super) type Environment = BTreeMap<&'static str, String>;
 
-/// Runs a program for as long as it may take. Returns its exit status and its output.
+/// Runs a program to completion, or until `timeout`. Returns its exit status and its standard output.
 pub(super) fn run(
-    words: &[String],
+    argv: &[String],
     environment: &Environment,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<(i32, String), String> {
     let mut output = Vec::new();
-    let mut keep = |_, bytes: &[u8]| output.extend(bytes.iter().take(OUTPUT_MAX - output.len()));
-    let running = spawn(words, environment, Stdio::piped())?.with_output_max(OUTPUT_MAX);
-    let ended = running.wait::<ProgramError>(TimeLimit::After(limit), &mut || Ok(()), &mut keep);
-    let status = ended.map_err(|error| match error.kind {
-        // Often all programs of a copy are one script, so its arguments tell which one hangs.
-        ProgramErrorKind::TimedOut(_) => ProgramError { program: words.join(" "), ..error },
+    let mut collect_output = |_, bytes: &[u8]| output.extend(bytes.iter().take(OUTPUT_MAX - output.len()));
+    let running = spawn(argv, environment, Stdio::piped())?.with_output_max(OUTPUT_MAX);
+    let result = running.wait::<ProgramError>(TimeLimit::After(timeout), &mut || Ok(()), &mut collect_output);
+    let status = result.map_err(|error| match error.kind {
+        // All four programs are often the same script, so only the arguments show which one has hung.
+        ProgramErrorKind::TimedOut(_) => ProgramError { program: argv.join(" "), ..error },
         ProgramErrorKind::NotStarted(_)
         | ProgramErrorKind::TooMuchOutput
         | ProgramErrorKind::ResultUnreadable(_)
         | ProgramErrorKind::Failed { .. } => error,
     })?;
-    Ok((code(status), String::from_utf8_lossy(&output).into_owned()))
+    Ok((exit_code(status), String::from_utf8_lossy(&output).into_owned()))
 }
 
-/// Starts a program whose end the caller polls.
-pub(super) fn start(words: &[String], environment: &Environment) -> Result<RunningProgram, String> {
-    spawn(words, environment, Stdio::null())
+/// Starts a program without waiting for it. Use [`poll_exit_status`] to get its result.
+pub(super) fn start(argv: &[String], environment: &Environment) -> Result<RunningProgram, String> {
+    spawn(argv, environment, Stdio::null())
 }
 
-/// The exit status of such a program, once it has ended.
+/// Returns the program's exit status, or `None` while it is running.
 pub(super) fn poll_exit_status(running: &mut RunningProgram) -> Result<Option<i32>, String> {
-    Ok(running.try_wait()?.map(code))
+    Ok(running.try_wait()?.map(exit_code))
 }
 
-fn spawn(words: &[String], environment: &Environment, output: Stdio) -> Result<RunningProgram, String> {
-    if words.is_empty() {
+fn spawn(argv: &[String], environment: &Environment, output: Stdio) -> Result<RunningProgram, String> {
+    if argv.is_empty() {
         return Err("the command is empty".to_owned());
     }
-    let mut command = program::command_from_argv(words);
+    let mut command = program::command_from_argv(argv);
     Ok(RunningProgram::start(
         command.envs(environment).stdin(Stdio::null()).stdout(output),
         ProcessGroup::Own,
     )?)
 }
 
-fn code(status: ExitStatus) -> i32 {
-    status.code().unwrap_or(KILLED)
+fn exit_code(status: ExitStatus) -> i32 {
+    status.code().unwrap_or(EXIT_KILLED)
 }

@@ -1,4 +1,8 @@
-//! The configuration of a cluster from before `palisade copy setup`. It stays, because the setup replaces the files of each standby.
+//! Saves a cluster's configuration before `palisade replica setup` changes it, and restores it if the setup
+//! is undone.
+//!
+//! The backup is kept after a successful setup too, because the setup overwrites the configuration files of
+//! every standby.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -14,91 +18,109 @@ use palisade_os::wait;
 use palisade_postgres::PgCluster;
 use palisade_postgres::files::{AUTO_CONF_FILE, SETTINGS_FILE, WAL_POSITIONS_FILE};
 
-use super::files::files_below;
-use super::{reload_units, stop, with_path};
+use super::files::list_files_recursively;
+use super::{reload_systemd_units, stop, with_path};
 
 /// The files in the data directory that the setup or the first start changes.
-const IN_DATA: [&str; 4] = [AUTO_CONF_FILE, REPLICA_FILE, WAL_POSITIONS_FILE, "standby.signal"];
-/// The program that keeps the copy stops its standby first.
+const DATA_DIR_FILES: [&str; 4] = [AUTO_CONF_FILE, REPLICA_FILE, WAL_POSITIONS_FILE, "standby.signal"];
+/// How long to wait for the keeper (the process that manages the replica) to stop its standby and exit.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-fn folder(PgCluster { version, name }: &PgCluster) -> PathBuf {
+fn backup_folder(PgCluster { version, name }: &PgCluster) -> PathBuf {
     format!("/var/lib/palisade/postgresql-{version}-{name}.before-setup").into()
 }
 
-/// Copies the configuration into a private folder. That of an earlier setup is set aside.
+/// Copies the configuration into a private folder. The backup of an earlier setup is renamed, not replaced.
 pub fn save_config(cluster: &PgCluster) -> Result<(), String> {
-    let saved = folder(cluster);
-    set_aside(&saved).map_err(with_path(&saved))?;
-    save_in(&saved, cluster)
+    let backup = backup_folder(cluster);
+    set_aside(&backup).map_err(with_path(&backup))?;
+    save_config_to(&backup, cluster)
 }
 
-fn save_in(saved: &Path, cluster: &PgCluster) -> Result<(), String> {
-    DirBuilder::new().recursive(true).mode(0o700).create(saved).map_err(with_path(saved))?;
+fn save_config_to(backup: &Path, cluster: &PgCluster) -> Result<(), String> {
+    DirBuilder::new().recursive(true).mode(0o700).create(backup).map_err(with_path(backup))?;
     if exists(&cluster.config_folder())? {
-        copy(&cluster.config_folder().join("."), &saved.join("etc"))?;
+        copy(&cluster.config_folder().join("."), &backup.join("etc"))?;
     }
-    let Ok(data) = cluster.data_dir() else { return Ok(()) };
-    IN_DATA.into_iter().try_for_each(|name| copy_if_there(&data.join(name), &saved.join(name)))
+    let Ok(data_dir) = cluster.data_dir() else { return Ok(()) };
+    for name in DATA_DIR_FILES {
+        copy_if_exists(&data_dir.join(name), &backup.join(name))?;
+    }
+    Ok(())
 }
 
-/// Brings the saved configuration back. The agent must no longer have the cluster.
+/// Restores the saved configuration, and deletes the backup. The cluster must already have been removed from
+/// the agent's configuration.
 pub fn restore_config(cluster: &PgCluster) -> Result<(), String> {
-    let (saved, config) = (folder(cluster), cluster.config_folder());
-    let (etc, kept) =
-        (saved.join("etc"), |why| format!("{why}. The previous files are in {}", saved.display()));
-    // Without them, every file would count as new.
-    fs::metadata(&saved).map_err(with_path(&saved))?;
-    // The keeper writes these files. One that does not end has never had an order.
+    let backup = backup_folder(cluster);
+    // Without a backup, every file would look as if the setup had added it, and would be removed.
+    fs::metadata(&backup).map_err(with_path(&backup))?;
+    // The keeper writes to the same files, so let it exit first. A keeper that does not exit has never
+    // received an order, and writes nothing.
     wait::until_true(KEEPER_TIMEOUT, POLL_INTERVAL, || !crate::has_keeper(cluster));
-    let restore = || {
-        // A server that has never had the settings of Palisade goes on.
-        if config.join(SETTINGS_FILE).exists() && !etc.join(SETTINGS_FILE).exists() {
-            stop(cluster)?;
-        }
-        // An administrator may have written one of the files that go now.
-        let undone = saved.with_extension("undone-setup");
-        // If this fails, the previous files still come back, and only the new ones stay.
-        drop(
-            PrivateFiles
-                .remove_all(&undone)
-                .map_err(with_path(&undone))
-                .and_then(|()| save_in(&undone, cluster)),
-        );
-        let remove =
-            |file: &Path, copy: PathBuf| CopiedFile(&undone.join(copy)).remove(file).map_err(with_path(file));
-        if exists(&etc)? {
-            copy(&etc.join("."), &config.join("."))?;
-        }
-        for file in files_below(&config)? {
-            let inside = Path::new("etc").join(file.strip_prefix(&config).unwrap_or(&file));
-            if saved.join(&inside).symlink_metadata().is_err() {
-                remove(&file, inside)?;
-            }
-        }
-        reload_units();
-        if !cluster.exists() {
-            // They stay if they are not empty.
-            drop(remove_empty_folder(&config.join("conf.d")).and_then(|()| remove_empty_folder(&config)));
-            return Ok(());
-        }
-        let data = cluster.data_dir()?;
-        IN_DATA.into_iter().try_for_each(|name| match (saved.join(name), data.join(name)) {
-            (before, file) if exists(&before)? => copy(&before, &file),
-            // Without its configuration, the cluster of a moment ago may have had other data.
-            (_, file) => copy_if_there(&file, &undone.join(name)).and_then(|()| remove(&file, name.into())),
-        })
-    };
-    restore().map_err(kept)?;
-    PrivateFiles.remove_all(&saved).map_err(with_path(&saved))
+
+    restore_from(&backup, cluster)
+        .map_err(|error| format!("{error}. The previous files are in {}", backup.display()))?;
+    PrivateFiles.remove_all(&backup).map_err(with_path(&backup))
 }
 
-fn copy_if_there(from: &Path, to: &Path) -> Result<(), String> {
+fn restore_from(backup: &Path, cluster: &PgCluster) -> Result<(), String> {
+    let config = cluster.config_folder();
+    let saved_config = backup.join("etc");
+    // The server is stopped only if the setup has added Palisade's settings to it.
+    if config.join(SETTINGS_FILE).exists() && !saved_config.join(SETTINGS_FILE).exists() {
+        stop(cluster)?;
+    }
+
+    // Keep a copy of the current files, because an administrator may have written some of them. If this
+    // fails, the saved files are still restored, but no file without a copy is removed.
+    let undone_copy = backup.with_extension("undone-setup");
+    if PrivateFiles.remove_all(&undone_copy).is_ok() {
+        drop(save_config_to(&undone_copy, cluster));
+    }
+    let remove_if_copied = |file: &Path, relative_path: PathBuf| {
+        CopiedFile(&undone_copy.join(relative_path)).remove(file).map_err(with_path(file))
+    };
+
+    if exists(&saved_config)? {
+        copy(&saved_config.join("."), &config.join("."))?;
+    }
+    for file in list_files_recursively(&config)? {
+        let relative_path = Path::new("etc").join(file.strip_prefix(&config).unwrap_or(&file));
+        if backup.join(&relative_path).symlink_metadata().is_err() {
+            remove_if_copied(&file, relative_path)?;
+        }
+    }
+    reload_systemd_units();
+
+    if !cluster.exists() {
+        // The setup created the cluster. Remove its folders too, unless they still contain files.
+        drop(remove_empty_folder(&config.join("conf.d")).and_then(|()| remove_empty_folder(&config)));
+        return Ok(());
+    }
+
+    let data_dir = cluster.data_dir()?;
+    for name in DATA_DIR_FILES {
+        let saved_file = backup.join(name);
+        let file = data_dir.join(name);
+        if exists(&saved_file)? {
+            copy(&saved_file, &file)?;
+        } else {
+            // Copy the file again, because the restored configuration may name a different data directory
+            // than the one that was copied above.
+            copy_if_exists(&file, &undone_copy.join(name))?;
+            remove_if_copied(&file, name.into())?;
+        }
+    }
+    Ok(())
+}
+
+fn copy_if_exists(from: &Path, to: &Path) -> Result<(), String> {
     if exists(from)? { copy(from, to) } else { Ok(()) }
 }
 
-/// With owners, modes and links.
+/// Copies a file or a folder, preserving owners, modes and symbolic links.
 fn copy(from: &Path, to: &Path) -> Result<(), String> {
     let options = ["--archive", "--remove-destination", "--no-target-directory", "--"];
     program::stdout(Command::new("cp").args(options).arg(from).arg(to), TimeLimit::Unlimited)?;

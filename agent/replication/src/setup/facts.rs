@@ -1,4 +1,7 @@
-//! What a host knows about its PostgreSQL cluster, and about the programs for it.
+//! Collects facts about a host's PostgreSQL cluster and installation.
+//!
+//! `palisade replica setup` compares the facts of all hosts, to check that they are compatible and that no
+//! valuable data would be overwritten. The *origin* is the host whose database is copied to the others.
 
 use std::path::PathBuf;
 
@@ -9,74 +12,77 @@ use serde::{Deserialize, Serialize};
 
 use crate::replica_file::ReplicaFile;
 
-/// One host's cluster.
+/// The state of a PostgreSQL cluster on one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseFacts {
-    /// The version of the server, such as `15.13`. `None`: it is not installed.
+    /// The server's version, such as `15.13`, or `None` if it is not installed.
     pub version: Option<String>,
-    /// The C library, which sorts texts.
+    /// The version of the C library, which determines how text is sorted.
     pub libc: String,
     /// The locales of this host, as `locale -a` lists them.
     pub locales: Vec<String>,
-    /// The data directory. `None`: there is no such cluster, or `config_error` says why it is not known.
+    /// The data directory. `None` if the cluster does not exist, or if `config_error` is set.
     #[serde(rename = "data")]
     pub data_folder: Option<PathBuf>,
-    /// The port of the next start.
+    /// The port that the server will use at its next start.
     pub port: Option<u16>,
     /// Why PostgreSQL cannot read the cluster's configuration.
     #[serde(rename = "fault")]
     pub config_error: Option<String>,
-    /// Which data it is: all copies of a database have the same number.
+    /// PostgreSQL's system identifier, which is the same for all replicas of a database.
     #[serde(rename = "system")]
     pub system_identifier: Option<String>,
-    /// Whether a user has put anything into it.
+    /// Whether the cluster contains any database, table or index that a user has created.
     #[serde(rename = "is_used")]
     pub has_user_data: bool,
-    /// Whether its server runs.
+    /// Whether the server is running.
     #[serde(rename = "runs")]
     pub is_running: bool,
-    /// Whether its data is that of a standby.
+    /// Whether the data directory is set up as a standby.
     pub is_standby: bool,
-    /// Whether Palisade has finished making this replica. `None`: the data has no file of Palisade.
+    /// Whether Palisade has finished copying this replica. `None` if the data has no replica file.
     pub is_finished_replica: Option<bool>,
 }
 
 impl DatabaseFacts {
-    /// Asks PostgreSQL and the C library.
+    /// Collects the facts on this host.
     pub fn read(cluster: &PgCluster) -> Result<Self, String> {
-        let ask = |name: &str, argument: &str| {
+        let run = |name: &str, argument: &str| {
             program::stdout(&mut program::command(name, &[argument]), TimeLimit::QUICK_QUERY)
         };
         let postgres = cluster.program_path("postgres");
-        let version =
-            postgres.exists().then(|| ask(&postgres.display().to_string(), "--version")).transpose()?;
-        let data = cluster.read_setting("data_directory").map(PathBuf::from);
-        let fault = data
-            .clone()
-            .err()
-            .filter(|error| !matches!(error, SettingError::NoSuchCluster(_)))
-            .map(String::from);
-        let data = data.ok();
-        let copy_file = data.as_deref().map(ReplicaFile::find).transpose()?.flatten();
+        let version_line =
+            if postgres.exists() { Some(run(&postgres.display().to_string(), "--version")?) } else { None };
+
+        let (data_dir, config_error) = match cluster.read_setting("data_directory") {
+            Ok(path) => (Some(PathBuf::from(path)), None),
+            Err(SettingError::NoSuchCluster(_)) => (None, None),
+            Err(error @ SettingError::Unreadable { .. }) => (None, Some(error.into())),
+        };
+        let replica_file = data_dir.as_deref().map(ReplicaFile::find).transpose()?.flatten();
+
         Ok(Self {
-            is_standby: data.as_ref().map_or(Ok(false), |data| exists(&data.join("standby.signal")))?,
-            is_finished_replica: copy_file.map(|file| file.has_complete_files),
-            version: version.and_then(|version| Some(version.split_whitespace().nth(2)?.to_owned())),
-            libc: ask("getconf", "GNU_LIBC_VERSION")?.trim().to_owned(),
-            locales: ask("locale", "-a")?.lines().map(str::to_owned).collect(),
-            port: cluster.read_setting("port").ok().and_then(|port| port.parse().ok()),
-            config_error: fault,
-            system_identifier: data
+            is_standby: data_dir
                 .as_ref()
-                .and_then(|data| cluster.read_control_data(data).ok())
+                .map_or(Ok(false), |data_dir| exists(&data_dir.join("standby.signal")))?,
+            is_finished_replica: replica_file.map(|file| file.has_complete_files),
+            version: version_line.and_then(|line| Some(line.split_whitespace().nth(2)?.to_owned())),
+            libc: run("getconf", "GNU_LIBC_VERSION")?.trim().to_owned(),
+            locales: run("locale", "-a")?.lines().map(str::to_owned).collect(),
+            port: cluster.read_setting("port").ok().and_then(|port| port.parse().ok()),
+            config_error,
+            system_identifier: data_dir
+                .as_ref()
+                .and_then(|data_dir| cluster.read_control_data(data_dir).ok())
                 .map(|control| control.system_id),
-            has_user_data: data.as_deref().map_or(Ok(false), has_user_data)?,
+            has_user_data: data_dir.as_deref().map_or(Ok(false), has_user_data)?,
             is_running: cluster.is_running()?,
-            data_folder: data,
+            data_folder: data_dir,
         })
     }
 
-    /// SAFE-13: whether this is an earlier replica of the database on `origin`, which may have writes that `origin` lacks.
+    /// Whether this is a leftover replica of the database on `origin`. SAFE-13: such a replica may have
+    /// acknowledged writes that `origin` lacks, so it must not be overwritten without asking.
     pub fn is_earlier_replica_of(&self, origin: &Self) -> bool {
         // A running standby that an administrator has set up has no writes of its own.
         let is_streaming = self.is_running && self.is_standby && origin.is_running && !origin.is_standby;
@@ -86,8 +92,9 @@ impl DatabaseFacts {
     }
 }
 
-/// Whether a locale is among those that `locale -a` lists, where `de_DE.UTF-8` is `de_DE.utf8`.
+/// Whether `locale` is among the `installed` ones. `locale -a` lists `de_DE.UTF-8` as `de_DE.utf8`, so case
+/// and hyphens are ignored.
 pub fn has_locale(installed: &[String], locale: &str) -> bool {
-    let plain = |locale: &str| locale.to_lowercase().replace('-', "");
-    ["C", "POSIX"].contains(&locale) || installed.iter().any(|other| plain(other) == plain(locale))
+    let normalise = |locale: &str| locale.to_lowercase().replace('-', "");
+    ["C", "POSIX"].contains(&locale) || installed.iter().any(|other| normalise(other) == normalise(locale))
 }

@@ -1,4 +1,8 @@
-//! Whether the settings of the database on this host allow copies, and what it needs of the other hosts.
+//! Examines the *origin*, the existing PostgreSQL database that is about to be replicated.
+//!
+//! This checks whether the origin's settings allow replication, and works out what the database requires of
+//! each host: a port, disk space, libraries, certificates and folders. An *objection* stops the setup, while
+//! a warning is only shown.
 
 mod contents;
 
@@ -14,205 +18,255 @@ use palisade_postgres::{DataFolders, PgCluster, folder_size, is_mount_point};
 use super::requirements::{DatabaseFolder, DatabaseRequirements, SSL_KEY_SETTING, SetupFindings};
 use crate::postgres::required_settings::{self, BASE_BACKUP_SENDERS, STARTUP_SETTINGS};
 
-/// Settings that should be on, each with what happens otherwise.
-const ADVISED: [(&str, &str); 2] = [
+/// Settings that should be on, each with the risk of turning it off.
+const RECOMMENDED_SETTINGS: [(&str, &str); 2] = [
     ("fsync", "a power failure can destroy all replicas"),
     ("full_page_writes", "a lost host that returns always gets a copy of all data"),
 ];
-/// Settings that Palisade writes into `conf.d`, and that take effect only with a start.
-const OWN: [(&str, &str); 2] = [("listen_addresses", "*"), ("wal_log_hints", "on")];
-/// A setting without a meaning, which shows that a file is read.
-const MARK: &str = "palisade.check";
-const LIBRARIES: [&str; 2] = ["shared_preload_libraries", "session_preload_libraries"];
-const SSL_FILES: [&str; 6] =
+/// Settings that Palisade writes into `conf.d`, and that take effect only when the server starts.
+const PALISADE_SETTINGS: [(&str, &str); 2] = [("listen_addresses", "*"), ("wal_log_hints", "on")];
+/// A dummy setting. If PostgreSQL knows its value, it has read the file that sets it.
+const PROBE_SETTING: &str = "palisade.check";
+const LIBRARY_SETTINGS: [&str; 2] = ["shared_preload_libraries", "session_preload_libraries"];
+const SSL_FILE_SETTINGS: [&str; 6] =
     ["ssl_cert_file", SSL_KEY_SETTING, "ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
-/// The jobs cannot write below these folders (`ProtectSystem=full`).
+/// Palisade's background jobs cannot write below these folders, because their units have
+/// `ProtectSystem=full`.
 const READ_ONLY_FOR_JOBS: [&str; 3] = ["/usr", "/etc", "/boot"];
 
-/// The database on this host.
+/// The result of [`examine`].
 #[derive(Debug, Default)]
 pub struct OriginDatabase {
-    /// About its settings and its content.
+    /// Objections and warnings about the database's settings and content.
     pub findings: SetupFindings,
-    /// What it needs of this host.
+    /// What the database requires of this host.
     pub local_requirements: DatabaseRequirements,
-    /// What it needs of the other hosts.
+    /// What the database requires of the other hosts.
     pub peer_requirements: DatabaseRequirements,
-    /// The locales of its databases and settings.
+    /// The locales that its databases and settings use.
     pub locales: Vec<String>,
 }
 
-/// Looks at the database that is to get so many `copies` on other hosts.
-pub fn examine(cluster: &PgCluster, copies: usize) -> Result<OriginDatabase, String> {
+/// Examines the database on this host, which is to get `replica_count` replicas on other hosts.
+pub fn examine(cluster: &PgCluster, replica_count: usize) -> Result<OriginDatabase, String> {
     let data = cluster.data_dir()?;
     let mut findings = check_settings(cluster, &data)?;
-    findings.objections.extend(overridden(cluster)?);
+    findings.objections.extend(find_overridden_settings(cluster)?);
     let contents = contents::examine(cluster, &mut findings);
-    let (senders, needed) = (
-        cluster.read_setting("max_wal_senders")?,
-        contents.replication_connections + copies * BASE_BACKUP_SENDERS,
-    );
+
+    let senders = cluster.read_setting("max_wal_senders")?;
+    let needed = contents.replication_connections + replica_count * BASE_BACKUP_SENDERS;
     if senders.parse::<usize>().is_ok_and(|senders| senders < needed) {
         findings.objections.push(format!(
             "`max_wal_senders` is {senders}, and the replicas need {needed}. Write `max_wal_senders = {}` in postgresql.conf",
             needed.max(10)
         ));
     }
+
     let mut locales = contents.locales;
     for name in ["lc_messages", "lc_monetary", "lc_numeric", "lc_time"] {
-        locales.extend(
-            Some(cluster.read_setting(name)?).filter(|one| !one.is_empty() && !locales.contains(one)),
-        );
+        let locale = cluster.read_setting(name)?;
+        if !locale.is_empty() && !locales.contains(&locale) {
+            locales.push(locale);
+        }
     }
-    let mut needs = needs(cluster, &data)?;
-    needs.files.extend(contents.included_files.into_iter().map(|file| ("include".to_owned(), file)));
-    let mut needs_there = needs.clone();
-    let (config, real) = (cluster.config_folder(), |path: &Path| path.parent()?.canonicalize().ok());
-    let is_copied = |file: &Path| {
-        let is_in = |folder: &Path| {
-            real(file).zip(folder.canonicalize().ok()).is_some_and(|(its, folder)| its.starts_with(folder))
-        };
-        is_in(&config) || (is_in(&data) && !file.is_symlink())
-    };
-    needs_there.files.retain(|(_, file)| !is_copied(file));
+
+    let mut requirements = read_requirements(cluster, &data)?;
+    requirements.files.extend(contents.included_files.into_iter().map(|file| ("include".to_owned(), file)));
+    // Files in the configuration folder or the data directory are copied, so the other hosts need not have
+    // them yet.
+    let config = cluster.config_folder();
+    let is_copied = |file: &Path| is_inside(file, &config) || (is_inside(file, &data) && !file.is_symlink());
+    let mut peer_requirements = requirements.clone();
+    peer_requirements.files.retain(|(_, file)| !is_copied(file));
+
     Ok(OriginDatabase {
         findings,
-        local_requirements: DatabaseRequirements { is_origin: true, ..needs },
-        peer_requirements: needs_there,
+        local_requirements: DatabaseRequirements { is_origin: true, ..requirements },
+        peer_requirements,
         locales,
     })
 }
 
+/// Whether `file` is below `folder`, after resolving all links except the file itself.
+fn is_inside(file: &Path, folder: &Path) -> bool {
+    let Some(Ok(parent)) = file.parent().map(Path::canonicalize) else { return false };
+    folder.canonicalize().is_ok_and(|folder| parent.starts_with(folder))
+}
+
 fn check_settings(cluster: &PgCluster, data: &Path) -> Result<SetupFindings, String> {
-    let mut found = SetupFindings::default();
-    for (name, danger) in ADVISED {
+    let mut findings = SetupFindings::default();
+    for (name, risk) in RECOMMENDED_SETTINGS {
         if cluster.read_setting(name)? == "off" {
-            found.warnings.push(format!("`{name}` is off, so {danger}"));
+            findings.warnings.push(format!("`{name}` is off, so {risk}"));
         }
     }
+
     let standbys = cluster.read_setting("synchronous_standby_names")?;
     if !standbys.is_empty() && !standbys.contains("palisade") {
-        found.warnings.push(format!(
+        findings.warnings.push(format!(
             "Palisade sets `synchronous_standby_names`, so commits no longer wait for {standbys}"
         ));
     }
+
     for name in required_settings::PATH_SETTINGS {
-        found.objections.extend(required_settings::path_problem(
+        findings.objections.extend(required_settings::path_problem(
             cluster,
             data,
             name,
             &cluster.read_setting(name)?,
         ));
     }
+
     if let Some(folder) = READ_ONLY_FOR_JOBS
         .into_iter()
         .find(|folder| data.canonicalize().is_ok_and(|data| data.starts_with(folder)))
     {
-        found.warnings.push(format!(
+        findings.warnings.push(format!(
             "`palisade restore` cannot write below {folder}. Add `ReadWritePaths={}` by `systemctl edit palisade-job@.service` on each host",
             data.parent().unwrap_or(data).display()
         ));
     }
-    Ok(found)
+    Ok(findings)
 }
 
-/// Why the settings of Palisade would not take effect. A file lies beside the place of those settings while PostgreSQL is asked.
-fn overridden(cluster: &PgCluster) -> Result<Vec<String>, String> {
-    let trial = cluster.config_folder().join(palisade_postgres::files::INCLUDE_TEST_SETTINGS_FILE);
-    let text: String =
-        OWN.iter().chain(&[(MARK, "on")]).map(|(name, value)| format!("{name} = '{value}'\n")).collect();
-    drop(GeneratedFiles(&cluster.config_folder()).remove(&trial));
-    let written = File::create_new(&trial).and_then(|mut file| {
+/// Returns an objection for each reason why Palisade's settings would not take effect. To find out, this
+/// writes them to a temporary file in `conf.d`, and asks PostgreSQL for the resulting values.
+fn find_overridden_settings(cluster: &PgCluster) -> Result<Vec<String>, String> {
+    let probe_file = cluster.config_folder().join(palisade_postgres::files::INCLUDE_TEST_SETTINGS_FILE);
+    let text: String = PALISADE_SETTINGS
+        .iter()
+        .chain(&[(PROBE_SETTING, "on")])
+        .map(|(name, value)| format!("{name} = '{value}'\n"))
+        .collect();
+    drop(GeneratedFiles(&cluster.config_folder()).remove(&probe_file));
+    let write_result = File::create_new(&probe_file).and_then(|mut file| {
         file.set_permissions(Permissions::from_mode(0o644))?;
         file.write_all(text.as_bytes())
     });
-    let (is_read, values) =
-        (cluster.read_setting(MARK).is_ok(), STARTUP_SETTINGS.map(|(name, _)| cluster.read_setting(name)));
-    drop(GeneratedFiles(&cluster.config_folder()).remove(&trial));
-    if let Some(error) = written.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
-        return Err(format!("{}: {error}", trial.display()));
+    let is_conf_d_included = cluster.read_setting(PROBE_SETTING).is_ok();
+    let values = STARTUP_SETTINGS.map(|(name, _)| cluster.read_setting(name));
+    drop(GeneratedFiles(&cluster.config_folder()).remove(&probe_file));
+
+    // `NotFound` means that `conf.d` is missing, which is reported below.
+    if let Err(error) = write_result
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        return Err(format!("{}: {error}", probe_file.display()));
     }
-    if !is_read {
+    if !is_conf_d_included {
         return Ok(vec![format!(
             "PostgreSQL {cluster} does not read the folder conf.d. Create it beside postgresql.conf, and add the line `include_dir = 'conf.d'` at the end of that file"
         )]);
     }
-    let mut found = Vec::new();
+
+    let mut objections = Vec::new();
     for ((name, wanted), value) in STARTUP_SETTINGS.into_iter().zip(values) {
         let value = value?;
         if required_settings::is_forbidden_setting(name, &value) {
-            found.push(format!(
+            objections.push(format!(
                 "Palisade needs `{name} = '{wanted}'`, but a line sets it to '{value}'. Remove that line. `select * from pg_file_settings where name = '{name}'` shows its file"
             ));
         }
     }
-    Ok(found)
+    Ok(objections)
 }
 
-fn needs(cluster: &PgCluster, data: &Path) -> Result<DatabaseRequirements, String> {
-    let places = DataFolders::read(data)?;
+fn read_requirements(cluster: &PgCluster, data: &Path) -> Result<DatabaseRequirements, String> {
+    let data_folders = DataFolders::read(data)?;
     let port = cluster
         .read_setting("port")?
         .parse()
         .map_err(|error| format!("the port of PostgreSQL {cluster}: {error}"))?;
+
     let wal = data.join("pg_wal");
-    let (wal_bytes, is_apart) = (folder_size(&wal), places.wal.is_some() || is_mount_point(&wal));
+    let wal_bytes = folder_size(&wal);
+    let is_wal_separate = data_folders.wal.is_some() || is_mount_point(&wal);
     let mut tablespaces = Vec::new();
-    for location in places.tablespaces.values() {
+    for location in data_folders.tablespaces.values() {
         let bytes = cluster.tablespace_folders(location)?.iter().map(|folder| folder_size(folder)).sum();
         tablespaces.push(DatabaseFolder { path: location.clone(), bytes });
     }
-    let list = |name: &str| -> Result<Vec<String>, String> {
-        let text = cluster.read_setting(name)?;
-        Ok(text
-            .split(',')
-            .map(|one| one.trim().trim_matches('"').to_owned())
-            .filter(|one| !one.is_empty())
-            .collect())
-    };
-    let (mut files, mut folders) = (Vec::new(), Vec::new());
-    for name in LIBRARIES {
-        files.extend(list(name)?.iter().map(|library| (name.to_owned(), library_file(cluster, library))));
-    }
-    let has_ssl = cluster.read_setting("ssl")? == "on";
-    for name in SSL_FILES.into_iter().filter(|_| has_ssl) {
-        let file = cluster.read_setting(name)?;
-        files.extend((!file.is_empty()).then(|| (name.to_owned(), data.join(file))));
-    }
-    let logs = (cluster.read_setting("logging_collector")? == "on").then_some("log_directory");
-    for name in logs.into_iter().chain(["unix_socket_directories"]) {
-        let outside = list(name)?
-            .into_iter()
-            .map(PathBuf::from)
-            .filter(|one| one.is_absolute() && !one.starts_with(data));
-        folders.extend(outside.map(|folder| (name.to_owned(), folder)));
-    }
+
+    let files = required_files(cluster, data)?;
+    let folders = required_folders(cluster, data)?;
     Ok(DatabaseRequirements {
         port,
         data: DatabaseFolder {
             path: cluster.read_setting("data_directory")?.into(),
-            bytes: folder_size(data).saturating_sub(if is_apart { 0 } else { wal_bytes }),
+            bytes: folder_size(data).saturating_sub(if is_wal_separate { 0 } else { wal_bytes }),
         },
         wal_bytes,
         tablespaces,
-        wal_folder: places.wal,
+        wal_folder: data_folders.wal,
         files,
         folders,
         is_origin: false,
     })
 }
 
-/// The file that PostgreSQL loads for the name of a library (PostgreSQL's manual, "Dynamic Loading").
+/// Returns the libraries and TLS files that the server reads, each with the setting that names it.
+fn required_files(cluster: &PgCluster, data: &Path) -> Result<Vec<(String, PathBuf)>, String> {
+    let mut files = Vec::new();
+    for name in LIBRARY_SETTINGS {
+        for library in read_list_setting(cluster, name)? {
+            files.push((name.to_owned(), library_file(cluster, &library)));
+        }
+    }
+    if cluster.read_setting("ssl")? == "on" {
+        for name in SSL_FILE_SETTINGS {
+            let file = cluster.read_setting(name)?;
+            if !file.is_empty() {
+                files.push((name.to_owned(), data.join(file)));
+            }
+        }
+    }
+    Ok(files)
+}
+
+/// Returns the folders outside the data directory that the server writes to, each with the setting that names
+/// it.
+fn required_folders(cluster: &PgCluster, data: &Path) -> Result<Vec<(String, PathBuf)>, String> {
+    let mut settings = Vec::new();
+    if cluster.read_setting("logging_collector")? == "on" {
+        settings.push("log_directory");
+    }
+    settings.push("unix_socket_directories");
+
+    let mut folders = Vec::new();
+    for name in settings {
+        for folder in read_list_setting(cluster, name)?.into_iter().map(PathBuf::from) {
+            if folder.is_absolute() && !folder.starts_with(data) {
+                folders.push((name.to_owned(), folder));
+            }
+        }
+    }
+    Ok(folders)
+}
+
+/// Reads a setting whose value is a comma-separated list.
+fn read_list_setting(cluster: &PgCluster, name: &str) -> Result<Vec<String>, String> {
+    let value = cluster.read_setting(name)?;
+    let items = value.split(',').map(|item| item.trim().trim_matches('"').to_owned());
+    Ok(items.filter(|item| !item.is_empty()).collect())
+}
+
+/// Returns the file that PostgreSQL loads for `library`, following "Dynamic Loading" in its manual.
 fn library_file(cluster: &PgCluster, library: &str) -> PathBuf {
-    let own = format!("/usr/lib/postgresql/{}/lib", cluster.version);
-    let path = cluster.read_setting("dynamic_library_path").unwrap_or_default();
-    let folders = if library.contains('/') { vec![""] } else { path.split(':').collect() };
-    let file = |folder: &str, ending: &str| {
-        Path::new(&folder.replace("$libdir", &own)).join(library.replace("$libdir", &own) + ending)
+    let libdir = format!("/usr/lib/postgresql/{}/lib", cluster.version);
+    let search_path = cluster.read_setting("dynamic_library_path").unwrap_or_default();
+    let folders = if library.contains('/') { vec![""] } else { search_path.split(':').collect() };
+    let candidate = |folder: &str, suffix: &str| {
+        Path::new(&folder.replace("$libdir", &libdir)).join(library.replace("$libdir", &libdir) + suffix)
     };
-    let mut files =
-        ["", ".so"].into_iter().flat_map(|ending| folders.iter().map(move |folder| (*folder, ending)));
-    files
-        .find_map(|(folder, ending)| Some(file(folder, ending)).filter(|file| file.is_file()))
-        .unwrap_or_else(|| file(&own, ".so"))
+
+    for suffix in ["", ".so"] {
+        for folder in &folders {
+            let file = candidate(folder, suffix);
+            if file.is_file() {
+                return file;
+            }
+        }
+    }
+    candidate(&libdir, ".so")
 }

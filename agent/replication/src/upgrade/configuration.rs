@@ -1,4 +1,7 @@
-//! The configuration of the new cluster is a copy of the previous one, with the new paths. PostgreSQL then says whether the copy is right.
+//! Creates the configuration of the new cluster in a major upgrade of PostgreSQL.
+//!
+//! The old cluster's files are copied, and the paths and names that refer to the old cluster are replaced as
+//! plain text. PostgreSQL is then asked whether the result points to the new data directory.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -10,10 +13,10 @@ use palisade_postgres::PgCluster;
 use palisade_postgres::files::{AUTO_CONF_FILE, ConfigFileOwnership};
 
 use super::data::remove;
-use super::{UpgradeRecord, with_path};
+use super::{MajorUpgrade, UpgradeRecord, with_path};
 
-/// Settings whose file may lie in the data directory. `pg_upgrade` copies none of them.
-const FILES: [&str; 7] = [
+/// Settings that name a file which may be in the data directory. `pg_upgrade` copies none of these files.
+const FILE_SETTINGS: [&str; 7] = [
     "hba_file",
     "ident_file",
     "ssl_cert_file",
@@ -22,21 +25,24 @@ const FILES: [&str; 7] = [
     "ssl_crl_file",
     "ssl_dh_params_file",
 ];
-/// No configuration has more folders inside each other (SAFE-12).
+/// The deepest nesting of folders that is copied, which bounds the recursion (SAFE-12).
 const DEPTH_MAX: usize = 8;
 
-/// The texts that name the previous cluster, each with its replacement.
-struct Names(Vec<(String, String)>);
+/// The strings that identify the old cluster, each with its counterpart for the new cluster.
+struct Replacements(Vec<(String, String)>);
 
-/// Makes the configuration of the new cluster, whose empty data exists.
+/// Creates the new cluster's configuration. Its empty data directory must already exist.
 pub(super) fn copy(record: &UpgradeRecord) -> Result<(), String> {
-    let (old, new, data) = (&record.upgrade.old, &record.upgrade.new, &record.folders.data);
-    let names = Names::of(old, new, data)?;
-    copy_tree(&old.config_folder(), &new.config_folder(), Path::new(""), &names, DEPTH_MAX)?;
+    let MajorUpgrade { old, new, .. } = &record.upgrade;
+    let data = &record.folders.data;
+    let replacements = Replacements::between(old, new, data)?;
+    copy_tree(&old.config_folder(), &new.config_folder(), Path::new(""), &replacements, DEPTH_MAX)?;
     copy_config_in_data_folder(record, data)?;
-    let found =
-        new.read_setting("data_directory").map_err(|why| format!("{why}. Correct the setting in {old}"))?;
-    if Path::new(&found) != data {
+
+    let configured_data_dir = new
+        .read_setting("data_directory")
+        .map_err(|error| format!("{error}. Correct the setting in {old}"))?;
+    if Path::new(&configured_data_dir) != data {
         return Err(format!(
             "`data_directory` of {old} is set outside of {}, so the new cluster would use the same data. Set it in postgresql.conf",
             old.config_folder().display()
@@ -45,32 +51,46 @@ pub(super) fn copy(record: &UpgradeRecord) -> Result<(), String> {
     Ok(())
 }
 
-/// Copies the configuration in the previous data directory to `into`, which is or becomes the new one.
-pub(super) fn copy_config_in_data_folder(record: &UpgradeRecord, into: &Path) -> Result<(), String> {
-    let (old, new, data) = (&record.upgrade.old, &record.upgrade.new, &record.folders.data);
-    let (names, before) = (Names::of(old, new, data)?, old.data_dir()?);
-    let named = FILES.into_iter().map(|name| old.read_setting(name)).collect::<Result<Vec<_>, _>>()?;
-    for file in named.iter().map(String::as_str).chain([AUTO_CONF_FILE]).map(|file| before.join(file)) {
-        let Ok(inside) = file.strip_prefix(&before) else { continue };
+/// Copies the configuration files in the old data directory to `destination`, which is the new data directory
+/// or its staging folder.
+pub(super) fn copy_config_in_data_folder(record: &UpgradeRecord, destination: &Path) -> Result<(), String> {
+    let MajorUpgrade { old, new, .. } = &record.upgrade;
+    let replacements = Replacements::between(old, new, &record.folders.data)?;
+    let old_data = old.data_dir()?;
+    let configured_files =
+        FILE_SETTINGS.into_iter().map(|name| old.read_setting(name)).collect::<Result<Vec<_>, _>>()?;
+
+    for file in
+        configured_files.iter().map(String::as_str).chain([AUTO_CONF_FILE]).map(|file| old_data.join(file))
+    {
+        let Ok(relative_path) = file.strip_prefix(&old_data) else { continue };
         if !file::exists(&file)? || file.is_dir() {
             continue;
         }
-        let target = into.join(inside);
-        fs::create_dir_all(target.parent().unwrap_or(into)).map_err(with_path(&target))?;
+        let target = destination.join(relative_path);
+        fs::create_dir_all(target.parent().unwrap_or(destination)).map_err(with_path(&target))?;
         remove(record, &target)?;
-        copy_tree(&file, &target, inside, &names, 0)?;
+        copy_tree(&file, &target, relative_path, &replacements, 0)?;
     }
     Ok(())
 }
 
-/// `inside` is the path of `from` within the configuration.
-fn copy_tree(from: &Path, to: &Path, inside: &Path, names: &Names, depth_left: usize) -> Result<(), String> {
-    let found = fs::symlink_metadata(from).map_err(with_path(from))?;
-    // The folder of the configuration may itself be a link.
-    if found.is_symlink() && depth_left < DEPTH_MAX {
+/// Copies a file, link or folder, and applies `replacements` to the content. Files that Palisade generates
+/// are skipped. `relative_path` is the path of `from` within the configuration.
+fn copy_tree(
+    from: &Path,
+    to: &Path,
+    relative_path: &Path,
+    replacements: &Replacements,
+    depth_left: usize,
+) -> Result<(), String> {
+    let metadata = fs::symlink_metadata(from).map_err(with_path(from))?;
+    // The top-level folder may itself be a link, which is followed instead of copied.
+    if metadata.is_symlink() && depth_left < DEPTH_MAX {
         let target = fs::read_link(from).map_err(with_path(from))?;
-        return symlink(names.replaced(&target.to_string_lossy()), to).map_err(with_path(to));
+        return symlink(replacements.apply(&target.to_string_lossy()), to).map_err(with_path(to));
     }
+
     if from.is_dir() {
         let depth_left =
             depth_left.checked_sub(1).ok_or_else(|| format!("{} is nested too deeply", from.display()))?;
@@ -79,31 +99,35 @@ fn copy_tree(from: &Path, to: &Path, inside: &Path, names: &Names, depth_left: u
             .map_err(with_path(to))?;
         for entry in file::entries(from) {
             let name = entry?.file_name();
-            let inside = inside.join(&name);
-            if ConfigFileOwnership::from_path(&inside) != ConfigFileOwnership::Generated {
-                copy_tree(&from.join(&name), &to.join(&name), &inside, names, depth_left)?;
+            let relative_path = relative_path.join(&name);
+            if ConfigFileOwnership::from_path(&relative_path) != ConfigFileOwnership::Generated {
+                copy_tree(&from.join(&name), &to.join(&name), &relative_path, replacements, depth_left)?;
             }
         }
         return File::open(to).and_then(|folder| folder.sync_all()).map_err(with_path(to));
     }
+
     let content = fs::read(from).map_err(with_path(from))?;
-    // A comment in another encoding stays as it is.
-    let pieces = content
+    // Bytes that are not UTF-8, such as a comment in another encoding, are copied unchanged.
+    let chunks = content
         .utf8_chunks()
-        .flat_map(|piece| [names.replaced(piece.valid()).into_bytes(), piece.invalid().to_vec()]);
-    // PostgreSQL accepts a key of root that its group can read, but not such a key of its own.
-    let mode = if found.uid() == 0 && found.mode() & 0o004 == 0 { 0o600 } else { found.mode() & 0o777 };
+        .flat_map(|chunk| [replacements.apply(chunk.valid()).into_bytes(), chunk.invalid().to_vec()]);
+    // PostgreSQL accepts a group-readable key only if root owns it, and the copy will belong to `postgres`.
+    let mode =
+        if metadata.uid() == 0 && metadata.mode() & 0o004 == 0 { 0o600 } else { metadata.mode() & 0o777 };
     let mut file = File::options().write(true).create_new(true).mode(mode).open(to).map_err(with_path(to))?;
-    file.write_all(&pieces.flatten().collect::<Vec<u8>>())
+    file.write_all(&chunks.flatten().collect::<Vec<u8>>())
         .and_then(|()| file.sync_all())
         .map_err(with_path(to))
 }
 
-impl Names {
-    fn of(old: &PgCluster, new: &PgCluster, data: &Path) -> Result<Self, String> {
-        let all = |cluster: &PgCluster, data: &Path| {
+impl Replacements {
+    fn between(old: &PgCluster, new: &PgCluster, data: &Path) -> Result<Self, String> {
+        let identifying_strings = |cluster: &PgCluster, data: &Path| {
             let PgCluster { version, name } = cluster;
-            let (config, data) = (cluster.config_folder(), data.components().as_path());
+            let config = cluster.config_folder();
+            // This strips a trailing slash.
+            let data = data.components().as_path();
             [
                 config.display().to_string(),
                 data.display().to_string(),
@@ -111,18 +135,30 @@ impl Names {
                 format!("'{cluster}"),
             ]
         };
-        Ok(Self(all(old, &old.data_dir()?).into_iter().zip(all(new, data)).collect()))
+        Ok(Self(
+            identifying_strings(old, &old.data_dir()?)
+                .into_iter()
+                .zip(identifying_strings(new, data))
+                .collect(),
+        ))
     }
 
-    /// Replaces only whole names, so `15/main2` stays.
-    fn replaced(&self, text: &str) -> String {
-        let goes_on =
+    /// Replaces only whole names. For example, replacing `15/main` leaves `15/main2` unchanged.
+    fn apply(&self, text: &str) -> String {
+        let continues_name =
             |rest: &str| rest.starts_with(|next: char| next.is_alphanumeric() || "._-".contains(next));
-        self.0.iter().fold(text.to_owned(), |text, (old, new)| {
+
+        let mut text = text.to_owned();
+        for (old, new) in &self.0 {
             let mut pieces = text.split(old.as_str());
-            let first = pieces.next().unwrap_or_default().to_owned();
-            pieces.fold(first, |done, rest| done + if goes_on(rest) { old } else { new } + rest)
-        })
+            let mut result = pieces.next().unwrap_or_default().to_owned();
+            for rest in pieces {
+                result.push_str(if continues_name(rest) { old } else { new });
+                result.push_str(rest);
+            }
+            text = result;
+        }
+        text
     }
 }
 
@@ -131,21 +167,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_files_of_a_host_are_copied_and_those_of_palisade_are_not() {
+    fn host_specific_files_are_copied_but_generated_files_are_not() {
         let dir = tempfile::tempdir().unwrap();
-        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+        let old = dir.path().join("old");
+        let new = dir.path().join("new");
         let files =
             ["palisade-host.crt", "conf.d/palisade-host.conf", "conf.d/palisade.conf", "palisade-mixed"];
         fs::create_dir_all(old.join("conf.d")).unwrap();
-        files.iter().for_each(|file| fs::write(old.join(file), "").unwrap());
-        copy_tree(&old, &new, Path::new(""), &Names(Vec::new()), DEPTH_MAX).unwrap();
+        for file in files {
+            fs::write(old.join(file), "").unwrap();
+        }
+        copy_tree(&old, &new, Path::new(""), &Replacements(Vec::new()), DEPTH_MAX).unwrap();
         assert_eq!(files.map(|file| new.join(file).exists()), [true, true, false, false]);
     }
 
     #[test]
-    fn the_path_of_another_cluster_stays() {
-        let names = Names(vec![("/srv/15/main".to_owned(), "/srv/17/main".to_owned())]);
+    fn the_path_of_another_cluster_is_not_replaced() {
+        let replacements = Replacements(vec![("/srv/15/main".to_owned(), "/srv/17/main".to_owned())]);
         let text = "a = '/srv/15/main'\nb = '/srv/15/main/key'\nc = '/srv/15/main2'\nd = /srv/15/main";
-        assert_eq!(names.replaced(text), text.replace("/15/", "/17/").replace("17/main2", "15/main2"));
+        assert_eq!(replacements.apply(text), text.replace("/15/", "/17/").replace("17/main2", "15/main2"));
     }
 }

@@ -1,4 +1,8 @@
-//! Where the upgraded data lies on this host, and whether it has room there.
+//! Chooses and checks the folders of the new cluster in a major upgrade of PostgreSQL.
+//!
+//! The new folders are placed next to the old ones, with the new version in their paths. Before anything in
+//! them is deleted, [`UpgradeFolders::verify_ownership`] checks that they still hold the cluster that the
+//! upgrade created.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,13 +18,13 @@ use serde::{Deserialize, Serialize};
 
 use super::with_path;
 
-/// For the empty cluster, and the WAL of the upgrade.
+/// Extra space for the empty cluster, and for the WAL that the upgrade writes.
 const SPARE_BYTES: u64 = 256 << 20;
 
-/// In the empty data that the upgrade has made.
-const MARK: &str = ".palisade-upgrade";
+/// This file identifies the empty data directory as one that the upgrade has created.
+const UPGRADE_MARKER: &str = ".palisade-upgrade";
 
-/// The folders of the new cluster. None of them has existed before the upgrade.
+/// The folders of the new cluster. None of them existed before the upgrade.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct UpgradeFolders {
     pub(super) data: PathBuf,
@@ -32,51 +36,57 @@ impl UpgradeFolders {
     pub(super) fn plan(old: &PgCluster, new: &PgCluster) -> Result<Self, String> {
         let data = old.data_dir()?;
         Ok(Self {
-            data: successor(&data, old, new),
-            wal: own_wal(&data).map(|wal| successor(&wal, old, new)),
+            data: path_for_new_version(&data, old, new),
+            wal: linked_wal_folder(&data).map(|wal| path_for_new_version(&wal, old, new)),
         })
     }
 
-    /// `pg_upgrade` works here, where no agent looks.
+    /// The folder in which `pg_upgrade` works, so that the agent never sees half-converted data.
     pub(super) fn staging_folder(&self) -> PathBuf {
         self.data.with_added_extension("palisade-upgrade")
     }
 
-    /// Fails if a folder exists, is not on a disk of the same kind as before, or lacks room.
+    /// Fails if a folder already exists, would lose the dedicated disk that its predecessor has, or lacks
+    /// space.
     pub(super) fn check(&self, old: &PgCluster) -> Result<(), String> {
         let data = old.data_dir()?;
-        if let Some(taken) =
+        if let Some(existing_path) =
             [&self.data, &self.staging_folder()].into_iter().chain(&self.wal).find(|path| path.exists())
         {
             return Err(format!(
                 "the new cluster needs the folder {}, which exists already. Move it away",
-                taken.display()
+                existing_path.display()
             ));
         }
-        for (before, after) in
-            [(data.clone(), &self.data)].into_iter().chain(own_wal(&data).zip(self.wal.as_ref()))
+        for (old_path, new_path) in
+            [(data.clone(), &self.data)].into_iter().chain(linked_wal_folder(&data).zip(self.wal.as_ref()))
         {
-            // Otherwise the data would leave its own disk without a word.
-            let around =
-                before.ancestors().find(|folder| after.starts_with(folder)).unwrap_or(Path::new("/"));
-            if device(after) == device(around) && device(&before) != device(around) {
+            // Data on a dedicated disk must not move silently to the file system that contains the mount
+            // point.
+            let common_ancestor =
+                old_path.ancestors().find(|folder| new_path.starts_with(folder)).unwrap_or(Path::new("/"));
+            if device(new_path) == device(common_ancestor) && device(&old_path) != device(common_ancestor) {
                 return Err(format!(
                     "{} is on a disk of its own, and {} would not be. Mount a disk at {}, and give it to the user postgres",
-                    before.display(),
-                    after.display(),
-                    after.parent().unwrap_or(after).display()
+                    old_path.display(),
+                    new_path.display(),
+                    new_path.parent().unwrap_or(new_path).display()
                 ));
             }
         }
-        let mut needs: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
-        let spaces = tablespaces(&data, old)?;
-        for (before, after) in spaces.iter().map(|space| (space, space)).chain([(&data, &self.data)]) {
-            needs.entry(device(after)).or_insert((existing(after), SPARE_BYTES)).1 += bytes_to_copy(before);
+        let mut needed_by_device: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
+        let old_tablespaces = tablespaces(&data, old)?;
+        for (old_path, new_path) in
+            old_tablespaces.iter().map(|tablespace| (tablespace, tablespace)).chain([(&data, &self.data)])
+        {
+            let folder = nearest_existing_folder(new_path);
+            let (_, needed) = needed_by_device.entry(device(new_path)).or_insert((folder, SPARE_BYTES));
+            *needed += bytes_to_copy(old_path);
         }
-        needs.into_values().try_for_each(|(folder, needed)| has_room(folder, needed))
+        needed_by_device.into_values().try_for_each(|(folder, needed)| check_free_space(folder, needed))
     }
 
-    /// Makes the missing folders above those of the new cluster, for the owner of the previous data.
+    /// Creates the missing parents of the new cluster's folders, owned by PostgreSQL's user.
     pub(super) fn create_parents(&self, new: &PgCluster) -> Result<(), String> {
         let owner = nix::unistd::User::from_name(palisade_postgres::OWNER_USER).ok().flatten();
         let owner = owner.ok_or("the user postgres does not exist")?;
@@ -94,27 +104,30 @@ impl UpgradeFolders {
         Ok(())
     }
 
-    /// Marks the empty data, before its server has ever run.
+    /// Marks the empty data directory as ours. This must happen before its server first runs.
     pub(super) fn mark_empty_data(&self) -> Result<(), String> {
-        let mark = self.data.join(MARK);
+        let mark = self.data.join(UPGRADE_MARKER);
         fs::write(&mark, "").map_err(with_path(&mark))
     }
 
-    /// SAFE-14: fails if an administrator's cluster has taken the name or the folders of the one that the upgrade has made.
+    /// SAFE-14: Palisade deletes only what it has created. This fails if an administrator's cluster has taken
+    /// over the name or the folders of the cluster that the upgrade created.
     pub(super) fn verify_ownership<'a>(
         &'a self,
         old: &PgCluster,
         new: &'a PgCluster,
     ) -> Result<UpgradedCluster<'a>, String> {
-        let has = |name: &str| file::exists(&self.data.join(name));
-        let is_marked = has(MARK)? || has(REPLICA_FILE)?;
-        // The upgrade may have been interrupted before the mark, or have copied a setting that still names the previous data.
-        let has_content =
-            !is_marked && (has("postmaster.opts")? || has("backup_label")? || has_user_data(&self.data)?);
-        let is_elsewhere =
+        let contains = |name: &str| file::exists(&self.data.join(name));
+        let is_marked = contains(UPGRADE_MARKER)? || contains(REPLICA_FILE)?;
+        // A missing marker alone proves nothing, because the upgrade may have been interrupted before writing
+        // it.
+        let has_foreign_content = !is_marked
+            && (contains("postmaster.opts")? || contains("backup_label")? || has_user_data(&self.data)?);
+        // The old data directory is not foreign, because a copied setting may still point to it.
+        let is_foreign_data_dir =
             |data: PathBuf| data != self.data && old.data_dir().is_ok_and(|previous| previous != data);
-        if has_content
-            || new.read_setting("data_directory").is_ok_and(|data| is_elsewhere(data.into()))
+        if has_foreign_content
+            || new.read_setting("data_directory").is_ok_and(|data| is_foreign_data_dir(data.into()))
             || self.wal.as_ref().map_or(Ok(None), |wal| new.other_cluster_in(wal))?.is_some()
         {
             return Err(format!(
@@ -124,26 +137,28 @@ impl UpgradeFolders {
                 new.name
             ));
         }
-        Ok(UpgradedCluster { places: self, cluster: new })
+        Ok(UpgradedCluster { folders: self, cluster: new })
     }
 }
 
-/// Owns the folders of the cluster that an upgrade has made.
+/// Permission to delete the folders of the cluster that an upgrade has created.
 pub(super) struct UpgradedCluster<'a> {
-    places: &'a UpgradeFolders,
+    folders: &'a UpgradeFolders,
     cluster: &'a PgCluster,
 }
 
 impl UpgradedCluster<'_> {
-    /// The tablespaces come before the links that lead to them.
+    /// Lists the folders to delete. Tablespaces come before the data directory that links to them, so that an
+    /// interrupted deletion can still find them.
     fn data_folders(&self) -> Result<Vec<PathBuf>, ReadError> {
         let mut folders = Vec::new();
-        // Before it links to a tablespace, `pg_upgrade` checks that the tablespace has no folder of this version.
-        for data in [self.places.staging_folder(), self.places.data.clone()] {
+        // These tablespace folders are ours, because `pg_upgrade` links to a tablespace only if that has no
+        // folder of the new version yet.
+        for data in [self.folders.staging_folder(), self.folders.data.clone()] {
             folders.extend(tablespaces(&data, self.cluster)?);
             folders.push(data);
         }
-        folders.extend(self.places.wal.clone());
+        folders.extend(self.folders.wal.clone());
         Ok(folders)
     }
 
@@ -159,26 +174,26 @@ impl OwnershipCheck for UpgradedCluster<'_> {
     }
 }
 
-/// The path with the new version in it. A path without the version gets a folder beside it, on which a disk can be mounted.
-fn successor(path: &Path, old: &PgCluster, new: &PgCluster) -> PathBuf {
-    let (from, to) = (old.version.to_string(), new.version.to_string());
-    let parts: Vec<&std::ffi::OsStr> = path.iter().collect();
-    if let Some(at) = parts.iter().rposition(|part| **part == *from) {
-        return parts
-            .iter()
-            .enumerate()
-            .map(|(index, part)| if index == at { to.as_ref() } else { *part })
-            .collect();
+/// Replaces the old version in `path` with the new one. A path without the version gets a sibling folder, on
+/// which a disk can be mounted.
+fn path_for_new_version(path: &Path, old: &PgCluster, new: &PgCluster) -> PathBuf {
+    let from = old.version.to_string();
+    let to = new.version.to_string();
+    let mut parts: Vec<&std::ffi::OsStr> = path.iter().collect();
+    if let Some(version_part) = parts.iter_mut().rfind(|part| part.to_str() == Some(&from)) {
+        *version_part = to.as_ref();
+        return parts.into_iter().collect();
     }
-    // An earlier upgrade may have made such a path.
+    // Strip the suffix that an earlier upgrade may have added, so that suffixes do not pile up.
     let text = path.components().as_path().to_string_lossy().into_owned();
     let stem = text.strip_suffix(&format!("-{from}/{}", old.name)).unwrap_or(&text);
     Path::new(&format!("{stem}-{to}")).join(&new.name)
 }
 
-fn own_wal(data: &Path) -> Option<PathBuf> {
+/// Returns the target of `pg_wal` if it is a symbolic link.
+fn linked_wal_folder(data: &Path) -> Option<PathBuf> {
     let wal = data.join("pg_wal");
-    wal.canonicalize().ok().filter(|_| wal.is_symlink())
+    if wal.is_symlink() { wal.canonicalize().ok() } else { None }
 }
 
 /// The folders of this cluster's version in the tablespaces of a data directory.
@@ -190,21 +205,21 @@ fn tablespaces(data: &Path, cluster: &PgCluster) -> Result<Vec<PathBuf>, ReadErr
     Ok(folders)
 }
 
-fn existing(path: &Path) -> &Path {
+fn nearest_existing_folder(path: &Path) -> &Path {
     path.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("/"))
 }
 
 fn device(path: &Path) -> u64 {
-    fs::metadata(existing(path)).map_or(0, |found| found.dev())
+    fs::metadata(nearest_existing_folder(path)).map_or(0, |metadata| metadata.dev())
 }
 
-/// `pg_upgrade` copies no WAL.
+/// Returns the size of `folder` without its WAL, which `pg_upgrade` does not copy.
 fn bytes_to_copy(folder: &Path) -> u64 {
     let wal = folder.join("pg_wal");
     folder_size(folder).saturating_sub(if wal.is_symlink() { 0 } else { folder_size(&wal) })
 }
 
-fn has_room(folder: &Path, needed: u64) -> Result<(), String> {
+fn check_free_space(folder: &Path, needed: u64) -> Result<(), String> {
     let (free, _) = crate::files::free_and_total_bytes(folder)?;
     if free >= needed {
         return Ok(());
@@ -223,37 +238,41 @@ mod tests {
 
     #[test]
     fn safe_14_a_cluster_that_has_run_without_the_mark_is_not_ours() {
-        let (old, new) = ("15/test".parse().unwrap(), "17/test".parse().unwrap());
+        let old = "15/test".parse().unwrap();
+        let new = "17/test".parse().unwrap();
         for (files, is_ours) in [
             (&["PG_VERSION"][..], true),
-            (&["postmaster.opts", MARK], true),
+            (&["postmaster.opts", UPGRADE_MARKER], true),
             (&["postmaster.opts", REPLICA_FILE], true),
             (&["postmaster.opts", "PG_VERSION"], false),
             (&["backup_label", "PG_VERSION"], false),
         ] {
             let disk = tempfile::tempdir().unwrap();
-            let places = UpgradeFolders { data: disk.path().join("main"), wal: None };
-            fs::create_dir(&places.data).unwrap();
-            files.iter().for_each(|file| fs::write(places.data.join(file), "").unwrap());
+            let folders = UpgradeFolders { data: disk.path().join("main"), wal: None };
+            fs::create_dir(&folders.data).unwrap();
+            for file in files {
+                fs::write(folders.data.join(file), "").unwrap();
+            }
             assert_eq!(
-                places.verify_ownership(&old, &new).and_then(|own| own.remove_data()).is_ok(),
+                folders.verify_ownership(&old, &new).and_then(|cluster| cluster.remove_data()).is_ok(),
                 is_ours,
                 "{files:?}"
             );
-            assert_eq!(places.data.exists(), !is_ours);
+            assert_eq!(folders.data.exists(), !is_ours);
         }
     }
 
     #[test]
-    fn the_new_data_lies_beside_the_previous_data_and_never_in_it() {
-        let (old, new) = ("15/main".parse().unwrap(), "17/main".parse().unwrap());
-        for (before, after) in [
+    fn the_new_data_directory_is_next_to_the_old_one_and_never_inside_it() {
+        let old = "15/main".parse().unwrap();
+        let new = "17/main".parse().unwrap();
+        for (old_path, new_path) in [
             ("/var/lib/postgresql/15/main", "/var/lib/postgresql/17/main"),
             ("/15/wal/15", "/15/wal/17"),
             ("/srv/db150/", "/srv/db150-17/main"),
             ("/srv/db-15/main", "/srv/db-17/main"),
         ] {
-            assert_eq!(successor(Path::new(before), &old, &new), Path::new(after));
+            assert_eq!(path_for_new_version(Path::new(old_path), &old, &new), Path::new(new_path));
         }
     }
 }

@@ -1,4 +1,8 @@
-//! The file beside the data in a major upgrade of PostgreSQL. The data directory changes, and the history of takeovers goes on (SAFE-13).
+//! Carries the replica file over to the new data directory in a major upgrade of PostgreSQL.
+//!
+//! The *replica file* records whether a replica is usable, together with its *sync set*: the list of replicas
+//! that have every acknowledged write, and a *term* that grows with each takeover. The upgrade changes the
+//! data directory, but the terms must continue, or a stale replica could become the primary (SAFE-13).
 
 use std::path::Path;
 
@@ -8,33 +12,37 @@ use palisade_proto::replication::ReplicaState;
 
 use crate::replica_file::ReplicaFile;
 
-fn read(data: &Path, host: HostId) -> Result<ReplicaFile, String> {
+fn read_replica_file(data: &Path, host: HostId) -> Result<ReplicaFile, String> {
     ReplicaFile::read(data, host, exists(&data.join("PG_VERSION"))?)
 }
 
-/// Marks the empty data in `new` as a partial copy. With its sync set, the host counts as one that has kept its disk, so the upgraded copy
-/// can also start after a reboot.
+/// Marks the empty data in `new` as a partial replica. The replica inherits the old sync set, so that the
+/// cluster does not think that this host has lost its disk. That lets the upgraded replica start even after a
+/// reboot.
 pub(super) fn mark_empty(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
-    ReplicaFile::new(host, ReplicaState::Partial, read(old, host)?.sync_set).write(new)
+    ReplicaFile::new(host, ReplicaState::Partial, read_replica_file(old, host)?.sync_set).write(new)
 }
 
-/// Lets the upgraded data in `new` count as the data in `old` did.
+/// Gives the upgraded data in `new` the state of the data in `old`. Fails unless `old` was the last primary.
 pub(super) fn mark_upgraded(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
-    let file = read(old, host)?;
-    if file.state != ReplicaState::Usable || file.sync_set.written_by.is_none_or(|by| by.host != host) {
+    let file = read_replica_file(old, host)?;
+    if file.state != ReplicaState::Usable || file.sync_set.written_by.is_none_or(|writer| writer.host != host)
+    {
         return Err(format!("{} is not the data of the last primary", old.display()));
     }
     file.write(new)
 }
 
-/// Whether a host could start this data.
+/// Whether `host` could start a server on this data.
 pub(super) fn is_usable(data: &Path, host: HostId) -> Result<bool, String> {
-    Ok(read(data, host)?.state == ReplicaState::Usable)
+    Ok(read_replica_file(data, host)?.state == ReplicaState::Usable)
 }
 
-/// Whether the data in `new` may have writes that `old` lacks. A sync set with a new term is on the disk before each start.
+/// Whether the data in `new` may have writes that `old` lacks. A new term is stored before each start as the
+/// primary, so an unchanged term proves that there are none.
 pub(super) fn may_have_writes(old: &Path, new: &Path, host: HostId) -> Result<bool, String> {
-    Ok(is_usable(new, host)? && read(new, host)?.sync_set.term != read(old, host)?.sync_set.term)
+    Ok(is_usable(new, host)?
+        && read_replica_file(new, host)?.sync_set.term != read_replica_file(old, host)?.sync_set.term)
 }
 
 #[cfg(test)]
