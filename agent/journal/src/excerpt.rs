@@ -1,7 +1,10 @@
-//! The records of one journal that are needed to explain an incident, however old it is: the newest records, and if they do not tell,
-//! the records around each of the [`JournalMarks`], from the newest mark back to the incident.
+//! Selects the records of one journal that are needed to explain an incident, however old it is.
 //!
-//! The journal may be on this host or on another one. Its size changes neither the number of requests nor the memory (SAFE-12).
+//! The newest records are tried first. If they do not contain the incident, the journal is searched for
+//! [`JournalMarks`], and a window of records is read around each mark, from the newest mark backwards.
+//!
+//! The journal may be on this host or on another one. The number of requests and the memory that is used do
+//! not depend on its size (SAFE-12).
 
 use std::io;
 use std::path::Path;
@@ -10,24 +13,26 @@ use crate::incident::selection::JournalExcerpt;
 use crate::incident::{self, ClusterNames};
 use crate::{JournalLine, JournalMarks};
 
-/// The newest records, which are read for a question without a name: some months of a quiet cluster.
+/// How many of the newest records are read for a query without a name. In a quiet cluster, they cover several
+/// months.
 pub const NEWEST_RECORD_COUNT: usize = 20_000;
-/// The newest records that are read for a question about a name, for which older records can be searched.
+/// How many of the newest records are read for a query about a name. Fewer are enough, because older records
+/// can be searched for that name.
 pub const NEWEST_RECORD_COUNT_FOR_NAME: usize = 2_000;
-/// The most incidents in the list of all incidents, the newest.
+/// How many of the newest incidents the list of all incidents shows.
 pub const INCIDENTS_MAX: usize = 20;
-/// An incident makes some hundreds of records.
+/// An incident typically produces a few hundred records.
 const WINDOW: MarkWindow =
     MarkWindow { records_before: 500, records_after: 1_000, tail_records: NEWEST_RECORD_COUNT as u64 };
-/// The most marks around which records are read: more than a search for a name returns.
+/// The most windows that are read. A search for a name returns fewer marks than this.
 const WINDOWS_MAX: usize = 24;
 
-/// A journal.
+/// Access to a journal on this host or on another one.
 pub trait JournalSource {
     /// Why the journal cannot be read.
     type Error;
 
-    /// The last `count` records before the number `before`, or the newest ones.
+    /// Returns the last `count` records before number `before`, or the newest ones if `before` is `None`.
     ///
     /// # Errors
     /// The journal cannot be read.
@@ -40,7 +45,7 @@ pub trait JournalSource {
     fn find_marks(&self, names: &[String], before: u64) -> Result<JournalMarks, Self::Error>;
 }
 
-/// The directory of a journal.
+/// Reads a local journal from its directory.
 impl JournalSource for Path {
     type Error = io::Error;
 
@@ -53,8 +58,9 @@ impl JournalSource for Path {
     }
 }
 
-/// Adds older records to the `newest` ones, until they have the last incident of the host, workload or site `name`. Without a name, until
-/// they have [`INCIDENTS_MAX`] incidents. `left_out` then counts the records before the first one, which were not needed.
+/// Adds older records to `newest`, until they contain the last incident of the host, workload or site `name`.
+/// Without a name, they must contain [`INCIDENTS_MAX`] incidents. The result's `omitted_count` is the number
+/// of records before the first returned one.
 ///
 /// # Errors
 /// The journal cannot be read.
@@ -74,54 +80,60 @@ pub fn read_excerpt<S: JournalSource + ?Sized>(
 fn extend_excerpt<S: JournalSource + ?Sized>(
     source: &S,
     mut newest: JournalExcerpt,
-    mut question: ExcerptQuery<'_>,
+    mut query: ExcerptQuery<'_>,
 ) -> Result<JournalExcerpt, S::Error> {
-    let reach = question.window;
-    let Some(mut first) = newest.entries.first().map(|line| line.number) else { return Ok(newest) };
-    if newest.omitted_count == 0 || question.is_answered_by(&mut newest.entries) {
+    let window = query.window;
+    let Some(mut first_number) = newest.entries.first().map(|line| line.number) else { return Ok(newest) };
+    if newest.omitted_count == 0 || query.is_answered_by(&mut newest.entries) {
         return Ok(newest);
     }
-    let oldest = first.saturating_sub(newest.omitted_count);
-    let recent = newest.entries.last().map_or(first, |line| line.number).saturating_sub(reach.tail_records);
-    let JournalMarks { record_numbers: mut numbers, alarm_end_records: endings } =
-        source.find_marks(&question.searched(), first)?;
-    // If nothing has happened, the answer says since when.
-    numbers.push(oldest);
-    numbers.sort_unstable();
-    let (mut entries, mut windows) = (newest.entries, 0);
-    for mark in numbers.into_iter().rev() {
-        if mark >= first.saturating_add(reach.margin()) || first <= oldest {
+    let oldest_number = first_number.saturating_sub(newest.omitted_count);
+    let tail_start =
+        newest.entries.last().map_or(first_number, |line| line.number).saturating_sub(window.tail_records);
+    let JournalMarks { record_numbers: mut marks, alarm_end_records: alarm_ends } =
+        source.find_marks(&query.search_names(), first_number)?;
+    // The oldest records are the last resort, so that a report can say since when nothing has happened.
+    marks.push(oldest_number);
+    marks.sort_unstable();
+    let mut entries = newest.entries;
+    let mut window_count = 0;
+    for mark in marks.into_iter().rev() {
+        if mark >= first_number.saturating_add(window.margin()) || first_number <= oldest_number {
             continue;
         }
-        let before = if mark > recent { first } else { mark.saturating_add(reach.records_after).min(first) };
-        let count = before.saturating_sub(mark.saturating_sub(reach.records_before));
-        let mut window = source.read_page(Some(before), usize::try_from(count).unwrap_or_default())?.entries;
-        first = window.first().map_or(first, |line| line.number);
-        let is_answered = question.is_answered_by(&mut window);
-        entries.append(&mut window);
-        windows += 1;
-        if is_answered || windows == WINDOWS_MAX {
+        let before = if mark > tail_start {
+            first_number
+        } else {
+            mark.saturating_add(window.records_after).min(first_number)
+        };
+        let count = before.saturating_sub(mark.saturating_sub(window.records_before));
+        let mut page = source.read_page(Some(before), usize::try_from(count).unwrap_or_default())?.entries;
+        first_number = page.first().map_or(first_number, |line| line.number);
+        let is_answered = query.is_answered_by(&mut page);
+        entries.append(&mut page);
+        window_count += 1;
+        if is_answered || window_count == WINDOWS_MAX {
             break;
         }
     }
-    entries.extend(endings.into_iter().filter(|line| line.number > first));
+    entries.extend(alarm_ends.into_iter().filter(|line| line.number > first_number));
     entries.sort_by_key(|line| line.number);
     entries.dedup_by_key(|line| line.number);
-    Ok(JournalExcerpt { entries, omitted_count: first.saturating_sub(oldest) })
+    Ok(JournalExcerpt { entries, omitted_count: first_number.saturating_sub(oldest_number) })
 }
 
-/// How many records are read around a mark.
+/// The range of records that is read around a mark.
 #[derive(Clone, Copy)]
 struct MarkWindow {
-    /// These show which hosts had a vote, and which alarms were active.
+    /// The records before a mark show which hosts had a vote, and which alarms were active.
     records_before: u64,
     records_after: u64,
-    /// From a mark among so many of the newest records, all later records are read.
+    /// If a mark is among this many of the newest records, everything after it is read.
     tail_records: u64,
 }
 
 impl MarkWindow {
-    /// An incident with fewer records before it may have begun earlier.
+    /// An incident that starts closer than this to the first record read may really have begun earlier.
     fn margin(self) -> u64 {
         self.records_before / 2
     }
@@ -131,35 +143,36 @@ struct ExcerptQuery<'a> {
     subject: Option<&'a str>,
     cluster_names: &'a ClusterNames,
     window: MarkWindow,
-    /// How many incidents the records so far have, if the question has no name.
+    /// The number of incidents found so far. Only used if there is no subject.
     incidents_found: usize,
 }
 
 impl ExcerptQuery<'_> {
-    /// The names that the records of the incident may have. An order about a site names none of its hosts.
-    fn searched(&self) -> Vec<String> {
+    /// Returns the names to search for: the subject, its hosts if it is a site, and its site if it is a host.
+    /// The site is needed because an order about a site does not name its hosts.
+    fn search_names(&self) -> Vec<String> {
         let Some(name) = self.subject else { return Vec::new() };
-        let hosts =
-            self.cluster_names.site_by_host.iter().filter(|(_, site)| *site == name).map(|(host, _)| host);
-        [name.to_owned()]
-            .into_iter()
-            .chain(hosts.chain(self.cluster_names.site_by_host.get(name)).cloned())
-            .collect()
+        let site_by_host = &self.cluster_names.site_by_host;
+        let mut names = vec![name.to_owned()];
+        names.extend(site_by_host.iter().filter(|(_, site)| *site == name).map(|(host, _)| host.clone()));
+        names.extend(site_by_host.get(name).cloned());
+        names
     }
 
-    /// Whether the records before these consecutive `lines` are not needed. The lines stay as they are.
+    /// Whether these consecutive `lines` make older records unnecessary. The lines are moved out and back in,
+    /// to avoid copying them.
     fn is_answered_by(&mut self, lines: &mut Vec<JournalLine>) -> bool {
-        let first = lines.first().map_or(0, |line| line.number);
-        let moments = incident::merge_journals(vec![std::mem::take(lines)]);
+        let first_number = lines.first().map_or(0, |line| line.number);
+        let records = incident::merge_journals(vec![std::mem::take(lines)]);
         let is_answered = if let Some(name) = self.subject {
-            let began = incident::last_incident_start(&moments, name, self.cluster_names);
-            began.is_some_and(|began| began.number >= first.saturating_add(self.window.margin()))
+            let start = incident::last_incident_start(&records, name, self.cluster_names);
+            start.is_some_and(|start| start.number >= first_number.saturating_add(self.window.margin()))
         } else {
             self.incidents_found +=
-                incident::newest_reports(&moments, self.cluster_names, INCIDENTS_MAX).len();
+                incident::newest_reports(&records, self.cluster_names, INCIDENTS_MAX).len();
             self.incidents_found >= INCIDENTS_MAX
         };
-        lines.extend(moments.into_iter().map(|moment| moment.line));
+        lines.extend(records.into_iter().map(|record| record.line));
         is_answered
     }
 }

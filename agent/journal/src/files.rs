@@ -1,4 +1,7 @@
-//! The files of a journal: their names and their lines. The agent's recording and telemetry spool use the same scheme.
+//! Lists the files of a journal, and reads them line by line in bounded memory.
+//!
+//! Each file is named after the number of its first record. The agent's recording and its telemetry spool use
+//! the same scheme.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
@@ -8,12 +11,15 @@ use palisade_client::format_versions::{DocumentError, JOURNAL_LINE};
 
 use crate::line::MAX_LINE_BYTES;
 
-/// `journal-000000000001.jsonl`: named after its first line.
-pub fn file_name(first_n: u64) -> String {
-    format!("journal-{first_n:012}.jsonl")
+/// Returns the name of the file that begins with this record, such as `journal-000000000001.jsonl`.
+pub fn file_name(first_number: u64) -> String {
+    format!("journal-{first_number:012}.jsonl")
 }
 
-/// The journal's files, oldest first. Every reader and the writer begin here, so none of them uses a journal of a later release.
+/// Lists the journal's files, oldest first, each with the number of its first record.
+///
+/// Fails if a later release wrote the journal. The check is here because the writer and all readers call this
+/// function first.
 pub fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let files = list_numbered(dir, "journal-", ".jsonl")?;
     // A new format begins with a new file, and the newest file may still be empty.
@@ -23,15 +29,20 @@ pub fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(files)
 }
 
-/// `None`: the file is empty, or cannot be read. Its reader reports that.
+/// Returns `None` if the file is empty or unreadable. A read error is reported later, when the file is
+/// scanned.
 fn first_line(path: &Path) -> Option<Vec<u8>> {
-    let file = File::open(Some(path).filter(|path| path.is_file())?).ok()?;
+    if !path.is_file() {
+        return None;
+    }
+    let file = File::open(path).ok()?;
     let mut line = Vec::new();
     BufReader::new(file.take(MAX_LINE_BYTES as u64)).read_until(b'\n', &mut line).ok()?;
-    Some(line).filter(|line| !line.is_empty())
+    if line.is_empty() { None } else { Some(line) }
 }
 
-/// Opens a listed file. `None`: the agent has deleted the file since, to make room for a new one.
+/// Opens a file from [`list`]. Returns `None` if the agent has deleted it in the meantime, to make room for a
+/// new one.
 pub(crate) fn open(path: &Path) -> io::Result<Option<File>> {
     match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -39,22 +50,22 @@ pub(crate) fn open(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// The lines of a file of the journal.
+/// Returns a reader for the lines of a journal file.
 pub fn lines<R: Read>(file: R) -> LineReader<R> {
     LineReader::new(BufReader::with_capacity(64 * 1024, file), MAX_LINE_BYTES)
 }
 
-/// The files in `dir` whose names are `before`, a number and `after`, by their numbers.
+/// Lists the files in `dir` whose names consist of `prefix`, a number and `suffix`, sorted by that number.
 #[expect(
     clippy::disallowed_methods,
     reason = "this crate does not use palisade_os, and returns each failure"
 )]
-pub fn list_numbered(dir: &Path, before: &str, after: &str) -> io::Result<Vec<(u64, PathBuf)>> {
+pub fn list_numbered(dir: &Path, prefix: &str, suffix: &str) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        let number = name.to_str().and_then(|name| name.strip_prefix(before)?.strip_suffix(after));
+        let number = name.to_str().and_then(|name| name.strip_prefix(prefix)?.strip_suffix(suffix));
         if let Some(number) = number.and_then(|digits| digits.parse().ok()) {
             files.push((number, entry.path()));
         }
@@ -65,42 +76,42 @@ pub fn list_numbered(dir: &Path, before: &str, after: &str) -> io::Result<Vec<(u
 
 /// One line of a file.
 pub struct RawLine<'a> {
-    /// Without its newline.
+    /// The content of the line, without the newline.
     pub bytes: &'a [u8],
-    /// Whether it ended with a newline.
+    /// Whether the line ended with a newline.
     pub is_terminated: bool,
-    /// Where the next line begins.
+    /// The offset at which the next line begins.
     pub end_offset: u64,
 }
 
-/// Reads a file line by line, holding no more of it than the longest line: a longer run of bytes without a newline comes in pieces, none
-/// of which is a line.
+/// Reads a file line by line, and never holds more than one line of the maximum length. A longer line is
+/// returned in several pieces.
 pub struct LineReader<R> {
     reader: BufReader<R>,
-    longest: usize,
+    max_line_bytes: usize,
     buffer: Vec<u8>,
-    at: u64,
+    offset: u64,
 }
 
 impl<R: Read> LineReader<R> {
-    /// `longest` is the length of the longest line, in bytes.
-    pub fn new(reader: BufReader<R>, longest: usize) -> Self {
-        Self { reader, longest, buffer: Vec::new(), at: 0 }
+    /// Creates a reader for lines of up to `max_line_bytes`.
+    pub fn new(reader: BufReader<R>, max_line_bytes: usize) -> Self {
+        Self { reader, max_line_bytes, buffer: Vec::new(), offset: 0 }
     }
 
-    /// The next line, or `None` at the end of the file.
+    /// Returns the next line, or `None` at the end of the file.
     #[allow(clippy::should_implement_trait, reason = "an iterator cannot lend its buffer")]
     pub fn next(&mut self) -> io::Result<Option<RawLine<'_>>> {
         self.buffer.clear();
-        let limit = (self.longest + 1) as u64;
-        let read = (&mut self.reader).take(limit).read_until(b'\n', &mut self.buffer)?;
-        if read == 0 {
+        let limit = (self.max_line_bytes + 1) as u64;
+        let bytes_read = (&mut self.reader).take(limit).read_until(b'\n', &mut self.buffer)?;
+        if bytes_read == 0 {
             return Ok(None);
         }
-        self.at += read as u64;
-        let terminated = self.buffer.last() == Some(&b'\n');
+        self.offset += bytes_read as u64;
+        let is_terminated = self.buffer.last() == Some(&b'\n');
         let bytes = self.buffer.strip_suffix(b"\n").unwrap_or(&self.buffer);
-        Ok(Some(RawLine { bytes, is_terminated: terminated, end_offset: self.at }))
+        Ok(Some(RawLine { bytes, is_terminated, end_offset: self.offset }))
     }
 }
 
@@ -111,10 +122,10 @@ mod tests {
     #[test]
     fn a_journal_of_a_later_release_is_an_error() {
         let dir = palisade_testing::TempDir::new();
-        for (first_n, text, is_known) in
+        for (first_number, text, is_known) in
             [(1, "{\"n\":1}\n", true), (2, "{\"n\":2,\"format\":2}\n", false), (3, "", false)]
         {
-            fs::write(dir.path().join(file_name(first_n)), text).unwrap();
+            fs::write(dir.path().join(file_name(first_number)), text).unwrap();
             assert_eq!(list(dir.path()).is_ok(), is_known, "{text}");
         }
     }

@@ -1,5 +1,8 @@
-//! Reads the journals of agents: finds records, checks the chain of hashes, explains incidents, and makes and checks fence certificates.
-//! Never changes a journal. The agent writes its journal with the format of [`mod@line`].
+//! Reads the journals that agents write. A journal is a host's audit log: a series of JSON records, each of
+//! which contains the hash of the previous one.
+//!
+//! This crate finds records, verifies the hash chain, explains incidents, and creates and verifies fence
+//! certificates. It never modifies a journal. The agent's writer uses the format in [`mod@line`].
 
 pub mod certificate;
 pub mod excerpt;

@@ -1,8 +1,13 @@
-//! One line of the journal: how it is written, chained and read back.
+//! The format of a journal line, and the hash chain that links the lines.
 //!
-//! `{"n":1,"time":"...","boot_ms":1,"host":"a","life":"...","event":{...},"prev":"...","hash":"..."}` and a newline, the
-//! fields in this order, without spaces. `hash` is the SHA-256 of the line's own bytes without `,"hash":"..."`, so whoever
-//! checks the chain hashes what lies on the disk and needs no canonical JSON.
+//! A line has these fields, in this order and without spaces, and ends with a newline:
+//!
+//! ```text
+//! {"n":1,"time":"...","boot_ms":1,"host":"a","life":"...","event":{...},"prev":"...","hash":"..."}
+//! ```
+//!
+//! `prev` is the hash of the previous line. `hash` is the SHA-256 of the line's own bytes without
+//! `,"hash":"..."`. A verifier can therefore hash the stored bytes, and needs no canonical form of JSON.
 
 use std::fmt;
 use std::io::Write;
@@ -14,9 +19,9 @@ use ring::digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The longest event, serialised. A record larger than this is a bug of ours, not a reason to fill the disk.
+/// The maximum size of a serialised event. A larger event would be a bug, and must not fill the disk.
 pub const MAX_EVENT_BYTES: usize = 64 * 1024;
-/// The longest line: the event and what stands around it.
+/// The maximum size of a line: the event and the fields around it.
 pub(crate) const MAX_LINE_BYTES: usize = MAX_EVENT_BYTES + 1024;
 
 /// The SHA-256 of a line.
@@ -24,17 +29,19 @@ pub(crate) const MAX_LINE_BYTES: usize = MAX_EVENT_BYTES + 1024;
 pub struct LineHash([u8; 32]);
 
 impl LineHash {
-    /// The hash that the first line of a chain has in place of its predecessor's.
+    /// The value of `prev` in the first line of a journal.
     pub const NONE: Self = Self([0; 32]);
 
-    /// Of bytes that are no line.
+    /// Hashes arbitrary bytes, such as the content of a certificate.
     pub(crate) fn from_content(bytes: &[u8]) -> Self {
         Self::from_parts(&[bytes])
     }
 
-    pub(crate) fn from_parts(bytes: &[&[u8]]) -> Self {
+    pub(crate) fn from_parts(parts: &[&[u8]]) -> Self {
         let mut context = digest::Context::new(&digest::SHA256);
-        bytes.iter().for_each(|part| context.update(part));
+        for part in parts {
+            context.update(part);
+        }
         let mut hash = [0; 32];
         for (to, from) in hash.iter_mut().zip(context.finish().as_ref()) {
             *to = *from;
@@ -55,27 +62,30 @@ impl fmt::Debug for LineHash {
     }
 }
 
-/// A line as read back, without what chains it.
+/// A parsed line of the journal, without its hashes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalLine {
-    /// Its number in the chain, from 1.
+    /// The position in the chain, starting at 1.
     #[serde(rename = "n")]
     pub number: u64,
-    /// The wall clock when it was appended: RFC 3339, UTC, milliseconds. For people; nothing is decided by it.
+    /// The wall-clock time at which the line was appended, in RFC 3339 with milliseconds, UTC. The agent
+    /// bases no decision on it.
     pub time: String,
-    /// CLOCK_BOOTTIME when it was appended, in milliseconds.
+    /// The value of `CLOCK_BOOTTIME` when the line was appended, in milliseconds.
     pub boot_ms: u64,
-    /// The host that wrote it.
+    /// The host that wrote the line.
     pub host: String,
-    /// That host's life, in hexadecimal.
+    /// The incarnation of that host, in hexadecimal. An incarnation lasts until the host reboots or leaves
+    /// the cluster.
     #[serde(rename = "life")]
     pub incarnation: String,
-    /// The record.
+    /// The event, as JSON.
     pub event: Value,
 }
 
 impl JournalLine {
-    /// The event in words. An event that this program does not know, because a later version wrote it, is shown with its fields.
+    /// Describes the event in a sentence. An unknown event, written by a later release, is shown as a list of
+    /// its fields.
     pub fn describe(&self) -> String {
         if let Ok(known) = Event::deserialize(&self.event) {
             return sanitize_line(&known.to_string());
@@ -85,34 +95,34 @@ impl JournalLine {
         let details: Vec<String> = fields
             .iter()
             .filter(|(name, _)| *name != "kind")
-            .map(|(name, value)| format!("{} {}", name.replace('_', " "), in_words(value)))
+            .map(|(name, value)| format!("{} {}", name.replace('_', " "), describe_value(value)))
             .collect();
         sanitize_line(&if details.is_empty() { kind } else { format!("{kind}: {}", details.join(", ")) })
     }
 }
 
-fn in_words(value: &Value) -> String {
+fn describe_value(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Array(items) if items.is_empty() => "none".to_owned(),
-        Value::Array(items) => items.iter().map(in_words).collect::<Vec<_>>().join(" "),
-        // A host or a workload: its name is enough.
+        Value::Array(items) => items.iter().map(describe_value).collect::<Vec<_>>().join(" "),
+        // For a host or a workload, the name is enough.
         Value::Object(fields) => match fields.get("host").or_else(|| fields.get("name")) {
-            Some(name) => in_words(name),
+            Some(name) => describe_value(name),
             None => value.to_string(),
         },
         Value::Null | Value::Bool(_) | Value::Number(_) => value.to_string(),
     }
 }
 
-/// The number with which a line begins, whatever follows.
+/// Returns the record number at the start of a line, without checking the rest.
 pub(crate) fn parse_number(line: &[u8]) -> Option<u64> {
     let rest = line.strip_prefix(b"{\"n\":")?;
     let digits = rest.split(|byte| *byte == b',').next()?;
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// The parts of a line, as a search for bytes finds them. Neither its hash nor its JSON is checked.
+/// A line that has been split by a fast text search. Neither its hash nor its JSON has been checked.
 pub(crate) struct UnparsedLine<'a> {
     pub(crate) whole: &'a str,
     /// The fields before the event.
@@ -124,11 +134,11 @@ pub(crate) struct UnparsedLine<'a> {
 }
 
 impl<'a> UnparsedLine<'a> {
-    /// `None`: these bytes are not a line whose event begins with its kind.
+    /// Returns `None` unless `bytes` look like a line whose event has `kind` as its first field.
     pub(crate) fn split(bytes: &'a [u8]) -> Option<Self> {
-        const CHAIN: usize = r#","prev":"","hash":""}"#.len() + 2 * 64;
+        const CHAIN_FIELDS_BYTES: usize = r#","prev":"","hash":""}"#.len() + 2 * 64;
         let whole = std::str::from_utf8(bytes).ok()?;
-        let (head, event) = whole.get(1..whole.len().checked_sub(CHAIN)?)?.split_once('{')?;
+        let (head, event) = whole.get(1..whole.len().checked_sub(CHAIN_FIELDS_BYTES)?)?.split_once('{')?;
         let (kind, fields) = event.strip_prefix(r#""kind":""#)?.split_once('"')?;
         Some(Self { whole, head, kind, fields })
     }
@@ -153,7 +163,7 @@ pub struct ChainLinks {
     pub previous_hash: String,
 }
 
-/// A record before it has its place in the chain.
+/// A record that has no number and no hashes yet.
 pub struct DraftRecord {
     /// See [`JournalLine::time`].
     pub time: SystemTime,
@@ -163,39 +173,39 @@ pub struct DraftRecord {
     pub event: Vec<u8>,
 }
 
-/// Writes `draft` as line `n` after the line `prev` into `out`; returns its hash.
+/// Appends `draft` to `out` as a complete line, and returns the line's hash.
 pub fn encode(
     out: &mut Vec<u8>,
-    n: u64,
+    number: u64,
     draft: &DraftRecord,
     host: &str,
-    life: &str,
-    prev: LineHash,
+    incarnation: &str,
+    previous_hash: LineHash,
 ) -> LineHash {
     let start = out.len();
     let time = humantime::format_rfc3339_millis(draft.time);
-    // Host names and lives hold no character that JSON escapes: the configuration and `identity` see to it. A Vec never
-    // refuses a write.
+    // The host name and the incarnation need no escaping, because their characters are restricted. Writing to
+    // a `Vec` cannot fail.
     drop(write!(
         out,
-        r#"{{"n":{n},"time":"{time}","boot_ms":{},"host":"{host}","life":"{life}","event":"#,
+        r#"{{"n":{number},"time":"{time}","boot_ms":{},"host":"{host}","life":"{incarnation}","event":"#,
         draft.boot_ms
     ));
     out.extend_from_slice(&draft.event);
-    drop(write!(out, r#","prev":"{prev}""#));
+    drop(write!(out, r#","prev":"{previous_hash}""#));
     let body = out.get(start..).unwrap_or_default();
     let hash = LineHash::from_parts(&[body, b"}"]);
     drop(writeln!(out, r#","hash":"{hash}"}}"#));
     hash
 }
 
-/// The hash that a line states, if its bytes have that hash. `line` is without its newline.
+/// Returns the line's hash if it matches the `hash` field. `line` must not include the newline.
 pub fn verify_hash(line: &[u8]) -> Option<LineHash> {
-    const TAIL: usize = r#","hash":"""#.len() + 64 + 1;
-    let (body, tail) = line.split_at_checked(line.len().checked_sub(TAIL)?)?;
+    const HASH_FIELD_BYTES: usize = r#","hash":"""#.len() + 64 + 1;
+    let (body, tail) = line.split_at_checked(line.len().checked_sub(HASH_FIELD_BYTES)?)?;
     let hash = LineHash::from_parts(&[body, b"}"]);
     let expected = format!(r#","hash":"{hash}"}}"#);
-    (tail == expected.as_bytes()).then_some(hash)
+    if tail == expected.as_bytes() { Some(hash) } else { None }
 }
 
 #[cfg(test)]
@@ -205,17 +215,17 @@ mod tests {
 
     use super::*;
 
-    fn line(n: u64, event: &str, prev: LineHash) -> (Vec<u8>, LineHash) {
+    fn encode_line(number: u64, event: &str, previous_hash: LineHash) -> (Vec<u8>, LineHash) {
         let draft =
             DraftRecord { time: SystemTime::UNIX_EPOCH, boot_ms: 5, event: event.as_bytes().to_vec() };
         let mut out = Vec::new();
-        let hash = encode(&mut out, n, &draft, "a", "0011223344556677", prev);
+        let hash = encode(&mut out, number, &draft, "a", "0011223344556677", previous_hash);
         (out, hash)
     }
 
     #[test]
-    fn a_line_reads_as_documented_and_carries_its_hash() {
-        let (bytes, hash) = line(1, r#"{"kind":"started"}"#, LineHash::NONE);
+    fn a_line_has_the_documented_format_and_a_valid_hash() {
+        let (bytes, hash) = encode_line(1, r#"{"kind":"started"}"#, LineHash::NONE);
         let text = String::from_utf8(bytes).unwrap();
         let zeros = "0".repeat(64);
         let body = format!(
@@ -229,14 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_is_found() {
-        let (bytes, _) = line(7, "1", LineHash::from_parts(&[b"before"]));
+    fn any_flipped_bit_or_truncation_is_detected() {
+        let (bytes, _) = encode_line(7, "1", LineHash::from_parts(&[b"before"]));
         let bytes = bytes.trim_ascii_end();
-        for at in 0..bytes.len() {
+        for index in 0..bytes.len() {
             for bit in 0..8 {
-                let mut bad = bytes.to_vec();
-                bad[at] ^= 1 << bit;
-                assert_eq!(verify_hash(&bad), None, "bit {bit} of byte {at}");
+                let mut corrupted = bytes.to_vec();
+                corrupted[index] ^= 1 << bit;
+                assert_eq!(verify_hash(&corrupted), None, "bit {bit} of byte {index}");
             }
         }
         for length in 0..bytes.len() {
@@ -244,25 +254,25 @@ mod tests {
         }
     }
 
-    fn sentence(event: Value) -> String {
-        let (time, host, life) = Default::default();
-        JournalLine { number: 1, time, boot_ms: 5, host, incarnation: life, event }.describe()
+    fn describe_event(event: Value) -> String {
+        let (time, host, incarnation) = Default::default();
+        JournalLine { number: 1, time, boot_ms: 5, host, incarnation, event }.describe()
     }
 
     #[test]
-    fn every_event_has_words_also_one_of_a_later_version() {
-        let because = "not heard for 1021 ms".into();
+    fn known_and_unknown_events_are_described() {
+        let reason_text = "not heard for 1021 ms".into();
         let decided = Event::FenceDecided(record::FenceDecided {
             victim: NamedIncarnation { host: "b".to_owned(), life: "00".to_owned() },
-            reason_text: because,
+            reason_text,
             reason: None,
         });
-        assert_eq!(sentence(serde_json::to_value(&decided).unwrap()), decided.to_string());
-        let later = json!({
+        assert_eq!(describe_event(serde_json::to_value(&decided).unwrap()), decided.to_string());
+        let future_event = json!({
             "kind": "lease_moved", "from": { "host": "b", "life": "00" }, "to": ["a", { "id": 1, "name": "db" }], "ms": 7
         });
-        assert_eq!(sentence(later), "lease moved: from b, ms 7, to a db");
-        assert_eq!(sentence(json!("\u{1b}[2J\n")), "\" [2J \"".replace(" [2J ", "\\u001b[2J\\n"));
-        assert_eq!(sentence(json!({ "kind": "said", "text": "\u{1b}[2J" })), "said: text  [2J");
+        assert_eq!(describe_event(future_event), "lease moved: from b, ms 7, to a db");
+        assert_eq!(describe_event(json!("\u{1b}[2J\n")), "\" [2J \"".replace(" [2J ", "\\u001b[2J\\n"));
+        assert_eq!(describe_event(json!({ "kind": "said", "text": "\u{1b}[2J" })), "said: text  [2J");
     }
 }

@@ -1,7 +1,10 @@
-//! Finds where in a journal something happened to a host or a workload. It compares bytes and parses only the few records that it returns,
-//! so the agent can search a full journal for another host in little time and memory (SAFE-12).
+//! Finds the places in a journal where something happened to a host or a workload.
 //!
-//! Decides where a reader should look. Never: what happened there. A mark may be in vain, and [`crate::incident`] has the last word.
+//! Each such place is a *mark*: the number of a record around which a reader should look. The search compares
+//! bytes and parses only the few records that it returns, so an agent can search a full journal for another
+//! host in bounded time and memory (SAFE-12).
+//!
+//! A mark is only a hint, and may be a false positive. [`crate::incident`] decides what really happened.
 
 use std::io;
 use std::path::Path;
@@ -12,16 +15,17 @@ use crate::incident::MIN_QUORUM_OUTAGE_MS;
 use crate::line::{JournalLine, UnparsedLine};
 use crate::{files, read};
 
-/// The most names of one search: all hosts of a cluster, and a site.
+/// The most names in one search: all hosts of a cluster, plus a site.
 pub const NAMES_MAX: usize = 33;
-/// The marks of each sign in a search without names: as many as the list of all incidents has lines.
+/// How many marks of each kind a search without names keeps. This equals the length of the list of all
+/// incidents.
 const MARKS_MAX: usize = 20;
-/// Records of one sign that are closer together than this get one mark.
-const NEAR_RECORDS: u64 = 250;
-/// The most records that end alarms. A cluster of eight hosts has fewer different alarms.
-const ENDINGS_MAX: usize = 128;
-/// The longest of them, so that all fit into one answer between hosts.
-const ENDING_BYTES_MAX: usize = 2048;
+/// Records of the same kind whose numbers differ by less than this share one mark.
+const MIN_MARK_DISTANCE: u64 = 250;
+/// The most alarm-ending records that are returned. A cluster of eight hosts has fewer distinct alarms.
+const ALARM_ENDS_MAX: usize = 128;
+/// Longer alarm-ending records are skipped, so that all of them fit into one message between hosts.
+const ALARM_END_BYTES_MAX: usize = 2048;
 
 /// The result of a search.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,14 +33,16 @@ pub struct JournalMarks {
     /// The numbers of the records around which a reader should look.
     #[serde(rename = "numbers")]
     pub record_numbers: Vec<u64>,
-    /// The last record that ended each alarm. Without them, an alarm in an old part of the journal would seem to be active still.
+    /// The last record that ended each alarm. Without these, an alarm in an old part of the journal would
+    /// appear to be still active.
     #[serde(rename = "endings")]
     pub alarm_end_records: Vec<JournalLine>,
 }
 
-/// What a record may indicate. Each sign keeps its own newest mark, so that a flood of one sign does not hide another.
+/// What a record may indicate. The newest marks are kept for each kind, so that a flood of one kind does not
+/// hide another.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Sign {
+enum MarkKind {
     Lost,
     Reachable,
     FenceDecided,
@@ -46,8 +52,8 @@ enum Sign {
     Dead,
     Membership,
     Order,
-    KeptOut,
-    LetIn,
+    Excluded,
+    ExclusionEnded,
     Alarm,
     Boot,
     Left,
@@ -59,19 +65,20 @@ enum Sign {
     StillRuns,
 }
 
-/// Searches the records before the number `before` for these hosts, sites or workloads. Without names, it searches for all.
+/// Searches the records before number `before` for the hosts, sites or workloads in `names`. An empty list
+/// matches all of them.
 ///
 /// # Errors
 /// The journal cannot be read.
 pub fn find_marks(dir: &Path, names: &[String], before: u64) -> io::Result<JournalMarks> {
-    let quoted = names.iter().map(|name| format!("\"{name}\"")).collect();
-    let mut search = Search { quoted, ..Search::default() };
-    for (_, path) in files::list(dir)?.iter().filter(|(first, _)| *first < before) {
+    let quoted_names = names.iter().map(|name| format!("\"{name}\"")).collect();
+    let mut search = MarkSearch { quoted_names, ..MarkSearch::default() };
+    for (_, path) in files::list(dir)?.iter().filter(|(first_number, _)| *first_number < before) {
         let Some(file) = files::open(path)? else { continue };
         let mut lines = files::lines(file);
         while let Some(raw) = lines.next()? {
             if let Some(line) = UnparsedLine::split(raw.bytes) {
-                search.take(&line, before);
+                search.add_line(&line, before);
             }
         }
     }
@@ -79,147 +86,175 @@ pub fn find_marks(dir: &Path, names: &[String], before: u64) -> io::Result<Journ
 }
 
 #[derive(Default)]
-struct Search {
-    /// The names as JSON has them.
-    quoted: Vec<String>,
-    marks: Vec<(Sign, Vec<u64>)>,
-    /// The code and subject of each alarm, and the line that ended it last. The newest is last.
-    endings: Vec<(String, String)>,
+struct MarkSearch {
+    /// The names of the subjects that are searched for, as JSON strings.
+    quoted_names: Vec<String>,
+    marks: Vec<(MarkKind, Vec<u64>)>,
+    /// The code and subject of each alarm, with the last line that ended it. The newest entry is last.
+    alarm_ends: Vec<(String, String)>,
+    /// Whether the subject has dropped out of the writer's view, and has not returned yet.
     is_lost: bool,
-    /// The kind of the record by which an operator keeps the subject drained or stopped. Empty if there is none.
-    kept_out_by: String,
-    /// The number and the `boot_ms` of the record since which the writer has no quorum.
-    outage: Option<(u64, u64)>,
+    /// The kind of the record that says that an operator has drained or stopped the subject. Empty if no such
+    /// order is in force.
+    exclusion_kind: String,
+    /// Present while the journal's writer has no quorum.
+    quorum_outage: Option<OutageStart>,
 }
 
-impl Search {
-    fn take(&mut self, line: &UnparsedLine<'_>, before: u64) {
+/// The record in which the writer lost its quorum.
+#[derive(Clone, Copy)]
+struct OutageStart {
+    number: u64,
+    boot_ms: u64,
+}
+
+impl MarkSearch {
+    fn add_line(&mut self, line: &UnparsedLine<'_>, before: u64) {
         // Most records of a full journal are of these kinds.
         if matches!(line.kind, "probe" | "job" | "copies" | "witness") {
             return;
         }
-        let Some(n) = line.number().filter(|n| *n < before) else { return };
+        let Some(number) = line.number().filter(|number| *number < before) else { return };
         if let Some(alarm) = ended_alarm(line) {
-            self.keep_ending(alarm, line.whole);
-        } else if let Some(sign) = self.sign(line, n) {
-            self.mark(sign, n);
+            self.remember_alarm_end(alarm, line.whole);
+        } else if let Some(kind) = self.classify(line, number) {
+            self.mark(kind, number);
         }
     }
 
-    fn sign(&mut self, line: &UnparsedLine<'_>, n: u64) -> Option<Sign> {
-        let (sign, names_in) = match line.kind {
-            "fence_decided" => (Sign::FenceDecided, line.fields),
-            "fence_failed" => (Sign::FenceFailed, line.fields),
-            "withheld" => (Sign::Withheld, line.fields),
-            "isolated" => (Sign::Isolated, victim(line)),
-            "dead" => (Sign::Dead, victim(line)),
-            "electorate" => (Sign::Membership, line.fields),
-            "placed" => (Sign::Placed, line.fields),
-            "left" => (Sign::Left, line.head),
-            "reboots" | "self_fenced" => (Sign::SelfFenced, line.head),
-            "operator" if !line.fields.contains(r#""refused":"#) => (Sign::Order, line.fields),
-            "alarm" if !self.quoted.is_empty() => (Sign::Alarm, line.fields),
-            "workload" => return self.workload(line),
-            "view" => return self.view(line),
-            "wished" | "desired" => return self.admin_orders(line),
-            "standing" => return self.quorum(line, n),
+    fn classify(&mut self, line: &UnparsedLine<'_>, number: u64) -> Option<MarkKind> {
+        let (kind, searched_text) = match line.kind {
+            "fence_decided" => (MarkKind::FenceDecided, line.fields),
+            "fence_failed" => (MarkKind::FenceFailed, line.fields),
+            "withheld" => (MarkKind::Withheld, line.fields),
+            "isolated" => (MarkKind::Isolated, victim_field(line)),
+            "dead" => (MarkKind::Dead, victim_field(line)),
+            "electorate" => (MarkKind::Membership, line.fields),
+            "placed" => (MarkKind::Placed, line.fields),
+            "left" => (MarkKind::Left, line.head),
+            "reboots" | "self_fenced" => (MarkKind::SelfFenced, line.head),
+            "operator" if !line.fields.contains(r#""refused":"#) => (MarkKind::Order, line.fields),
+            "alarm" if !self.quoted_names.is_empty() => (MarkKind::Alarm, line.fields),
+            "workload" => return self.classify_workload(line),
+            "view" => return self.classify_view(line),
+            "wished" | "desired" => return self.classify_admin_orders(line),
+            "standing" => return self.classify_quorum(line, number),
             "started" => {
-                self.outage = None;
-                return Some(Sign::Boot);
+                self.quorum_outage = None;
+                return Some(MarkKind::Boot);
             }
             _ => return None,
         };
-        self.is_named(names_in).then_some(sign)
+        if self.mentions_subject(searched_text) { Some(kind) } else { None }
     }
 
-    /// Whether one of the names is a value in this JSON. The name of a field does not count.
-    fn is_named(&self, json: &str) -> bool {
-        let has = |name: &String| {
-            let is_value = |(at, _)| json.as_bytes().get(at + name.len()) != Some(&b':');
+    /// Whether one of the names occurs as a value in `json`. A field with the same name does not count.
+    fn mentions_subject(&self, json: &str) -> bool {
+        let occurs_as_value = |name: &String| {
+            let is_value = |(index, _)| json.as_bytes().get(index + name.len()) != Some(&b':');
             json.contains(name.as_str()) && json.match_indices(name.as_str()).any(is_value)
         };
-        self.quoted.is_empty() || self.quoted.iter().any(has)
+        self.quoted_names.is_empty() || self.quoted_names.iter().any(occurs_as_value)
     }
 
-    fn workload(&self, line: &UnparsedLine<'_>) -> Option<Sign> {
-        let has = |code: &str| line.fields.contains(code);
-        if self.is_named(line.fields) {
-            let is_unchanged = has(r#""code":"found""#) || has(r#""code":"answers""#);
-            return Some(if is_unchanged { Sign::StillRuns } else { Sign::Workload });
+    fn classify_workload(&self, line: &UnparsedLine<'_>) -> Option<MarkKind> {
+        let has_code = |code: &str| line.fields.contains(code);
+        if self.mentions_subject(line.fields) {
+            let is_unchanged = has_code(r#""code":"found""#) || has_code(r#""code":"answers""#);
+            return Some(if is_unchanged { MarkKind::StillRuns } else { MarkKind::Workload });
         }
-        (has(r#""code":"given_away""#) && self.is_named(line.head)).then_some(Sign::Workload)
+        // An evacuation also concerns the host that wrote the record.
+        if has_code(r#""code":"given_away""#) && self.mentions_subject(line.head) {
+            return Some(MarkKind::Workload);
+        }
+        None
     }
 
-    fn view(&mut self, line: &UnparsedLine<'_>) -> Option<Sign> {
-        let (reached, lost) = line.fields.split_once(r#""lost":["#)?;
-        if lost.starts_with('{') && self.is_named(lost) {
+    fn classify_view(&mut self, line: &UnparsedLine<'_>) -> Option<MarkKind> {
+        let (reachable, lost) = line.fields.split_once(r#""lost":["#)?;
+        if lost.starts_with('{') && self.mentions_subject(lost) {
             self.is_lost = true;
-            return Some(Sign::Lost);
+            return Some(MarkKind::Lost);
         }
-        let is_back = self.is_lost && self.is_named(reached);
-        self.is_lost &= !is_back;
-        is_back.then_some(Sign::Reachable)
+        if self.is_lost && self.mentions_subject(reachable) {
+            self.is_lost = false;
+            return Some(MarkKind::Reachable);
+        }
+        None
     }
 
-    /// Each of these records repeats all orders that are in force, so only a change counts.
-    fn admin_orders(&mut self, line: &UnparsedLine<'_>) -> Option<Sign> {
-        if self.quoted.is_empty() {
-            return Some(Sign::KeptOut);
+    /// Each of these records repeats all orders that are in force, so only a change gets a mark.
+    fn classify_admin_orders(&mut self, line: &UnparsedLine<'_>) -> Option<MarkKind> {
+        if self.quoted_names.is_empty() {
+            return Some(MarkKind::Excluded);
         }
-        let (listed, rest) = line.fields.split_once(r#""by":"#)?;
-        let maintenance = rest.split_once(r#""maintenance":"#).map_or("", |(_, hosts)| hosts);
-        let is_kept_out = self.is_named(listed) || self.is_named(maintenance);
-        // The records of the other kind never name the subject.
-        if !is_kept_out && self.kept_out_by != line.kind {
+        let (drained_or_stopped, rest) = line.fields.split_once(r#""by":"#)?;
+        let in_maintenance = rest.split_once(r#""maintenance":"#).map_or("", |(_, hosts)| hosts);
+        let is_excluded = self.mentions_subject(drained_or_stopped) || self.mentions_subject(in_maintenance);
+        // One kind of record lists hosts and the other lists workloads, so only the kind that began an
+        // exclusion can end it.
+        if !is_excluded && self.exclusion_kind != line.kind {
             return None;
         }
-        let was_kept_out = !self.kept_out_by.is_empty();
-        self.kept_out_by = if is_kept_out { line.kind.to_owned() } else { String::new() };
-        (is_kept_out != was_kept_out).then_some(if is_kept_out { Sign::KeptOut } else { Sign::LetIn })
+
+        let was_excluded = !self.exclusion_kind.is_empty();
+        self.exclusion_kind = if is_excluded { line.kind.to_owned() } else { String::new() };
+        if is_excluded == was_excluded {
+            return None;
+        }
+        Some(if is_excluded { MarkKind::Excluded } else { MarkKind::ExclusionEnded })
     }
 
-    /// A host has no quorum for an instant in most changes of its view. Only a longer outage gets marks.
-    fn quorum(&mut self, line: &UnparsedLine<'_>, n: u64) -> Option<Sign> {
-        let now_ms = self.is_named(line.head).then(|| line.boot_ms())??;
+    /// A host loses its quorum for an instant whenever its view changes. Only a longer outage gets marks.
+    fn classify_quorum(&mut self, line: &UnparsedLine<'_>, number: u64) -> Option<MarkKind> {
+        if !self.mentions_subject(line.head) {
+            return None;
+        }
+        let boot_ms = line.boot_ms()?;
         if line.fields.contains(r#""quorate":false"#) {
-            self.outage.get_or_insert((n, now_ms));
+            self.quorum_outage.get_or_insert(OutageStart { number, boot_ms });
             return None;
         }
-        let (began, since_ms) = self.outage.take()?;
-        (now_ms.saturating_sub(since_ms) >= MIN_QUORUM_OUTAGE_MS.unsigned_abs()).then(|| {
-            self.mark(Sign::Outage, began);
-            Sign::Quorate
-        })
-    }
 
-    fn keep_ending(&mut self, alarm: &str, line: &str) {
-        if line.len() <= ENDING_BYTES_MAX {
-            let known = self.endings.iter().rposition(|(known, _)| known == alarm);
-            if let Some(replaced) = known.or((self.endings.len() >= ENDINGS_MAX).then_some(0)) {
-                self.endings.remove(replaced);
-            }
-            self.endings.push((alarm.to_owned(), line.to_owned()));
+        let start = self.quorum_outage.take()?;
+        if boot_ms.saturating_sub(start.boot_ms) < MIN_QUORUM_OUTAGE_MS.unsigned_abs() {
+            return None;
         }
+        self.mark(MarkKind::Outage, start.number);
+        Some(MarkKind::Quorate)
     }
 
-    fn mark(&mut self, sign: Sign, n: u64) {
-        let most = if self.quoted.is_empty() { MARKS_MAX } else { 1 };
-        let Some((_, numbers)) = self.marks.iter_mut().find(|(known, _)| *known == sign) else {
-            return self.marks.push((sign, vec![n]));
+    fn remember_alarm_end(&mut self, alarm: &str, line: &str) {
+        if line.len() > ALARM_END_BYTES_MAX {
+            return;
+        }
+        if let Some(index) = self.alarm_ends.iter().rposition(|(known, _)| known == alarm) {
+            self.alarm_ends.remove(index);
+        } else if self.alarm_ends.len() >= ALARM_ENDS_MAX {
+            self.alarm_ends.remove(0);
+        }
+        self.alarm_ends.push((alarm.to_owned(), line.to_owned()));
+    }
+
+    fn mark(&mut self, kind: MarkKind, number: u64) {
+        let max_marks = if self.quoted_names.is_empty() { MARKS_MAX } else { 1 };
+        let Some((_, numbers)) = self.marks.iter_mut().find(|(known, _)| *known == kind) else {
+            self.marks.push((kind, vec![number]));
+            return;
         };
-        numbers.pop_if(|last| last.abs_diff(n) < NEAR_RECORDS);
-        if numbers.len() >= most {
+        numbers.pop_if(|last| last.abs_diff(number) < MIN_MARK_DISTANCE);
+        if numbers.len() >= max_marks {
             numbers.remove(0);
         }
-        numbers.push(n);
+        numbers.push(number);
     }
 
     fn finish(self) -> JournalMarks {
         let numbers = self.marks.into_iter().flat_map(|(_, numbers)| numbers);
         JournalMarks {
-            record_numbers: numbers.chain(self.outage.map(|(began, _)| began)).collect(),
+            record_numbers: numbers.chain(self.quorum_outage.map(|start| start.number)).collect(),
             alarm_end_records: self
-                .endings
+                .alarm_ends
                 .iter()
                 .filter_map(|(_, line)| read::parse_line(line.as_bytes()))
                 .collect(),
@@ -227,7 +262,8 @@ impl Search {
     }
 }
 
-/// The code and subject of the alarm that a record ends. A restart of the agent ends all alarms.
+/// Returns the code and subject of the alarm that `line` ends. A restart of the agent ends all alarms, and
+/// has a key of its own.
 fn ended_alarm<'a>(line: &UnparsedLine<'a>) -> Option<&'a str> {
     match line.kind {
         "alarm_cleared" => {
@@ -238,7 +274,8 @@ fn ended_alarm<'a>(line: &UnparsedLine<'a>) -> Option<&'a str> {
     }
 }
 
-/// The first field of a proof. The later fields name the host that reported it.
-fn victim<'a>(line: &UnparsedLine<'a>) -> &'a str {
-    line.fields.split_once('}').map_or(line.fields, |(victim, _)| victim)
+/// Returns the first field of a proof, which names the fenced host. Later fields may name the host that
+/// reported the proof.
+fn victim_field<'a>(line: &UnparsedLine<'a>) -> &'a str {
+    line.fields.split_once('}').map_or(line.fields, |(victim_field, _)| victim_field)
 }

@@ -1,4 +1,8 @@
-//! Finds records in the journal, for `why` and for a starting agent. Writes nothing.
+//! Finds records in a journal, for `palisade why` and for an agent that is starting.
+//!
+//! A journal can be large, so most functions here select lines by comparing bytes, and parse only those that
+//! they return. Lines that are damaged or still being written are skipped. [`crate::verify()`] is the
+//! function that reports them.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -10,15 +14,14 @@ use crate::files::{self, lines};
 use crate::incident::selection::JournalExcerpt;
 use crate::line::{self, JournalLine, LineHash, UnparsedLine};
 
-/// The end of a journal that [`read_tail`] reads: about 500 records.
+/// How much of the journal's end [`read_tail`] reads. This is about 500 records.
 const TAIL_BYTES: u64 = 256 * 1024;
 
-/// Shows every whole record, oldest first, until `f` breaks. Lines that are none (damaged, being written) are passed over:
-/// [`crate::verify()`] speaks about those.
-pub fn scan(dir: &Path, mut f: impl FnMut(JournalLine) -> ControlFlow<()>) -> io::Result<()> {
+/// Calls `visit` for every intact record, oldest first, until it breaks.
+pub fn scan(dir: &Path, mut visit: impl FnMut(JournalLine) -> ControlFlow<()>) -> io::Result<()> {
     for (_, path) in files::list(dir)? {
         if let Some(file) = files::open(&path)?
-            && scan_open(file, &mut f)?.is_break()
+            && scan_open_file(file, &mut visit)?.is_break()
         {
             break;
         }
@@ -26,79 +29,97 @@ pub fn scan(dir: &Path, mut f: impl FnMut(JournalLine) -> ControlFlow<()>) -> io
     Ok(())
 }
 
-/// The records at the end of the journal, from the number `from` on, oldest first. It is quick however large the journal is.
+/// Returns the records from number `from` on, oldest first. Only the end of the journal is searched, so this
+/// is fast for a journal of any size.
 pub fn read_tail(dir: &Path, from: u64) -> io::Result<Vec<JournalLine>> {
-    let (mut found, mut left) = (Vec::new(), TAIL_BYTES);
-    for (first, path) in files::list(dir)?.iter().rev() {
+    let mut records = Vec::new();
+    let mut bytes_left = TAIL_BYTES;
+    for (first_number, path) in files::list(dir)?.iter().rev() {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
-        // The rest of a line that is cut here is not a whole record.
-        file.seek(SeekFrom::Start(length.saturating_sub(left)))?;
-        let (mut lines, mut own) = (lines(file), Vec::new());
+        // This may land in the middle of a line, whose remainder is then skipped like a damaged line.
+        file.seek(SeekFrom::Start(length.saturating_sub(bytes_left)))?;
+
+        let mut lines = lines(file);
+        let mut file_records = Vec::new();
         while let Some(raw) = lines.next()? {
-            own.extend(
-                line::parse_number(raw.bytes).filter(|n| *n >= from).and_then(|_| parse_line(raw.bytes)),
-            );
+            if line::parse_number(raw.bytes).is_some_and(|number| number >= from) {
+                file_records.extend(parse_line(raw.bytes));
+            }
         }
-        found.splice(0..0, own);
-        left = left.saturating_sub(length);
-        if left == 0 || *first <= from {
+        records.splice(0..0, file_records);
+
+        bytes_left = bytes_left.saturating_sub(length);
+        if bytes_left == 0 || *first_number <= from {
             break;
         }
     }
-    Ok(found)
+    Ok(records)
 }
 
-/// The last `count` records before the number `before`, or the newest ones. Damaged lines count, but are left out. No other line is parsed.
+/// Returns the last `count` records before number `before`, or the newest ones if `before` is `None`. A
+/// damaged line counts towards `count`, but is not returned.
 pub fn read_page(dir: &Path, before: Option<u64>, count: usize) -> io::Result<JournalExcerpt> {
     let files = files::list(dir)?;
     let before = before.unwrap_or(u64::MAX);
-    let (mut entries, mut left) = (Vec::new(), count);
-    for (_, path) in files.iter().rev().filter(|(first, _)| *first < before) {
-        if left == 0 {
+    let mut entries = Vec::new();
+    let mut remaining = count;
+    for (_, path) in files.iter().rev().filter(|(first_number, _)| *first_number < before) {
+        if remaining == 0 {
             break;
         }
         let Some(mut file) = files::open(path)? else { continue };
-        let (bytes, found) = last_lines(&file, before, left)?;
-        if found == 0 {
+        let (byte_range, line_count) = find_last_lines(&file, before, remaining)?;
+        if line_count == 0 {
             continue;
         }
-        file.seek(SeekFrom::Start(bytes.start))?;
-        let (mut lines, mut own) = (lines(file.take(bytes.end - bytes.start)), Vec::new());
+
+        file.seek(SeekFrom::Start(byte_range.start))?;
+        let mut lines = lines(file.take(byte_range.end - byte_range.start));
+        let mut file_entries = Vec::new();
         while let Some(raw) = lines.next()? {
-            own.extend(parse_line(raw.bytes).filter(|line| line.number < before));
+            file_entries.extend(parse_line(raw.bytes).filter(|line| line.number < before));
         }
-        entries.splice(0..0, own);
-        left -= found;
+        entries.splice(0..0, file_entries);
+        remaining -= line_count;
     }
-    let older =
-        entries.first().zip(files.first()).map(|(line, (oldest, _))| line.number.saturating_sub(*oldest));
-    Ok(JournalExcerpt { entries, omitted_count: older.unwrap_or(0) })
+
+    let omitted_count = match (entries.first(), files.first()) {
+        (Some(first_entry), Some((oldest_number, _))) => first_entry.number.saturating_sub(*oldest_number),
+        _ => 0,
+    };
+    Ok(JournalExcerpt { entries, omitted_count })
 }
 
-/// Where the last `count` lines of a file with a number below `before` lie, and how many they are.
-fn last_lines(file: &File, before: u64, count: usize) -> io::Result<(Range<u64>, usize)> {
-    let (mut lines, mut starts, mut at, mut end) = (lines(file), VecDeque::new(), 0, 0);
+/// Finds the last `count` lines of `file` whose number is below `before`. Returns their byte range, and how
+/// many there are.
+fn find_last_lines(file: &File, before: u64, count: usize) -> io::Result<(Range<u64>, usize)> {
+    let mut lines = lines(file);
+    let mut line_starts = VecDeque::new();
+    let mut offset = 0;
+    let mut end = 0;
     while let Some(raw) = lines.next()? {
         match line::parse_number(raw.bytes) {
-            Some(n) if n < before && (raw.is_terminated || line::verify_hash(raw.bytes).is_some()) => {
-                if starts.len() == count {
-                    starts.pop_front();
+            Some(number)
+                if number < before && (raw.is_terminated || line::verify_hash(raw.bytes).is_some()) =>
+            {
+                if line_starts.len() == count {
+                    line_starts.pop_front();
                 }
-                starts.push_back(at);
+                line_starts.push_back(offset);
                 end = raw.end_offset;
             }
-            // A damaged line may have any number.
-            Some(n) if n >= before && line::verify_hash(raw.bytes).is_some() => break,
+            // Only an intact line ends the search, because a damaged one may have any number.
+            Some(number) if number >= before && line::verify_hash(raw.bytes).is_some() => break,
             Some(_) | None => {}
         }
-        at = raw.end_offset;
+        offset = raw.end_offset;
     }
-    Ok((starts.front().copied().unwrap_or(0)..end, starts.len()))
+    Ok((line_starts.front().copied().unwrap_or(0)..end, line_starts.len()))
 }
 
-/// Shows the whole records of one kind, oldest first. No other line is parsed.
-pub fn scan_kind(dir: &Path, kind: &str, mut f: impl FnMut(JournalLine)) -> io::Result<()> {
+/// Calls `visit` for every intact record of one kind, oldest first.
+pub fn scan_kind(dir: &Path, kind: &str, mut visit: impl FnMut(JournalLine)) -> io::Result<()> {
     for (_, path) in files::list(dir)? {
         let Some(file) = files::open(&path)? else { continue };
         let mut lines = lines(file);
@@ -106,29 +127,29 @@ pub fn scan_kind(dir: &Path, kind: &str, mut f: impl FnMut(JournalLine)) -> io::
             if UnparsedLine::split(raw.bytes).is_some_and(|line| line.kind == kind)
                 && let Some(line) = parse_line(raw.bytes)
             {
-                f(line);
+                visit(line);
             }
         }
     }
     Ok(())
 }
 
-/// Shows the whole records from the number `from` on, until `f` breaks: the bytes of each as they lie on the disk without the newline, its
-/// hash, and its number.
+/// Calls `visit` for every intact record from number `from` on, until it breaks. The arguments are the line
+/// exactly as it is stored (without the newline), its hash and its number.
 pub fn scan_raw(
     dir: &Path,
     from: u64,
-    mut f: impl FnMut(&[u8], LineHash, u64) -> ControlFlow<()>,
+    mut visit: impl FnMut(&[u8], LineHash, u64) -> ControlFlow<()>,
 ) -> io::Result<()> {
     let files = files::list(dir)?;
-    let older = files.partition_point(|(first, _)| *first <= from).saturating_sub(1);
-    for (_, path) in files.iter().skip(older) {
+    let older_file_count = files.partition_point(|(first_number, _)| *first_number <= from).saturating_sub(1);
+    for (_, path) in files.iter().skip(older_file_count) {
         let Some(file) = files::open(path)? else { continue };
         let mut lines = lines(file);
         while let Some(raw) = lines.next()? {
-            if let Some(n) = line::parse_number(raw.bytes).filter(|n| *n >= from)
+            if let Some(number) = line::parse_number(raw.bytes).filter(|number| *number >= from)
                 && let Some(hash) = line::verify_hash(raw.bytes)
-                && f(raw.bytes, hash, n).is_break()
+                && visit(raw.bytes, hash, number).is_break()
             {
                 return Ok(());
             }
@@ -137,19 +158,22 @@ pub fn scan_raw(
     Ok(())
 }
 
-/// Shows every whole record of one file of a journal, and returns whether `f` broke.
+/// Calls `visit` for every intact record of one journal file, and returns whether it broke.
 pub fn scan_file(
     path: &Path,
-    mut f: impl FnMut(JournalLine) -> ControlFlow<()>,
+    mut visit: impl FnMut(JournalLine) -> ControlFlow<()>,
 ) -> io::Result<ControlFlow<()>> {
-    scan_open(File::open(path)?, &mut f)
+    scan_open_file(File::open(path)?, &mut visit)
 }
 
-fn scan_open(file: File, f: &mut impl FnMut(JournalLine) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
+fn scan_open_file(
+    file: File,
+    visit: &mut impl FnMut(JournalLine) -> ControlFlow<()>,
+) -> io::Result<ControlFlow<()>> {
     let mut lines = lines(file);
     while let Some(raw) = lines.next()? {
         if let Some(line) = parse_line(raw.bytes)
-            && f(line).is_break()
+            && visit(line).is_break()
         {
             return Ok(ControlFlow::Break(()));
         }
@@ -157,12 +181,12 @@ fn scan_open(file: File, f: &mut impl FnMut(JournalLine) -> ControlFlow<()>) -> 
     Ok(ControlFlow::Continue(()))
 }
 
-/// The newest record that `wanted` accepts. `needle` is text that such a line must contain: lines without it are not parsed,
-/// so a starting agent reads 256 MiB in well under a second.
+/// Returns the newest record that `is_wanted` accepts. Only lines that contain `needle` are parsed, which
+/// lets a starting agent search 256 MiB in well under a second.
 pub fn last_matching(
     dir: &Path,
     needle: &str,
-    mut wanted: impl FnMut(&JournalLine) -> bool,
+    mut is_wanted: impl FnMut(&JournalLine) -> bool,
 ) -> io::Result<Option<JournalLine>> {
     let files = match files::list(dir) {
         Ok(files) => files,
@@ -175,7 +199,7 @@ pub fn last_matching(
         while let Some(raw) = lines.next()? {
             if contains(raw.bytes, needle.as_bytes())
                 && let Some(line) = parse_line(raw.bytes)
-                && wanted(&line)
+                && is_wanted(&line)
             {
                 last = Some(line);
             }
@@ -187,6 +211,7 @@ pub fn last_matching(
     Ok(None)
 }
 
+/// Returns `None` if the line does not match its hash, or is not a valid record.
 pub(crate) fn parse_line(bytes: &[u8]) -> Option<JournalLine> {
     line::verify_hash(bytes)?;
     serde_json::from_slice(bytes).ok()

@@ -1,4 +1,4 @@
-//! Journals in the making.
+//! Builds journals for tests.
 
 use std::path::Path;
 
@@ -13,10 +13,13 @@ use crate::files;
 use crate::incident::parse_event;
 use crate::line::{DraftRecord, JournalLine, LineHash, encode};
 
-/// The records of one host as the first release wrote them, each some milliseconds after the one before.
+/// Builds the journal of one host. Each `with_` method appends a record `after_ms` after the previous one.
+///
+/// The records have the form of the first release, with sentences but no codes.
+/// [`JournalBuilder::with_codes`] converts them to the current form.
 pub struct JournalBuilder {
     pub(crate) host: &'static str,
-    pub(crate) life: String,
+    pub(crate) incarnation: String,
     pub(crate) now_ms: u64,
     pub entries: Vec<JournalLine>,
 }
@@ -35,7 +38,7 @@ pub fn named_incarnations(hosts: &[&str]) -> Vec<NamedIncarnation> {
 
 impl JournalBuilder {
     pub fn for_host(host: &'static str) -> Self {
-        Self { host, life: named_incarnation(host).life, now_ms: 10_000, entries: Vec::new() }
+        Self { host, incarnation: named_incarnation(host).life, now_ms: 10_000, entries: Vec::new() }
     }
 
     pub fn with_event(mut self, after_ms: u64, event: impl Into<Event>) -> Self {
@@ -48,21 +51,21 @@ impl JournalBuilder {
             time,
             boot_ms: self.now_ms,
             host: self.host.to_owned(),
-            incarnation: self.life.clone(),
+            incarnation: self.incarnation.clone(),
             event: serde_json::to_value(event.into()).unwrap(),
         });
         self
     }
 
-    pub fn with_quorum(self, after_ms: u64, quorate: bool, votes: &[&str], needed: &str) -> Self {
-        let (votes, needed) = (named_incarnations(votes), format!("{needed} votes"));
+    pub fn with_quorum(self, after_ms: u64, quorate: bool, votes: &[&str], needed_votes_text: &str) -> Self {
+        let (votes, needed_votes_text) = (named_incarnations(votes), format!("{needed_votes_text} votes"));
         self.with_event(
             after_ms,
             record::Quorum {
                 quorate,
                 votes,
                 has_witness_vote: false,
-                needed_votes_text: needed,
+                needed_votes_text,
                 electorate_size: None,
             },
         )
@@ -82,9 +85,9 @@ impl JournalBuilder {
         )
     }
 
-    pub fn with_fence_decision(self, after_ms: u64, host: &str, because: &str) -> Self {
-        let (victim, because) = (named_incarnation(host), because.to_owned());
-        self.with_event(after_ms, record::FenceDecided { victim, reason_text: because, reason: None })
+    pub fn with_fence_decision(self, after_ms: u64, host: &str, reason_text: &str) -> Self {
+        let (victim, reason_text) = (named_incarnation(host), reason_text.to_owned());
+        self.with_event(after_ms, record::FenceDecided { victim, reason_text, reason: None })
     }
 
     pub fn with_off_order(self, after_ms: u64, host: &str, device: &str) -> Self {
@@ -121,18 +124,19 @@ impl JournalBuilder {
         self.with_event(after_ms, answered)
     }
 
-    pub fn with_proof(self, after_ms: u64, host: &str, proof: &str, evidence: &str) -> Self {
-        let (victim, proof, evidence) = (named_incarnation(host), proof.to_owned(), evidence.to_owned());
-        self.with_event(after_ms, record::Dead { victim, proof_kind: proof, evidence, basis: None })
+    pub fn with_proof(self, after_ms: u64, host: &str, proof_kind: &str, evidence: &str) -> Self {
+        let (victim, proof_kind, evidence) =
+            (named_incarnation(host), proof_kind.to_owned(), evidence.to_owned());
+        self.with_event(after_ms, record::Dead { victim, proof_kind, evidence, basis: None })
     }
 
-    pub fn with_withheld(self, after_ms: u64, what: &str, why: &str) -> Self {
-        let (what, why) = (what.to_owned(), why.to_owned());
+    pub fn with_withheld(self, after_ms: u64, action: &str, reason_text: &str) -> Self {
+        let (action, reason_text) = (action.to_owned(), reason_text.to_owned());
         self.with_event(
             after_ms,
             Event::Withheld(record::Withheld {
-                action: what,
-                reason_text: why,
+                action,
+                reason_text,
                 step: None,
                 reason: None,
                 subject: AlarmSubject::default(),
@@ -140,13 +144,13 @@ impl JournalBuilder {
         )
     }
 
-    pub fn with_fence_failure(self, after_ms: u64, host: &str, why: &str) -> Self {
-        let (victim, why) = (named_incarnation(host), why.to_owned());
+    pub fn with_fence_failure(self, after_ms: u64, host: &str, reason: &str) -> Self {
+        let (victim, reason) = (named_incarnation(host), reason.to_owned());
         self.with_event(
             after_ms,
             Event::FenceFailed(record::FenceFailed {
                 victim,
-                reason: why,
+                reason,
                 retry_in_ms: 1_000,
                 reason_code: None,
                 device_answers: String::new(),
@@ -179,12 +183,12 @@ impl JournalBuilder {
         )
     }
 
-    pub fn with_operator_order(self, after_ms: u64, asked: &str, outcome: &str) -> Self {
+    pub fn with_operator_order(self, after_ms: u64, description: &str, outcome: &str) -> Self {
         self.with_event(
             after_ms,
             Event::Operator(record::Operator {
                 ordered_by: "root (process 12)".to_owned(),
-                order_description: asked.to_owned(),
+                order_description: description.to_owned(),
                 outcome: outcome.to_owned(),
                 statement: None,
                 order: None,
@@ -194,53 +198,54 @@ impl JournalBuilder {
         )
     }
 
-    pub fn with_alarm(self, after_ms: u64, what: &str) -> Self {
+    pub fn with_alarm(self, after_ms: u64, message: &str) -> Self {
         self.with_event(
             after_ms,
-            record::Alarm { message: what.to_owned(), code: None, subject: AlarmSubject::default() },
+            record::Alarm { message: message.to_owned(), code: None, subject: AlarmSubject::default() },
         )
     }
 
-    /// So many records that are part of no incident, a minute apart.
-    pub fn with_idle_records(self, count: usize) -> Self {
-        (0..count).fold(self, |journal, _| {
-            journal.with_event(60_000, record::Configuration { outcome: String::new() })
-        })
+    /// Appends `count` records that belong to no incident, one minute apart.
+    pub fn with_idle_records(mut self, count: usize) -> Self {
+        for _ in 0..count {
+            self = self.with_event(60_000, record::Configuration { outcome: String::new() });
+        }
+        self
     }
 
     /// Continues with the records of `later`.
     pub fn followed_by(mut self, later: Self) -> Self {
-        let mut before_ms = 0;
+        let mut previous_ms = 0;
         for entry in later.entries {
             let event = Event::deserialize(&entry.event).unwrap();
-            self = self.in_incarnation(&entry.incarnation).with_event(entry.boot_ms - before_ms, event);
-            before_ms = entry.boot_ms;
+            self = self.in_incarnation(&entry.incarnation).with_event(entry.boot_ms - previous_ms, event);
+            previous_ms = entry.boot_ms;
         }
         self
     }
 
     /// Stores the records as an agent does, with `per_file` records in each file.
     pub fn write(&self, dir: &Path, per_file: usize) {
-        let mut prev = LineHash::NONE;
+        let mut previous_hash = LineHash::NONE;
         for entries in self.entries.chunks(per_file) {
             let mut file = Vec::new();
-            for JournalLine { number: n, time, boot_ms, host, incarnation: life, event } in entries {
-                // A `Value` sorts the fields, and an agent does not.
+            for JournalLine { number, time, boot_ms, host, incarnation, event } in entries {
+                // A `Value` would sort the fields by name, unlike the agent.
                 let event = serde_json::to_vec(&Event::deserialize(event).unwrap()).unwrap();
                 let draft =
                     DraftRecord { time: humantime::parse_rfc3339(time).unwrap(), boot_ms: *boot_ms, event };
-                prev = encode(&mut file, *n, &draft, host, life, prev);
+                previous_hash = encode(&mut file, *number, &draft, host, incarnation, previous_hash);
             }
             std::fs::write(dir.join(files::file_name(entries[0].number)), file).unwrap();
         }
     }
 
-    pub fn in_incarnation(mut self, life: &str) -> Self {
-        self.life = life.to_owned();
+    pub fn in_incarnation(mut self, incarnation: &str) -> Self {
+        self.incarnation = incarnation.to_owned();
         self
     }
 
-    /// As an agent of now writes it.
+    /// Adds the codes that a current agent writes.
     pub fn with_codes(mut self) -> Self {
         for entry in &mut self.entries {
             entry.event = serde_json::to_value(parse_event(entry).unwrap()).unwrap();
@@ -249,17 +254,17 @@ impl JournalBuilder {
     }
 }
 
-/// `a` among three, quorate.
+/// The journal of host `a`, which has a quorum in a cluster of three.
 pub fn three_host_journal() -> JournalBuilder {
     JournalBuilder::for_host("a").with_view(0, &["a", "b", "c"]).with_quorum(0, true, &["a", "b"], "2 of 3")
 }
 
-/// `a` among three, and `b` falls silent.
+/// The journal of host `a`, which loses `b` and decides to fence it.
 pub fn with_b_silent() -> JournalBuilder {
     lose_b(three_host_journal())
 }
 
-/// `b` falls silent, and is to be fenced.
+/// Appends the records in which `b` is lost and its fence is decided.
 pub fn lose_b(journal: JournalBuilder) -> JournalBuilder {
     journal
         .with_lost_host(60_000, "b", 1_020, &["a", "c"])

@@ -1,4 +1,7 @@
-//! Checks the journal's chain from its oldest line to its newest. Writes nothing.
+//! Verifies the hash chain of a journal, from its oldest line to its newest.
+//!
+//! The chain reveals any line that was changed, removed or reordered. The oldest files may be missing,
+//! because the agent deletes them to bound the journal's size.
 
 use std::fmt;
 use std::fs::File;
@@ -8,23 +11,25 @@ use std::path::{Path, PathBuf};
 use crate::files;
 use crate::line::{self, ChainLinks, LineHash};
 
-/// A chain that holds.
+/// A summary of an intact chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChainSummary {
-    /// Files read.
+    /// The number of files that were read.
     pub file_count: usize,
-    /// The number of the oldest line still kept; 0 if there is none.
+    /// The number of the oldest remaining line, or 0 if the journal is empty.
     pub first_number: u64,
-    /// The number of the newest line; 0 if there is none.
+    /// The number of the newest line, or 0 if the journal is empty.
     pub last_number: u64,
-    /// The hash of the newest line: whoever wrote it down elsewhere can tell whether the end was cut off.
+    /// The hash of the newest line. A copy that is kept elsewhere reveals whether the journal is later
+    /// truncated.
     pub last_hash: LineHash,
-    /// Bytes after the last whole line: a line being written, or torn by a crash.
+    /// The number of bytes after the last complete line. They belong to a line that is being written, or that
+    /// a crash has torn.
     pub unfinished_bytes: u64,
 }
 
 impl ChainSummary {
-    /// Of no line at all.
+    /// The summary of a journal without lines.
     pub(crate) const EMPTY: Self = Self {
         file_count: 0,
         first_number: 0,
@@ -34,33 +39,33 @@ impl ChainSummary {
     };
 }
 
-/// Where a chain does not hold.
+/// The place at which a chain is broken.
 #[derive(Debug)]
 pub struct ChainError {
-    /// The file.
+    /// The file that contains the error.
     pub file: PathBuf,
-    /// The line in that file, from 1; 0 for the file as a whole.
+    /// The line in that file, starting at 1, or 0 if the error concerns the whole file.
     pub line: u64,
-    /// The fault.
+    /// What is wrong.
     pub kind: ChainErrorKind,
 }
 
-/// The fault of a line.
+/// What is wrong with a line.
 #[derive(Debug)]
 pub enum ChainErrorKind {
-    /// It cannot be read.
+    /// The file or directory cannot be read.
     Unreadable(io::Error),
-    /// Its bytes do not have the hash it states.
+    /// The line does not match its own hash.
     HashMismatch,
-    /// It is no record.
+    /// The line is not a valid record.
     InvalidRecord(serde_json::Error),
-    /// It names another line before it than the one that is there.
+    /// The field `prev` is not the hash of the preceding line.
     BrokenLink,
-    /// Its number does not follow.
+    /// The line's number is out of sequence.
     UnexpectedNumber {
         /// The number expected.
         expected: u64,
-        /// The number it has.
+        /// The number in the line.
         found: u64,
     },
 }
@@ -82,78 +87,82 @@ impl fmt::Display for ChainError {
 
 impl std::error::Error for ChainError {}
 
-/// Checks every line's hash, number and link, over all files.
+/// Checks the hash, number and link of every line in the journal.
 pub fn verify(dir: &Path) -> Result<ChainSummary, ChainError> {
-    let files = files::list(dir).map_err(|error| broken(dir, 0, ChainErrorKind::Unreadable(error)))?;
+    let files = files::list(dir).map_err(|error| chain_error(dir, 0, ChainErrorKind::Unreadable(error)))?;
     let mut summary = ChainSummary { file_count: files.len(), ..ChainSummary::EMPTY };
-    let newest = files.last().map(|(first_n, _)| *first_n);
-    for (named_n, path) in &files {
-        verify_file(path, *named_n, Some(*named_n) == newest, &mut summary)?;
+    let newest_file_number = files.last().map(|(first_number, _)| *first_number);
+    for (number_in_name, path) in &files {
+        verify_file(path, *number_in_name, Some(*number_in_name) == newest_file_number, &mut summary)?;
     }
     Ok(summary)
 }
 
 fn verify_file(
     path: &Path,
-    named_n: u64,
-    newest: bool,
+    number_in_name: u64,
+    is_newest_file: bool,
     summary: &mut ChainSummary,
 ) -> Result<(), ChainError> {
-    let opened = File::open(path).map_err(|error| broken(path, 0, ChainErrorKind::Unreadable(error)))?;
-    verify_lines(opened, path, named_n, newest, summary)
+    let opened = File::open(path).map_err(|error| chain_error(path, 0, ChainErrorKind::Unreadable(error)))?;
+    verify_lines(opened, path, number_in_name, is_newest_file, summary)
 }
 
-/// The lines of one file, which is called `path` and whose name says that it begins with line `named_n`.
+/// Verifies the content of one file, and updates `summary`. The file's name says that it begins with record
+/// `number_in_name`. `path` is used only in errors.
 pub(crate) fn verify_lines(
     lines: impl Read,
     path: &Path,
-    named_n: u64,
-    newest: bool,
+    number_in_name: u64,
+    is_newest_file: bool,
     summary: &mut ChainSummary,
 ) -> Result<(), ChainError> {
-    let fail = |line, what| Err(broken(path, line, what));
+    let fail = |line, kind| Err(chain_error(path, line, kind));
     let mut lines = files::lines(lines);
-    let mut number = 0;
+    let mut line_number = 0;
     loop {
-        number += 1;
+        line_number += 1;
         let line = match lines.next() {
             Ok(Some(line)) => line,
             Ok(None) => return Ok(()),
-            Err(error) => return fail(number, ChainErrorKind::Unreadable(error)),
+            Err(error) => return fail(line_number, ChainErrorKind::Unreadable(error)),
         };
-        if !line.is_terminated && newest {
+        if !line.is_terminated && is_newest_file {
             summary.unfinished_bytes = line.bytes.len() as u64;
             return Ok(());
         }
         let Some(hash) = line::verify_hash(line.bytes) else {
-            return fail(number, ChainErrorKind::HashMismatch);
+            return fail(line_number, ChainErrorKind::HashMismatch);
         };
         let links: ChainLinks = match serde_json::from_slice(line.bytes) {
             Ok(links) => links,
-            Err(error) => return fail(number, ChainErrorKind::InvalidRecord(error)),
+            Err(error) => return fail(line_number, ChainErrorKind::InvalidRecord(error)),
         };
-        let oldest = summary.first_number == 0;
-        let expected = if number == 1 { named_n } else { summary.last_number + 1 };
-        if links.number != expected || !oldest && links.number != summary.last_number + 1 {
-            let expected = if oldest { expected } else { summary.last_number + 1 };
-            return fail(number, ChainErrorKind::UnexpectedNumber { expected, found: links.number });
+        let is_oldest_line = summary.first_number == 0;
+        // The first line of a file must both match the file's name and continue the previous file.
+        let expected = if line_number == 1 { number_in_name } else { summary.last_number + 1 };
+        if links.number != expected || (!is_oldest_line && links.number != summary.last_number + 1) {
+            let expected = if is_oldest_line { expected } else { summary.last_number + 1 };
+            return fail(line_number, ChainErrorKind::UnexpectedNumber { expected, found: links.number });
         }
-        // The oldest line kept may name one that was deleted with its file; only line 1 has none before it.
-        if (!oldest || links.number == 1) && links.previous_hash != summary.last_hash.to_string() {
-            return fail(number, ChainErrorKind::BrokenLink);
+        // The predecessor of the oldest line may have been deleted, so that link cannot be checked. Record 1
+        // has no predecessor, and must link to `LineHash::NONE`.
+        if (!is_oldest_line || links.number == 1) && links.previous_hash != summary.last_hash.to_string() {
+            return fail(line_number, ChainErrorKind::BrokenLink);
         }
-        if oldest {
+        if is_oldest_line {
             summary.first_number = links.number;
         }
-        (summary.last_number, summary.last_hash) = (links.number, hash);
+        summary.last_number = links.number;
+        summary.last_hash = hash;
     }
 }
 
-/// One line by itself: that it carries its own hash, has this number, and names `before` as the hash of the line before it (`None`:
-/// whichever that was). Its hash and number.
+/// Checks that a single line matches its own hash, has the `expected` number, and links to `previous_hash` if
+/// that is given. Returns the line's hash and number.
 pub fn verify_line(
     line: &[u8],
-    before: Option<LineHash>,
+    previous_hash: Option<LineHash>,
     expected: u64,
 ) -> Result<(LineHash, u64), ChainErrorKind> {
     let hash = line::verify_hash(line).ok_or(ChainErrorKind::HashMismatch)?;
@@ -161,12 +170,12 @@ pub fn verify_line(
     if links.number != expected {
         return Err(ChainErrorKind::UnexpectedNumber { expected, found: links.number });
     }
-    if before.is_some_and(|before| links.previous_hash != before.to_string()) {
+    if previous_hash.is_some_and(|previous_hash| links.previous_hash != previous_hash.to_string()) {
         return Err(ChainErrorKind::BrokenLink);
     }
     Ok((hash, links.number))
 }
 
-fn broken(file: &Path, line: u64, what: ChainErrorKind) -> ChainError {
-    ChainError { file: file.to_owned(), line, kind: what }
+fn chain_error(file: &Path, line: u64, kind: ChainErrorKind) -> ChainError {
+    ChainError { file: file.to_owned(), line, kind }
 }

@@ -1,72 +1,86 @@
-//! Certificates of several hosts held against one another: what one host alone could rewrite, it cannot rewrite in the others'
-//! journals.
+//! Compares the certificates of several hosts.
+//!
+//! A host could rewrite its own journal, but not those of other hosts. When one host records that a peer has
+//! proven a host dead, the peer's certificate must contain that proof.
 
 use palisade_core::record::{self, Event, NamedIncarnation, ProofBasis};
 use palisade_os::time::checked_since_epoch;
 
 use super::VerifiedCertificate;
+use crate::JournalLine;
 use crate::incident::{self, ANY_INCARNATION};
 
-/// A life ends once, whatever the clocks of the hosts said then. The proof of a cold start is about any life of a host: such proofs are told
-/// apart by their time, which may differ by so much.
-const APART_MS: i128 = 60_000;
+/// A proof normally names an incarnation, which can end only once, so its time is irrelevant. A proof from a
+/// cold start applies to any incarnation. Two such proofs match only if their times differ by no more than
+/// this.
+const MAX_PROOF_TIME_DIFFERENCE_MS: i128 = 60_000;
 
-/// The comparison of two certificates about one life.
+/// The result of checking one reported proof. `reporter` has recorded that `prover` proved `victim` dead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each line says what its fields are")]
 pub enum CrossCheckResult {
-    /// They agree: `reporter` had the word of `prover`, whose certificate holds the proof.
+    /// The certificate of `prover` contains the proof.
     Agree { reporter: String, prover: String, victim: String, proof: String },
-    /// `reporter` had the word of `prover`, whose certificate knows of no such proof.
+    /// The certificate of `prover` contains no such proof.
     Contradict { reporter: String, prover: String, victim: String },
     /// The certificate of `prover` was not given.
     ProverCertificateMissing { reporter: String, prover: String, victim: String },
 }
 
-struct Death {
-    teller: String,
+/// A record which says that a host is proven dead.
+struct DeathRecord {
+    writer: String,
     victim: NamedIncarnation,
-    proof: String,
-    /// The member that holds the proof, where that is another: it says so in its heartbeats.
-    told_by: Option<String>,
-    ms: i128,
+    proof_kind: String,
+    /// The peer that holds the proof, if the writer only learned of it from that peer's heartbeats.
+    prover: Option<String>,
+    time_ms: i128,
 }
 
-/// Every death that one of these heard of from another host, held against that host's certificate.
-pub fn cross_check(all: &[VerifiedCertificate]) -> Vec<CrossCheckResult> {
-    let deaths: Vec<Death> = all.iter().flat_map(deaths).collect();
-    let given = |host: &str| all.iter().any(|shown| shown.header.journal_host == host);
-    let told = deaths.iter().filter_map(|death| Some((death, death.told_by.clone()?)));
-    told.map(|(told, prover)| {
-        let (teller, victim) = (told.teller.clone(), told.victim.host.clone());
-        let proof = deaths.iter().find(|death| {
-            let same_end = told.victim.life != ANY_INCARNATION || (death.ms - told.ms).abs() <= APART_MS;
-            death.teller == prover && death.victim == told.victim && same_end
-        });
-        match proof {
-            Some(death) => {
-                CrossCheckResult::Agree { reporter: teller, prover, victim, proof: death.proof.clone() }
-            }
-            None if given(&prover) => CrossCheckResult::Contradict { reporter: teller, prover, victim },
-            None => CrossCheckResult::ProverCertificateMissing { reporter: teller, prover, victim },
-        }
-    })
-    .collect()
-}
-
-fn deaths(shown: &VerifiedCertificate) -> Vec<Death> {
-    let one = |entry: &crate::JournalLine| {
-        let Some(Event::Dead(record::Dead { victim, proof_kind: proof, basis, .. })) =
-            incident::parse_event(entry)
+impl DeathRecord {
+    /// Returns `None` for any other kind of record, and for a record with an invalid time.
+    fn parse(entry: &JournalLine) -> Option<Self> {
+        let Some(Event::Dead(record::Dead { victim, proof_kind, basis, .. })) = incident::parse_event(entry)
         else {
             return None;
         };
-        let told_by = basis.and_then(|basis| {
-            if let ProofBasis::ReportedByPeer { reported_by: by } = basis { Some(by) } else { None }
+        let prover = if let Some(ProofBasis::ReportedByPeer { reported_by }) = basis {
+            Some(reported_by)
+        } else {
+            None
+        };
+        let since_epoch = checked_since_epoch(humantime::parse_rfc3339(&entry.time).ok()?)?;
+        let time_ms = i128::try_from(since_epoch.as_millis()).ok()?;
+        Some(Self { writer: entry.host.clone(), victim, proof_kind, prover, time_ms })
+    }
+
+    fn is_same_death_as(&self, other: &Self) -> bool {
+        self.victim == other.victim
+            && (self.victim.life != ANY_INCARNATION
+                || (self.time_ms - other.time_ms).abs() <= MAX_PROOF_TIME_DIFFERENCE_MS)
+    }
+}
+
+/// Checks each death that a host learned of from a peer against that peer's certificate.
+pub fn cross_check(certificates: &[VerifiedCertificate]) -> Vec<CrossCheckResult> {
+    let records = certificates.iter().flat_map(|certificate| &certificate.records);
+    let deaths: Vec<DeathRecord> = records.filter_map(DeathRecord::parse).collect();
+    let has_certificate =
+        |host: &str| certificates.iter().any(|certificate| certificate.header.journal_host == host);
+
+    let mut results = Vec::new();
+    for report in &deaths {
+        let Some(prover) = report.prover.clone() else { continue };
+        let reporter = report.writer.clone();
+        let victim = report.victim.host.clone();
+        let proof = deaths.iter().find(|death| death.writer == prover && death.is_same_death_as(report));
+        results.push(match proof {
+            Some(proof) => {
+                CrossCheckResult::Agree { reporter, prover, victim, proof: proof.proof_kind.clone() }
+            }
+            None if has_certificate(&prover) => CrossCheckResult::Contradict { reporter, prover, victim },
+            None => CrossCheckResult::ProverCertificateMissing { reporter, prover, victim },
         });
-        let since = checked_since_epoch(humantime::parse_rfc3339(&entry.time).ok()?)?;
-        let ms = i128::try_from(since.as_millis()).ok()?;
-        Some(Death { teller: entry.host.clone(), victim, proof, told_by, ms })
-    };
-    shown.records.iter().filter_map(one).collect()
+    }
+    results
 }

@@ -1,4 +1,4 @@
-//! Incidents that lie far before the newest records are told as if the whole journal had been read.
+//! Checks that an excerpt explains an old incident exactly as the whole journal does.
 
 use std::fs;
 
@@ -15,9 +15,9 @@ use crate::testing::{
 const HOUR_MS: u64 = 3_600_000;
 /// Enough records to separate two windows.
 const GAP: usize = 40;
-const SMALL: MarkWindow = MarkWindow { records_before: 10, records_after: 20, tail_records: 0 };
+const SMALL_WINDOW: MarkWindow = MarkWindow { records_before: 10, records_after: 20, tail_records: 0 };
 
-fn fenced(journal: JournalBuilder) -> JournalBuilder {
+fn with_b_fenced(journal: JournalBuilder) -> JournalBuilder {
     let off = "bmc-b acknowledged the off and then read off";
     journal.with_off_order(5, "b", "bmc-b").with_proof(200, "b", "power_off", off).with_running(900, "db")
 }
@@ -26,32 +26,36 @@ fn about_b() -> AlarmSubject {
     AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() }
 }
 
-fn stays_off(journal: JournalBuilder) -> JournalBuilder {
-    let (what, code) = ("b stays off".to_owned(), Some(AlarmCode::HostStaysOff));
-    journal.with_event(HOUR_MS, record::Alarm { message: what, code, subject: about_b() })
+fn with_stays_off_alarm(journal: JournalBuilder) -> JournalBuilder {
+    let (message, code) = ("b stays off".to_owned(), Some(AlarmCode::HostStaysOff));
+    journal.with_event(HOUR_MS, record::Alarm { message, code, subject: about_b() })
 }
 
-fn is_on_again(journal: JournalBuilder) -> JournalBuilder {
-    let (what, code) = ("b stays off".to_owned(), Some(AlarmCode::HostStaysOff));
-    journal.with_event(1_000, record::AlarmCleared { message: what, code, subject: about_b() })
+fn with_alarm_cleared(journal: JournalBuilder) -> JournalBuilder {
+    let (message, code) = ("b stays off".to_owned(), Some(AlarmCode::HostStaysOff));
+    journal.with_event(1_000, record::AlarmCleared { message, code, subject: about_b() })
 }
 
-fn drains(journal: JournalBuilder, hosts: &[&str]) -> JournalBuilder {
-    let (drained, by) = (hosts.iter().map(|host| (*host).to_owned()).collect(), "b".to_owned());
+fn with_drained_hosts(journal: JournalBuilder, hosts: &[&str]) -> JournalBuilder {
+    let (drained, ordered_by) = (hosts.iter().map(|host| (*host).to_owned()).collect(), "b".to_owned());
     journal.with_event(
         HOUR_MS,
         record::AdminChange {
             version: 1,
             drained,
             disarmed_remaining_ms: 0,
-            ordered_by: by,
+            ordered_by,
             maintenance: Vec::new(),
             unmanaged: Vec::new(),
         },
     )
 }
 
-fn db(journal: JournalBuilder, state: WorkloadState, reason: WorkloadChangeReason) -> JournalBuilder {
+fn with_db_state(
+    journal: JournalBuilder,
+    state: WorkloadState,
+    reason: WorkloadChangeReason,
+) -> JournalBuilder {
     let (workload, detail, reason) = (named_workload("db"), String::new(), Some(reason));
     journal.with_event(
         HOUR_MS,
@@ -66,46 +70,53 @@ fn db(journal: JournalBuilder, state: WorkloadState, reason: WorkloadChangeReaso
     )
 }
 
-fn told(entries: Vec<JournalLine>, name: &str) -> (IncidentCause, String) {
-    let (moments, names) = (merge_journals(vec![entries]), ClusterNames::default());
-    let account = incident::report_for_workload(&moments, name, &names);
-    let account = account.unwrap_or_else(|| incident::report_for_host(&moments, name, &names));
-    (account.cause, account.headline)
+fn explain(entries: Vec<JournalLine>, name: &str) -> (IncidentCause, String) {
+    let (records, names) = (merge_journals(vec![entries]), ClusterNames::default());
+    let report = incident::report_for_workload(&records, name, &names);
+    let report = report.unwrap_or_else(|| incident::report_for_host(&records, name, &names));
+    (report.cause, report.headline)
 }
 
-fn found(dir: &TempDir, name: Option<&str>) -> JournalExcerpt {
+fn excerpt_for(dir: &TempDir, name: Option<&str>) -> JournalExcerpt {
     let newest = dir.path().read_page(None, 3).unwrap();
-    let question = ExcerptQuery {
+    let query = ExcerptQuery {
         subject: name,
         cluster_names: &ClusterNames::default(),
-        window: SMALL,
+        window: SMALL_WINDOW,
         incidents_found: 0,
     };
-    extend_excerpt(dir.path(), newest, question).unwrap()
+    extend_excerpt(dir.path(), newest, query).unwrap()
 }
 
 /// The search compares bytes, so this test also fails if a record changes its JSON.
 #[test]
 fn each_kind_of_incident_is_found_behind_later_records() {
-    let given_away =
+    let evacuated =
         WorkloadChangeReason::Evacuated { reason: "its disk has failed".to_owned(), drained: false };
-    let restarts = record::Started { incarnation: named_incarnation("a"), resumed: true };
-    let boots = record::Started { incarnation: named_incarnation("a"), resumed: false };
-    let failed =
-        || db(three_host_journal(), WorkloadState::Failed, WorkloadChangeReason::Failed { count: 1 });
+    let agent_restart = record::Started { incarnation: named_incarnation("a"), resumed: true };
+    let boot = record::Started { incarnation: named_incarnation("a"), resumed: false };
+    let failed = || {
+        with_db_state(three_host_journal(), WorkloadState::Failed, WorkloadChangeReason::Failed { count: 1 })
+    };
     let outage = || three_host_journal().with_quorum(HOUR_MS, false, &["a"], "1 of 3");
     let cases = [
-        ("b", IncidentCause::Fenced, stays_off(fenced(with_b_silent()))),
-        ("b", IncidentCause::Fenced, is_on_again(stays_off(fenced(with_b_silent())).with_idle_records(GAP))),
+        ("b", IncidentCause::Fenced, with_stays_off_alarm(with_b_fenced(with_b_silent()))),
         (
             "b",
             IncidentCause::Fenced,
-            stays_off(fenced(with_b_silent())).with_idle_records(GAP).with_event(1, restarts),
+            with_alarm_cleared(with_stays_off_alarm(with_b_fenced(with_b_silent())).with_idle_records(GAP)),
         ),
         (
             "b",
             IncidentCause::Fenced,
-            fenced(lose_b(with_b_silent().with_view(5_000, &["a", "b", "c"]).with_idle_records(GAP))),
+            with_stays_off_alarm(with_b_fenced(with_b_silent()))
+                .with_idle_records(GAP)
+                .with_event(1, agent_restart),
+        ),
+        (
+            "b",
+            IncidentCause::Fenced,
+            with_b_fenced(lose_b(with_b_silent().with_view(5_000, &["a", "b", "c"]).with_idle_records(GAP))),
         ),
         (
             "b",
@@ -115,9 +126,12 @@ fn each_kind_of_incident_is_found_behind_later_records() {
         (
             "b",
             IncidentCause::Drained,
-            drains(
-                drains(drains(three_host_journal(), &["b"]).with_idle_records(GAP), &[])
-                    .with_idle_records(GAP),
+            with_drained_hosts(
+                with_drained_hosts(
+                    with_drained_hosts(three_host_journal(), &["b"]).with_idle_records(GAP),
+                    &[],
+                )
+                .with_idle_records(GAP),
                 &["c"],
             ),
         ),
@@ -130,16 +144,24 @@ fn each_kind_of_incident_is_found_behind_later_records() {
         (
             "a",
             IncidentCause::EndedWithoutRecord,
-            three_host_journal().in_incarnation("a222222222222222").with_event(HOUR_MS, boots),
+            three_host_journal().in_incarnation("a222222222222222").with_event(HOUR_MS, boot),
         ),
-        ("a", IncidentCause::Drained, db(three_host_journal(), WorkloadState::Stopping, given_away)),
+        (
+            "a",
+            IncidentCause::Drained,
+            with_db_state(three_host_journal(), WorkloadState::Stopping, evacuated),
+        ),
         (
             "db",
             IncidentCause::WorkloadFailed,
-            db(failed().with_idle_records(GAP), WorkloadState::Running, WorkloadChangeReason::AlreadyRunning),
+            with_db_state(
+                failed().with_idle_records(GAP),
+                WorkloadState::Running,
+                WorkloadChangeReason::AlreadyRunning,
+            ),
         ),
     ];
-    for (at, (name, cause, journal)) in cases.into_iter().enumerate() {
+    for (index, (name, cause, journal)) in cases.into_iter().enumerate() {
         // The oldest records are read in any case.
         let journal = JournalBuilder::for_host("a")
             .with_idle_records(GAP)
@@ -147,18 +169,18 @@ fn each_kind_of_incident_is_found_behind_later_records() {
             .with_idle_records(GAP);
         let dir = TempDir::new();
         journal.write(dir.path(), 30);
-        let whole = told(journal.entries, name);
-        assert_eq!(whole.0, cause, "case {at}: {}", whole.1);
-        assert_eq!(told(found(&dir, Some(name)).entries, name), whole, "case {at}");
+        let expected = explain(journal.entries, name);
+        assert_eq!(expected.0, cause, "case {index}: {}", expected.1);
+        assert_eq!(explain(excerpt_for(&dir, Some(name)).entries, name), expected, "case {index}");
     }
 }
 
 #[test]
-fn files_that_are_gone_cut_or_damaged_hide_only_their_own_records() {
+fn missing_truncated_or_damaged_files_hide_only_their_own_records() {
     let dir = TempDir::new();
     three_host_journal()
         .with_idle_records(GAP)
-        .followed_by(fenced(with_b_silent()))
+        .followed_by(with_b_fenced(with_b_silent()))
         .with_idle_records(120)
         .write(dir.path(), 30);
     let path = |first| dir.path().join(files::file_name(first));
@@ -169,16 +191,16 @@ fn files_that_are_gone_cut_or_damaged_hide_only_their_own_records() {
     fs::write(path(91), [0, 0xff].repeat(100_000)).unwrap();
     fs::write(path(121), "{\"n\":18446744073709551615,\"event\":{\"kind\":\"dead\",\"b\"}\n").unwrap();
     fs::write(path(901), "{\"n\":901,").unwrap();
-    assert_eq!(told(found(&dir, Some("b")).entries, "b").0, IncidentCause::Fenced);
+    assert_eq!(explain(excerpt_for(&dir, Some("b")).entries, "b").0, IncidentCause::Fenced);
     assert_eq!(
         incident::newest_reports(
-            &merge_journals(vec![found(&dir, None).entries]),
+            &merge_journals(vec![excerpt_for(&dir, None).entries]),
             &ClusterNames::default(),
             9
         )
         .len(),
         1
     );
-    let nothing = found(&dir, Some("nobody"));
-    assert!(nothing.entries.len() < GAP, "{}", nothing.entries.len());
+    let unknown_name_excerpt = excerpt_for(&dir, Some("nobody"));
+    assert!(unknown_name_excerpt.entries.len() < GAP, "{}", unknown_name_excerpt.entries.len());
 }
