@@ -26,7 +26,8 @@ const LINES_MAX: usize = 12;
 /// Generates a valid journal. Each event is taken from the input, as JSON if it parses and otherwise as a
 /// string.
 pub fn arbitrary_journal(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
-    let (mut out, mut previous_hash) = (Vec::new(), LineHash::NONE);
+    let mut out = Vec::new();
+    let mut previous_hash = LineHash::NONE;
     for number in 1..=1 + bytes.read_below(LINES_MAX) as u64 {
         let part = bytes.read_chunk();
         let event = match serde_json::from_slice::<Value>(part) {

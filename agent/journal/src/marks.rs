@@ -277,5 +277,5 @@ fn ended_alarm<'a>(line: &UnparsedLine<'a>) -> Option<&'a str> {
 /// Returns the first field of a proof, which names the fenced host. Later fields may name the host that
 /// reported the proof.
 fn victim_field<'a>(line: &UnparsedLine<'a>) -> &'a str {
-    line.fields.split_once('}').map_or(line.fields, |(victim_field, _)| victim_field)
+    line.fields.split_once('}').map_or(line.fields, |(victim, _)| victim)
 }

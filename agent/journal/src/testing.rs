@@ -58,7 +58,8 @@ impl JournalBuilder {
     }
 
     pub fn with_quorum(self, after_ms: u64, quorate: bool, votes: &[&str], needed_votes_text: &str) -> Self {
-        let (votes, needed_votes_text) = (named_incarnations(votes), format!("{needed_votes_text} votes"));
+        let votes = named_incarnations(votes);
+        let needed_votes_text = format!("{needed_votes_text} votes");
         self.with_event(
             after_ms,
             record::Quorum {
@@ -86,12 +87,14 @@ impl JournalBuilder {
     }
 
     pub fn with_fence_decision(self, after_ms: u64, host: &str, reason_text: &str) -> Self {
-        let (victim, reason_text) = (named_incarnation(host), reason_text.to_owned());
+        let victim = named_incarnation(host);
+        let reason_text = reason_text.to_owned();
         self.with_event(after_ms, record::FenceDecided { victim, reason_text, reason: None })
     }
 
     pub fn with_off_order(self, after_ms: u64, host: &str, device: &str) -> Self {
-        let (victim, device) = (named_incarnation(host), device.to_owned());
+        let victim = named_incarnation(host);
+        let device = device.to_owned();
         self.with_event(
             after_ms,
             record::OrderIntended {
@@ -112,7 +115,9 @@ impl JournalBuilder {
         command: DeviceCommand,
         answer: &str,
     ) -> Self {
-        let (victim, device, answer) = (named_incarnation(host), device.to_owned(), answer.to_owned());
+        let victim = named_incarnation(host);
+        let device = device.to_owned();
+        let answer = answer.to_owned();
         let answered = Event::OrderAnswered(record::OrderAnswered {
             victim,
             device,
@@ -125,13 +130,15 @@ impl JournalBuilder {
     }
 
     pub fn with_proof(self, after_ms: u64, host: &str, proof_kind: &str, evidence: &str) -> Self {
-        let (victim, proof_kind, evidence) =
-            (named_incarnation(host), proof_kind.to_owned(), evidence.to_owned());
+        let victim = named_incarnation(host);
+        let proof_kind = proof_kind.to_owned();
+        let evidence = evidence.to_owned();
         self.with_event(after_ms, record::Dead { victim, proof_kind, evidence, basis: None })
     }
 
     pub fn with_withheld(self, after_ms: u64, action: &str, reason_text: &str) -> Self {
-        let (action, reason_text) = (action.to_owned(), reason_text.to_owned());
+        let action = action.to_owned();
+        let reason_text = reason_text.to_owned();
         self.with_event(
             after_ms,
             Event::Withheld(record::Withheld {
@@ -145,7 +152,8 @@ impl JournalBuilder {
     }
 
     pub fn with_fence_failure(self, after_ms: u64, host: &str, reason: &str) -> Self {
-        let (victim, reason) = (named_incarnation(host), reason.to_owned());
+        let victim = named_incarnation(host);
+        let reason = reason.to_owned();
         self.with_event(
             after_ms,
             Event::FenceFailed(record::FenceFailed {
@@ -169,7 +177,8 @@ impl JournalBuilder {
         state: WorkloadState,
         detail: &str,
     ) -> Self {
-        let (workload, detail) = (named_workload(workload), detail.to_owned());
+        let workload = named_workload(workload);
+        let detail = detail.to_owned();
         self.with_event(
             after_ms,
             record::Workload {

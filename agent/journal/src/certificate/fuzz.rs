@@ -24,7 +24,8 @@ pub fn fence_certificate(bytes: &[u8]) {
     let file = crate::fuzz::arbitrary_journal_lines(bytes);
     let lines: Vec<Vec<u8>> =
         file.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(<[u8]>::to_vec).collect();
-    let (mut newest, mut entries) = (None, Vec::new());
+    let mut newest = None;
+    let mut entries = Vec::new();
     for (index, line) in lines.iter().enumerate() {
         let previous_hash = newest.map(|(_, hash)| hash);
         let (hash, number) =

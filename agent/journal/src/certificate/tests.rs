@@ -37,7 +37,8 @@ fn events() -> Vec<Event> {
 }
 
 fn operator_statement(text: &str) -> Event {
-    let (ordered_by, order_description) = ("root".to_owned(), "confirm that b is dead (x)".to_owned());
+    let ordered_by = "root".to_owned();
+    let order_description = "confirm that b is dead (x)".to_owned();
     let outcome = "b is taken for dead by your word".to_owned();
     Event::Operator(record::Operator {
         ordered_by,
@@ -52,7 +53,8 @@ fn operator_statement(text: &str) -> Event {
 
 /// Encodes `events` as journal lines. Also returns the number and hash of the last line.
 fn lines(events: &[Event]) -> (Vec<Vec<u8>>, (u64, LineHash)) {
-    let (mut lines, mut newest) = (Vec::new(), (0, LineHash::NONE));
+    let mut lines = Vec::new();
+    let mut newest = (0, LineHash::NONE);
     for (event, number) in events.iter().zip(1..) {
         let draft =
             DraftRecord { time: UNIX_EPOCH, boot_ms: number, event: serde_json::to_vec(event).unwrap() };
@@ -146,7 +148,8 @@ fn removed_reordered_or_inserted_records_are_reported_with_their_line() {
             // Without its newest record the certificate is still valid, and reports the omission.
             (3, result) => assert_eq!(result.unwrap().omitted_records(), 1),
             (index, result) => {
-                let (line, number) = (index as u64 + 2, index as u64 + 1);
+                let line = index as u64 + 2;
+                let number = index as u64 + 1;
                 let kind = CertificateErrorKind::UnexpectedNumber { expected: number, found: number + 1 };
                 assert_eq!(result.unwrap_err(), CertificateError { line, kind });
             }
@@ -203,7 +206,8 @@ fn a_signed_statement_is_checked_against_its_text_and_the_keys() {
         Operator::from_public_key(name, &std::fs::read_to_string(file.with_extension("pub")).unwrap())
             .unwrap()
     };
-    let (anna, bert) = (key("anna"), key("bert"));
+    let anna = key("anna");
+    let bert = key("bert");
     let statement = HostOffStatement {
         cluster: "edge".to_owned(),
         host: "b".to_owned(),
@@ -280,7 +284,8 @@ fn a_reported_proof_is_checked_against_the_provers_certificate() {
     let certificate_with_death =
         |host: &str, victim: NamedIncarnation, proof: &str, evidence: &str, ms: u64| {
             let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
-            let (proof, evidence) = (proof.to_owned(), evidence.to_owned());
+            let proof = proof.to_owned();
+            let evidence = evidence.to_owned();
             let event = Event::Dead(record::Dead { victim, proof_kind: proof, evidence, basis: None });
             let event = serde_json::to_value(event).unwrap();
             let entry = JournalLine {
@@ -312,7 +317,9 @@ fn a_reported_proof_is_checked_against_the_provers_certificate() {
     let any_incarnation = || NamedIncarnation { life: "0".repeat(16), ..b() };
     let proof = |victim| certificate_with_death("a", victim, "power_off", "bmc-b read off", 1_000_000);
     let peer_report = |victim, ms| certificate_with_death("c", victim, "gossiped", "a holds the proof", ms);
-    let (reporter, prover, victim) = ("c".to_owned(), "a".to_owned(), "b".to_owned());
+    let reporter = "c".to_owned();
+    let prover = "a".to_owned();
+    let victim = "b".to_owned();
     let agree = cross_check::CrossCheckResult::Agree {
         reporter: reporter.clone(),
         prover: prover.clone(),

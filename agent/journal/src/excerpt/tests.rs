@@ -27,17 +27,20 @@ fn about_b() -> AlarmSubject {
 }
 
 fn with_stays_off_alarm(journal: JournalBuilder) -> JournalBuilder {
-    let (message, code) = ("b stays off".to_owned(), Some(AlarmCode::HostStaysOff));
+    let message = "b stays off".to_owned();
+    let code = Some(AlarmCode::HostStaysOff);
     journal.with_event(HOUR_MS, record::Alarm { message, code, subject: about_b() })
 }
 
 fn with_alarm_cleared(journal: JournalBuilder) -> JournalBuilder {
-    let (message, code) = ("b stays off".to_owned(), Some(AlarmCode::HostStaysOff));
+    let message = "b stays off".to_owned();
+    let code = Some(AlarmCode::HostStaysOff);
     journal.with_event(1_000, record::AlarmCleared { message, code, subject: about_b() })
 }
 
 fn with_drained_hosts(journal: JournalBuilder, hosts: &[&str]) -> JournalBuilder {
-    let (drained, ordered_by) = (hosts.iter().map(|host| (*host).to_owned()).collect(), "b".to_owned());
+    let drained = hosts.iter().map(|host| (*host).to_owned()).collect();
+    let ordered_by = "b".to_owned();
     journal.with_event(
         HOUR_MS,
         record::AdminChange {
@@ -56,7 +59,9 @@ fn with_db_state(
     state: WorkloadState,
     reason: WorkloadChangeReason,
 ) -> JournalBuilder {
-    let (workload, detail, reason) = (named_workload("db"), String::new(), Some(reason));
+    let workload = named_workload("db");
+    let detail = String::new();
+    let reason = Some(reason);
     journal.with_event(
         HOUR_MS,
         record::Workload {
@@ -71,7 +76,8 @@ fn with_db_state(
 }
 
 fn explain(entries: Vec<JournalLine>, name: &str) -> (IncidentCause, String) {
-    let (records, names) = (merge_journals(vec![entries]), ClusterNames::default());
+    let records = merge_journals(vec![entries]);
+    let names = ClusterNames::default();
     let report = incident::report_for_workload(&records, name, &names);
     let report = report.unwrap_or_else(|| incident::report_for_host(&records, name, &names));
     (report.cause, report.headline)

@@ -1,4 +1,8 @@
-//! The first line: what it was, in one sentence.
+//! Classifies an incident, and composes its headline.
+//!
+//! The facts are tested from the most serious to the least, and the first match determines the
+//! [`IncidentCause`]. The headline is a main statement followed by clauses, all of whose wording is in
+//! `wording::headline`.
 
 use palisade_core::record::{
     AdminChange, Alarm, AlarmCode, Dead, DeviceAnswerCode, Event, FenceDecided, Isolated, Operator,
@@ -10,79 +14,79 @@ use super::TimedRecord;
 use super::facts::IncidentFacts;
 use super::grouping::MIN_SILENCE_MS;
 use super::typed_record::{HostExclusion, TypedRecord, VoteState};
-use super::wording::headline::{self as words, FenceResult, join_clauses};
+use super::wording::headline::{self as wording, FenceResult, join_clauses};
 use super::wording::{exclusion_order, not_healthy};
 
 /// The kind of incident.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IncidentCause {
-    /// Its power was cut, and read off.
+    /// The host's power was cut, and a fence device confirmed it.
     Fenced,
-    /// Its power was off before anybody cut it, and read so.
+    /// A fence device found that the host was already off.
     FoundOff,
-    /// It was cut from its storage or network; no death was proven.
+    /// The host was cut off from its storage or network, but was not proven dead.
     Isolated,
-    /// It left the cluster.
+    /// The host left the cluster.
     Left,
-    /// It began another life by itself.
+    /// The host restarted by itself, and came back as a new incarnation.
     #[serde(rename = "reborn")]
     NewIncarnation,
-    /// An operator stated its death.
+    /// An operator confirmed that the host was off.
     #[serde(rename = "stated")]
     ConfirmedByOperator,
-    /// Its own watchdog reset it.
+    /// The host's own watchdog reset it.
     #[serde(rename = "watchdog")]
     WatchdogReset,
-    /// Somebody else proved its death.
+    /// Another host proved the host dead, or the kind of proof is unknown.
     #[serde(rename = "told_dead")]
     ProvenDeadByPeer,
-    /// It was to be fenced, and was not.
+    /// The host was not fenced, although it was lost or its fence had been decided.
     NotFenced,
-    /// It was lost, and nobody here decided anything.
+    /// The host was lost, and the given journals contain no decision about it.
     Lost,
-    /// It rebooted itself.
+    /// The host rebooted itself.
     Rebooted,
-    /// It gave its workloads away, since it could not serve.
+    /// The host evacuated its workloads, because it was drained or unhealthy.
     Drained,
-    /// It ended its own workloads.
+    /// The host killed its own workloads.
     SelfFenced,
-    /// It had no quorum for a while.
+    /// The host had no quorum for a while.
     NoQuorum,
-    /// Its life ended, and no journal at hand tells how.
+    /// The host's incarnation ended, and the given journals do not show how.
     #[serde(rename = "ended_unsaid")]
     EndedWithoutRecord,
-    /// Its agent was restarted.
+    /// The host's agent was restarted.
     #[serde(rename = "restarted")]
     AgentRestarted,
-    /// An operator let it return, or asked for something else that was granted.
+    /// An operator's order was granted, for example to let the host return.
     #[serde(rename = "let_return")]
     OrderGranted,
     /// An operator asked for something and was refused.
     #[serde(rename = "refused")]
     OrderRefused,
-    /// There is only an alarm about it.
+    /// There is only an alarm or a failed probe.
     Alarm,
     /// An operator stopped, started or moved the workload.
     #[serde(rename = "ordered")]
     WorkloadOrder,
     /// The workload failed.
     WorkloadFailed,
-    /// The host of the workload could not serve, or left.
+    /// The workload's host evacuated it, or left the cluster.
     #[serde(rename = "given_away")]
     HostGaveUpWorkload,
     /// The workload runs nowhere, or does not serve.
     #[serde(rename = "waits")]
     WorkloadDown,
-    /// The workload was started, and no journal at hand tells why.
+    /// The workload was started, and the given journals do not show why.
     #[serde(rename = "started")]
     UnexplainedStart,
-    /// Nothing.
+    /// Nothing happened.
     Nothing,
 }
 
 impl IncidentCause {
-    /// Whether it is what operators do on purpose and without harm.
+    /// Whether this is routine work by operators, as opposed to a failure.
     #[must_use]
     pub fn is_planned(self) -> bool {
         use IncidentCause::{
@@ -94,7 +98,7 @@ impl IncidentCause {
         )
     }
 
-    /// Whether it is known that something happened, and not how.
+    /// Whether the given journals leave open what happened, or how.
     pub(super) fn is_unexplained(self) -> bool {
         matches!(
             self,
@@ -103,351 +107,429 @@ impl IncidentCause {
     }
 }
 
-/// The cause of an incident with its headline, and whether the host has come back since.
+/// Returns the cause of an incident and its headline.
 pub(crate) fn explain(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
     let (cause, headline) = explain_without_site(facts);
-    let site = facts.lost_site_alarm().filter(|_| cause != IncidentCause::Alarm);
-    (cause, join_clauses(headline, [site.as_ref().map(words::lost_site)]))
-}
-
-/// The cause of an incident and its headline, without a word about a lost site.
-pub(super) fn explain_without_site(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
-    let (cause, headline) = happened(facts);
-    (cause, join_clauses(headline, [facts.absence_alarm().map(|alarm| words::alarm_with_start_time(&alarm))]))
-}
-
-/// The gravest facts decide.
-fn happened(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
-    if let Some(reboot) = facts.reboot() {
-        return rebooted(facts, reboot.timed, &reboot.reason);
+    if cause == IncidentCause::Alarm {
+        return (cause, headline);
     }
-    if let Some(told) = late_off(facts) {
-        return told;
+    (cause, join_clauses(headline, [facts.lost_site_alarm().as_ref().map(wording::lost_site)]))
+}
+
+/// Like [`explain`], but does not mention a lost site.
+pub(super) fn explain_without_site(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
+    let (cause, headline) = explain_most_serious_fact(facts);
+    (
+        cause,
+        join_clauses(headline, [facts.absence_alarm().map(|alarm| wording::alarm_with_start_time(&alarm))]),
+    )
+}
+
+fn explain_most_serious_fact(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
+    if let Some(reboot) = facts.reboot() {
+        return explain_reboot(facts, reboot.timed, &reboot.reason);
+    }
+    if let Some(explanation) = explain_late_power_off(facts) {
+        return explanation;
     }
     if let Some(death) = facts.death_proof() {
-        return dead(facts, &death);
+        return explain_death(facts, &death);
     }
-    if let Some(cut) = facts.isolation_proof() {
-        return isolated(facts, &cut);
+    if let Some(isolation) = facts.isolation_proof() {
+        return explain_isolation(facts, &isolation);
     }
     if let Some(decision) = facts.fence_decision() {
-        return not_fenced(facts, &decision);
+        return explain_missing_fence(facts, &decision);
     }
-    own_end(facts).or_else(|| lost(facts)).unwrap_or_else(|| lesser(facts))
+    explain_own_decision(facts)
+        .or_else(|| explain_contact_loss(facts))
+        .unwrap_or_else(|| explain_minor_incident(facts))
 }
 
-/// Its own record counts before what the others made of its silence.
-fn rebooted(facts: &IncidentFacts<'_>, at: &TimedRecord, why: &str) -> (IncidentCause, String) {
-    let dead = facts.death_proof().map(|death| words::confirmed_off_later(death.timed.time_ms - at.time_ms));
-    let head = words::rebooted(facts.host, at, why);
-    (IncidentCause::Rebooted, join_clauses(head, [dead, recovery(facts, at.time_ms, at.time_ms)]))
+/// The host's own record of a reboot takes precedence over what other hosts concluded from its silence.
+fn explain_reboot(facts: &IncidentFacts<'_>, reboot: &TimedRecord, reason: &str) -> (IncidentCause, String) {
+    let confirmation =
+        facts.death_proof().map(|death| wording::confirmed_off_later(death.timed.time_ms - reboot.time_ms));
+    let statement = wording::rebooted(facts.host, reboot, reason);
+    (
+        IncidentCause::Rebooted,
+        join_clauses(statement, [confirmation, describe_recovery(facts, reboot.time_ms, reboot.time_ms)]),
+    )
 }
 
-/// The host was back before its BMC had carried out the order, and has left for that reason.
-fn late_off(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
+/// Explains the case in which the host came back before its BMC had carried out the power-off order, and then
+/// left the cluster because the order could not be recalled.
+fn explain_late_power_off(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
     let death = facts.death_proof().filter(|death| matches!(death.basis, Some(ProofBasis::Left { .. })))?;
-    let decision =
-        facts.fence_decision().filter(|_| facts.was_ordered_off() && facts.fence_failures().is_none())?;
-    let is_off = |answer: &TypedRecord<'_, OrderAnswered>| {
+    let decided_ms = facts.fence_decision()?.timed.time_ms;
+    if !facts.was_ordered_off() || facts.fence_failures().is_some() {
+        return None;
+    }
+
+    let off_reading = facts.records_of_kind::<OrderAnswered>().find(|answer| {
         answer.answer_code == Some(DeviceAnswerCode::ReadsOff) && answer.timed.time_ms >= death.timed.time_ms
-    };
-    let off = facts.records_of_kind().find(is_off);
+    });
     let clauses = [
-        Some(words::returned_before_power_off(facts.host, death.timed.time_ms - decision.timed.time_ms)),
-        off.map(|off| {
-            words::confirmed_off(
-                std::slice::from_ref(&off.device),
-                off.timed.time_ms - decision.timed.time_ms,
+        Some(wording::returned_before_power_off(facts.host, death.timed.time_ms - decided_ms)),
+        off_reading.map(|reading| {
+            wording::confirmed_off(
+                std::slice::from_ref(&reading.device),
+                reading.timed.time_ms - decided_ms,
                 None,
             )
         }),
-        recovery(facts, counted_from(facts).unwrap_or(decision.timed.time_ms), decision.timed.time_ms),
+        describe_recovery(facts, outage_start_ms(facts).unwrap_or(decided_ms), decided_ms),
     ];
-    let (cause, fate) = if off.is_some() {
+    let (cause, result) = if off_reading.is_some() {
         (IncidentCause::Fenced, FenceResult::Fenced)
     } else {
         (IncidentCause::Left, FenceResult::OrderedOff)
     };
-    Some((cause, join_clauses(fate_of(facts, fate), clauses)))
+    Some((cause, join_clauses(describe_fence_result(facts, result), clauses)))
 }
 
-fn dead(facts: &IncidentFacts<'_>, death: &TypedRecord<'_, Dead>) -> (IncidentCause, String) {
-    let (host, at) = (facts.host, death.timed);
-    let from = facts.last_reached_ms().unwrap_or(at.time_ms);
-    let recovered = |from| recovery(facts, from, at.time_ms);
+fn explain_death(facts: &IncidentFacts<'_>, death: &TypedRecord<'_, Dead>) -> (IncidentCause, String) {
+    let host = facts.host;
+    let proof = death.timed;
+    let lost_ms = facts.last_reached_ms().unwrap_or(proof.time_ms);
+    let recovery_since = |lost_ms| describe_recovery(facts, lost_ms, proof.time_ms);
     match death.basis.as_ref().unwrap_or(&ProofBasis::Other) {
-        ProofBasis::DevicesReadOff { devices, was_already_off: was_off } => {
-            powered_off(facts, at, devices, *was_off)
+        ProofBasis::DevicesReadOff { devices, was_already_off } => {
+            explain_power_off(facts, proof, devices, *was_already_off)
         }
-        ProofBasis::Left { failed_probes } => left(facts, at, failed_probes),
+        ProofBasis::Left { failed_probes } => explain_departure(facts, proof, failed_probes),
         ProofBasis::Reborn => {
-            let cut = facts.isolation_proof().map(|cut| words::isolated_before(&cut));
+            let isolation = facts.isolation_proof().map(|isolation| wording::isolated_before(&isolation));
             (
                 IncidentCause::NewIncarnation,
-                join_clauses(words::restarted_by_itself(host, at), [tried(facts), cut, recovered(from)]),
+                join_clauses(
+                    wording::restarted_by_itself(host, proof),
+                    [describe_earlier_attempts(facts), isolation, recovery_since(lost_ms)],
+                ),
             )
         }
-        ProofBasis::Operator { stated_by: by, statement } => {
-            let head = words::confirmed_by_operator(host, at, by, statement);
-            (IncidentCause::ConfirmedByOperator, join_clauses(head, [tried(facts), recovered(at.time_ms)]))
+        ProofBasis::Operator { stated_by, statement } => {
+            let confirmation = wording::confirmed_by_operator(host, proof, stated_by, statement);
+            (
+                IncidentCause::ConfirmedByOperator,
+                join_clauses(confirmation, [describe_earlier_attempts(facts), recovery_since(proof.time_ms)]),
+            )
         }
         ProofBasis::Watchdog { silent_ms, bound_ms } => {
-            let head = words::reset_by_watchdog(host, at, *silent_ms, *bound_ms);
-            (IncidentCause::WatchdogReset, join_clauses(head, [tried(facts), recovered(from)]))
+            let statement = wording::reset_by_watchdog(host, proof, *silent_ms, *bound_ms);
+            (
+                IncidentCause::WatchdogReset,
+                join_clauses(statement, [describe_earlier_attempts(facts), recovery_since(lost_ms)]),
+            )
         }
-        ProofBasis::ReportedByPeer { reported_by: by } => (
+        ProofBasis::ReportedByPeer { reported_by } => (
             IncidentCause::ProvenDeadByPeer,
-            join_clauses(words::confirmed_by_peer(host, at, by), [recovered(from)]),
+            join_clauses(wording::confirmed_by_peer(host, proof, reported_by), [recovery_since(lost_ms)]),
         ),
         ProofBasis::Other => (
             IncidentCause::ProvenDeadByPeer,
-            join_clauses(words::confirmed_by_evidence(host, at, &death.evidence), [recovered(from)]),
+            join_clauses(
+                wording::confirmed_by_evidence(host, proof, &death.evidence),
+                [recovery_since(lost_ms)],
+            ),
         ),
     }
 }
 
-fn powered_off(
+fn explain_power_off(
     facts: &IncidentFacts<'_>,
-    at: &TimedRecord,
+    proof: &TimedRecord,
     devices: &[String],
-    was_off: bool,
+    was_already_off: bool,
 ) -> (IncidentCause, String) {
-    let (cause, fate) = if was_off {
+    let (cause, result) = if was_already_off {
         (IncidentCause::FoundOff, FenceResult::FoundOff)
     } else {
         (IncidentCause::Fenced, FenceResult::Fenced)
     };
     let decision = facts.fence_decision();
-    let since = decision.map_or(at.time_ms, |decision| decision.timed.time_ms);
-    let failed = facts.fence_failures().map(|(count, last)| words::after_failures(count, last));
+    let decided_ms = decision.map_or(proof.time_ms, |decision| decision.timed.time_ms);
+    let failures = facts.fence_failures().map(|(count, last)| wording::after_failures(count, last));
     let clauses = [
-        facts.alarm(AlarmCode::FencingSuspended).map(|alarm| words::fence_delayed(&alarm)),
-        facts.wait_before_fence().map(|(by, ms)| words::waited_for_return(by, ms)),
-        facts.isolation_proof().map(|cut| words::isolated_later(&cut, cut.timed.time_ms - since)),
-        Some(words::confirmed_off(devices, at.time_ms - since, failed)),
-        quarantine(facts, at),
-        recovery(
+        facts.alarm(AlarmCode::FencingSuspended).map(|alarm| wording::fence_delayed(&alarm)),
+        facts.wait_before_fence().map(|(decider, waited_ms)| wording::waited_for_return(decider, waited_ms)),
+        facts
+            .isolation_proof()
+            .map(|isolation| wording::isolated_later(&isolation, isolation.timed.time_ms - decided_ms)),
+        Some(wording::confirmed_off(devices, proof.time_ms - decided_ms, failures)),
+        describe_quarantine(facts, proof),
+        describe_recovery(
             facts,
-            counted_from(facts).unwrap_or(since),
-            facts.contact_loss().map_or(since, |loss| loss.record.time_ms),
+            outage_start_ms(facts).unwrap_or(decided_ms),
+            facts.contact_loss().map_or(decided_ms, |loss| loss.record.time_ms),
         ),
     ];
-    (cause, join_clauses(fate_of(facts, fate), clauses))
+    (cause, join_clauses(describe_fence_result(facts, result), clauses))
 }
 
-fn isolated(facts: &IncidentFacts<'_>, cut: &TypedRecord<'_, Isolated>) -> (IncidentCause, String) {
-    let from = counted_from(facts).unwrap_or(cut.timed.time_ms);
+fn explain_isolation(
+    facts: &IncidentFacts<'_>,
+    isolation: &TypedRecord<'_, Isolated>,
+) -> (IncidentCause, String) {
+    let lost_ms = outage_start_ms(facts).unwrap_or(isolation.timed.time_ms);
     let clauses = [
-        facts.wait_before_fence().map(|(by, ms)| words::waited_for_return(by, ms)),
-        facts.fence_failures().map(|(count, last)| words::after_failures(count, last)),
-        Some(words::isolated(cut)),
-        Some(words::may_still_run()),
-        recovery(facts, from, cut.timed.time_ms),
+        facts.wait_before_fence().map(|(decider, waited_ms)| wording::waited_for_return(decider, waited_ms)),
+        facts.fence_failures().map(|(count, last)| wording::after_failures(count, last)),
+        Some(wording::isolated(isolation)),
+        Some(wording::may_still_run()),
+        describe_recovery(facts, lost_ms, isolation.timed.time_ms),
     ];
-    (IncidentCause::Isolated, join_clauses(fate_of(facts, FenceResult::Isolated), clauses))
+    (IncidentCause::Isolated, join_clauses(describe_fence_result(facts, FenceResult::Isolated), clauses))
 }
 
-/// The fate of the host, who decided it, and why.
-fn fate_of(facts: &IncidentFacts<'_>, fate: FenceResult) -> String {
+/// Describes what was done to the host, who decided it, and why.
+fn describe_fence_result(facts: &IncidentFacts<'_>, result: FenceResult) -> String {
     let decision = facts.fence_decision();
-    let decided = decision.map(|decision| decided(facts, &decision)).unwrap_or_default();
-    words::fenced(facts.host, fate, decision.as_ref(), &decided)
+    let decision_text = decision.map(|decision| describe_decision(facts, &decision)).unwrap_or_default();
+    wording::fenced(facts.host, result, decision.as_ref(), &decision_text)
 }
 
-fn decided(facts: &IncidentFacts<'_>, decision: &TypedRecord<'_, FenceDecided>) -> String {
+fn describe_decision(facts: &IncidentFacts<'_>, decision: &TypedRecord<'_, FenceDecided>) -> String {
     let quorum = facts.votes(decision.timed.writer(), decision.timed).filter(VoteState::is_quorate);
-    words::fence_decision(decision, facts.is_by_coordinator(decision.timed), quorum)
+    wording::fence_decision(decision, facts.is_by_coordinator(decision.timed), quorum)
 }
 
-/// When the host was lost: when it was last reachable, or when an operator had it fenced.
-fn counted_from(facts: &IncidentFacts<'_>) -> Option<i64> {
-    let ordered =
+/// Returns when an operator ordered the fence, or else when the host was last reachable.
+fn outage_start_ms(facts: &IncidentFacts<'_>) -> Option<i64> {
+    let ordered_ms =
         facts.fence_decision().filter(TypedRecord::is_by_operator).map(|decision| decision.timed.time_ms);
-    ordered.or(facts.last_reached_ms())
+    ordered_ms.or(facts.last_reached_ms())
 }
 
-/// It left by itself, `at` the latest.
-fn left(facts: &IncidentFacts<'_>, at: &TimedRecord, failed_probes: &[String]) -> (IncidentCause, String) {
-    let maintenance = facts.alarm(AlarmCode::HostInMaintenance).is_some()
-        || facts.records_of_kind::<Operator>().any(|one| one.is_granted(OrderKind::MaintenanceOn));
-    let failed_probes = (!failed_probes.is_empty()).then(|| not_healthy(failed_probes));
-    let leave = facts.departure();
-    let why = leave.map(|leave| leave.record.reason.as_str());
-    let why = why.or(maintenance.then_some(words::MAINTENANCE_REASON)).or(failed_probes.as_deref());
-    // A workload that stopped early may run elsewhere before the host has left.
-    let ordered = facts
-        .records_of_kind::<Operator>()
-        .rfind(|one| one.is_granted(OrderKind::MaintenanceOn))
-        .map(|one| one.timed.time_ms);
-    let began = leave.map(|leave| leave.timed.time_ms).or(ordered).unwrap_or(at.time_ms);
-    let order = facts.exclusion_order(HostExclusion::InMaintenance, at).filter(|_| maintenance);
-    let order = order.as_ref().map(exclusion_order);
-    let clauses = [Some(words::nobody_fenced_it(facts.host)), order, recovery(facts, at.time_ms, began)];
-    (IncidentCause::Left, join_clauses(words::left_cluster(facts.host, at, why), clauses))
+/// Explains that the host left the cluster voluntarily, no later than the record `left`.
+fn explain_departure(
+    facts: &IncidentFacts<'_>,
+    left: &TimedRecord,
+    failed_probes: &[String],
+) -> (IncidentCause, String) {
+    let maintenance_order =
+        facts.records_of_kind::<Operator>().rfind(|order| order.is_granted(OrderKind::MaintenanceOn));
+    let is_maintenance = maintenance_order.is_some() || facts.alarm(AlarmCode::HostInMaintenance).is_some();
+    let departure = facts.departure();
+
+    let reason = if let Some(departure) = departure {
+        Some(departure.reason.clone())
+    } else if is_maintenance {
+        Some(wording::MAINTENANCE_REASON.to_owned())
+    } else if !failed_probes.is_empty() {
+        Some(not_healthy(failed_probes))
+    } else {
+        None
+    };
+    let order = if is_maintenance { facts.exclusion_order(HostExclusion::InMaintenance, left) } else { None };
+
+    // A workload that stops early may run elsewhere before the host has finished leaving.
+    let first_sign =
+        departure.map(|departure| departure.timed).or(maintenance_order.map(|order| order.timed));
+    let recovery = describe_recovery(facts, left.time_ms, first_sign.unwrap_or(left).time_ms);
+    let clauses =
+        [Some(wording::nobody_fenced_it(facts.host)), order.as_ref().map(exclusion_order), recovery];
+    (IncidentCause::Left, join_clauses(wording::left_cluster(facts.host, left, reason.as_deref()), clauses))
 }
 
-fn not_fenced(
+/// Explains a fence that was decided, but has produced no proof.
+fn explain_missing_fence(
     facts: &IncidentFacts<'_>,
     decision: &TypedRecord<'_, FenceDecided>,
 ) -> (IncidentCause, String) {
-    let of_step = |step| facts.records_of_kind::<Withheld>().rev().find(|held| held.step == Some(step));
-    let stopped = of_step(WithheldStep::Fence);
-    let hinders = [
+    let statement = wording::not_fenced(facts.host, &describe_fence_obstacle(facts));
+    let duplicate_host =
+        facts.alarm(AlarmCode::DuplicateHost).map(|alarm| wording::alarm_with_start_time(&alarm));
+    let request = wording::fence_requested(decision, &describe_decision(facts, decision));
+    (IncidentCause::NotFenced, join_clauses(statement, [duplicate_host, Some(request)]))
+}
+
+fn describe_fence_obstacle(facts: &IncidentFacts<'_>) -> String {
+    let blocking_reasons = [
         WithheldReason::ShadowMode,
         WithheldReason::Disarmed,
         WithheldReason::BudgetSpent,
         WithheldReason::OwnPowerOffPending,
     ]
     .map(Some);
-    let held = facts
-        .records_of_kind::<Withheld>()
-        .rev()
-        .find(|held| held.step == Some(WithheldStep::DeviceOrder) || hinders.contains(&held.reason));
-    let shadow = held.filter(|held| held.reason == Some(WithheldReason::ShadowMode));
-    let said = || facts.last_off_answer().map(words::device_answer);
-    let why = if let Some(held) = shadow {
-        words::withheld_reason(&held)
-    } else if let Some(held) = stopped {
-        let said = facts.fence_failures().map(|(_, last)| words::answers_or_failure(last)).or_else(said);
-        said.map_or_else(
-            || words::withheld_reason(&held),
-            |said| words::reason_with_device_answer(&words::withheld_reason(&held), &said),
-        )
-    } else if let Some(held) = held {
-        words::withheld_reason(&held)
-    } else if let Some((count, last)) = facts.fence_failures() {
-        words::repeated_failure(count, last)
+    let blocked = facts.records_of_kind::<Withheld>().rfind(|withheld| {
+        withheld.step == Some(WithheldStep::DeviceOrder) || blocking_reasons.contains(&withheld.reason)
+    });
+    let abandoned =
+        facts.records_of_kind::<Withheld>().rfind(|withheld| withheld.step == Some(WithheldStep::Fence));
+
+    if let Some(blocked) = blocked
+        && blocked.reason == Some(WithheldReason::ShadowMode)
+    {
+        wording::withheld_reason(&blocked)
+    } else if let Some(abandoned) = abandoned {
+        let reason = wording::withheld_reason(&abandoned);
+        let device_answer = match facts.fence_failures() {
+            Some((_, last_failure)) => Some(wording::answers_or_failure(last_failure)),
+            None => facts.last_off_answer().map(wording::device_answer),
+        };
+        match device_answer {
+            Some(answer) => wording::reason_with_device_answer(&reason, &answer),
+            None => reason,
+        }
+    } else if let Some(blocked) = blocked {
+        wording::withheld_reason(&blocked)
+    } else if let Some((count, last_failure)) = facts.fence_failures() {
+        wording::repeated_failure(count, last_failure)
     } else if facts.was_ordered_off() {
-        words::NO_ANSWER_YET.to_owned()
+        wording::NO_ANSWER_YET.to_owned()
     } else {
-        words::NO_ORDER_YET.to_owned()
-    };
-    let duplicate = facts.alarm(AlarmCode::DuplicateHost).map(|alarm| words::alarm_with_start_time(&alarm));
-    let wanted = words::fence_requested(decision, &decided(facts, decision));
-    (IncidentCause::NotFenced, join_clauses(words::not_fenced(facts.host, &why), [duplicate, Some(wanted)]))
+        wording::NO_ORDER_YET.to_owned()
+    }
 }
 
-/// An end that the host chose by itself, from its own journal.
-fn own_end(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
+/// Explains an incident that the host's own journal shows: it killed its workloads, left, evacuated them, or
+/// lost its quorum.
+fn explain_own_decision(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
     let host = facts.host;
-    let quorum = |at: &TimedRecord| words::quorum_clause(facts.votes(host, at), &facts.lost_hosts(at));
-    if let Some(end) = facts.self_fence(host) {
+    let quorum_clause =
+        |record: &TimedRecord| wording::quorum_clause(facts.votes(host, record), &facts.lost_hosts(record));
+    if let Some(self_fence) = facts.self_fence(host) {
         return Some((
             IncidentCause::SelfFenced,
-            words::self_fenced(host, end.timed, &end.reason, &quorum(end.timed)),
+            wording::self_fenced(
+                host,
+                self_fence.timed,
+                &self_fence.reason,
+                &quorum_clause(self_fence.timed),
+            ),
         ));
     }
-    if let Some(leave) = facts.departure() {
-        return Some(left(facts, leave.timed, &[]));
+    if let Some(departure) = facts.departure() {
+        return Some(explain_departure(facts, departure.timed, &[]));
     }
-    if let Some((at, why, is_ordered)) = facts.first_drained_workload() {
-        let order = facts.exclusion_order(HostExclusion::Drained, at).filter(|_| is_ordered);
+    if let Some((record, reason, is_drained)) = facts.first_drained_workload() {
+        let order = if is_drained { facts.exclusion_order(HostExclusion::Drained, record) } else { None };
         let order = order.as_ref().map(exclusion_order);
-        let clauses = [Some(words::nobody_fenced_it(host)), order, recovery(facts, at.time_ms, at.time_ms)];
-        return Some((IncidentCause::Drained, join_clauses(words::drained(host, at, why), clauses)));
+        let clauses = [
+            Some(wording::nobody_fenced_it(host)),
+            order,
+            describe_recovery(facts, record.time_ms, record.time_ms),
+        ];
+        return Some((IncidentCause::Drained, join_clauses(wording::drained(host, record, reason), clauses)));
     }
-    let (from, until) = facts.quorum_outage()?;
-    Some((IncidentCause::NoQuorum, words::no_quorum(host, from, until, &quorum(from))))
+    let (start, end_ms) = facts.quorum_outage()?;
+    Some((IncidentCause::NoQuorum, wording::no_quorum(host, start, end_ms, &quorum_clause(start))))
 }
 
-/// It fell out of another host's view, and nobody whose journal is at hand decided to fence it.
-fn lost(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
-    let (host, loss) = (facts.host, facts.contact_loss()?);
-    let writer = loss.record.writer();
-    let seen = words::contact_lost(loss.record, (loss.silent_ms >= MIN_SILENCE_MS).then_some(loss.silent_ms));
+/// Explains a host that dropped out of another host's view, if the given journals contain no decision to
+/// fence it.
+fn explain_contact_loss(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
+    let host = facts.host;
+    let loss = facts.contact_loss()?;
+    let observer = loss.record.writer();
+    let silent_ms = if loss.silent_ms >= MIN_SILENCE_MS { Some(loss.silent_ms) } else { None };
+    let loss_clause = wording::contact_lost(loss.record, silent_ms);
     if let Some(alarm) = facts.alarm(AlarmCode::FencingSuspended) {
         return Some((
             IncidentCause::NotFenced,
-            join_clauses(words::not_fenced(host, &alarm.message), [Some(seen)]),
+            join_clauses(wording::not_fenced(host, &alarm.message), [Some(loss_clause)]),
         ));
     }
     let mut later_views =
         facts.records_of_kind::<View>().skip_while(|view| !std::ptr::eq(view.timed, loss.record)).skip(1);
-    let back = later_views
-        .find(|view| view.timed.writer() == writer && view.view.iter().any(|who| who.host == host));
-    let later = facts.records.last().copied().unwrap_or(loss.record);
-    let until = back.map_or(later, |back| back.timed);
-    let votes = facts.settled_votes(writer, loss.record.time_ms, until.time_ms);
+    let view_after_return = later_views
+        .find(|view| view.timed.writer() == observer && view.view.iter().any(|member| member.host == host));
+    let last_record = facts.records.last().copied().unwrap_or(loss.record);
+    let until = view_after_return.map_or(last_record, |view| view.timed);
+    let votes = facts.settled_votes(observer, loss.record.time_ms, until.time_ms);
     if let Some(votes) = votes.filter(|votes| !votes.is_quorate()) {
-        let ended = facts.self_fence(writer).map(|end| end.timed);
-        let head = words::not_fenced_without_quorum(host, writer, &votes, ended);
-        return Some((IncidentCause::NotFenced, join_clauses(head, [Some(seen)])));
+        let self_fence = facts.self_fence(observer).map(|end| end.timed);
+        let statement = wording::not_fenced_without_quorum(host, observer, &votes, self_fence);
+        return Some((IncidentCause::NotFenced, join_clauses(statement, [Some(loss_clause)])));
     }
-    if let Some(back) = back {
-        let head = words::not_fenced(host, &words::returned_later(back.timed.time_ms - loss.record.time_ms));
-        return Some((IncidentCause::NotFenced, join_clauses(head, [Some(seen)])));
+    if let Some(view_after_return) = view_after_return {
+        let statement = wording::not_fenced(
+            host,
+            &wording::returned_later(view_after_return.timed.time_ms - loss.record.time_ms),
+        );
+        return Some((IncidentCause::NotFenced, join_clauses(statement, [Some(loss_clause)])));
     }
-    Some((IncidentCause::Lost, words::lost_without_decision(host, &seen, writer)))
+    Some((IncidentCause::Lost, wording::lost_without_decision(host, &loss_clause, observer)))
 }
 
-fn lesser(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
+fn explain_minor_incident(facts: &IncidentFacts<'_>) -> (IncidentCause, String) {
     let host = facts.host;
     if let Some(request) = facts.records_of_kind::<Operator>().next_back() {
         return match request.refusal {
-            Some(_) => (IncidentCause::OrderRefused, words::order_refused(host, &request)),
-            None => (IncidentCause::OrderGranted, words::order_granted(&request)),
+            Some(_) => (IncidentCause::OrderRefused, wording::order_refused(host, &request)),
+            None => (IncidentCause::OrderGranted, wording::order_granted(&request)),
         };
     }
-    if let Some(held) = facts.records_of_kind::<Withheld>().next_back() {
-        return (IncidentCause::NotFenced, words::action_withheld(host, &held));
+    if let Some(withheld) = facts.records_of_kind::<Withheld>().next_back() {
+        return (IncidentCause::NotFenced, wording::action_withheld(host, &withheld));
     }
-    if let Some(told) = kept_out(facts) {
-        return told;
+    if let Some(explanation) = explain_exclusion(facts) {
+        return explanation;
     }
-    if let Some((before, at)) = facts.incarnation_change() {
-        return (IncidentCause::EndedWithoutRecord, words::ended_without_record(host, before, at));
+    if let Some((previous_record, record)) = facts.incarnation_change() {
+        return (
+            IncidentCause::EndedWithoutRecord,
+            wording::ended_without_record(host, previous_record, record),
+        );
     }
     let failed_probe = facts.failed_probe();
     if let Some(failed) = failed_probe.filter(|failed| failed.ended_by.is_none()) {
-        return (IncidentCause::Alarm, words::failed_probe(host, &failed));
+        return (IncidentCause::Alarm, wording::failed_probe(host, &failed));
     }
-    let restarted = facts.events().rev().find(|(at, event)| {
-        facts.is_own_record(at)
+    let restarted = facts.events().rev().find(|(record, event)| {
+        facts.is_own_record(record)
             && matches!(event, Event::Away(_) | Event::Started(Started { resumed: true, .. }))
     });
-    if let Some((at, _)) = restarted {
-        return (IncidentCause::AgentRestarted, words::agent_restarted(host, at));
+    if let Some((record, _)) = restarted {
+        return (IncidentCause::AgentRestarted, wording::agent_restarted(host, record));
     }
-    let alarm =
-        facts.records_of_kind::<Alarm>().next_back().map(|alarm| (alarm, facts.is_still_active(&alarm)));
-    match (alarm, failed_probe) {
-        (Some((alarm, true)), _) => (IncidentCause::Alarm, words::alarm_only(host, &alarm, true)),
-        (_, Some(failed)) => (IncidentCause::Alarm, words::failed_probe(host, &failed)),
-        (Some((alarm, false)), None) => (IncidentCause::Alarm, words::alarm_only(host, &alarm, false)),
-        (None, None) => (IncidentCause::Nothing, words::nothing_happened(host)),
+    match (facts.records_of_kind::<Alarm>().next_back(), failed_probe) {
+        (Some(alarm), _) if facts.is_still_active(&alarm) => {
+            (IncidentCause::Alarm, wording::alarm_only(host, &alarm, true))
+        }
+        (_, Some(failed)) => (IncidentCause::Alarm, wording::failed_probe(host, &failed)),
+        (Some(alarm), None) => (IncidentCause::Alarm, wording::alarm_only(host, &alarm, false)),
+        (None, None) => (IncidentCause::Nothing, wording::nothing_happened(host)),
     }
 }
 
-/// An operator keeps workloads away from the host, and this journal tells no more.
-fn kept_out(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
-    let at = facts.records_of_kind::<AdminChange>().next()?.timed;
-    let ordered = |kept_out, why| Some((facts.exclusion_order(kept_out, at)?, why));
-    let drained = ordered(HostExclusion::Drained, words::DRAINED_REASON);
-    let (order, why) =
-        drained.or_else(|| ordered(HostExclusion::InMaintenance, words::MAINTENANCE_REASON))?;
-    Some((
-        IncidentCause::Drained,
-        join_clauses(words::host_excluded(facts.host, order.record(), why), [Some(exclusion_order(&order))]),
-    ))
+/// Explains a drain or maintenance of which the given journals show nothing but the order.
+fn explain_exclusion(facts: &IncidentFacts<'_>) -> Option<(IncidentCause, String)> {
+    let change = facts.records_of_kind::<AdminChange>().next()?.timed;
+    let (order, reason) = match facts.exclusion_order(HostExclusion::Drained, change) {
+        Some(order) => (order, wording::DRAINED_REASON),
+        None => (facts.exclusion_order(HostExclusion::InMaintenance, change)?, wording::MAINTENANCE_REASON),
+    };
+    let statement = wording::host_excluded(facts.host, order.record(), reason);
+    Some((IncidentCause::Drained, join_clauses(statement, [Some(exclusion_order(&order))])))
 }
 
-/// The fence that was tried before another proof came.
-fn tried(facts: &IncidentFacts<'_>) -> Option<String> {
-    if facts.records_of_kind::<Withheld>().any(|held| held.reason == Some(WithheldReason::ShadowMode)) {
-        return Some(words::shadow_mode());
+/// Describes why fencing had not succeeded before another kind of proof arrived.
+fn describe_earlier_attempts(facts: &IncidentFacts<'_>) -> Option<String> {
+    if facts.records_of_kind::<Withheld>().any(|withheld| withheld.reason == Some(WithheldReason::ShadowMode))
+    {
+        return Some(wording::shadow_mode());
     }
-    facts.fence_failures().map(|(count, last)| words::earlier_fence_failures(count, last))
+    facts.fence_failures().map(|(count, last)| wording::earlier_fence_failures(count, last))
 }
 
-/// The quarantine of the host after too many fences.
-fn quarantine(facts: &IncidentFacts<'_>, death: &TimedRecord) -> Option<String> {
-    let kept_off =
-        facts.records_of_kind::<Withheld>().any(|held| held.reason == Some(WithheldReason::Quarantined));
-    kept_off.then(|| words::quarantined(facts.unfence_order(death).as_ref()))
+/// Describes the quarantine of a host that has been fenced too often.
+fn describe_quarantine(facts: &IncidentFacts<'_>, death: &TimedRecord) -> Option<String> {
+    let is_quarantined = facts
+        .records_of_kind::<Withheld>()
+        .any(|withheld| withheld.reason == Some(WithheldReason::Quarantined));
+    if is_quarantined { Some(wording::quarantined(facts.unfence_order(death).as_ref())) } else { None }
 }
 
-/// Where its workloads went that were started after `moved_from`. Times count from `from`.
-fn recovery(facts: &IncidentFacts<'_>, from: i64, moved_from: i64) -> Option<String> {
-    let reached = facts.last_reached_ms() == Some(from);
-    words::workload_recovery(facts.host, &facts.moved_workloads(moved_from.min(from)), from, reached)
+/// Describes where the host's workloads went. The downtime is measured from `outage_start_ms`. Moves since
+/// `moves_start_ms` are included too, if that is earlier.
+fn describe_recovery(facts: &IncidentFacts<'_>, outage_start_ms: i64, moves_start_ms: i64) -> Option<String> {
+    let starts_at_last_contact = facts.last_reached_ms() == Some(outage_start_ms);
+    wording::workload_recovery(
+        facts.host,
+        &facts.moved_workloads(moves_start_ms.min(outage_start_ms)),
+        outage_start_ms,
+        starts_at_last_contact,
+    )
 }

@@ -1,6 +1,10 @@
-//! The times of records whose hosts had a wrong clock: without a battery, until a time service has set it, or after somebody has.
+//! Assigns consistent times to records, even if the hosts' wall clocks were wrong.
 //!
-//! A host counts the time since its boot by a clock that nobody sets. The wall clock only says when a boot was.
+//! A host without a clock battery boots with a wrong date, and NTP or an administrator may step the clock at
+//! any time. Intervals are therefore taken from the boot clock, which is never set. The wall clock is used
+//! only to estimate the *boot epoch*: the wall-clock time at which the boot clock was zero.
+//!
+//! Afterwards, [`align`] shifts each host's times so that the events which all hosts record coincide.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,133 +14,156 @@ use palisade_os::time::checked_since_epoch;
 use super::TimedRecord;
 use crate::JournalLine;
 
-/// Within one boot the wall clock may be set; further apart than this, and in another life, it is another boot.
-const SAME_BOOT_MS: i64 = 1_000;
-/// Hosts whose clocks differ by less are not put right: they record a common event up to so much apart.
-const APART_MS: i64 = 1_000;
+/// Boot epochs that differ by less than this count as equal.
+const EPOCH_TOLERANCE_MS: i64 = 1_000;
+/// A smaller skew between two hosts is not corrected, because they may really record a shared event this far
+/// apart.
+const MIN_SKEW_MS: i64 = 1_000;
 
-/// Puts the records of one journal on one clock, which never goes back from one record to the next boot.
+/// Computes the times of one journal's records. Time never runs backwards from one boot to the next.
 #[derive(Default)]
 pub(super) struct JournalClock {
-    /// By the host that wrote the records.
-    boots: BTreeMap<String, Boot>,
-    /// The wall clock at the boot clock's zero, as the last record of each boot says: a wrong clock is set sooner or later. Empty if the
-    /// later records are not known yet.
-    corrected: BTreeMap<String, VecDeque<i64>>,
+    /// The current boot of each host that has written records.
+    boots: BTreeMap<String, BootState>,
+    /// For each host, the epochs of its remaining boots, as reported by the last record of each boot. That
+    /// record is the most reliable, because a wrong clock gets corrected eventually. Empty if the records
+    /// were not known in advance.
+    final_epochs: BTreeMap<String, VecDeque<i64>>,
 }
 
-/// The clock of one host's boot.
-struct Boot {
-    life: String,
+struct BootState {
+    incarnation: String,
+    /// The boot clock in the most recent record.
     boot_ms: i64,
-    /// The wall clock at the boot clock's zero, as the last record says.
-    said: i64,
-    /// The wall clock at the boot clock's zero, for all records of the boot.
-    zero: i64,
+    /// The boot epoch according to the most recent record.
+    reported_epoch_ms: i64,
+    /// The boot epoch that is used for all records of this boot.
+    epoch_ms: i64,
 }
 
 impl JournalClock {
-    /// The clock for these records, which are about to be taken in this order.
+    /// Creates a clock that looks ahead at `records`. They must then be passed to [`Self::next_time_ms`] in
+    /// the same order.
     pub(super) fn for_records(records: &[JournalLine]) -> Self {
         let mut clock = Self::default();
-        let mut corrected: BTreeMap<String, VecDeque<i64>> = BTreeMap::new();
+        let mut final_epochs: BTreeMap<String, VecDeque<i64>> = BTreeMap::new();
         for record in records {
-            let goes_on = clock.goes_on(record);
-            let boots = corrected.entry(record.host.clone()).or_default();
-            match boots.back_mut() {
-                Some(last) if goes_on => {
-                    // A time service corrects a clock by some ms all the time.
-                    if said(record).saturating_sub(*last).saturating_abs() >= SAME_BOOT_MS {
-                        *last = said(record);
+            let continues_boot = clock.continues_boot(record);
+            let epochs = final_epochs.entry(record.host.clone()).or_default();
+            match epochs.back_mut() {
+                Some(last) if continues_boot => {
+                    // Ignore the small corrections that NTP makes all the time.
+                    if reported_epoch_ms(record).saturating_sub(*last).saturating_abs() >= EPOCH_TOLERANCE_MS
+                    {
+                        *last = reported_epoch_ms(record);
                     }
                 }
-                Some(_) | None => boots.push_back(said(record)),
+                Some(_) | None => epochs.push_back(reported_epoch_ms(record)),
             }
             clock.next_time_ms(record);
         }
-        Self { corrected, ..Self::default() }
+        Self { final_epochs, ..Self::default() }
     }
 
-    fn goes_on(&self, record: &JournalLine) -> bool {
-        self.boots.get(&record.host).is_some_and(|boot| {
-            let apart = said(record).saturating_sub(boot.said).saturating_abs();
-            boot.boot_ms <= clamp_span_ms(record.boot_ms)
-                && (boot.life == record.incarnation || apart < SAME_BOOT_MS)
-        })
+    /// Whether `record` is from the same boot as its writer's previous record. Within one incarnation, the
+    /// wall clock may have been stepped. A new incarnation is from the same boot only if the epoch is
+    /// unchanged.
+    fn continues_boot(&self, record: &JournalLine) -> bool {
+        let Some(boot) = self.boots.get(&record.host) else { return false };
+        let epoch_shift_ms =
+            reported_epoch_ms(record).saturating_sub(boot.reported_epoch_ms).saturating_abs();
+        boot.boot_ms <= clamp_span_ms(record.boot_ms)
+            && (boot.incarnation == record.incarnation || epoch_shift_ms < EPOCH_TOLERANCE_MS)
     }
 
-    /// When the next record was written.
+    /// Returns the corrected time of the next record.
     pub(super) fn next_time_ms(&mut self, record: &JournalLine) -> i64 {
-        let (goes_on, boot_ms, said) = (self.goes_on(record), clamp_span_ms(record.boot_ms), said(record));
-        let before = self.boots.get(&record.host);
-        let zero = match before {
-            Some(boot) if goes_on => boot.zero,
+        let boot_ms = clamp_span_ms(record.boot_ms);
+        let reported_epoch_ms = reported_epoch_ms(record);
+        let previous = self.boots.get(&record.host);
+        let epoch_ms = match previous {
+            Some(boot) if self.continues_boot(record) => boot.epoch_ms,
             Some(_) | None => {
-                let corrected = self.corrected.get_mut(&record.host).and_then(VecDeque::pop_front);
-                let ended = before.map_or(i64::MIN, |boot| boot.zero.saturating_add(boot.boot_ms));
-                corrected.unwrap_or(said).max(ended.saturating_sub(boot_ms))
+                let final_epoch_ms = self.final_epochs.get_mut(&record.host).and_then(VecDeque::pop_front);
+                // The first record of a boot cannot be older than the last record of the previous boot.
+                let previous_end_ms =
+                    previous.map_or(i64::MIN, |boot| boot.epoch_ms.saturating_add(boot.boot_ms));
+                final_epoch_ms.unwrap_or(reported_epoch_ms).max(previous_end_ms.saturating_sub(boot_ms))
             }
         };
+
+        let incarnation = record.incarnation.clone();
         self.boots
-            .insert(record.host.clone(), Boot { life: record.incarnation.clone(), boot_ms, said, zero });
-        zero.saturating_add(boot_ms)
+            .insert(record.host.clone(), BootState { incarnation, boot_ms, reported_epoch_ms, epoch_ms });
+        epoch_ms.saturating_add(boot_ms)
     }
 }
 
-/// Moves the records of hosts whose clocks differ, so that those of a common event have one time. The first journal is right.
+/// Corrects the clock skew between hosts, taking the first journal as the reference.
+///
+/// Each incarnation is shifted by the median offset of the events that it shares with the records before it.
+/// An incarnation without shared events keeps the offset of its predecessor.
 pub(super) fn align(journals: &mut [Vec<TimedRecord>]) {
-    let mut known: BTreeMap<String, i64> = BTreeMap::new();
+    let mut reference_times: BTreeMap<String, i64> = BTreeMap::new();
     for journal in journals {
-        let mut later = 0;
-        for life in journal.chunk_by_mut(|one, next| one.line.incarnation == next.line.incarnation) {
-            let common =
-                life.iter().flat_map(|moment| common(moment).into_iter().map(|key| (key, moment.time_ms)));
-            let common: Vec<(String, i64)> = common.collect();
-            let mut apart: Vec<i64> =
-                common.iter().filter_map(|(key, ms)| Some(known.get(key)? - ms)).collect();
-            apart.sort_unstable();
-            if let Some(median) = apart.get(apart.len() / 2) {
-                later = if median.abs() < APART_MS { 0 } else { *median };
+        let mut shift_ms = 0;
+        for records in journal.chunk_by_mut(|record, next| record.line.incarnation == next.line.incarnation) {
+            let shared_events: Vec<(String, i64)> = records
+                .iter()
+                .flat_map(|record| shared_event_keys(record).into_iter().map(|key| (key, record.time_ms)))
+                .collect();
+            let mut offsets: Vec<i64> = shared_events
+                .iter()
+                .filter_map(|(key, time_ms)| Some(reference_times.get(key)? - time_ms))
+                .collect();
+            offsets.sort_unstable();
+            if let Some(median) = offsets.get(offsets.len() / 2) {
+                shift_ms = if median.abs() < MIN_SKEW_MS { 0 } else { *median };
             }
-            life.iter_mut().for_each(|moment| moment.time_ms = moment.time_ms.saturating_add(later));
-            for (key, ms) in common {
-                known.entry(key).or_insert(ms.saturating_add(later));
+
+            for record in records {
+                record.time_ms = record.time_ms.saturating_add(shift_ms);
+            }
+            for (key, time_ms) in shared_events {
+                reference_times.entry(key).or_insert(time_ms.saturating_add(shift_ms));
             }
         }
     }
 }
 
-/// What every member records at about the same time: that a host joined, or was removed.
-fn common(moment: &TimedRecord) -> Vec<String> {
-    let joined = |who: &NamedIncarnation| format!("joined {}", who.life);
+/// Returns a key for each membership change in `record`. All members record such a change at about the same
+/// time.
+fn shared_event_keys(record: &TimedRecord) -> Vec<String> {
+    let joined = |member: &NamedIncarnation| format!("joined {}", member.life);
     let members = |hosts: &[NamedIncarnation]| {
-        let mut lives: Vec<&str> = hosts.iter().map(|who| who.life.as_str()).collect();
-        lives.sort_unstable();
-        format!("members {}", lives.join(" "))
+        let mut incarnations: Vec<&str> = hosts.iter().map(|member| member.life.as_str()).collect();
+        incarnations.sort_unstable();
+        format!("members {}", incarnations.join(" "))
     };
-    let Some(event) = &moment.event else { return Vec::new() };
-    if let Some(Electorate { joined: new, removed, .. }) = event.as_kind() {
-        let removed = removed.iter().map(|who| format!("removed {}", who.life));
-        return new.iter().map(joined).chain(removed).collect();
+    let Some(event) = &record.event else { return Vec::new() };
+    if let Some(Electorate { joined: new_members, removed, .. }) = event.as_kind() {
+        let removed = removed.iter().map(|member| format!("removed {}", member.life));
+        return new_members.iter().map(joined).chain(removed).collect();
     }
     if let Some(Admitted { electorate }) = event.as_kind() {
-        return vec![members(electorate), format!("joined {}", moment.line.incarnation)];
+        return vec![members(electorate), format!("joined {}", record.line.incarnation)];
     }
     event.as_kind().map(|Founded { electorate }| members(electorate)).into_iter().collect()
 }
 
-/// The wall clock at the boot clock's zero.
-fn said(record: &JournalLine) -> i64 {
+/// Returns the boot epoch according to this record alone.
+fn reported_epoch_ms(record: &JournalLine) -> i64 {
     wall_ms(&record.time).saturating_sub(clamp_span_ms(record.boot_ms))
 }
 
-/// A span of time as a record tells it. None is longer than this: a journal may be anybody's copy, and times are reckoned with.
+/// Converts a duration from a record. It is capped so that arithmetic cannot overflow, because a copied
+/// journal may contain any number.
 pub(super) fn clamp_span_ms(ms: u64) -> i64 {
-    const LONGEST_MS: i64 = 1 << 52;
-    i64::try_from(ms).map_or(LONGEST_MS, |ms| ms.min(LONGEST_MS))
+    const MAX_SPAN_MS: i64 = 1 << 52;
+    i64::try_from(ms).map_or(MAX_SPAN_MS, |ms| ms.min(MAX_SPAN_MS))
 }
 
-/// A time that is none is the beginning of time: the record is shown first, and not lost.
+/// Parses a timestamp. An invalid one becomes 0, so that its record sorts first and is not lost.
 fn wall_ms(time: &str) -> i64 {
     let since = humantime::parse_rfc3339(time).ok().and_then(checked_since_epoch);
     since.and_then(|since| i64::try_from(since.as_millis()).ok()).unwrap_or(0)

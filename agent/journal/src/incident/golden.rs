@@ -1,13 +1,15 @@
-//! The answers of `why` for journals that agents of the first release wrote in the lab, in `golden/INCIDENT/HOST/`. The journals are never
-//! edited. The answers are in `golden/INCIDENT/why`, and change only where they were wrong or hard to read.
+//! Checks the headlines for journals that agents of the first release wrote in the lab.
+//!
+//! The journals are in `golden/INCIDENT/HOST/`, and are never edited. The expected headlines are in
+//! `golden/INCIDENT/why`, and change only if they were wrong or hard to read.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use super::*;
 
-/// The first line about each host, as all journals of the incident together tell it.
-fn told(incident: &Path) -> String {
+/// Returns the headline for each host, based on all journals of the incident.
+fn headlines(incident: &Path) -> String {
     let mut journals: Vec<PathBuf> =
         palisade_testing::read_dir(incident).unwrap().map(|entry| entry.unwrap().path()).collect();
     journals.retain(|path| path.is_dir());
@@ -21,21 +23,22 @@ fn told(incident: &Path) -> String {
         .unwrap();
         entries
     };
-    let moments = merge_journals(journals.iter().map(entries).collect());
+    let records = merge_journals(journals.iter().map(entries).collect());
     let names = ClusterNames::default();
-    let line = |host: String| format!("{}\n", report_for_host(&moments, &host, &names).headline);
-    mentioned_hosts(&moments).into_iter().map(line).collect()
+    let line = |host: String| format!("{}\n", report_for_host(&records, &host, &names).headline);
+    mentioned_hosts(&records).into_iter().map(line).collect()
 }
 
 #[test]
-fn journals_of_the_first_release_are_told_as_ever() {
+fn journals_of_the_first_release_keep_their_headlines() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/incident/golden");
     for incident in palisade_testing::read_dir(golden).unwrap().map(|entry| entry.unwrap().path()) {
-        let (now, why) = (told(&incident), incident.join("why"));
+        let actual = headlines(&incident);
+        let expected_path = incident.join("why");
         if std::env::var_os("PALISADE_WRITE_EXAMPLES").is_some() {
-            std::fs::write(&why, &now).unwrap();
+            std::fs::write(&expected_path, &actual).unwrap();
         }
-        let before = std::fs::read_to_string(&why).unwrap();
-        assert_eq!(before, now, "{}", incident.display());
+        let expected = std::fs::read_to_string(&expected_path).unwrap();
+        assert_eq!(expected, actual, "{}", incident.display());
     }
 }

@@ -1,6 +1,11 @@
-//! Which records belong together: from the first sign that something is wrong with a host to what followed from its end.
+//! Groups records into the incidents of one host.
 //!
-//! Each kind of record says in `records/` which part it has in an incident. Here, the records are put together.
+//! An incident runs from the first sign of trouble until the host is back or proven dead, and includes a
+//! short aftermath. Each kind of record declares its [`RecordRole`] in `records/`, and [`IncidentFinder`]
+//! applies these roles one record at a time.
+//!
+//! An *incarnation* is one membership of a host, which lasts until it reboots or leaves the cluster. A host's
+//! *view* is the set of members that it can reach.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,86 +16,91 @@ use super::facts::MIN_QUORUM_OUTAGE_MS;
 use super::records::IncidentRecord as _;
 use super::{ClusterNames, TimedRecord};
 
-/// Records so soon after the end of an incident belong to it: placements, starts, power that comes back.
+/// Records within this time after the end of an incident still belong to it, such as placements, starts and
+/// the power-on.
 pub(super) const AFTERMATH_MS: i64 = 60_000;
-/// An alarm that is raised so shortly before something happens belongs to it; an earlier one is told as what stood before.
-const WARNING_MS: i64 = 1_000;
-/// A host that was reachable so lately did not fall silent: it announced that it goes, or another host's word changed the view.
+/// A warning belongs to an incident that begins within this time. An older warning is shown as a prior
+/// problem.
+const WARNING_LEAD_MS: i64 = 1_000;
+/// A host that drops out of a view after less silence than this did not fail. Either it announced its
+/// departure, or another host's report changed the view.
 pub(super) const MIN_SILENCE_MS: i64 = 500;
-/// A host that falls silent after it was well for so long has a new incident. Sooner, its link flaps, or a drill has announced the fault.
-const CALM_MS: i64 = 5_000;
-/// How far before its own loss of the quorum the host's lost peers are looked for.
+/// If a host falls silent after being well for this long, that is a new incident. After a shorter time, its
+/// link is flapping, or a drill has announced the fault.
+const MIN_CALM_MS: i64 = 5_000;
+/// How far back to look for the peers that a host lost before it lost its quorum.
 const PRELUDE_MS: i64 = 5_000;
 const PRELUDE_RECORDS: usize = 64;
-/// The life of an order that is about a host, whichever life it has (a cold start's).
+/// The placeholder in an order that applies to any incarnation of a host, as in a cold start.
 pub(crate) const ANY_INCARNATION: &str = "0000000000000000";
 
-/// Records of one thing that happened to a host.
+/// The records of one thing that happened to a host.
 #[derive(Clone, Debug)]
 pub(super) struct Incident {
-    /// To which host.
     pub(super) host: String,
-    /// Which of its lives.
+    /// The affected incarnation, if a record names it.
     pub(super) incarnation: Option<String>,
-    /// Something happened to the host, rather than that somebody asked or warned.
+    /// Whether something really happened to the host, as opposed to a mere request, warning or agent restart.
     pub(super) is_serious: bool,
-    /// Places among the moments, oldest first.
+    /// Indices into the merged records, oldest first.
     pub(super) record_indices: Vec<usize>,
-    /// The place of the first record that is more than a warning.
+    /// The index of the first record that is more than a warning.
     pub(super) start_index: usize,
-    /// Whether it goes on when the records end.
+    /// Whether the incident is still in progress at the end of the records.
     pub(super) is_ongoing: bool,
-    /// The workload, if this happened to one workload of the host.
+    /// Set if the incident concerns only one workload of the host.
     pub(super) workload: Option<String>,
 }
 
 impl Incident {
-    /// Whether only hosts that were cut off themselves have lost this host: it has recorded their end, or kept its quorum without them.
-    /// Then the incident is theirs.
-    pub(super) fn is_seen_only_by_victims(&self, moments: &[TimedRecord]) -> bool {
-        let mut is_lost = false;
-        for (at, moment) in self.record_indices.iter().filter_map(|at| Some((*at, moments.get(*at)?))) {
-            if matches!(&moment.event, Some(Event::Dead(dead)) if dead.victim.host == self.host) {
+    /// Whether this host was lost only by hosts that were cut off themselves. In that case, the incident is
+    /// really theirs.
+    pub(super) fn is_seen_only_by_victims(&self, records: &[TimedRecord]) -> bool {
+        let mut was_lost = false;
+        for &index in &self.record_indices {
+            let Some(record) = records.get(index) else { continue };
+            if matches!(&record.event, Some(Event::Dead(dead)) if dead.victim.host == self.host) {
                 return false;
             }
-            let Some(Event::View(view)) = &moment.event else { continue };
+            let Some(Event::View(view)) = &record.event else { continue };
             let Some(lost) = view.lost.iter().find(|lost| lost.incarnation.host == self.host) else {
                 continue;
             };
-            let later =
-                moments.iter().skip(at).take_while(|later| later.time_ms - moment.time_ms <= AFTERMATH_MS);
-            let mut own = later.filter(|later| {
-                later.writer() == self.host && later.line.incarnation == lost.incarnation.life
-            });
-            let has_outlived = own.any(
-                |own| matches!(&own.event, Some(Event::Dead(dead)) if dead.victim.life == moment.line.incarnation),
-            );
-            if !has_outlived && !keeps_quorum_without(moments, &self.host, moment) {
+
+            // The observer was the one that was cut off if this host recorded its death, or kept a quorum
+            // without it.
+            let has_outlived_observer = records
+                .iter()
+                .skip(index)
+                .take_while(|later| later.time_ms - record.time_ms <= AFTERMATH_MS)
+                .filter(|later| later.writer() == self.host && later.line.incarnation == lost.incarnation.life)
+                .any(|later| matches!(&later.event, Some(Event::Dead(dead)) if dead.victim.life == record.line.incarnation));
+            if !has_outlived_observer && !keeps_quorum_without(records, &self.host, record) {
                 return false;
             }
-            is_lost = true;
+            was_lost = true;
         }
-        is_lost
+        was_lost
     }
 }
 
-/// Whether `host` had a quorum without the writer of `loss`, once both had noticed that they were apart.
-fn keeps_quorum_without(moments: &[TimedRecord], host: &str, loss: &TimedRecord) -> bool {
-    let until = moments.partition_point(|moment| moment.time_ms <= loss.time_ms + MIN_SILENCE_MS);
-    let near =
-        moments.iter().take(until).rev().take_while(|moment| loss.time_ms - moment.time_ms <= PRELUDE_MS);
-    let mut own = near.filter(|moment| moment.writer() == host).filter_map(TimedRecord::event);
-    own.clone().find_map(Event::as_kind::<Quorum>).is_some_and(|quorum| quorum.quorate)
-        && own
-            .find_map(Event::as_kind::<View>)
-            .is_some_and(|view| view.view.iter().all(|who| who.host != loss.writer()))
+/// Whether `host` had a quorum without the writer of `loss`, once both had noticed the partition.
+fn keeps_quorum_without(records: &[TimedRecord], host: &str, loss: &TimedRecord) -> bool {
+    let end = records.partition_point(|record| record.time_ms <= loss.time_ms + MIN_SILENCE_MS);
+    let recent =
+        records.iter().take(end).rev().take_while(|record| loss.time_ms - record.time_ms <= PRELUDE_MS);
+    let mut own_events = recent.filter(|record| record.writer() == host).filter_map(TimedRecord::event);
+    let last_quorum = own_events.clone().find_map(Event::as_kind::<Quorum>);
+    let last_view = own_events.find_map(Event::as_kind::<View>);
+    last_quorum.is_some_and(|quorum| quorum.quorate)
+        && last_view.is_some_and(|view| view.view.iter().all(|member| member.host != loss.writer()))
 }
 
-/// The part of a record in the incidents of one host.
+/// The role of a record in the incidents of one host.
 pub(super) enum RecordRole {
     /// The record can begin an incident.
     Opens(Opening),
-    /// The life of the host is over.
+    /// The record proves that this incarnation of the host is dead.
     EndsIncarnation { incarnation: String },
     /// The record belongs to an incident that has begun.
     JoinsIncident,
@@ -101,10 +111,17 @@ pub(super) enum RecordRole {
 }
 
 pub(super) struct Opening {
-    /// The life of the host that the incident is about. `None`: any life.
-    life: Option<String>,
-    grave: bool,
+    /// The incarnation that the incident is about, or `None` for any.
+    incarnation: Option<String>,
+    severity: Severity,
     kind: OpeningKind,
+}
+
+/// See [`Incident::is_serious`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Severity {
+    Minor,
+    Serious,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -118,167 +135,229 @@ pub(super) enum OpeningKind {
 }
 
 impl RecordRole {
-    pub(super) fn opens(life: &str, grave: bool, kind: OpeningKind) -> Self {
-        let life = (life != ANY_INCARNATION).then(|| life.to_owned());
-        Self::Opens(Opening { life, grave, kind })
+    pub(super) fn opens(incarnation: &str, severity: Severity, kind: OpeningKind) -> Self {
+        let incarnation = if incarnation == ANY_INCARNATION { None } else { Some(incarnation.to_owned()) };
+        Self::Opens(Opening { incarnation, severity, kind })
     }
 
-    /// Something happened to the host, and lasts until the host is back or dead.
-    pub(super) fn opens_lasting(life: &str) -> Self {
-        Self::opens(life, true, OpeningKind::Lasting)
+    /// Begins a serious incident, which lasts until the host is back or dead.
+    pub(super) fn opens_lasting(incarnation: &str) -> Self {
+        Self::opens(incarnation, Severity::Serious, OpeningKind::Lasting)
     }
 
-    /// Something small, which is over at once.
-    pub(super) fn opens_transient(life: &str) -> Self {
-        Self::opens(life, false, OpeningKind::Transient)
+    /// Begins a minor incident, which is over at once.
+    pub(super) fn opens_transient(incarnation: &str) -> Self {
+        Self::opens(incarnation, Severity::Minor, OpeningKind::Transient)
     }
 
-    pub(super) fn opens_any_incarnation(grave: bool, kind: OpeningKind) -> Self {
-        Self::opens(ANY_INCARNATION, grave, kind)
+    pub(super) fn opens_any_incarnation(severity: Severity, kind: OpeningKind) -> Self {
+        Self::opens(ANY_INCARNATION, severity, kind)
     }
 }
 
-/// Every host that a record names.
-pub fn mentioned_hosts(moments: &[TimedRecord]) -> BTreeSet<String> {
-    let named = moments.iter().filter_map(|moment| moment.event.as_ref()).flat_map(|event| event.hosts());
-    let writers = moments.iter().map(TimedRecord::writer);
-    // Most records name the same few.
+/// Returns every host that wrote a record or is named in one.
+pub fn mentioned_hosts(records: &[TimedRecord]) -> BTreeSet<String> {
+    let named = records.iter().filter_map(|record| record.event.as_ref()).flat_map(|event| event.hosts());
+    let writers = records.iter().map(TimedRecord::writer);
+    // Remove the many duplicates before allocating strings.
     let hosts: BTreeSet<&str> = named.chain(writers).collect();
     hosts.into_iter().map(str::to_owned).collect()
 }
 
-/// The incidents of a host, oldest first.
-pub(crate) fn find_incidents(moments: &[TimedRecord], host: &str, names: &ClusterNames) -> Vec<Incident> {
-    let outages = outages(moments, host);
+/// Returns the incidents of a host, oldest first.
+pub(crate) fn find_incidents(records: &[TimedRecord], host: &str, names: &ClusterNames) -> Vec<Incident> {
+    let outage_starts = quorum_outage_starts(records, host);
     let mut finder = IncidentFinder::new(host, names);
-    moments.iter().for_each(|moment| finder.note_device(moment));
-    for (at, moment) in moments.iter().enumerate() {
-        finder.begins_quorum_outage = outages.contains(&at);
-        let began = finder.push_record(at, moment);
-        if began && let Some(open) = &mut finder.open {
-            open.incident.record_indices.splice(0..0, prelude(moments, at, host));
+    for record in records {
+        finder.note_device(record);
+    }
+
+    for (index, record) in records.iter().enumerate() {
+        finder.begins_quorum_outage = outage_starts.contains(&index);
+        let is_new_incident = finder.push_record(index, record);
+        if is_new_incident && let Some(open) = &mut finder.open {
+            open.incident.record_indices.splice(0..0, preceding_peer_losses(records, index, host));
         }
     }
     finder.close();
-    finder.done
+    finder.finished
 }
 
-/// When the host itself had no quorum for a while: places of the records that say so.
-fn outages(moments: &[TimedRecord], host: &str) -> BTreeSet<usize> {
-    let mut outages = BTreeSet::new();
-    let mut since: Option<(usize, i64)> = None;
-    let own = moments.iter().enumerate().filter(|(_, moment)| moment.writer() == host);
+/// Returns the indices of the records in which `host` lost its quorum for more than an instant.
+fn quorum_outage_starts(records: &[TimedRecord], host: &str) -> BTreeSet<usize> {
+    let mut starts = BTreeSet::new();
+    // The index and time of the record since which the host has had no quorum.
+    let mut current_outage: Option<(usize, i64)> = None;
     let mut restart = RestartTracker::default();
-    for (at, moment) in own.filter(|(_, moment)| !restart.explains_quorum_loss(moment)) {
-        let ended = match moment.event.as_ref() {
+    for (index, record) in records.iter().enumerate() {
+        if record.writer() != host || restart.explains_quorum_loss(record) {
+            continue;
+        }
+        match record.event.as_ref() {
             Some(Event::Quorum(Quorum { quorate: false, .. })) => {
-                since.get_or_insert((at, moment.time_ms));
-                continue;
+                current_outage.get_or_insert((index, record.time_ms));
             }
-            Some(Event::Quorum(_) | Event::Started(_)) => since.take(),
-            // A host that killed its workloads for want of a quorum had none.
-            Some(Event::SelfFenced(_)) => {
-                outages.extend(since.map(|(at, _)| at));
-                continue;
+            Some(Event::Quorum(_) | Event::Started(_)) => {
+                if let Some((start_index, start_ms)) = current_outage.take()
+                    && record.time_ms - start_ms >= MIN_QUORUM_OUTAGE_MS
+                {
+                    starts.insert(start_index);
+                }
             }
-            Some(_) | None => continue,
-        };
-        outages.extend(
-            ended.filter(|(_, from)| moment.time_ms - from >= MIN_QUORUM_OUTAGE_MS).map(|(at, _)| at),
-        );
+            // An outage that made the host kill its workloads counts, however short it was.
+            Some(Event::SelfFenced(_)) => starts.extend(current_outage.map(|(start_index, _)| start_index)),
+            Some(_) | None => {}
+        }
     }
-    let now = moments.last().map_or(0, |moment| moment.time_ms);
-    outages.extend(since.filter(|(_, from)| now - from >= MIN_QUORUM_OUTAGE_MS).map(|(at, _)| at));
-    outages
+
+    let end_ms = records.last().map_or(0, |record| record.time_ms);
+    if let Some((start_index, start_ms)) = current_outage
+        && end_ms - start_ms >= MIN_QUORUM_OUTAGE_MS
+    {
+        starts.insert(start_index);
+    }
+    starts
 }
 
-/// Follows the own records of a host through the restarts of its agent.
+/// Tracks from a host's own records whether its agent is restarting.
 #[derive(Default)]
 pub(super) struct RestartTracker {
     is_under_way: bool,
 }
 
 impl RestartTracker {
-    /// Whether the next record says that an agent gives up its quorum to restart. A restart does not count as an outage, however long it takes.
-    pub(super) fn explains_quorum_loss(&mut self, moment: &TimedRecord) -> bool {
-        if let Some(event @ (Event::Away(_) | Event::Started(_))) = &moment.event {
+    /// Takes the host's next record, and returns whether it is a loss of quorum that an announced restart
+    /// explains. A restart never counts as an outage, however long it takes.
+    pub(super) fn explains_quorum_loss(&mut self, record: &TimedRecord) -> bool {
+        if let Some(event @ (Event::Away(_) | Event::Started(_))) = &record.event {
             self.is_under_way = matches!(event, Event::Away(_));
         }
-        self.is_under_way && matches!(moment.event, Some(Event::Quorum(Quorum { quorate: false, .. })))
+        self.is_under_way && matches!(record.event, Some(Event::Quorum(Quorum { quorate: false, .. })))
     }
 }
 
-/// The peers that the host had lost just before it lost its quorum.
-fn prelude(moments: &[TimedRecord], at: usize, host: &str) -> Vec<usize> {
-    let Some(first) = moments.get(at).filter(|first| first.writer() == host) else { return Vec::new() };
-    let before = moments.iter().enumerate().take(at).skip(at.saturating_sub(PRELUDE_RECORDS));
-    let losses = before.filter(|(_, moment)| {
-        let is_recent = first.time_ms - moment.time_ms <= PRELUDE_MS && moment.writer() == host;
-        is_recent && matches!(&moment.event, Some(Event::View(view)) if !view.lost.is_empty())
+/// If `host` itself wrote the record at `start_index`, returns the indices of the records just before it in
+/// which the host lost peers. These explain a loss of quorum.
+fn preceding_peer_losses(records: &[TimedRecord], start_index: usize, host: &str) -> Vec<usize> {
+    let Some(start) = records.get(start_index).filter(|start| start.writer() == host) else {
+        return Vec::new();
+    };
+    let preceding =
+        records.iter().enumerate().take(start_index).skip(start_index.saturating_sub(PRELUDE_RECORDS));
+    let losses = preceding.filter(|(_, record)| {
+        start.time_ms - record.time_ms <= PRELUDE_MS
+            && record.writer() == host
+            && matches!(&record.event, Some(Event::View(view)) if !view.lost.is_empty())
     });
-    losses.map(|(place, _)| place).collect()
+    losses.map(|(index, _)| index).collect()
 }
 
-/// Puts the records together to incidents of one host, one record after another.
+/// A state machine that takes records in order, and groups them into the incidents of one host.
 pub(super) struct IncidentFinder {
     pub(super) host: String,
     pub(super) site: Option<String>,
     /// Which host each device fences.
-    devices: BTreeMap<String, String>,
-    /// The hosts that have lost this host, and have not found it again.
+    host_by_device: BTreeMap<String, String>,
+    /// The hosts that have lost contact with this host, and have not regained it.
     pub(super) lost_by_hosts: BTreeSet<String>,
-    /// The workloads that the host gives away and that have not stopped there.
+    /// The workloads that the host is evacuating, and that have not stopped yet.
     pub(super) stopping_workloads: BTreeSet<String>,
     /// Whether an operator has drained the host or put it into maintenance.
     pub(super) is_drained_or_in_maintenance: bool,
-    /// Whether the host has no quorum for a while from the present record on.
+    /// Whether the current record begins a quorum outage of the host.
     pub(super) begins_quorum_outage: bool,
-    /// The life that the host's own journal is in, and whether it has said that it ends.
-    own_life: Option<String>,
-    left: bool,
-    open: Option<Open>,
-    done: Vec<Incident>,
+    /// The incarnation in the host's most recent record.
+    own_incarnation: Option<String>,
+    /// Whether that incarnation has recorded that it leaves the cluster.
+    has_left: bool,
+    open: Option<OpenIncident>,
+    finished: Vec<Incident>,
 }
 
-struct Open {
+/// The most recent incident, to which records can still be added.
+struct OpenIncident {
     incident: Incident,
-    /// Since when it is over, as far as the records go.
-    over: Option<i64>,
-    dead: bool,
-    /// The last warning, while there is nothing else.
-    warned: Option<i64>,
+    /// When the incident ended and its aftermath began. `None` while it is in progress.
+    ended_ms: Option<i64>,
+    is_host_dead: bool,
+    /// The time of the last warning, as long as the incident consists only of warnings.
+    last_warning_ms: Option<i64>,
 }
 
-/// Questions of the records about the host and its incident.
+impl OpenIncident {
+    /// Whether a record that could begin a new incident belongs to this one instead.
+    fn is_continued_by(&self, opening: &Opening, now_ms: i64) -> bool {
+        let is_same_incarnation = opening.incarnation.is_none()
+            || self.incident.incarnation.is_none()
+            || self.incident.incarnation == opening.incarnation;
+        let is_in_progress = !self.is_host_dead && self.ended_ms.is_none();
+        let follows_stale_warning = opening.kind != OpeningKind::Warning
+            && self.last_warning_ms.is_some_and(|warning_ms| now_ms - warning_ms > WARNING_LEAD_MS);
+        (is_same_incarnation || is_in_progress) && !follows_stale_warning
+    }
+
+    fn add_opening(&mut self, index: usize, now_ms: i64, opening: Opening) {
+        self.incident.record_indices.push(index);
+        self.incident.is_serious |= opening.severity == Severity::Serious;
+        if self.incident.incarnation.is_none() {
+            self.incident.incarnation = opening.incarnation;
+        }
+
+        let had_only_warnings = self.last_warning_ms.is_some();
+        if had_only_warnings && opening.kind == OpeningKind::Warning {
+            self.last_warning_ms = Some(now_ms);
+        } else if had_only_warnings {
+            self.last_warning_ms = None;
+            self.incident.start_index = index;
+        }
+
+        // A series of minor events or warnings is one incident, so each of them restarts the aftermath.
+        let extends_minor_series =
+            (opening.kind == OpeningKind::Transient || had_only_warnings) && !self.incident.is_serious;
+        if opening.kind == OpeningKind::Lasting && !self.is_host_dead {
+            self.ended_ms = None;
+        } else if extends_minor_series && self.ended_ms.is_some() {
+            self.ended_ms = Some(now_ms);
+        }
+    }
+}
+
+// Queries with which the records determine their roles.
 impl IncidentFinder {
     /// Whether the record is in the host's own journal.
-    pub(crate) fn is_own_record(&self, at: &TimedRecord) -> bool {
-        at.writer() == self.host
+    pub(crate) fn is_own_record(&self, record: &TimedRecord) -> bool {
+        record.writer() == self.host
     }
 
     /// Whether an incident has begun and is not over.
     pub(super) fn has_open_incident(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.over.is_none())
+        self.open.as_ref().is_some_and(|open| open.ended_ms.is_none())
     }
 
-    /// The role of a record about its writer, which belongs to the incident if the writer is the host, or has lost the host.
-    pub(crate) fn joins_if_involved(&self, at: &TimedRecord) -> RecordRole {
-        if self.is_own_record(at) || self.lost_by_hosts.contains(at.writer()) {
+    /// Returns the role of a record that describes its writer. It joins the incident if the writer is the
+    /// host, or has lost contact with the host.
+    pub(crate) fn joins_if_involved(&self, record: &TimedRecord) -> RecordRole {
+        if self.is_own_record(record) || self.lost_by_hosts.contains(record.writer()) {
             RecordRole::JoinsIncident
         } else {
             RecordRole::Unrelated
         }
     }
 
-    /// Whether something is about the host, or about a fence device of the host. `None`: it is about no host.
-    pub(super) fn is_about_host(&self, about: &AlarmSubject) -> Option<bool> {
-        subject_host(about, &self.devices).map(|host| host == self.host)
+    /// Whether `subject` is this host or one of its fence devices. Returns `None` if it concerns no host at
+    /// all.
+    pub(super) fn is_about_host(&self, subject: &AlarmSubject) -> Option<bool> {
+        subject_host(subject, &self.host_by_device).map(|host| host == self.host)
     }
 
-    /// The host's previous life, if no record tells how it ended.
-    pub(crate) fn unended_incarnation(&self, at: &TimedRecord) -> Option<String> {
-        let is_told = self.left || self.open.is_some();
-        self.own_life.clone().filter(|life| *life != at.line.incarnation && !is_told)
+    /// Returns the host's previous incarnation if `record` is from a new one, and no record explains how the
+    /// previous one ended.
+    pub(crate) fn unended_incarnation(&self, record: &TimedRecord) -> Option<String> {
+        let is_end_explained = self.has_left || self.open.is_some();
+        if is_end_explained {
+            return None;
+        }
+        self.own_incarnation.clone().filter(|incarnation| *incarnation != record.line.incarnation)
     }
 }
 
@@ -287,169 +366,159 @@ impl IncidentFinder {
         Self {
             host: host.to_owned(),
             site: names.site_by_host.get(host).cloned(),
-            devices: names.host_by_device.clone(),
+            host_by_device: names.host_by_device.clone(),
             lost_by_hosts: BTreeSet::new(),
             stopping_workloads: BTreeSet::new(),
             is_drained_or_in_maintenance: false,
             begins_quorum_outage: false,
-            own_life: None,
-            left: false,
+            own_incarnation: None,
+            has_left: false,
             open: None,
-            done: Vec::new(),
+            finished: Vec::new(),
         }
     }
 
-    /// The orders on record also tell of devices that have been removed from the configuration.
-    pub(crate) fn note_device(&mut self, moment: &TimedRecord) {
+    /// Learns from a fence order which host a device fences. This also covers devices that have since been
+    /// removed from the configuration.
+    pub(crate) fn note_device(&mut self, record: &TimedRecord) {
         if let Some(
             Event::OrderIntended(OrderIntended { victim, device, .. })
             | Event::OrderAnswered(OrderAnswered { victim, device, .. }),
-        ) = &moment.event
-            && self.devices.get(device) != Some(&victim.host)
+        ) = &record.event
+            && self.host_by_device.get(device) != Some(&victim.host)
         {
-            self.devices.insert(device.clone(), victim.host.clone());
+            self.host_by_device.insert(device.clone(), victim.host.clone());
         }
     }
 
-    /// Takes the next record, which has the place `at` among the moments. Returns whether it begins an incident.
-    pub(crate) fn push_record(&mut self, at: usize, moment: &TimedRecord) -> bool {
-        self.close_if_over(moment.time_ms);
-        let role = match &moment.event {
-            Some(event) => with_record!(event, record => record.role(moment, self)),
+    /// Processes the next record, which is at `index` in the merged records. Returns whether it begins a new
+    /// incident.
+    pub(crate) fn push_record(&mut self, index: usize, record: &TimedRecord) -> bool {
+        let now_ms = record.time_ms;
+        self.close_if_over(now_ms);
+        let role = match &record.event {
+            Some(event) => with_record!(event, typed => typed.role(record, self)),
             None => RecordRole::Unrelated,
         };
-        let mut began = false;
+
+        let mut is_new_incident = false;
         match role {
-            RecordRole::Opens(opening) => began = self.open(at, moment.time_ms, opening),
-            RecordRole::EndsIncarnation { incarnation: life } => {
-                began = self.open(
-                    at,
-                    moment.time_ms,
-                    Opening { life: Some(life), grave: true, kind: OpeningKind::Lasting },
-                );
-                self.end(moment.time_ms);
+            RecordRole::Opens(opening) => is_new_incident = self.open_or_continue(index, now_ms, opening),
+            RecordRole::EndsIncarnation { incarnation } => {
+                let opening = Opening {
+                    incarnation: Some(incarnation),
+                    severity: Severity::Serious,
+                    kind: OpeningKind::Lasting,
+                };
+                is_new_incident = self.open_or_continue(index, now_ms, opening);
+                self.mark_host_dead(now_ms);
             }
-            RecordRole::JoinsIncident => self.join(at),
+            RecordRole::JoinsIncident => self.join(index),
             RecordRole::ClosesIncident => {
-                self.join(at);
-                self.settle(moment.time_ms);
+                self.join(index);
+                self.mark_ended(now_ms);
             }
             RecordRole::Unrelated => {}
         }
-        self.note_life(moment);
-        began
+        self.track_own_incarnation(record);
+        is_new_incident
     }
 
-    /// Notes the host's own life, as long as it has not said that it ends.
-    fn note_life(&mut self, moment: &TimedRecord) {
-        if self.is_own_record(moment) {
-            let said = matches!(moment.event, Some(Event::Left(_)));
-            let life = &moment.line.incarnation;
-            let known = self.own_life.as_ref() == Some(life);
-            self.left = said || known && self.left;
-            self.own_life = Some(life.clone());
+    fn track_own_incarnation(&mut self, record: &TimedRecord) {
+        if !self.is_own_record(record) {
+            return;
         }
+        let incarnation = &record.line.incarnation;
+        let is_same_incarnation = self.own_incarnation.as_ref() == Some(incarnation);
+        self.has_left =
+            matches!(record.event, Some(Event::Left(_))) || (is_same_incarnation && self.has_left);
+        self.own_incarnation = Some(incarnation.clone());
     }
 
-    /// Adds the record to the present incident, or begins another one. Returns whether it began another one.
-    fn open(&mut self, at: usize, now: i64, opening: Opening) -> bool {
-        let Opening { life, grave, kind } = opening;
-        let warned = (kind == OpeningKind::Warning).then_some(now);
-        if let Some(open) = &mut self.open {
-            let same_life =
-                life.is_none() || open.incident.incarnation.is_none() || open.incident.incarnation == life;
-            let of_it = if open.dead { same_life } else { open.over.is_none() || same_life };
-            let warned_long_ago =
-                warned.is_none() && open.warned.is_some_and(|warned| now - warned > WARNING_MS);
-            if of_it && !warned_long_ago {
-                open.incident.record_indices.push(at);
-                open.incident.is_serious |= grave;
-                open.incident.incarnation = open.incident.incarnation.take().or(life);
-                let only_warned = open.warned.is_some();
-                if only_warned && warned.is_none() {
-                    open.incident.start_index = at;
-                }
-                open.warned = open.warned.and(warned);
-                // Small things that follow one another are one story, and so are warnings.
-                let follows = kind == OpeningKind::Transient || only_warned;
-                if kind == OpeningKind::Lasting && !open.dead {
-                    open.over = None;
-                } else if follows && !open.incident.is_serious {
-                    open.over = open.over.map(|_| now);
-                }
-                return false;
-            }
-            self.close();
+    /// Adds the record to the open incident if it fits. Otherwise begins a new incident, and returns `true`.
+    fn open_or_continue(&mut self, index: usize, now_ms: i64, opening: Opening) -> bool {
+        if let Some(open) = &mut self.open
+            && open.is_continued_by(&opening, now_ms)
+        {
+            open.add_opening(index, now_ms, opening);
+            return false;
         }
-        let (host, moments) = (self.host.clone(), vec![at]);
-        let incident = Incident {
-            host,
-            incarnation: life,
-            is_serious: grave,
-            record_indices: moments,
-            start_index: at,
-            is_ongoing: false,
-            workload: None,
-        };
-        let over = (kind != OpeningKind::Lasting).then_some(now);
-        self.open = Some(Open { incident, over, dead: false, warned });
+
+        self.close();
+        self.open = Some(OpenIncident {
+            incident: Incident {
+                host: self.host.clone(),
+                incarnation: opening.incarnation,
+                is_serious: opening.severity == Severity::Serious,
+                record_indices: vec![index],
+                start_index: index,
+                is_ongoing: false,
+                workload: None,
+            },
+            ended_ms: if opening.kind == OpeningKind::Lasting { None } else { Some(now_ms) },
+            is_host_dead: false,
+            last_warning_ms: if opening.kind == OpeningKind::Warning { Some(now_ms) } else { None },
+        });
         true
     }
 
-    fn join(&mut self, at: usize) {
+    fn join(&mut self, index: usize) {
         if let Some(open) = &mut self.open {
-            open.incident.record_indices.push(at);
+            open.incident.record_indices.push(index);
         }
     }
 
-    /// The host is dead.
-    fn end(&mut self, ms: i64) {
+    fn mark_host_dead(&mut self, now_ms: i64) {
         if let Some(open) = &mut self.open {
-            (open.dead, open.over) = (true, Some(ms));
+            open.is_host_dead = true;
+            open.ended_ms = Some(now_ms);
         }
     }
 
-    /// The host is back, or it has done what it was about to do.
-    fn settle(&mut self, ms: i64) {
+    /// Begins the aftermath, because the host is back or has finished what it was doing.
+    fn mark_ended(&mut self, now_ms: i64) {
         if let Some(open) = &mut self.open {
-            open.over.get_or_insert(ms);
+            open.ended_ms.get_or_insert(now_ms);
         }
     }
 
-    /// The host has been silent or cut off since `ms`. What it had got over by then is another incident.
-    pub(super) fn note_silence(&mut self, ms: i64) {
-        let Some(Open { over: Some(since), dead: false, .. }) = self.open else { return };
-        if ms - since > CALM_MS {
+    /// Notes that the host has been silent or cut off since `since_ms`. If it had recovered from the open
+    /// incident well before that, the silence will begin a new one.
+    pub(super) fn note_silence(&mut self, since_ms: i64) {
+        let Some(OpenIncident { ended_ms: Some(ended_ms), is_host_dead: false, .. }) = self.open else {
+            return;
+        };
+        if since_ms - ended_ms > MIN_CALM_MS {
             self.close();
         }
     }
 
-    fn close_if_over(&mut self, now: i64) {
-        let over = self.open.as_ref().and_then(|open| open.over);
-        if over.is_some_and(|since| now - since > AFTERMATH_MS) {
+    fn close_if_over(&mut self, now_ms: i64) {
+        let ended_ms = self.open.as_ref().and_then(|open| open.ended_ms);
+        if ended_ms.is_some_and(|ended_ms| now_ms - ended_ms > AFTERMATH_MS) {
             self.close();
         }
     }
 
-    /// Whether the record that was taken last is part of an incident. The finder then forgets the record, so that it needs no more
-    /// memory for a longer journal (SAFE-12).
+    /// Returns whether the last record is part of an incident, and then forgets that record. This keeps the
+    /// finder's memory bounded for a journal of any length (SAFE-12).
     pub(super) fn pop_was_in_incident(&mut self) -> bool {
-        self.done.clear();
+        self.finished.clear();
         self.open.as_mut().is_some_and(|open| open.incident.record_indices.drain(..).next().is_some())
     }
 
     fn close(&mut self) {
         let ended =
-            self.open.take().map(|open| Incident { is_ongoing: open.over.is_none(), ..open.incident });
-        self.done.extend(ended);
+            self.open.take().map(|open| Incident { is_ongoing: open.ended_ms.is_none(), ..open.incident });
+        self.finished.extend(ended);
     }
 }
 
-/// The host that a record is about, if it is about one; `devices` tells which host each device fences.
+/// Returns the host that `subject` names, either directly or through one of its fence devices.
 pub(super) fn subject_host<'a>(
-    about: &'a AlarmSubject,
-    devices: &'a BTreeMap<String, String>,
+    subject: &'a AlarmSubject,
+    host_by_device: &'a BTreeMap<String, String>,
 ) -> Option<&'a str> {
-    let fenced = || devices.get(about.device.as_ref()?).map(String::as_str);
-    about.host.as_deref().or_else(fenced)
+    let host_of_device = || host_by_device.get(subject.device.as_ref()?).map(String::as_str);
+    subject.host.as_deref().or_else(host_of_device)
 }

@@ -1,98 +1,107 @@
-//! Records of the first release have sentences and no codes. Here, and nowhere else, a sentence is read: what follows compares codes.
+//! Derives codes for the records of old releases, which contain only sentences.
+//!
+//! This is the only module that parses those sentences. Everything else compares codes. The strings here must
+//! match what the old releases wrote, so they must never be reworded.
 
 use palisade_core::record::{
-    self, AlarmCode as Code, AlarmSubject, DeviceAnswerCode, Event, FenceFailure, FenceReason, OrderKind,
-    ProofBasis, RefusalCode, WithheldReason, WithheldStep, WorkloadChangeReason,
+    self, AlarmCode, AlarmSubject, DeviceAnswerCode, Event, FenceFailure, FenceReason, OrderKind, ProofBasis,
+    RefusalCode, WithheldReason, WithheldStep, WorkloadChangeReason,
 };
 use palisade_ladder::ProofKind;
 
-/// The meaning of the word that a sentence leaves open.
+/// What the variable name in a sentence refers to, and so which subject the record gets.
 #[derive(Clone, Copy)]
-enum Names {
+enum SubjectKind {
     Nothing,
     Host,
-    /// The host that writes it.
+    /// The host that wrote the record.
     Writer,
-    /// A workload on the host that writes it.
+    /// A workload on the host that wrote the record.
     Workload,
     /// A workload, wherever it runs.
     AnyWorkload,
-    /// A fence device: whose is told by the configuration or by other records.
+    /// A fence device. The configuration or other records show which host it fences.
     Device,
-    /// A storage of the host that writes it.
+    /// A storage of the host that wrote the record.
     Storage,
-    /// A probe of the host that writes it.
+    /// A probe of the host that wrote the record.
     Probe,
-    /// A probe of many hosts.
+    /// A probe that fails on several hosts.
     AnyProbe,
 }
 
-/// Alarms: what stands before the name, what after it, and what it names. The first that fits counts.
-const ALARMS: &[(&str, &str, Names, Code)] = &[
-    ("another machine speaks under the name of ", ":", Names::Host, Code::DuplicateHost),
-    ("cold start waits for ", ":", Names::Host, Code::ColdStartWaits),
-    ("the isolation of ", " was begun", Names::Host, Code::IsolationUnfinished),
-    ("the firewall of this host keeps ", " out", Names::Host, Code::PeerFirewallFailed),
+/// The patterns of alarm messages: the text before the name, the text after it, the kind of name, and the
+/// code. The first match wins.
+const ALARMS: &[(&str, &str, SubjectKind, AlarmCode)] = &[
+    ("another machine speaks under the name of ", ":", SubjectKind::Host, AlarmCode::DuplicateHost),
+    ("cold start waits for ", ":", SubjectKind::Host, AlarmCode::ColdStartWaits),
+    ("the isolation of ", " was begun", SubjectKind::Host, AlarmCode::IsolationUnfinished),
+    ("the firewall of this host keeps ", " out", SubjectKind::Host, AlarmCode::PeerFirewallFailed),
     (
         "the firewall of this host does not do what it is told about ",
         ":",
-        Names::Host,
-        Code::PeerFirewallFailed,
+        SubjectKind::Host,
+        AlarmCode::PeerFirewallFailed,
     ),
-    ("the fence path ", " does not work", Names::Device, Code::FencePathFailed),
-    ("storage ", " does not serve on ", Names::Storage, Code::StorageFailed),
-    ("the witness has not answered", "", Names::Nothing, Code::WitnessSilent),
-    ("the fence budget of ", " is spent", Names::Nothing, Code::FenceBudgetSpent),
-    ("automatic fencing stands still", "", Names::Nothing, Code::FencingSuspended),
-    ("the journal cannot be written", "", Names::Writer, Code::JournalFailed),
-    ("the hardware watchdog is not armed", "", Names::Writer, Code::WatchdogFailed),
-    ("fencing is disarmed", "", Names::Nothing, Code::FencingDisarmed),
-    ("fencing is in shadow mode", "", Names::Nothing, Code::FencingShadowed),
-    ("workload ", " runs nowhere", Names::AnyWorkload, Code::RunsNowhere),
-    ("workload ", " cannot be killed", Names::Workload, Code::WorkloadNotKilled),
-    ("workload ", " was started past the agent on ", Names::Workload, Code::StartedOutsideAgent),
-    ("workload ", " stays on ", Names::Workload, Code::WorkloadCannotLeave),
+    ("the fence path ", " does not work", SubjectKind::Device, AlarmCode::FencePathFailed),
+    ("storage ", " does not serve on ", SubjectKind::Storage, AlarmCode::StorageFailed),
+    ("the witness has not answered", "", SubjectKind::Nothing, AlarmCode::WitnessSilent),
+    ("the fence budget of ", " is spent", SubjectKind::Nothing, AlarmCode::FenceBudgetSpent),
+    ("automatic fencing stands still", "", SubjectKind::Nothing, AlarmCode::FencingSuspended),
+    ("the journal cannot be written", "", SubjectKind::Writer, AlarmCode::JournalFailed),
+    ("the hardware watchdog is not armed", "", SubjectKind::Writer, AlarmCode::WatchdogFailed),
+    ("fencing is disarmed", "", SubjectKind::Nothing, AlarmCode::FencingDisarmed),
+    ("fencing is in shadow mode", "", SubjectKind::Nothing, AlarmCode::FencingShadowed),
+    ("workload ", " runs nowhere", SubjectKind::AnyWorkload, AlarmCode::RunsNowhere),
+    ("workload ", " cannot be killed", SubjectKind::Workload, AlarmCode::WorkloadNotKilled),
+    ("workload ", " was started past the agent on ", SubjectKind::Workload, AlarmCode::StartedOutsideAgent),
+    ("workload ", " stays on ", SubjectKind::Workload, AlarmCode::WorkloadCannotLeave),
     (
         "workload ",
         " ran here and is no longer in the configuration",
-        Names::Workload,
-        Code::WorkloadUnguarded,
+        SubjectKind::Workload,
+        AlarmCode::WorkloadUnguarded,
     ),
-    ("workload ", " failed ", Names::Workload, Code::WorkloadFailed),
-    ("", " runs with another ", Names::Host, Code::ConfigurationMismatch),
-    ("", " is not heard on link ", Names::Host, Code::LinkSilent),
-    ("", " cannot be fenced (", Names::Host, Code::FenceFailed),
-    ("", " cannot be isolated (", Names::Host, Code::IsolationFailed),
-    ("", " stays off", Names::Host, Code::HostStaysOff),
-    ("", " does not get its power back", Names::Host, Code::PowerNotRestored),
-    ("", " waits to be taken in: its paths cannot be opened", Names::Host, Code::StorageNotRestored),
-    ("", " is quarantined", Names::Host, Code::HostQuarantined),
-    ("", " is drained by an operator", Names::Host, Code::HostDrained),
-    ("", " is in maintenance", Names::Host, Code::HostInMaintenance),
-    ("", " would fence itself", Names::Writer, Code::SelfFenceWithheld),
-    ("", " is not armed: ", Names::Writer, Code::HostNotArmed),
-    ("", " is no member", Names::Writer, Code::NotAdmitted),
-    ("", " reads off, and ", Names::Device, Code::DeviceContradicts),
-    ("", " keeps ", Names::Device, Code::DeviceContradicts),
-    ("", ", at which ", Names::AnyProbe, Code::CommonCauseFailure),
-    ("", " fails on ", Names::AnyProbe, Code::CommonCauseFailure),
-    ("", " of ", Names::Probe, Code::ProbeFailed),
-    ("", ": ", Names::Device, Code::DeviceIdentityMismatch),
+    ("workload ", " failed ", SubjectKind::Workload, AlarmCode::WorkloadFailed),
+    ("", " runs with another ", SubjectKind::Host, AlarmCode::ConfigurationMismatch),
+    ("", " is not heard on link ", SubjectKind::Host, AlarmCode::LinkSilent),
+    ("", " cannot be fenced (", SubjectKind::Host, AlarmCode::FenceFailed),
+    ("", " cannot be isolated (", SubjectKind::Host, AlarmCode::IsolationFailed),
+    ("", " stays off", SubjectKind::Host, AlarmCode::HostStaysOff),
+    ("", " does not get its power back", SubjectKind::Host, AlarmCode::PowerNotRestored),
+    (
+        "",
+        " waits to be taken in: its paths cannot be opened",
+        SubjectKind::Host,
+        AlarmCode::StorageNotRestored,
+    ),
+    ("", " is quarantined", SubjectKind::Host, AlarmCode::HostQuarantined),
+    ("", " is drained by an operator", SubjectKind::Host, AlarmCode::HostDrained),
+    ("", " is in maintenance", SubjectKind::Host, AlarmCode::HostInMaintenance),
+    ("", " would fence itself", SubjectKind::Writer, AlarmCode::SelfFenceWithheld),
+    ("", " is not armed: ", SubjectKind::Writer, AlarmCode::HostNotArmed),
+    ("", " is no member", SubjectKind::Writer, AlarmCode::NotAdmitted),
+    ("", " reads off, and ", SubjectKind::Device, AlarmCode::DeviceContradicts),
+    ("", " keeps ", SubjectKind::Device, AlarmCode::DeviceContradicts),
+    ("", ", at which ", SubjectKind::AnyProbe, AlarmCode::CommonCauseFailure),
+    ("", " fails on ", SubjectKind::AnyProbe, AlarmCode::CommonCauseFailure),
+    ("", " of ", SubjectKind::Probe, AlarmCode::ProbeFailed),
+    ("", ": ", SubjectKind::Device, AlarmCode::DeviceIdentityMismatch),
 ];
 
-/// The sentences about actions that were not done, in the same way.
-const NOT_DONE: &[(&str, &str, Names, WithheldStep)] = &[
-    ("giving ", " its power back", Names::Host, WithheldStep::RestorePower),
-    ("taking ", " for ", Names::Host, WithheldStep::AcceptProof),
-    ("cutting the power of ", "", Names::Host, WithheldStep::PowerOff),
-    ("cutting ", " from ", Names::Host, WithheldStep::PowerOff),
-    ("the fence of ", " goes no further", Names::Host, WithheldStep::Fence),
-    ("sending off to ", " (level ", Names::Device, WithheldStep::DeviceOrder),
-    ("sending the order to ", "", Names::Device, WithheldStep::DeviceOrder),
+/// The patterns of withheld actions, in the same form as [`ALARMS`].
+const WITHHELD_STEPS: &[(&str, &str, SubjectKind, WithheldStep)] = &[
+    ("giving ", " its power back", SubjectKind::Host, WithheldStep::RestorePower),
+    ("taking ", " for ", SubjectKind::Host, WithheldStep::AcceptProof),
+    ("cutting the power of ", "", SubjectKind::Host, WithheldStep::PowerOff),
+    ("cutting ", " from ", SubjectKind::Host, WithheldStep::PowerOff),
+    ("the fence of ", " goes no further", SubjectKind::Host, WithheldStep::Fence),
+    ("sending off to ", " (level ", SubjectKind::Device, WithheldStep::DeviceOrder),
+    ("sending the order to ", "", SubjectKind::Device, WithheldStep::DeviceOrder),
 ];
 
-/// How the reason for that begins.
-const BECAUSE: &[(&str, WithheldReason)] = &[
+/// The prefixes of the reasons for withholding an action.
+const WITHHELD_REASONS: &[(&str, WithheldReason)] = &[
     ("it is proven dead", WithheldReason::AlreadyDead),
     ("it is back in the view", WithheldReason::HostReturned),
     ("an operator has disarmed fencing", WithheldReason::Disarmed),
@@ -108,109 +117,116 @@ const BECAUSE: &[(&str, WithheldReason)] = &[
     ("", WithheldReason::NotConfirmed),
 ];
 
-/// The sentences about operators' orders, with the subject of each.
-const ORDERS: &[(&str, Names, OrderKind)] = &[
-    ("fence ", Names::Host, OrderKind::Fence),
-    ("unfence ", Names::Host, OrderKind::Unfence),
-    ("confirm that ", Names::Host, OrderKind::Confirm),
-    ("drain ", Names::Host, OrderKind::Drain),
-    ("undrain ", Names::Host, OrderKind::Undrain),
-    ("maintenance of ", Names::Host, OrderKind::MaintenanceOn),
-    ("maintenance-on ", Names::Host, OrderKind::MaintenanceOn),
-    ("end of the maintenance of ", Names::Host, OrderKind::MaintenanceOff),
-    ("maintenance-off ", Names::Host, OrderKind::MaintenanceOff),
-    ("disarm ", Names::Nothing, OrderKind::Disarm),
-    ("arm ", Names::Nothing, OrderKind::Arm),
-    ("stop ", Names::AnyWorkload, OrderKind::Stop),
-    ("workload-stop ", Names::AnyWorkload, OrderKind::Stop),
-    ("start ", Names::AnyWorkload, OrderKind::Start),
-    ("workload-start ", Names::AnyWorkload, OrderKind::Start),
-    ("move ", Names::AnyWorkload, OrderKind::Move),
+/// The prefixes of operators' orders, with the kind of name that follows.
+const ORDERS: &[(&str, SubjectKind, OrderKind)] = &[
+    ("fence ", SubjectKind::Host, OrderKind::Fence),
+    ("unfence ", SubjectKind::Host, OrderKind::Unfence),
+    ("confirm that ", SubjectKind::Host, OrderKind::Confirm),
+    ("drain ", SubjectKind::Host, OrderKind::Drain),
+    ("undrain ", SubjectKind::Host, OrderKind::Undrain),
+    ("maintenance of ", SubjectKind::Host, OrderKind::MaintenanceOn),
+    ("maintenance-on ", SubjectKind::Host, OrderKind::MaintenanceOn),
+    ("end of the maintenance of ", SubjectKind::Host, OrderKind::MaintenanceOff),
+    ("maintenance-off ", SubjectKind::Host, OrderKind::MaintenanceOff),
+    ("disarm ", SubjectKind::Nothing, OrderKind::Disarm),
+    ("arm ", SubjectKind::Nothing, OrderKind::Arm),
+    ("stop ", SubjectKind::AnyWorkload, OrderKind::Stop),
+    ("workload-stop ", SubjectKind::AnyWorkload, OrderKind::Stop),
+    ("start ", SubjectKind::AnyWorkload, OrderKind::Start),
+    ("workload-start ", SubjectKind::AnyWorkload, OrderKind::Start),
+    ("move ", SubjectKind::AnyWorkload, OrderKind::Move),
 ];
 
-/// Why a drained host gives a workload away.
-const DRAINED: &str = "an operator drains this host";
-/// The subject that the first release left out of the answers of the witness.
-const WITNESS: &str = "the witness ";
+/// The reason that a drained host gives for evacuating a workload.
+const DRAINED_REASON: &str = "an operator drains this host";
+/// The first release omitted these words from the witness's verdicts.
+const WITNESS_PREFIX: &str = "the witness ";
 
-/// The event with the codes that its sentences tell.
+/// Fills in the codes that `event` lacks, by parsing its sentences. `writer` is the host that wrote it.
 #[expect(clippy::wildcard_enum_match_arm, reason = "events of later releases already have codes")]
 pub(crate) fn add_codes(mut event: Event, writer: &str) -> Event {
-    // Up to release 0.3.0, only the sentence tells a live migration from a stop.
-    if let Event::Workload(record::Workload { detail, is_live_migration: migrates, .. }) = &mut event {
-        *migrates |= detail.contains(": the workload is migrated to ");
+    // Up to release 0.3.0, only the sentence distinguishes a live migration from a stop.
+    if let Event::Workload(record::Workload { detail, is_live_migration, .. }) = &mut event {
+        *is_live_migration |= detail.contains(": the workload is migrated to ");
     }
     match &mut event {
-        Event::Alarm(record::Alarm { message: what, code: code @ None, subject: about })
-        | Event::AlarmCleared(record::AlarmCleared { message: what, code: code @ None, subject: about }) => {
-            if let Some((found, subject)) = named(ALARMS, what, writer) {
-                (*code, *about) = (Some(found), subject);
+        Event::Alarm(record::Alarm { message: text, code: code @ None, subject })
+        | Event::AlarmCleared(record::AlarmCleared { message: text, code: code @ None, subject }) => {
+            if let Some((parsed_code, parsed_subject)) = match_pattern(ALARMS, text, writer) {
+                *code = Some(parsed_code);
+                *subject = parsed_subject;
             }
         }
         Event::Quorum(record::Quorum {
-            needed_votes_text: needed, electorate_size: counted @ None, ..
-        }) => *counted = votes(needed),
-        Event::FenceDecided(record::FenceDecided { reason_text: because, reason: reason @ None, .. }) => {
-            *reason = Some(fence_reason(because))
+            needed_votes_text, electorate_size: electorate_size @ None, ..
+        }) => *electorate_size = parse_electorate_size(needed_votes_text),
+        Event::FenceDecided(record::FenceDecided { reason_text, reason: reason @ None, .. }) => {
+            *reason = Some(parse_fence_reason(reason_text))
         }
-        Event::OrderAnswered(record::OrderAnswered { answer: said, answer_code: code @ None, .. }) => {
-            *code = Some(answer(said))
-        }
-        Event::Dead(record::Dead { proof_kind: proof, evidence, basis: basis @ None, .. })
-        | Event::Isolated(record::Isolated { proof_kind: proof, evidence, basis: basis @ None, .. }) => {
-            *basis = Some(basis_of(proof, evidence))
+        Event::OrderAnswered(record::OrderAnswered {
+            answer: answer_text, answer_code: code @ None, ..
+        }) => *code = Some(parse_device_answer(answer_text)),
+        Event::Dead(record::Dead { proof_kind, evidence, basis: basis @ None, .. })
+        | Event::Isolated(record::Isolated { proof_kind, evidence, basis: basis @ None, .. }) => {
+            *basis = Some(parse_proof_basis(proof_kind, evidence))
         }
         Event::FenceFailed(record::FenceFailed {
-            reason: why,
+            reason: reason_text,
             reason_code: code @ None,
-            device_answers: said,
+            device_answers: answer_text,
             ..
         }) => {
-            if let Some((found, rest)) = fence_failure(why) {
-                (*code, *said) = (Some(found), rest.to_owned());
+            if let Some((parsed_code, rest)) = parse_fence_failure(reason_text) {
+                *code = Some(parsed_code);
+                *answer_text = rest.to_owned();
             }
         }
         Event::Withheld(record::Withheld {
-            action: what,
-            reason_text: why,
+            action: text,
+            reason_text,
             step: step @ None,
             reason,
-            subject: about,
+            subject,
         }) => {
-            if let Some((found, subject)) = named(NOT_DONE, what, writer) {
-                (*step, *about) = (Some(found), subject);
+            if let Some((parsed_code, parsed_subject)) = match_pattern(WITHHELD_STEPS, text, writer) {
+                *step = Some(parsed_code);
+                *subject = parsed_subject;
             }
-            *reason = BECAUSE.iter().find(|(begins, _)| why.starts_with(begins)).map(|(_, reason)| *reason);
+            *reason = WITHHELD_REASONS
+                .iter()
+                .find(|(prefix, _)| reason_text.starts_with(prefix))
+                .map(|(_, reason)| *reason);
         }
         Event::Workload(record::Workload { detail, reason: reason @ None, .. }) => {
-            *reason = workload_reason(detail)
+            *reason = parse_workload_reason(detail)
         }
-        // Up to release 0.3.0, only the sentence tells a drain from a fault of the host.
+        // Up to release 0.3.0, only the sentence distinguishes a drain from a fault of the host.
         Event::Workload(record::Workload {
-            reason: Some(WorkloadChangeReason::Evacuated { reason: why, drained }),
+            reason: Some(WorkloadChangeReason::Evacuated { reason: reason_text, drained }),
             ..
-        }) => *drained |= why == DRAINED,
-        Event::Witness(record::Witness { verdict }) if !verdict.starts_with(WITNESS) => {
-            verdict.insert_str(0, WITNESS)
+        }) => *drained |= reason_text == DRAINED_REASON,
+        Event::Witness(record::Witness { verdict }) if !verdict.starts_with(WITNESS_PREFIX) => {
+            verdict.insert_str(0, WITNESS_PREFIX)
         }
-        // A remote order that was not valid has no code either.
+        // Even current releases write no code for an invalid remote order.
         Event::Operator(record::Operator {
-            order_description: asked,
+            order_description,
             outcome,
             order: order @ None,
-            refusal: refused,
-            subject: about,
+            refusal,
+            subject,
             ..
         }) => {
-            let found = ORDERS.iter().find_map(|(begins, names, order)| {
-                let name = asked.strip_prefix(begins)?.split(' ').next()?;
-                Some((*order, subject(*names, name, writer)))
+            let matched = ORDERS.iter().find_map(|(prefix, subject_kind, order)| {
+                let name = order_description.strip_prefix(prefix)?.split(' ').next()?;
+                Some((*order, build_subject(*subject_kind, name, writer)))
             });
-            if let Some((found, subject)) = found {
-                (*order, *about) = (Some(found), subject);
+            if let Some((parsed_code, parsed_subject)) = matched {
+                *order = Some(parsed_code);
+                *subject = parsed_subject;
             }
             if outcome.starts_with("refused") {
-                refused.get_or_insert(RefusalCode::Other);
+                refusal.get_or_insert(RefusalCode::Other);
             }
         }
         _ => {}
@@ -218,54 +234,56 @@ pub(crate) fn add_codes(mut event: Event, writer: &str) -> Event {
     event
 }
 
-/// The operator without the process that asked: `root (process 12)` is root.
-pub(super) fn operator_name(by: &str) -> &str {
-    by.split_once(" (process ").map_or(by, |(person, _)| person)
+/// Strips the process from an operator's name, so that `root (process 12)` becomes `root`.
+pub(super) fn operator_name(ordered_by: &str) -> &str {
+    ordered_by.split_once(" (process ").map_or(ordered_by, |(name, _)| name)
 }
 
-/// The first sentence that fits, and what it names.
-fn named<T: Copy>(
-    sentences: &[(&str, &str, Names, T)],
+/// Returns the code of the first pattern that matches `text`, and the subject that `text` names.
+fn match_pattern<T: Copy>(
+    patterns: &[(&str, &str, SubjectKind, T)],
     text: &str,
     writer: &str,
 ) -> Option<(T, AlarmSubject)> {
-    sentences.iter().find_map(|(before, after, names, code)| {
-        let rest = text.strip_prefix(before)?;
-        let name = if !after.is_empty() {
-            rest.split_once(after)?.0
-        } else if matches!(names, Names::Nothing | Names::Writer) {
+    patterns.iter().find_map(|(prefix, suffix, subject_kind, code)| {
+        let rest = text.strip_prefix(prefix)?;
+        let name = if !suffix.is_empty() {
+            rest.split_once(suffix)?.0
+        } else if matches!(subject_kind, SubjectKind::Nothing | SubjectKind::Writer) {
             ""
         } else {
             rest
         };
-        // A name has no space in it.
-        let fits = matches!(names, Names::Nothing) || !name.contains(' ');
-        fits.then(|| (*code, subject(*names, name, writer)))
+        // Names contain no spaces.
+        let is_match = matches!(subject_kind, SubjectKind::Nothing) || !name.contains(' ');
+        if is_match { Some((*code, build_subject(*subject_kind, name, writer))) } else { None }
     })
 }
 
-fn subject(names: Names, name: &str, writer: &str) -> AlarmSubject {
-    let (name, writer, nothing) = (Some(name.to_owned()), Some(writer.to_owned()), AlarmSubject::default());
-    match names {
-        Names::Nothing => nothing,
-        Names::Host => AlarmSubject { host: name, ..nothing },
-        Names::Writer => AlarmSubject { host: writer, ..nothing },
-        Names::Workload => AlarmSubject { host: writer, workload: name, ..nothing },
-        Names::AnyWorkload => AlarmSubject { workload: name, ..nothing },
-        Names::AnyProbe => AlarmSubject { probe: name, ..nothing },
-        Names::Device => AlarmSubject { device: name, ..nothing },
-        Names::Storage => AlarmSubject { host: writer, storage: name, ..nothing },
-        Names::Probe => AlarmSubject { host: writer, probe: name, ..nothing },
+fn build_subject(subject_kind: SubjectKind, name: &str, writer: &str) -> AlarmSubject {
+    let name = Some(name.to_owned());
+    let writer = Some(writer.to_owned());
+    let empty = AlarmSubject::default();
+    match subject_kind {
+        SubjectKind::Nothing => empty,
+        SubjectKind::Host => AlarmSubject { host: name, ..empty },
+        SubjectKind::Writer => AlarmSubject { host: writer, ..empty },
+        SubjectKind::Workload => AlarmSubject { host: writer, workload: name, ..empty },
+        SubjectKind::AnyWorkload => AlarmSubject { workload: name, ..empty },
+        SubjectKind::AnyProbe => AlarmSubject { probe: name, ..empty },
+        SubjectKind::Device => AlarmSubject { device: name, ..empty },
+        SubjectKind::Storage => AlarmSubject { host: writer, storage: name, ..empty },
+        SubjectKind::Probe => AlarmSubject { host: writer, probe: name, ..empty },
     }
 }
 
-/// `2 of 3 votes`: how many are counted.
-fn votes(needed: &str) -> Option<usize> {
-    needed.split(' ').nth(2)?.parse().ok()
+/// Returns the 3 in `2 of 3 votes`.
+fn parse_electorate_size(text: &str) -> Option<usize> {
+    text.split(' ').nth(2)?.parse().ok()
 }
 
-/// `8 s` or `1030 ms`, in ms.
-fn length_ms(text: &str) -> Option<u64> {
+/// Parses a duration such as `8 s` or `1030 ms`.
+fn parse_duration_ms(text: &str) -> Option<u64> {
     let (count, unit) = text.split_once(' ')?;
     let count: u64 = count.parse().ok()?;
     match unit {
@@ -275,88 +293,101 @@ fn length_ms(text: &str) -> Option<u64> {
     }
 }
 
-fn fence_reason(because: &str) -> FenceReason {
-    let after = |begins: &str| length_ms(because.strip_prefix(begins)?);
-    let by_operator = || because.strip_prefix("operator ")?.split_once(": ");
-    if let Some(silent_ms) = after("not heard for ") {
+fn parse_fence_reason(text: &str) -> FenceReason {
+    let duration_after = |prefix: &str| parse_duration_ms(text.strip_prefix(prefix)?);
+    let by_operator = || text.strip_prefix("operator ")?.split_once(": ");
+    if let Some(silent_ms) = duration_after("not heard for ") {
         FenceReason::Unreachable { silent_ms }
-    } else if let Some((by, reason)) = by_operator() {
-        FenceReason::Operator { ordered_by: by.to_owned(), reason: reason.to_owned() }
-    } else if let Some(within_ms) = after("it did not become a member within ") {
+    } else if let Some((operator, reason)) = by_operator() {
+        FenceReason::Operator { ordered_by: operator.to_owned(), reason: reason.to_owned() }
+    } else if let Some(within_ms) = duration_after("it did not become a member within ") {
         FenceReason::NotAdmitted { within_ms }
-    } else if let Some(within_ms) = after("it announced a restart and has not returned within ") {
+    } else if let Some(within_ms) = duration_after("it announced a restart and has not returned within ") {
         FenceReason::NotReturned { within_ms }
-    } else if because.starts_with("it is counted and this process has never heard it") {
+    } else if text.starts_with("it is counted and this process has never heard it") {
         FenceReason::NeverReached
-    } else if because.starts_with("it is heard, but not linked with every member") {
+    } else if text.starts_with("it is heard, but not linked with every member") {
         FenceReason::PartlyConnected
     } else {
         FenceReason::Other
     }
 }
 
-fn answer(said: &str) -> DeviceAnswerCode {
-    match said {
+fn parse_device_answer(text: &str) -> DeviceAnswerCode {
+    match text {
         "acknowledged" => DeviceAnswerCode::Acknowledged,
         "refused, it is so already" => DeviceAnswerCode::AlreadyInState,
         "reads on" => DeviceAnswerCode::ReadsOn,
         "reads off" => DeviceAnswerCode::ReadsOff,
         "reads neither on nor off" => DeviceAnswerCode::ReadsUnknown,
-        _ if said.starts_with("works, identity ") => DeviceAnswerCode::PathWorks,
+        _ if text.starts_with("works, identity ") => DeviceAnswerCode::PathWorks,
         _ => DeviceAnswerCode::Failed,
     }
 }
 
-fn basis_of(proof: &str, evidence: &str) -> ProofBasis {
-    let of = |kind: ProofKind| proof == kind.name();
-    let told = evidence
+fn parse_proof_basis(proof: &str, evidence: &str) -> ProofBasis {
+    let is_kind = |kind: ProofKind| proof == kind.name();
+    let reporter = evidence
         .strip_prefix("the word of ")
         .and_then(|rest| rest.strip_suffix(", which holds the proof"))
         .or(evidence.strip_suffix(" holds the proof"));
-    if let Some(by) = told {
-        ProofBasis::ReportedByPeer { reported_by: by.to_owned() }
-    } else if of(ProofKind::PowerOff) || of(ProofKind::StorageRevoked) || of(ProofKind::NetworkCut) {
-        let read = evidence.strip_suffix(" (it was off before)");
-        let devices = read.unwrap_or(evidence).split(", ").filter_map(|device| device.split(' ').next());
+    if let Some(host) = reporter {
+        ProofBasis::ReportedByPeer { reported_by: host.to_owned() }
+    } else if is_kind(ProofKind::PowerOff)
+        || is_kind(ProofKind::StorageRevoked)
+        || is_kind(ProofKind::NetworkCut)
+    {
+        let already_off_evidence = evidence.strip_suffix(" (it was off before)");
+        let devices = already_off_evidence
+            .unwrap_or(evidence)
+            .split(", ")
+            .filter_map(|device| device.split(' ').next());
         ProofBasis::DevicesReadOff {
             devices: devices.map(str::to_owned).collect(),
-            was_already_off: read.is_some(),
+            was_already_off: already_off_evidence.is_some(),
         }
-    } else if of(ProofKind::Left) {
+    } else if is_kind(ProofKind::Left) {
         let failed_probes =
             evidence.split_once("; not healthy there: ").map(|(_, failed_probes)| failed_probes.split(", "));
         ProofBasis::Left { failed_probes: failed_probes.into_iter().flatten().map(str::to_owned).collect() }
-    } else if of(ProofKind::NewIncarnation) {
+    } else if is_kind(ProofKind::NewIncarnation) {
         ProofBasis::Reborn
-    } else if let Some((by, statement)) =
-        evidence.strip_prefix("operator ").and_then(|word| word.split_once(" states: "))
+    } else if let Some((operator, statement)) =
+        evidence.strip_prefix("operator ").and_then(|rest| rest.split_once(" states: "))
     {
-        ProofBasis::Operator { stated_by: by.to_owned(), statement: statement.to_owned() }
+        ProofBasis::Operator { stated_by: operator.to_owned(), statement: statement.to_owned() }
     } else {
-        watchdog(evidence).unwrap_or(ProofBasis::Other)
+        parse_watchdog_evidence(evidence).unwrap_or(ProofBasis::Other)
     }
 }
 
-fn watchdog(evidence: &str) -> Option<ProofBasis> {
+fn parse_watchdog_evidence(evidence: &str) -> Option<ProofBasis> {
     let (silent, bound) =
         evidence.strip_prefix("not in the view for ")?.split_once(", its watchdog's bound is ")?;
-    Some(ProofBasis::Watchdog { silent_ms: length_ms(silent)?, bound_ms: length_ms(bound)? })
+    Some(ProofBasis::Watchdog { silent_ms: parse_duration_ms(silent)?, bound_ms: parse_duration_ms(bound)? })
 }
 
-/// Why, and what the devices said.
-fn fence_failure(why: &str) -> Option<(FenceFailure, &str)> {
+/// Returns the code of the failure, and the answers of the devices.
+fn parse_fence_failure(text: &str) -> Option<(FenceFailure, &str)> {
     let reasons = [
         ("no level could prove", FenceFailure::NotConfirmed),
         ("the order's deadline passed", FenceFailure::TimedOut),
         ("there is no device to try", FenceFailure::NoDevice),
     ];
-    let (begins, reason) = reasons.into_iter().find(|(begins, _)| why.starts_with(begins))?;
-    Some((reason, why.strip_prefix(begins)?.trim_start_matches(": ")))
+    let (prefix, reason) = reasons.into_iter().find(|(prefix, _)| text.starts_with(prefix))?;
+    Some((reason, text.strip_prefix(prefix)?.trim_start_matches(": ")))
 }
 
-fn workload_reason(detail: &str) -> Option<WorkloadChangeReason> {
-    if let Some(why) = detail.strip_prefix("this host gives it away: ") {
-        return Some(WorkloadChangeReason::Evacuated { reason: why.to_owned(), drained: why == DRAINED });
+fn parse_workload_reason(detail: &str) -> Option<WorkloadChangeReason> {
+    if let Some(reason) = detail.strip_prefix("this host gives it away: ") {
+        return Some(WorkloadChangeReason::Evacuated {
+            reason: reason.to_owned(),
+            drained: reason == DRAINED_REASON,
+        });
     }
-    (detail == "found running by a new agent process").then_some(WorkloadChangeReason::AlreadyRunning)
+    if detail == "found running by a new agent process" {
+        Some(WorkloadChangeReason::AlreadyRunning)
+    } else {
+        None
+    }
 }

@@ -1,4 +1,4 @@
-//! Where workloads are, as far as the records at hand tell.
+//! Tracks which host runs each workload, as far as the given journals show.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -10,53 +10,60 @@ use std::collections::BTreeMap;
 use palisade_core::record::{Desired, Event, Placed, Started, Workload, WorkloadChangeReason, WorkloadState};
 
 use super::TimedRecord;
+use super::typed_record::MovedWorkload;
 
-/// A host that leaves gives its workloads away before: so long ago they may have been there.
-const GIVEN_AWAY_MS: i64 = 60_000;
+/// A host evacuates its workloads before it leaves. A workload that moved away within this time still counts
+/// as having been there.
+const EVACUATION_WINDOW_MS: i64 = 60_000;
 
 /// Where each workload was last seen or placed.
 #[derive(Clone, Default)]
-pub(super) struct WorkloadLocations<'a>(BTreeMap<&'a str, WorkloadPlace<'a>>);
+pub(super) struct WorkloadLocations<'a>(BTreeMap<&'a str, WorkloadLocation<'a>>);
 
 #[derive(Clone, Copy)]
-struct WorkloadPlace<'a> {
-    on: &'a str,
-    since: i64,
-    before: Option<&'a str>,
+struct WorkloadLocation<'a> {
+    /// Empty if an operator has stopped the workload.
+    host: &'a str,
+    since_ms: i64,
+    previous_host: Option<&'a str>,
 }
 
 impl<'a> WorkloadLocations<'a> {
-    pub(crate) fn update(&mut self, at: &'a TimedRecord, event: &'a Event) {
+    pub(crate) fn update(&mut self, record: &'a TimedRecord, event: &'a Event) {
         match event {
-            // Other hosts may have taken what ended here, and nobody at hand has written it down.
+            // After a reboot, the locations of the host's former workloads are unknown. Other hosts may have
+            // taken them over without a record in the given journals.
             Event::Started(Started { resumed: false, .. }) => {
-                self.0.retain(|_, place| place.on != at.writer())
+                self.0.retain(|_, location| location.host != record.writer())
             }
             Event::Workload(Workload {
                 workload,
                 state: WorkloadState::Stopped | WorkloadState::Failed,
                 ..
             }) => {
-                self.0.retain(|name, place| *name != workload.name || place.on != at.writer());
+                self.0.retain(|name, location| *name != workload.name || location.host != record.writer());
             }
             Event::Desired(Desired { stopped, .. }) => {
-                let nowhere = WorkloadPlace { on: "", since: at.time_ms, before: None };
+                let nowhere = WorkloadLocation { host: "", since_ms: record.time_ms, previous_host: None };
                 self.0.extend(stopped.iter().map(|workload| (workload.name.as_str(), nowhere)));
             }
-            Event::Placed(Placed { workload, host: on, .. }) => {
-                self.put(&workload.name, &on.host, at.time_ms)
+            Event::Placed(Placed { workload, host, .. }) => {
+                self.set_host(&workload.name, &host.host, record.time_ms)
             }
             Event::Workload(Workload { workload, state: WorkloadState::Running, .. }) => {
-                self.put(&workload.name, at.writer(), at.time_ms);
+                self.set_host(&workload.name, record.writer(), record.time_ms);
             }
             _ => {}
         }
     }
 
-    fn put(&mut self, name: &'a str, on: &'a str, since: i64) {
+    fn set_host(&mut self, name: &'a str, host: &'a str, since_ms: i64) {
         let known = self.0.get(name).copied();
-        if known.is_none_or(|known| known.on != on) {
-            self.0.insert(name, WorkloadPlace { on, since, before: known.map(|known| known.on) });
+        if known.is_none_or(|known| known.host != host) {
+            self.0.insert(
+                name,
+                WorkloadLocation { host, since_ms, previous_host: known.map(|known| known.host) },
+            );
         }
     }
 
@@ -64,38 +71,40 @@ impl<'a> WorkloadLocations<'a> {
         self.0.contains_key(name)
     }
 
-    /// Whether a workload may have been on that host at `ms`, or shortly before.
-    pub(super) fn may_have_been_on(&self, name: &str, host: &str, ms: i64) -> bool {
-        self.0.get(name).is_none_or(|place| {
-            place.on == host || (place.before == Some(host) && ms - place.since <= GIVEN_AWAY_MS)
+    /// Whether a workload may have been on `host` at `time_ms`, or shortly before. This is true if its
+    /// location is unknown.
+    pub(super) fn may_have_been_on(&self, name: &str, host: &str, time_ms: i64) -> bool {
+        self.0.get(name).is_none_or(|location| {
+            location.host == host
+                || (location.previous_host == Some(host)
+                    && time_ms - location.since_ms <= EVACUATION_WINDOW_MS)
         })
     }
 }
 
-/// The workload that a record puts on a host, and since when it runs there; `None`: it is only to run there.
-pub(crate) fn placement<'a>(
-    at: &'a TimedRecord,
-    event: &'a Event,
-) -> Option<(&'a str, &'a str, Option<i64>)> {
-    match event {
-        Event::Placed(Placed { workload, host: on, .. }) => Some((&workload.name, &on.host, None)),
-        // It ran there all the time.
-        Event::Workload(Workload { reason: Some(WorkloadChangeReason::AlreadyRunning), .. }) => None,
-        // Its clients are served once it answers.
+/// If the record assigns a workload to a host, or shows it starting to run there, returns that move.
+pub(super) fn placement<'a>(record: &'a TimedRecord, event: &'a Event) -> Option<MovedWorkload<'a>> {
+    let (workload, host, running_since_ms) = match event {
+        Event::Placed(Placed { workload, host, .. }) => (workload, host.host.as_str(), None),
+        // A restarted agent has found the workload, which never moved.
+        Event::Workload(Workload { reason: Some(WorkloadChangeReason::AlreadyRunning), .. }) => return None,
+        // The workload counts as running only once it passes its checks.
         Event::Workload(Workload { workload, reason: Some(WorkloadChangeReason::ChecksPending), .. }) => {
-            Some((&workload.name, at.writer(), None))
+            (workload, record.writer(), None)
         }
         Event::Workload(Workload { workload, state: WorkloadState::Running, .. }) => {
-            Some((&workload.name, at.writer(), Some(at.time_ms)))
+            (workload, record.writer(), Some(record.time_ms))
         }
-        _ => None,
-    }
+        _ => return None,
+    };
+    Some(MovedWorkload { workload: &workload.name, host, running_since_ms })
 }
 
-/// The workload that has run on the record's writer, until an operator stopped or moved it there, or it failed.
+/// Returns the workload if `event` shows that it ran on the writer until it failed there, or until an
+/// operator stopped or moved it.
 pub(super) fn independently_stopped_workload(event: &Event) -> Option<&str> {
-    let Workload { workload, reason, last_healthy_ago_ms: well_before_ms, .. } = event.as_kind()?;
+    let Workload { workload, reason, last_healthy_ago_ms, .. } = event.as_kind()?;
     let is_ordered =
         matches!(reason, Some(WorkloadChangeReason::Stopped | WorkloadChangeReason::Moved { .. }));
-    (is_ordered || well_before_ms.is_some()).then_some(&workload.name)
+    if is_ordered || last_healthy_ago_ms.is_some() { Some(&workload.name) } else { None }
 }

@@ -1,8 +1,16 @@
-//! Why something happened to a host: its last incident, found among the records of one or more journals and put in causal order,
-//! the cause first, and what was not done last.
+//! Explains what happened to a host, a site or a workload. This is the logic behind `palisade why`.
 //!
-//! Decides which records belong to an incident, what to call it, and which of its steps say most. Never: reads a file or a clock
-//! (the records come as an argument), or claims what no record says: where the journals at hand do not tell, it says whose would.
+//! An *incident* is a group of related records, from the first sign of trouble to the recovery. A report is
+//! built in these steps:
+//!
+//! 1. [`merge_journals`] puts the records of one or more hosts on a common clock.
+//! 2. `grouping` divides them into incidents.
+//! 3. `facts` extracts the facts of one incident.
+//! 4. `cause` classifies the incident and composes the headline, `timeline` lists its steps, and `not_done`
+//!    lists the actions that were not taken.
+//!
+//! This module reads no files and no clocks. A report claims nothing that the records do not show. If the
+//! given journals are not enough, it names the host whose journal would explain more.
 
 mod cause;
 mod clocks;
@@ -47,7 +55,7 @@ pub use timed_record::{TimedRecord, merge_journals, parse_event};
 pub use timeline::TimelineStep;
 pub use workload::mentioned_workloads;
 
-/// The names from the configuration; empty if it cannot be read.
+/// The names in the cluster's configuration. All collections are empty if the configuration cannot be read.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterNames {
     /// Which host each device fences.
@@ -65,16 +73,16 @@ pub struct ClusterNames {
 pub struct WorkloadNeeds {
     /// The hosts that may run it.
     pub hosts: Vec<String>,
-    /// Its storages.
+    /// The storages that it uses.
     pub storages: Vec<String>,
     /// The workloads that have to run before it.
     pub start_after: Vec<String>,
 }
 
-/// One incident, told.
+/// The explanation of one incident.
 #[derive(Clone, Debug, Serialize)]
 pub struct IncidentReport {
-    /// The host. If the question was about a site, the first of its hosts.
+    /// The affected host. In a report about a site, this is the first of its hosts.
     pub host: String,
     /// The site, if the question was about one.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,29 +90,31 @@ pub struct IncidentReport {
     /// The workload, if the question was about one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub workload: Option<String>,
-    /// Which of its lives, where a record says so.
+    /// The affected incarnation of the host, if a record names it. An incarnation lasts until the host
+    /// reboots or leaves the cluster.
     #[serde(rename = "life")]
     pub incarnation: Option<String>,
     /// The kind of incident.
     pub cause: IncidentCause,
     /// One sentence: what happened, why, by whom, and what followed.
     pub headline: String,
-    /// When the first record of it was written (wall clock, RFC 3339); `None` if there is none.
+    /// The wall-clock time of the incident's first record, in RFC 3339, or `None` if there is no record.
     #[serde(rename = "since")]
     pub started_at: Option<String>,
-    /// Whose journals tell of it.
+    /// The hosts whose journals contributed records.
     #[serde(rename = "told_by")]
     pub source_hosts: Vec<String>,
-    /// The time line, oldest first.
+    /// The steps of the incident, oldest first.
     #[serde(rename = "steps")]
     pub timeline: Vec<TimelineStep>,
-    /// The actions that were not done, and why.
+    /// The actions that were not taken, each with the reason.
     #[serde(rename = "not_done")]
     pub actions_not_taken: Vec<String>,
-    /// Places among the moments, oldest first.
+    /// The indices of the incident's records in the merged journals, oldest first.
     #[serde(skip)]
     pub record_indices: Vec<usize>,
-    /// The workloads that the host has lost by this, each with the host that has taken it over. `None`: no record tells that it runs.
+    /// The workloads that the incident took from the host, each with its new host. The value is `None` if no
+    /// record shows the workload running again.
     #[serde(skip)]
     pub new_host_by_workload: BTreeMap<String, Option<String>>,
     /// Whether the journal of another host may say more: who gave the order, why, or what followed.
@@ -112,161 +122,186 @@ pub struct IncidentReport {
     pub needs_other_journal: bool,
 }
 
-/// The last incident of `host` in which something happened to it; else the last lesser one (a restart, a refusal, an alarm); else
-/// the account of nothing.
-pub fn report_for_host(moments: &[TimedRecord], host: &str, names: &ClusterNames) -> IncidentReport {
-    let found = grouping::find_incidents(moments, host, names);
-    let last = found.iter().rev().find(|incident| incident.is_serious).or(found.last());
-    last.map_or_else(|| empty_report(moments, host), |incident| build_report(moments, incident, names))
+/// Reports the last serious incident of `host`. If there is none, reports the last minor one, such as a
+/// restart, a refused order or an alarm. Otherwise the report says that nothing happened.
+pub fn report_for_host(records: &[TimedRecord], host: &str, names: &ClusterNames) -> IncidentReport {
+    let incidents = grouping::find_incidents(records, host, names);
+    let last = incidents.iter().rev().find(|incident| incident.is_serious).or(incidents.last());
+    last.map_or_else(|| empty_report(records, host), |incident| build_report(records, incident, names))
 }
 
-/// The first record of the last incident in which something happened to this host, to the hosts of this site, or to this workload.
+/// Returns the first record of the last serious incident of the host, site or workload `name`.
 pub fn last_incident_start<'a>(
-    moments: &'a [TimedRecord],
+    records: &'a [TimedRecord],
     name: &str,
     names: &ClusterNames,
 ) -> Option<&'a JournalLine> {
-    let of_host = |host: &str| {
-        let last = grouping::find_incidents(moments, host, names)
+    let host_start = |host: &str| {
+        let last = grouping::find_incidents(records, host, names)
             .into_iter()
             .rfind(|incident| incident.is_serious)?;
         last.record_indices.into_iter().min()
     };
-    let of_site = || {
+    let site_start = || {
         names
             .site_by_host
             .iter()
             .filter(|(_, site)| *site == name)
-            .filter_map(|(host, _)| of_host(host))
+            .filter_map(|(host, _)| host_start(host))
             .max()
     };
-    let began = if names.hosts.iter().any(|host| host == name) {
-        of_host(name)
+    let start_index = if names.hosts.iter().any(|host| host == name) {
+        host_start(name)
     } else {
-        of_host(name).or_else(|| ChangeSearch::new(moments, names).last_change_start(name)).or_else(of_site)
+        host_start(name)
+            .or_else(|| ChangeSearch::new(records, names).last_change_start(name))
+            .or_else(site_start)
     };
-    Some(&moments.get(began?)?.line)
+    Some(&records.get(start_index?)?.line)
 }
 
-/// The incident to which the record number `n` belongs, of the journal of `writer` if several are at hand. `None`: there is no
-/// such record. A record that belongs to none is told alone.
+/// Reports the incident that contains record `number`, or `None` if there is no such record. `writer` selects
+/// the journal if several were merged. A record outside any incident is reported by itself.
 pub fn report_for_record(
-    moments: &[TimedRecord],
-    n: u64,
+    records: &[TimedRecord],
+    number: u64,
     writer: Option<&str>,
     names: &ClusterNames,
 ) -> Option<IncidentReport> {
-    let is_it =
-        |moment: &TimedRecord| moment.line.number == n && writer.is_none_or(|host| moment.line.host == host);
-    moments.iter().position(is_it).and_then(|at| around(moments, at, names))
+    let is_requested = |record: &TimedRecord| {
+        record.line.number == number && writer.is_none_or(|host| record.line.host == host)
+    };
+    records.iter().position(is_requested).and_then(|index| report_around(records, index, names))
 }
 
-/// The last thing that happened to this workload. `None`: neither a record nor the configuration names it.
+/// Reports the last change of a workload. Returns `None` if neither a record nor the configuration names it.
 pub fn report_for_workload(
-    moments: &[TimedRecord],
+    records: &[TimedRecord],
     name: &str,
     names: &ClusterNames,
 ) -> Option<IncidentReport> {
-    let unmentioned = || names.workloads.get(name).map(|needs| unmentioned(moments, name, needs, names));
-    ChangeSearch::new(moments, names).last_change(name).or_else(unmentioned)
-}
-
-fn around(moments: &[TimedRecord], at: usize, names: &ClusterNames) -> Option<IncidentReport> {
-    let moment = moments.get(at)?;
-    let of_workload =
-        workload_of(moment).and_then(|name| ChangeSearch::new(moments, names).change_containing(at, name));
-    if of_workload.is_some() {
-        return of_workload;
+    if let Some(report) = ChangeSearch::new(records, names).last_change(name) {
+        return Some(report);
     }
-    let mut hosts: Vec<&str> = moment.event.as_ref().map(|event| event.hosts()).unwrap_or_default();
+    let needs = names.workloads.get(name)?;
+    Some(unmentioned_workload_report(records, name, needs, names))
+}
+
+/// Reports the workload change or host incident that contains the record at `index`.
+fn report_around(records: &[TimedRecord], index: usize, names: &ClusterNames) -> Option<IncidentReport> {
+    let record = records.get(index)?;
+    if let Some(workload) = workload_of(record)
+        && let Some(report) = ChangeSearch::new(records, names).change_containing(index, workload)
+    {
+        return Some(report);
+    }
+
+    // A record can belong to the incidents of several hosts. Prefer the hosts that it names.
+    let mut hosts: Vec<&str> = record.event.as_ref().map(|event| event.hosts()).unwrap_or_default();
     hosts.extend(
-        TypedRecord::<Operator>::from_record(moment).and_then(|order| order.record.subject.host.as_deref()),
+        TypedRecord::<Operator>::from_record(record).and_then(|order| order.record.subject.host.as_deref()),
     );
-    hosts.push(&moment.line.host);
+    hosts.push(&record.line.host);
     hosts.extend(names.hosts.iter().map(String::as_str));
-    let of_it = hosts.iter().find_map(|host| {
-        let found = grouping::find_incidents(moments, host, names);
-        found.into_iter().rev().find(|incident| incident.record_indices.contains(&at))
-    });
-    Some(match of_it {
-        Some(incident) => build_report(moments, &incident, names),
-        None => alone(moment, at),
-    })
+    for host in hosts {
+        let incidents = grouping::find_incidents(records, host, names);
+        if let Some(incident) = incidents.iter().rfind(|incident| incident.record_indices.contains(&index)) {
+            return Some(build_report(records, incident, names));
+        }
+    }
+    Some(single_record_report(record, index))
 }
 
-/// The newest incidents in which something happened to a host or a workload, at most `most`, by their beginning.
-pub fn newest_reports(moments: &[TimedRecord], names: &ClusterNames, most: usize) -> Vec<IncidentReport> {
-    newest_of(moments, names, most, false)
+/// Reports the newest `max_count` serious incidents of hosts and workloads, ordered by their start.
+pub fn newest_reports(
+    records: &[TimedRecord],
+    names: &ClusterNames,
+    max_count: usize,
+) -> Vec<IncidentReport> {
+    newest_matching_reports(records, names, max_count, ReportFilter::All)
 }
 
-/// The newest incidents without planned work, however much of it there was since.
+/// Like [`newest_reports`], but skips planned work, so that it cannot push failures off the list.
 pub fn newest_unplanned_reports(
-    moments: &[TimedRecord],
+    records: &[TimedRecord],
     names: &ClusterNames,
-    most: usize,
+    max_count: usize,
 ) -> Vec<IncidentReport> {
-    newest_of(moments, names, most, true)
+    newest_matching_reports(records, names, max_count, ReportFilter::Unplanned)
 }
 
-fn newest_of(
-    moments: &[TimedRecord],
+/// Selects the incidents that a list includes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReportFilter {
+    All,
+    Unplanned,
+}
+
+fn newest_matching_reports(
+    records: &[TimedRecord],
     names: &ClusterNames,
-    most: usize,
-    only_unplanned: bool,
+    max_count: usize,
+    filter: ReportFilter,
 ) -> Vec<IncidentReport> {
-    let mut hosts = grouping::mentioned_hosts(moments);
+    let mut hosts = grouping::mentioned_hosts(records);
     hosts.extend(names.hosts.iter().cloned());
-    let mut found: Vec<Incident> =
-        hosts.iter().flat_map(|host| grouping::find_incidents(moments, host, names)).collect();
-    found.retain(|incident| incident.is_serious && !incident.is_seen_only_by_victims(moments));
-    found.sort_by_key(|incident| incident.start_index);
-    let hosts =
-        found.iter().rev().map(|incident| (incident.start_index, build_report(moments, incident, names)));
-    let hosts = hosts.filter(|(_, account)| !only_unplanned || !account.cause.is_planned()).take(most);
-    let mut newest: Vec<(usize, IncidentReport)> = hosts.collect();
+    let mut incidents: Vec<Incident> =
+        hosts.iter().flat_map(|host| grouping::find_incidents(records, host, names)).collect();
+    incidents.retain(|incident| incident.is_serious && !incident.is_seen_only_by_victims(records));
+    incidents.sort_by_key(|incident| incident.start_index);
+
+    let mut newest: Vec<(usize, IncidentReport)> = incidents
+        .iter()
+        .rev()
+        .map(|incident| (incident.start_index, build_report(records, incident, names)))
+        .filter(|(_, report)| filter == ReportFilter::All || !report.cause.is_planned())
+        .take(max_count)
+        .collect();
     newest.reverse();
-    newest.extend(ChangeSearch::new(moments, names).newest_changes(most, only_unplanned));
-    newest.sort_by_key(|(began, _)| *began);
-    let older = newest.len().saturating_sub(most);
-    newest.into_iter().skip(older).map(|(_, account)| account).collect()
+    newest.extend(ChangeSearch::new(records, names).newest_changes(max_count, filter));
+    newest.sort_by_key(|(start_index, _)| *start_index);
+
+    let excess = newest.len().saturating_sub(max_count);
+    newest.into_iter().skip(excess).map(|(_, report)| report).collect()
 }
 
-fn build_report(moments: &[TimedRecord], incident: &Incident, names: &ClusterNames) -> IncidentReport {
-    let mut facts = IncidentFacts::new(moments, incident, names);
+fn build_report(records: &[TimedRecord], incident: &Incident, names: &ClusterNames) -> IncidentReport {
+    let mut facts = IncidentFacts::new(records, incident, names);
     facts.trim_after_failover();
-    let account = of_facts(&facts, incident, cause::explain(&facts));
-    // Only the host itself tells of its quorum, so its records also name its workloads.
-    let moved = facts
-        .displaced_workloads()
-        .iter()
-        .filter(|one| account.cause != IncidentCause::NoQuorum || facts.knows_location_of(one.workload))
-        .map(|one| (one.workload.to_owned(), one.running_since_ms.map(|_| one.host.to_owned())))
-        .collect();
-    let mut report = IncidentReport { new_host_by_workload: moved, ..account };
-    report.name_hardware_fault(moments);
+    let mut report = report_from_facts(&facts, incident, cause::explain(&facts));
+
+    for moved in facts.displaced_workloads() {
+        // A lost quorum is known only from the host's own journal, which also names all of its workloads. A
+        // workload with no known location was therefore somewhere else.
+        if report.cause != IncidentCause::NoQuorum || facts.knows_location_of(moved.workload) {
+            let new_host = if moved.running_since_ms.is_some() { Some(moved.host.to_owned()) } else { None };
+            report.new_host_by_workload.insert(moved.workload.to_owned(), new_host);
+        }
+    }
+    report.name_hardware_fault(records);
     report
 }
 
-/// The account of an incident that `tell` names.
+/// Builds a report whose cause and headline come from `explain`.
 fn build_report_with(
-    moments: &[TimedRecord],
+    records: &[TimedRecord],
     incident: &Incident,
     names: &ClusterNames,
-    tell: impl FnOnce(&IncidentFacts<'_>) -> (IncidentCause, String),
+    explain: impl FnOnce(&IncidentFacts<'_>) -> (IncidentCause, String),
 ) -> IncidentReport {
-    let facts = IncidentFacts::new(moments, incident, names);
-    of_facts(&facts, incident, tell(&facts))
+    let facts = IncidentFacts::new(records, incident, names);
+    report_from_facts(&facts, incident, explain(&facts))
 }
 
-fn of_facts(
+fn report_from_facts(
     facts: &IncidentFacts<'_>,
     incident: &Incident,
     (cause, headline): (IncidentCause, String),
 ) -> IncidentReport {
     let first = facts.records.first();
-    let mut told_by: Vec<String> = facts.records.iter().map(|moment| moment.line.host.clone()).collect();
-    told_by.sort();
-    told_by.dedup();
+    let mut source_hosts: Vec<String> = facts.records.iter().map(|record| record.line.host.clone()).collect();
+    source_hosts.sort();
+    source_hosts.dedup();
     IncidentReport {
         host: incident.host.clone(),
         site: None,
@@ -274,8 +309,8 @@ fn of_facts(
         incarnation: incident.incarnation.clone(),
         cause,
         headline,
-        started_at: first.map(|moment| moment.line.time.clone()),
-        source_hosts: told_by,
+        started_at: first.map(|record| record.line.time.clone()),
+        source_hosts,
         timeline: timeline::build_timeline(facts),
         actions_not_taken: not_done::describe(facts),
         record_indices: facts.record_indices(),
@@ -284,60 +319,63 @@ fn of_facts(
     }
 }
 
-fn alone(moment: &TimedRecord, at: usize) -> IncidentReport {
-    let text = moment.line.describe();
+fn single_record_report(record: &TimedRecord, index: usize) -> IncidentReport {
+    let text = record.line.describe();
     IncidentReport {
-        host: moment.line.host.clone(),
+        host: record.line.host.clone(),
         site: None,
         workload: None,
-        incarnation: Some(moment.line.incarnation.clone()),
+        incarnation: Some(record.line.incarnation.clone()),
         cause: IncidentCause::Nothing,
-        headline: headline::unrelated_record(moment, &text),
-        started_at: Some(moment.line.time.clone()),
-        source_hosts: vec![moment.line.host.clone()],
+        headline: headline::unrelated_record(record, &text),
+        started_at: Some(record.line.time.clone()),
+        source_hosts: vec![record.line.host.clone()],
         timeline: Vec::new(),
         actions_not_taken: Vec::new(),
-        record_indices: vec![at],
+        record_indices: vec![index],
         new_host_by_workload: BTreeMap::new(),
         needs_other_journal: false,
     }
 }
 
-/// A configured workload that no record is about. A host that is lost may run it.
-fn unmentioned(
-    moments: &[TimedRecord],
+/// Reports on a configured workload that no record mentions. If one of its hosts is still lost, the workload
+/// may be running there, so the report includes that host's incident.
+fn unmentioned_workload_report(
+    records: &[TimedRecord],
     name: &str,
     needs: &WorkloadNeeds,
     names: &ClusterNames,
 ) -> IncidentReport {
-    let told_by = writers(moments);
-    let mut lost = needs.hosts.iter().flat_map(|host| grouping::find_incidents(moments, host, names).pop());
-    let lost =
-        lost.find(|incident| incident.is_ongoing).map(|incident| build_report(moments, &incident, names));
-    let since = lost.as_ref().and_then(|lost| lost.started_at.clone());
+    let source_hosts = writer_names(records);
+    let mut last_incidents =
+        needs.hosts.iter().flat_map(|host| grouping::find_incidents(records, host, names).pop());
+    let lost = last_incidents
+        .find(|incident| incident.is_ongoing)
+        .map(|incident| build_report(records, &incident, names));
+    let started_at = lost.as_ref().and_then(|lost| lost.started_at.clone());
     let host = lost.as_ref().map_or_else(String::new, |lost| lost.host.clone());
     let headline = headline::workload_not_mentioned(
         name,
-        &told_by,
+        &source_hosts,
         &needs.hosts,
         lost.map(|lost| lost.headline).as_deref(),
     );
     let workload = Some(name.to_owned());
-    IncidentReport { workload, headline, started_at: since, ..empty_report(moments, &host) }
+    IncidentReport { workload, headline, started_at, ..empty_report(records, &host) }
 }
 
 /// The hosts that wrote the records.
-fn writers(moments: &[TimedRecord]) -> Vec<String> {
-    let writers: BTreeSet<&str> = moments.iter().map(TimedRecord::writer).collect();
+fn writer_names(records: &[TimedRecord]) -> Vec<String> {
+    let writers: BTreeSet<&str> = records.iter().map(TimedRecord::writer).collect();
     writers.into_iter().map(str::to_owned).collect()
 }
 
-fn empty_report(moments: &[TimedRecord], host: &str) -> IncidentReport {
-    let told_by = writers(moments);
-    let since = moments.first().map(|moment| moment.line.time.clone());
-    let headline = match (&since, told_by.is_empty()) {
-        (Some(since), false) => headline::nothing_happened_since(host, since, &told_by),
-        _ => headline::no_records(host),
+fn empty_report(records: &[TimedRecord], host: &str) -> IncidentReport {
+    let source_hosts = writer_names(records);
+    let since = records.first().map(|record| record.line.time.clone());
+    let headline = match &since {
+        Some(since) => headline::nothing_happened_since(host, since, &source_hosts),
+        None => headline::no_records(host),
     };
     IncidentReport {
         host: host.to_owned(),
@@ -347,7 +385,7 @@ fn empty_report(moments: &[TimedRecord], host: &str) -> IncidentReport {
         cause: IncidentCause::Nothing,
         headline,
         started_at: since,
-        source_hosts: told_by,
+        source_hosts,
         timeline: Vec::new(),
         actions_not_taken: Vec::new(),
         record_indices: Vec::new(),

@@ -1,4 +1,5 @@
-//! The actions that were not done, and why. They are as important as those that were done.
+//! Lists the actions that were not taken during an incident, with the reasons. An operator often needs to
+//! know these as much as the actions that were taken.
 
 use palisade_client::sanitize_line;
 use palisade_core::record::{
@@ -7,55 +8,74 @@ use palisade_core::record::{
 
 use super::facts::IncidentFacts;
 use super::typed_record::TypedRecord;
-use super::wording::not_done as words;
+use super::wording::not_done as wording;
 
-/// Each once, in the order in which it began.
+/// Returns one sentence for each action that was not taken. Repetitions are counted instead of listed.
 pub(super) fn describe(facts: &IncidentFacts<'_>) -> Vec<String> {
-    let mut told: Vec<(String, usize)> = Vec::new();
-    let mut add = |text: String| {
-        let text = sanitize_line(&text);
-        match told.iter_mut().find(|(said, _)| *said == text) {
-            Some((_, times)) => *times += 1,
-            None => told.push((text, 1)),
+    let mut counted: Vec<(String, usize)> = Vec::new();
+    for sentence in all_sentences(facts) {
+        let sentence = sanitize_line(&sentence);
+        match counted.iter_mut().find(|(known, _)| *known == sentence) {
+            Some((_, count)) => *count += 1,
+            None => counted.push((sentence, 1)),
         }
-    };
-    for moment in &facts.records {
-        if TypedRecord::<FenceFailed>::from_record(moment).is_some() {
-            add(words::silence_is_no_proof(facts.host));
-        } else if let Some(dropped) = TypedRecord::<ClaimDropped>::from_record(moment) {
-            add(words::claim_dropped(&dropped));
-        } else if let Some(held) = TypedRecord::<Withheld>::from_record(moment) {
-            add(words::withheld(&held));
-        } else if let Some(request) =
-            TypedRecord::<Operator>::from_record(moment).filter(|request| request.refusal.is_some())
+    }
+    counted.into_iter().map(|(sentence, count)| wording::with_repeat_count(&sentence, count)).collect()
+}
+
+fn all_sentences(facts: &IncidentFacts<'_>) -> Vec<String> {
+    let mut sentences = Vec::new();
+    for record in &facts.records {
+        if TypedRecord::<FenceFailed>::from_record(record).is_some() {
+            sentences.push(wording::silence_is_no_proof(facts.host));
+        } else if let Some(dropped) = TypedRecord::<ClaimDropped>::from_record(record) {
+            sentences.push(wording::claim_dropped(&dropped));
+        } else if let Some(withheld) = TypedRecord::<Withheld>::from_record(record) {
+            sentences.push(wording::withheld(&withheld));
+        } else if let Some(order) = TypedRecord::<Operator>::from_record(record)
+            && order.refusal.is_some()
         {
-            add(words::order_refused(&request));
+            sentences.push(wording::order_refused(&order));
         }
     }
+
     for alarm in facts.records_of_kind::<Alarm>() {
-        let is_about_part = alarm.subject.host_part.is_some();
-        if alarm.code != Some(AlarmCode::FenceFailed) && !is_about_part && facts.is_still_active(&alarm) {
-            add(words::alarm(&alarm));
+        let is_about_hardware = alarm.subject.host_part.is_some();
+        if alarm.code != Some(AlarmCode::FenceFailed) && !is_about_hardware && facts.is_still_active(&alarm) {
+            sentences.push(wording::alarm(&alarm));
         }
     }
-    if facts.death_proof().is_some_and(|death| {
+
+    let death = facts.death_proof();
+    if death.is_some_and(|death| {
         matches!(death.basis, Some(ProofBasis::DevicesReadOff { was_already_off: true, .. }))
     }) {
-        add(words::power_was_off());
+        sentences.push(wording::power_was_off());
     }
-    if facts.isolation_proof().is_some() && facts.death_proof().is_none() {
-        add(words::isolation_is_no_death_proof(facts.host));
+    if facts.isolation_proof().is_some() && death.is_none() {
+        sentences.push(wording::isolation_is_no_death_proof(facts.host));
     }
-    if let Some(loss) = facts.contact_loss()
-        && facts.fence_decision().is_none()
-        && facts.death_proof().is_none()
-        && let Some(quorum) =
-            facts.records_of_kind::<Quorum>().rfind(|quorum| quorum.timed.writer() == loss.record.writer() && !quorum.quorate)
-        // Each change of the view takes the quorum away for an instant, and a host that has waited for the return had one.
-        && facts.settled_votes(quorum.timed.writer(), loss.record.time_ms, quorum.timed.time_ms).is_some_and(|votes| !votes.is_quorate())
-        && !facts.records_of_kind::<Withheld>().any(|held| held.reason == Some(WithheldReason::HostReturned))
-    {
-        add(words::no_quorum(facts.host, &quorum));
+    if let Some(quorum) = missing_quorum(facts) {
+        sentences.push(wording::no_quorum(facts.host, &quorum));
     }
-    told.into_iter().map(|(text, times)| words::with_repeat_count(&text, times)).collect()
+    sentences
+}
+
+/// If the host went unfenced because the host that lost it had no quorum, returns that host's last failed
+/// vote count.
+fn missing_quorum<'a>(facts: &IncidentFacts<'a>) -> Option<TypedRecord<'a, Quorum>> {
+    let loss = facts.contact_loss()?.record;
+    let has_returned = facts
+        .records_of_kind::<Withheld>()
+        .any(|withheld| withheld.reason == Some(WithheldReason::HostReturned));
+    if has_returned || facts.fence_decision().is_some() || facts.death_proof().is_some() {
+        return None;
+    }
+
+    let quorum = facts
+        .records_of_kind::<Quorum>()
+        .rfind(|quorum| quorum.timed.writer() == loss.writer() && !quorum.quorate)?;
+    // Every view change removes the quorum for an instant, so only a lasting state counts.
+    let votes = facts.settled_votes(loss.writer(), loss.time_ms, quorum.timed.time_ms)?;
+    if votes.is_quorate() { None } else { Some(quorum) }
 }

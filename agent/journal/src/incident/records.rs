@@ -1,4 +1,7 @@
-//! The meaning of each kind of record in the story of an incident. A kind stands in the file of its topic, as in `palisade_core::record`.
+//! Defines what each kind of record means for an incident: its role in grouping, its importance, and its
+//! sentence in the timeline.
+//!
+//! The submodules are divided by topic, like those of `palisade_core::record`.
 
 mod fences;
 mod health;
@@ -14,20 +17,22 @@ use super::TimedRecord;
 use super::grouping::{IncidentFinder, RecordRole};
 use super::timeline::ImportanceContext;
 
-/// The meaning of a kind of record in the story of a host.
+/// How one kind of record takes part in the incidents of a host.
 pub(super) trait IncidentRecord: Record {
-    /// How much a record of this kind usually says about an incident, from 0 to 10. A small screen leaves out the records that say least.
+    /// The usual importance of this kind of record, from 0 to 10. A small screen drops the least important
+    /// records first.
     const WEIGHT: u8 = 2;
 
-    /// The part of the record in the incidents of the finder's host. The finder remembers what later records need.
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole;
+    /// Returns the role of the record in the incidents of the finder's host. This may update the state of the
+    /// finder, for later records.
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole;
 
-    /// How much this record says.
-    fn weight(&self, _at: &TimedRecord, _weights: &ImportanceContext<'_>) -> u8 {
+    /// Returns the importance of this particular record.
+    fn weight(&self, _record: &TimedRecord, _context: &ImportanceContext<'_>) -> u8 {
         Self::WEIGHT
     }
 
-    /// The record as one step of an incident of `host`, which stands in the journal of `writer`.
+    /// Describes the record, which `writer` wrote, as a step in an incident of `host`.
     fn describe_step(&self, writer: &str, _host: &str) -> String {
         self.sentence_with_writer(writer)
     }

@@ -1,4 +1,4 @@
-//! The records of a journal that belong to the story of one host, as the local API gives them out.
+//! Filters a journal down to the records that concern one host, for the agent's local API.
 
 use palisade_core::record::{Dead, Event, FenceDecided};
 use serde::{Deserialize, Serialize};
@@ -10,26 +10,26 @@ use super::clocks::JournalClock;
 use super::grouping::{AFTERMATH_MS, IncidentFinder};
 use crate::JournalLine;
 
-/// Records of a journal.
+/// A selection of records from one journal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalExcerpt {
     /// The records, oldest first.
     pub entries: Vec<JournalLine>,
-    /// How many older records of this story were left out.
+    /// The number of older records that were left out.
     #[serde(rename = "left_out")]
     pub omitted_count: u64,
 }
 
-/// Chooses the records of a host's story while a journal is read. It needs little memory, because it never holds the whole journal.
+/// Selects the records about one host while a journal is being read, without holding the journal in memory.
 pub struct HostRecordFilter {
     finder: IncidentFinder,
     clock: JournalClock,
-    /// When a host last decided to fence the host, or had a proof of its death.
+    /// The time of the last decision to fence the host, or of the last proof of its death.
     end_ms: Option<i64>,
 }
 
 impl HostRecordFilter {
-    /// For the story of `host`.
+    /// Creates a filter for the records about `host`.
     pub fn new(host: &str) -> Self {
         Self {
             finder: IncidentFinder::new(host, &ClusterNames::default()),
@@ -38,27 +38,31 @@ impl HostRecordFilter {
         }
     }
 
-    /// The next record of the journal, if it belongs to the story. The incidents are those that `palisade why` finds. The story also has
-    /// every record of the host itself, every record that names the host, and every record that follows soon after the host's end.
+    /// Takes the next line of the journal, and returns it if it is relevant. These records are relevant:
+    ///
+    /// - those in one of the host's incidents, as `palisade why` finds them
+    /// - those that the host wrote, or that name it
+    /// - all that follow shortly after the host's fence or death
     pub fn filter(&mut self, line: JournalLine) -> Option<JournalLine> {
-        let moment = TimedRecord::from_line(&mut self.clock, line);
-        self.finder.note_device(&moment);
-        self.finder.push_record(0, &moment);
+        let record = TimedRecord::from_line(&mut self.clock, line);
+        self.finder.note_device(&record);
+        self.finder.push_record(0, &record);
         if let Some(Event::FenceDecided(FenceDecided { victim, .. }) | Event::Dead(Dead { victim, .. })) =
-            &moment.event
+            &record.event
             && victim.host == self.finder.host
         {
-            self.end_ms = Some(moment.time_ms);
+            self.end_ms = Some(record.time_ms);
         }
-        let belongs = self.finder.pop_was_in_incident()
-            || self.finder.is_own_record(&moment)
-            || self.end_ms.is_some_and(|end| moment.time_ms - end <= AFTERMATH_MS)
-            || names_host(&moment.line.event, &self.finder.host);
-        belongs.then_some(moment.line)
+        let is_relevant = self.finder.pop_was_in_incident()
+            || self.finder.is_own_record(&record)
+            || self.end_ms.is_some_and(|end| record.time_ms - end <= AFTERMATH_MS)
+            || names_host(&record.line.event, &self.finder.host);
+        if is_relevant { Some(record.line) } else { None }
     }
 }
 
-/// Whether an event of any version names the host as one. Other names and sentences may be the same word.
+/// Whether an event of any release has `host` in a field for hosts. Other fields are ignored, because a
+/// workload or a word in a sentence may be spelled the same.
 fn names_host(value: &Value, host: &str) -> bool {
     match value {
         Value::Array(items) => items.iter().any(|item| names_host(item, host)),

@@ -1,4 +1,4 @@
-//! The incident of a site: what happened to its hosts at about the same time, told as one.
+//! Combines the incidents that the hosts of one site had at about the same time into a single report.
 
 use super::facts::IncidentFacts;
 use super::grouping::{self, AFTERMATH_MS, Incident};
@@ -7,57 +7,67 @@ use super::{
     ClusterNames, IncidentReport, TimedRecord, build_report, build_report_with, cause, empty_report,
 };
 
-/// The last time that something happened to hosts of this site. `None`: the configuration has no site with this name.
-pub fn report_for_site(moments: &[TimedRecord], site: &str, names: &ClusterNames) -> Option<IncidentReport> {
-    let hosts: Vec<&String> = names
-        .hosts
-        .iter()
-        .filter(|host| names.site_by_host.get(*host).is_some_and(|at| at == site))
-        .collect();
-    let last = |host: &&String| {
-        grouping::find_incidents(moments, host, names).into_iter().rfind(|incident| incident.is_serious)
-    };
-    let mut incidents: Vec<Incident> = hosts.iter().filter_map(last).collect();
-    let began_ms = |incident: &Incident| moments.get(incident.start_index).map_or(0, |moment| moment.time_ms);
-    let newest = incidents.iter().map(began_ms).max().unwrap_or_default();
-    incidents.retain(|incident| began_ms(incident) >= newest - AFTERMATH_MS);
-    let site_name = Some(site.to_owned());
-    let Some(first) = incidents.first() else {
+/// Reports the last serious incident at `site`. Returns `None` if the configuration has no such site.
+pub fn report_for_site(records: &[TimedRecord], site: &str, names: &ClusterNames) -> Option<IncidentReport> {
+    let is_at_site =
+        |host: &&String| names.site_by_host.get(*host).is_some_and(|host_site| host_site == site);
+    let hosts: Vec<&String> = names.hosts.iter().filter(is_at_site).collect();
+    let incidents = last_simultaneous_incidents(records, &hosts, names);
+    let Some(first_incident) = incidents.first() else {
         return Some(IncidentReport {
-            site: site_name,
+            site: Some(site.to_owned()),
             host: (*hosts.first()?).clone(),
-            ..empty_report(moments, site)
+            ..empty_report(records, site)
         });
     };
-    let mut together = first.clone();
-    together.record_indices =
+
+    let mut combined = first_incident.clone();
+    combined.record_indices =
         incidents.iter().flat_map(|incident| incident.record_indices.iter().copied()).collect();
-    together.record_indices.sort_unstable();
-    together.record_indices.dedup();
-    let of_hosts = incidents
+    combined.record_indices.sort_unstable();
+    combined.record_indices.dedup();
+
+    let (causes, headlines): (Vec<_>, Vec<_>) = incidents
         .iter()
-        .map(|incident| cause::explain_without_site(&IncidentFacts::new(moments, incident, names)));
-    let (causes, lines): (Vec<_>, Vec<_>) = of_hosts.unzip();
+        .map(|incident| cause::explain_without_site(&IncidentFacts::new(records, incident, names)))
+        .unzip();
     let cause = *causes.first()?;
-    let tell = |facts: &IncidentFacts<'_>| {
-        (cause, headline::site_summary(site, facts.lost_site_alarm().as_ref(), &lines))
+    let explain = |facts: &IncidentFacts<'_>| {
+        (cause, headline::site_summary(site, facts.lost_site_alarm().as_ref(), &headlines))
     };
-    let (mut not_done, mut is_open) = (Vec::new(), false);
-    for of_host in incidents.iter().map(|incident| build_report(moments, incident, names)) {
-        is_open |= of_host.needs_other_journal;
-        not_done.extend(
-            of_host
-                .actions_not_taken
-                .into_iter()
-                .filter(|undone| !not_done.contains(undone))
-                .collect::<Vec<_>>(),
+
+    let mut actions_not_taken = Vec::new();
+    let mut needs_other_journal = false;
+    for incident in &incidents {
+        let mut host_report = build_report(records, incident, names);
+        needs_other_journal |= host_report.needs_other_journal;
+        host_report.actions_not_taken.retain(|action| !actions_not_taken.contains(action));
+        actions_not_taken.append(&mut host_report.actions_not_taken);
+    }
+
+    Some(IncidentReport {
+        site: Some(site.to_owned()),
+        incarnation: None,
+        actions_not_taken,
+        needs_other_journal,
+        ..build_report_with(records, &combined, names, explain)
+    })
+}
+
+/// Returns the last serious incident of each host, except those that began long before the newest one.
+fn last_simultaneous_incidents(
+    records: &[TimedRecord],
+    hosts: &[&String],
+    names: &ClusterNames,
+) -> Vec<Incident> {
+    let mut incidents = Vec::new();
+    for host in hosts {
+        incidents.extend(
+            grouping::find_incidents(records, host, names).into_iter().rfind(|incident| incident.is_serious),
         );
     }
-    Some(IncidentReport {
-        site: site_name,
-        incarnation: None,
-        actions_not_taken: not_done,
-        needs_other_journal: is_open,
-        ..build_report_with(moments, &together, names, tell)
-    })
+    let start_ms = |incident: &Incident| records.get(incident.start_index).map_or(0, |record| record.time_ms);
+    let newest_start_ms = incidents.iter().map(start_ms).max().unwrap_or_default();
+    incidents.retain(|incident| start_ms(incident) >= newest_start_ms - AFTERMATH_MS);
+    incidents
 }

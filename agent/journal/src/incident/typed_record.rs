@@ -1,4 +1,4 @@
-//! Single records as facts of an incident.
+//! Typed views of single records, and the small value types in which the facts of an incident are expressed.
 
 use std::ops::Deref;
 
@@ -8,13 +8,13 @@ use palisade_core::record::{
 
 use super::TimedRecord;
 
-/// A record of one kind, with the moment at which it was written.
+/// A record whose event is known to be of type `R`. It dereferences to that event.
 pub(super) struct TypedRecord<'a, R> {
     pub(super) timed: &'a TimedRecord,
     pub(super) record: &'a R,
 }
 
-// Derived, they would ask the same of the record.
+// Deriving `Clone` and `Copy` would require them of `R` too.
 impl<R> Clone for TypedRecord<'_, R> {
     fn clone(&self) -> Self {
         *self
@@ -32,9 +32,9 @@ impl<R> Deref for TypedRecord<'_, R> {
 }
 
 impl<'a, R: Record> TypedRecord<'a, R> {
-    /// `None`: the record is of another kind.
-    pub(crate) fn from_record(at: &'a TimedRecord) -> Option<Self> {
-        Some(Self { timed: at, record: at.event.as_ref()?.as_kind()? })
+    /// Returns `None` if the record is of another kind.
+    pub(crate) fn from_record(timed: &'a TimedRecord) -> Option<Self> {
+        Some(Self { timed, record: timed.event.as_ref()?.as_kind()? })
     }
 }
 
@@ -51,26 +51,28 @@ impl TypedRecord<'_, Operator> {
 }
 
 impl TypedRecord<'_, Alarm> {
-    /// Whether it still stands when the records end, which may be long after the incident.
-    pub(super) fn is_still_active(&self, all: &[TimedRecord]) -> bool {
-        let mut later = all.iter().rev().take_while(|moment| !std::ptr::eq(*moment, self.timed));
+    /// Whether the alarm is still active at the end of the records, which may be long after the incident.
+    pub(super) fn is_still_active(&self, all_records: &[TimedRecord]) -> bool {
+        let mut later = all_records.iter().rev().take_while(|record| !std::ptr::eq(*record, self.timed));
         !later.any(|later| self.is_ended_by(later))
     }
 
-    /// Whether a later record ends it. Its sentence counts only where no code is known: it may change meanwhile.
+    /// Whether the record `later` ends this alarm. Messages are compared only if there are no codes, because
+    /// an alarm's message can change while it is active.
     pub(crate) fn is_ended_by(&self, later: &TimedRecord) -> bool {
-        let ends = |cleared: &AlarmCleared| match (cleared.code, self.code) {
+        let is_same_alarm = |cleared: &AlarmCleared| match (cleared.code, self.code) {
             (None, None) => cleared.message == self.message,
             (cleared_code, code) => cleared_code == code && cleared.subject == self.subject,
         };
-        // A new process raises its own alarms.
+        // A restarted agent forgets its alarms, and raises them again if they still apply.
         let is_new_process = matches!(later.event, Some(Event::Started(_)));
         later.writer() == self.timed.writer()
-            && (is_new_process || TypedRecord::from_record(later).is_some_and(|cleared| ends(&cleared)))
+            && (is_new_process
+                || TypedRecord::from_record(later).is_some_and(|cleared| is_same_alarm(&cleared)))
     }
 }
 
-/// What an operator does to keep workloads away from a host.
+/// The ways in which an operator keeps workloads away from a host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum HostExclusion {
     Drained,
@@ -78,8 +80,8 @@ pub(super) enum HostExclusion {
 }
 
 impl HostExclusion {
-    /// The orders that begin and end it.
-    fn verbs(self) -> (&'static [OrderKind], &'static [OrderKind]) {
+    /// Returns the orders that begin this exclusion, and those that end it.
+    fn order_kinds(self) -> (&'static [OrderKind], &'static [OrderKind]) {
         match self {
             Self::Drained => {
                 (&[OrderKind::Drain, OrderKind::SiteAway], &[OrderKind::Undrain, OrderKind::SiteBack])
@@ -88,57 +90,64 @@ impl HostExclusion {
         }
     }
 
-    fn holds(self, host: &str, change: &AdminChange) -> bool {
+    fn applies_to(self, host: &str, change: &AdminChange) -> bool {
         match self {
             Self::Drained => change.drained.iter().any(|name| name == host),
-            Self::InMaintenance => change.maintenance.iter().any(|one| one.host == host),
+            Self::InMaintenance => change.maintenance.iter().any(|entry| entry.host == host),
         }
     }
 }
 
-/// The times in the journals of two hosts may differ by so much.
-const CLOCKS_DIFFER_MS: i64 = 2_000;
+/// How much the times in two hosts' journals may still differ after alignment.
+const MAX_CLOCK_SKEW_MS: i64 = 2_000;
 
 /// The order that drains a host or puts it into maintenance.
 #[derive(Clone, Copy)]
 pub(super) enum ExclusionOrder<'a> {
-    /// The order itself.
+    /// The record of the order itself.
     Order(TypedRecord<'a, Operator>),
-    /// Another host has taken the order, and reports it.
+    /// Another host received the order, and only its effect is on record.
     ReportedByPeer(TypedRecord<'a, AdminChange>),
 }
 
 impl<'a> ExclusionOrder<'a> {
-    /// The order that is in force at that time.
+    /// Finds the order because of which `exclusion` applied to `host` at the time of the record `effect`.
     pub(super) fn find(
-        all: &'a [TimedRecord],
+        all_records: &'a [TimedRecord],
         host: &str,
         site: Option<&str>,
-        kept_out: HostExclusion,
-        at: &TimedRecord,
+        exclusion: HostExclusion,
+        effect: &TimedRecord,
     ) -> Option<Self> {
-        let (begins, ends) = kept_out.verbs();
-        let is_any = |order: &TypedRecord<'_, Operator>, verbs: &[OrderKind]| {
-            verbs.iter().any(|verb| order.is_granted(*verb))
+        let (beginning_kinds, ending_kinds) = exclusion.order_kinds();
+        let begins =
+            |order: &TypedRecord<'_, Operator>| beginning_kinds.iter().any(|kind| order.is_granted(*kind));
+        let ends =
+            |order: &TypedRecord<'_, Operator>| ending_kinds.iter().any(|kind| order.is_granted(*kind));
+        let as_relevant_order = |record| {
+            TypedRecord::<Operator>::from_record(record)
+                .filter(|order| order.subject.includes_host(host, site) && (begins(order) || ends(order)))
         };
-        let before = || all.iter().rev().filter(|moment| moment.time_ms <= at.time_ms);
-        let order_of = |moment| {
-            TypedRecord::<Operator>::from_record(moment).filter(|order| {
-                order.subject.includes_host(host, site) && (is_any(order, begins) || is_any(order, ends))
-            })
-        };
-        if let Some(order) = before().find_map(order_of).filter(|order| is_any(order, begins)) {
+        let earlier_records = || all_records.iter().rev().filter(|record| record.time_ms <= effect.time_ms);
+
+        if let Some(order) = earlier_records().find_map(as_relevant_order)
+            && begins(&order)
+        {
             return Some(Self::Order(order));
         }
-        // Of the newest records that say so, the oldest: the others repeat it.
-        let admin_orders = before().filter_map(TypedRecord::<AdminChange>::from_record);
-        let reported = admin_orders.take_while(|change| kept_out.holds(host, change)).last()?;
-        // By the clock of the host that took it, an order can be later than its effect on another host.
-        let mut after = all.iter().filter(|moment| {
-            (at.time_ms..=reported.timed.time_ms + CLOCKS_DIFFER_MS).contains(&moment.time_ms)
-        });
-        let order = after.find_map(order_of).filter(|order| is_any(order, begins));
-        Some(order.map_or(Self::ReportedByPeer(reported), Self::Order))
+
+        // Each `AdminChange` repeats the exclusions that are in force, so go back to the first one that lists
+        // it.
+        let admin_changes = earlier_records().filter_map(TypedRecord::<AdminChange>::from_record);
+        let first_report = admin_changes.take_while(|change| exclusion.applies_to(host, change)).last()?;
+
+        // Clock skew can make an order appear later than its effect on another host.
+        let skew_window = effect.time_ms..=first_report.timed.time_ms + MAX_CLOCK_SKEW_MS;
+        let mut later_records = all_records.iter().filter(|record| skew_window.contains(&record.time_ms));
+        match later_records.find_map(as_relevant_order) {
+            Some(order) if begins(&order) => Some(Self::Order(order)),
+            Some(_) | None => Some(Self::ReportedByPeer(first_report)),
+        }
     }
 
     pub(super) fn record(&self) -> &'a TimedRecord {
@@ -149,19 +158,19 @@ impl<'a> ExclusionOrder<'a> {
     }
 }
 
-/// The host fell out of another host's view.
+/// The record in which another host lost contact with the incident's host.
 #[derive(Clone, Copy)]
 pub(super) struct ContactLoss<'a> {
     pub(super) record: &'a TimedRecord,
     pub(super) silent_ms: i64,
 }
 
-/// Votes of a host, or why there are none.
+/// The votes that a host had at some time.
 #[derive(Clone, Copy)]
 pub(super) enum VoteState<'a> {
     /// The votes that the host has counted.
     Counted(&'a Quorum),
-    /// The host had just started.
+    /// The host had just started, and had not counted any votes yet.
     JustStarted,
 }
 
@@ -177,14 +186,14 @@ pub(super) struct FailedProbe<'a> {
     pub(super) record: &'a TimedRecord,
     pub(super) probe: &'a str,
     pub(super) reason: &'a str,
-    /// The record that ends it: the probe succeeds again, or a new process knows nothing of it yet.
+    /// The record that ends the failure: the probe's next verdict, or a restart of the agent.
     pub(super) ended_by: Option<&'a TimedRecord>,
 }
 
-/// A workload that runs, or is to run, elsewhere.
+/// A workload that runs on another host, or has been assigned to one.
 pub(super) struct MovedWorkload<'a> {
     pub(super) workload: &'a str,
     pub(super) host: &'a str,
-    /// Since when it runs there; `None`: the records at hand only say that it is to.
+    /// When the workload began to run on that host, or `None` if the records show only the assignment.
     pub(super) running_since_ms: Option<i64>,
 }

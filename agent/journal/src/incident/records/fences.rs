@@ -8,20 +8,25 @@ use palisade_core::record::{
 use palisade_ladder::DeviceCommand;
 
 use super::super::clocks::clamp_span_ms;
-use super::super::grouping::{IncidentFinder, OpeningKind, RecordRole};
+use super::super::grouping::{IncidentFinder, OpeningKind, RecordRole, Severity};
 use super::super::timeline::{ImportanceContext, MAX_IMPORTANCE};
 use super::super::wording::{fence_failure, fence_reason, not_healthy};
 use super::{IncidentRecord, TimedRecord};
 
-/// Something that happens to a fenced host until it is back or dead.
-fn happens_to(victim: &NamedIncarnation, finder: &IncidentFinder) -> RecordRole {
+/// Any step of a fence begins or continues an incident of its victim.
+fn role_of_fence_step(victim: &NamedIncarnation, finder: &IncidentFinder) -> RecordRole {
     if victim.host == finder.host { RecordRole::opens_lasting(&victim.life) } else { RecordRole::Unrelated }
 }
 
-/// An order to a fence device, or its answer. Only an order to switch off begins an incident.
-fn order(victim: &NamedIncarnation, command: DeviceCommand, finder: &IncidentFinder) -> RecordRole {
+/// Returns the role of an order to a fence device, or of its answer. Only a power-off order can begin an
+/// incident.
+fn role_of_device_order(
+    victim: &NamedIncarnation,
+    command: DeviceCommand,
+    finder: &IncidentFinder,
+) -> RecordRole {
     match command {
-        DeviceCommand::Off => happens_to(victim, finder),
+        DeviceCommand::Off => role_of_fence_step(victim, finder),
         DeviceCommand::On | DeviceCommand::Read | DeviceCommand::VerifyPath if victim.host == finder.host => {
             RecordRole::JoinsIncident
         }
@@ -29,7 +34,7 @@ fn order(victim: &NamedIncarnation, command: DeviceCommand, finder: &IncidentFin
     }
 }
 
-/// A proof that another host reports says less than the proof itself.
+/// A peer's report of a proof is less important than the proof itself.
 fn weight_of_proof(basis: Option<&ProofBasis>) -> u8 {
     if matches!(basis, Some(ProofBasis::ReportedByPeer { .. })) { 2 } else { MAX_IMPORTANCE }
 }
@@ -38,7 +43,7 @@ impl IncidentRecord for FenceDecided {
     const WEIGHT: u8 = 9;
 
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        happens_to(&self.victim, finder)
+        role_of_fence_step(&self.victim, finder)
     }
 
     fn describe_step(&self, writer: &str, host: &str) -> String {
@@ -48,7 +53,7 @@ impl IncidentRecord for FenceDecided {
 
 impl IncidentRecord for OrderIntended {
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        order(&self.victim, self.command, finder)
+        role_of_device_order(&self.victim, self.command, finder)
     }
 
     fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
@@ -73,7 +78,7 @@ impl IncidentRecord for OrderIntended {
 
 impl IncidentRecord for OrderAnswered {
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        order(&self.victim, self.command, finder)
+        role_of_device_order(&self.victim, self.command, finder)
     }
 
     fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
@@ -96,14 +101,14 @@ impl IncidentRecord for OrderAnswered {
     }
 
     fn describe_step(&self, _: &str, _: &str) -> String {
-        let Self { device, command, answer, took_ms, answer_code: code, .. } = self;
+        let Self { device, command, answer, took_ms, answer_code, .. } = self;
         let took = format_precise_duration(clamp_span_ms(*took_ms));
         let is_reading = matches!(
-            code,
+            answer_code,
             Some(DeviceAnswerCode::ReadsOn | DeviceAnswerCode::ReadsOff | DeviceAnswerCode::ReadsUnknown)
         );
         match command {
-            DeviceCommand::Off | DeviceCommand::On if *code == Some(DeviceAnswerCode::Failed) => {
+            DeviceCommand::Off | DeviceCommand::On if *answer_code == Some(DeviceAnswerCode::Failed) => {
                 format!("the command to {device} failed: {answer}")
             }
             DeviceCommand::Off => format!("{device} answers the `off` command after {took}: {answer}"),
@@ -120,7 +125,7 @@ impl IncidentRecord for Dead {
         if victim.host == finder.host {
             RecordRole::EndsIncarnation { incarnation: victim.life.clone() }
         } else if finder.lost_by_hosts.remove(&victim.host) && finder.lost_by_hosts.is_empty() {
-            // Only the dead host had still lost this host.
+            // The last host that could not reach this host is now dead.
             RecordRole::ClosesIncident
         } else {
             RecordRole::Unrelated
@@ -133,8 +138,8 @@ impl IncidentRecord for Dead {
 
     fn describe_step(&self, writer: &str, host: &str) -> String {
         match &self.basis {
-            Some(ProofBasis::ReportedByPeer { reported_by: by }) => {
-                format!("{writer} learns from {by} that {host} is confirmed off")
+            Some(ProofBasis::ReportedByPeer { reported_by }) => {
+                format!("{writer} learns from {reported_by} that {host} is confirmed off")
             }
             Some(ProofBasis::Left { failed_probes }) if failed_probes.is_empty() => {
                 format!("{host} reports that it has left the cluster")
@@ -156,7 +161,7 @@ impl IncidentRecord for Dead {
 
 impl IncidentRecord for Isolated {
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        happens_to(&self.victim, finder)
+        role_of_fence_step(&self.victim, finder)
     }
 
     fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
@@ -164,8 +169,8 @@ impl IncidentRecord for Isolated {
     }
 
     fn describe_step(&self, writer: &str, host: &str) -> String {
-        if let Some(ProofBasis::ReportedByPeer { reported_by: by }) = &self.basis {
-            return format!("{writer} learns from {by} that {host} is isolated");
+        if let Some(ProofBasis::ReportedByPeer { reported_by }) = &self.basis {
+            return format!("{writer} learns from {reported_by} that {host} is isolated");
         }
         format!("PROOF {}: {}; {host} may still be running", self.proof_kind, self.evidence)
     }
@@ -175,12 +180,12 @@ impl IncidentRecord for FenceFailed {
     const WEIGHT: u8 = 8;
 
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        let is_last = self.retry_in_ms == 0;
-        if is_last && self.victim.host == finder.host && finder.lost_by_hosts.is_empty() {
+        let is_last_attempt = self.retry_in_ms == 0;
+        if is_last_attempt && self.victim.host == finder.host && finder.lost_by_hosts.is_empty() {
             // The fence is not tried again, and every host can reach the host.
             RecordRole::ClosesIncident
         } else {
-            happens_to(&self.victim, finder)
+            role_of_fence_step(&self.victim, finder)
         }
     }
 
@@ -200,12 +205,12 @@ impl IncidentRecord for Withheld {
         match finder.is_about_host(&self.subject) {
             Some(false) => RecordRole::Unrelated,
             Some(true) if self.step == Some(WithheldStep::Fence) => {
-                // The fence is given up. The incident goes on while a host has still lost the host.
+                // The fence is abandoned, but the incident continues while some host cannot reach this one.
                 let is_over =
                     finder.lost_by_hosts.is_empty() || self.reason == Some(WithheldReason::HostReturned);
                 if is_over { RecordRole::ClosesIncident } else { RecordRole::JoinsIncident }
             }
-            Some(true) => RecordRole::opens_any_incarnation(true, OpeningKind::Transient),
+            Some(true) => RecordRole::opens_any_incarnation(Severity::Serious, OpeningKind::Transient),
             None => RecordRole::JoinsIncident,
         }
     }

@@ -3,17 +3,17 @@
 use palisade_core::health::ProbeVerdict;
 use palisade_core::record::{Alarm, AlarmCleared, AlarmSubject, Probe};
 
-use super::super::grouping::{IncidentFinder, OpeningKind, RecordRole};
+use super::super::grouping::{IncidentFinder, OpeningKind, RecordRole, Severity};
 use super::super::timeline::ImportanceContext;
 use super::{IncidentRecord, TimedRecord};
 
 impl IncidentRecord for Probe {
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        if !finder.is_own_record(at) {
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if !finder.is_own_record(record) {
             return RecordRole::Unrelated;
         }
         match self.verdict {
-            ProbeVerdict::Failed => RecordRole::opens_transient(&at.line.incarnation),
+            ProbeVerdict::Failed => RecordRole::opens_transient(&record.line.incarnation),
             ProbeVerdict::Healthy if finder.lost_by_hosts.is_empty() => RecordRole::ClosesIncident,
             ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown => {
                 RecordRole::JoinsIncident
@@ -30,20 +30,25 @@ impl IncidentRecord for Probe {
     }
 
     fn describe_step(&self, _: &str, _: &str) -> String {
-        let Self { probe, verdict, reason: why, .. } = self;
+        let Self { probe, verdict, reason, .. } = self;
         match verdict {
             ProbeVerdict::Healthy => format!("probe {probe} is healthy again"),
-            ProbeVerdict::Failed => format!("probe {probe} has failed: {why}"),
-            ProbeVerdict::Degraded | ProbeVerdict::Unknown => format!("probe {probe} is {verdict}: {why}"),
+            ProbeVerdict::Failed => format!("probe {probe} has failed: {reason}"),
+            ProbeVerdict::Degraded | ProbeVerdict::Unknown => format!("probe {probe} is {verdict}: {reason}"),
         }
     }
 }
 
-/// An alarm about the whole cluster, such as a spent fence budget, belongs to every incident that goes on.
-fn role_of_alarm(about: &AlarmSubject, finder: &IncidentFinder, if_about_host: RecordRole) -> RecordRole {
-    match finder.is_about_host(about) {
-        Some(true) => if_about_host,
-        None if finder.has_open_incident() || !about.is_whole_cluster() => RecordRole::JoinsIncident,
+/// An alarm about the whole cluster, such as a spent fence budget, belongs to every incident that is in
+/// progress.
+fn role_of_alarm(
+    subject: &AlarmSubject,
+    finder: &IncidentFinder,
+    role_if_about_host: RecordRole,
+) -> RecordRole {
+    match finder.is_about_host(subject) {
+        Some(true) => role_if_about_host,
+        None if finder.has_open_incident() || !subject.is_whole_cluster() => RecordRole::JoinsIncident,
         Some(false) | None => RecordRole::Unrelated,
     }
 }
@@ -52,7 +57,11 @@ impl IncidentRecord for Alarm {
     const WEIGHT: u8 = 6;
 
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        role_of_alarm(&self.subject, finder, RecordRole::opens_any_incarnation(false, OpeningKind::Warning))
+        role_of_alarm(
+            &self.subject,
+            finder,
+            RecordRole::opens_any_incarnation(Severity::Minor, OpeningKind::Warning),
+        )
     }
 }
 

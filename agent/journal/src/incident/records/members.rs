@@ -10,15 +10,15 @@ use super::super::wording::format_list;
 use super::{IncidentRecord, TimedRecord};
 
 impl IncidentRecord for Started {
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        if !finder.is_own_record(at) {
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if !finder.is_own_record(record) {
             RecordRole::Unrelated
         } else if self.resumed {
-            RecordRole::opens_transient(&at.line.incarnation)
-        } else if let Some(life) = finder.unended_incarnation(at) {
-            RecordRole::opens_lasting(&life)
+            RecordRole::opens_transient(&record.line.incarnation)
+        } else if let Some(incarnation) = finder.unended_incarnation(record) {
+            RecordRole::opens_lasting(&incarnation)
         } else {
-            // A new life, to which nothing has happened.
+            // A new incarnation has started, and the end of the previous one is already explained.
             RecordRole::ClosesIncident
         }
     }
@@ -51,8 +51,8 @@ impl IncidentRecord for Founded {
 impl IncidentRecord for Admitted {
     const WEIGHT: u8 = 5;
 
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        if finder.is_own_record(at) { RecordRole::ClosesIncident } else { RecordRole::Unrelated }
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if finder.is_own_record(record) { RecordRole::ClosesIncident } else { RecordRole::Unrelated }
     }
 
     fn describe_step(&self, writer: &str, _: &str) -> String {
@@ -62,28 +62,29 @@ impl IncidentRecord for Admitted {
 
 impl IncidentRecord for Electorate {
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        let has = |hosts: &[NamedIncarnation]| hosts.iter().any(|who| who.host == finder.host);
-        if has(&self.joined) {
+        let includes_host =
+            |hosts: &[NamedIncarnation]| hosts.iter().any(|member| member.host == finder.host);
+        if includes_host(&self.joined) {
             RecordRole::ClosesIncident
-        } else if has(&self.removed) {
+        } else if includes_host(&self.removed) {
             RecordRole::JoinsIncident
         } else {
             RecordRole::Unrelated
         }
     }
 
-    fn weight(&self, _: &TimedRecord, weights: &ImportanceContext<'_>) -> u8 {
-        if self.joined.iter().any(|who| who.host == weights.facts.host) { 6 } else { 3 }
+    fn weight(&self, _: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+        if self.joined.iter().any(|member| member.host == context.facts.host) { 6 } else { 3 }
     }
 
     fn describe_step(&self, _: &str, _: &str) -> String {
-        let named = |title: &str, hosts: &[NamedIncarnation]| {
-            let names = format_list(hosts.iter().map(|who| who.host.as_str()), "");
-            (!hosts.is_empty()).then(|| format!("{title}: {names}"))
-        };
-        let joined = named("new cluster members", &self.joined);
-        let removed = named("no longer members", &self.removed);
-        let changes: Vec<String> = joined.into_iter().chain(removed).collect();
+        let mut changes = Vec::new();
+        for (title, hosts) in [("new cluster members", &self.joined), ("no longer members", &self.removed)] {
+            if !hosts.is_empty() {
+                let names = format_list(hosts.iter().map(|member| member.host.as_str()), "");
+                changes.push(format!("{title}: {names}"));
+            }
+        }
         format!("{}; members in all: {}", changes.join("; "), self.member_count)
     }
 }
@@ -91,9 +92,9 @@ impl IncidentRecord for Electorate {
 impl IncidentRecord for Left {
     const WEIGHT: u8 = 9;
 
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        if finder.is_own_record(at) {
-            RecordRole::opens_lasting(&at.line.incarnation)
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if finder.is_own_record(record) {
+            RecordRole::opens_lasting(&record.line.incarnation)
         } else {
             RecordRole::Unrelated
         }
@@ -103,9 +104,9 @@ impl IncidentRecord for Left {
 impl IncidentRecord for Reboots {
     const WEIGHT: u8 = MAX_IMPORTANCE;
 
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        if finder.is_own_record(at) {
-            RecordRole::opens_lasting(&at.line.incarnation)
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if finder.is_own_record(record) {
+            RecordRole::opens_lasting(&record.line.incarnation)
         } else {
             RecordRole::Unrelated
         }
@@ -115,9 +116,9 @@ impl IncidentRecord for Reboots {
 impl IncidentRecord for Away {
     const WEIGHT: u8 = 6;
 
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        if finder.is_own_record(at) {
-            RecordRole::opens_transient(&at.line.incarnation)
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if finder.is_own_record(record) {
+            RecordRole::opens_transient(&record.line.incarnation)
         } else {
             RecordRole::Unrelated
         }

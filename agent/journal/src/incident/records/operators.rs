@@ -2,7 +2,7 @@
 
 use palisade_core::record::{AdminChange, Configuration, Desired, Job, Operator, OrderKind};
 
-use super::super::grouping::{IncidentFinder, OpeningKind, RecordRole};
+use super::super::grouping::{IncidentFinder, OpeningKind, RecordRole, Severity};
 use super::{IncidentRecord, TimedRecord};
 
 impl IncidentRecord for Desired {
@@ -14,13 +14,13 @@ impl IncidentRecord for Desired {
 impl IncidentRecord for AdminChange {
     const WEIGHT: u8 = 6;
 
-    /// A host that did not take the order itself knows only from here that another host is drained or in maintenance.
+    /// On hosts that did not receive the order, this record is the only evidence of a drain or maintenance.
     fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        let is_kept_out = self.drained.contains(&finder.host)
-            || self.maintenance.iter().any(|maintained| maintained.host == finder.host);
-        let was_kept_out = std::mem::replace(&mut finder.is_drained_or_in_maintenance, is_kept_out);
-        if is_kept_out && !was_kept_out {
-            RecordRole::opens_any_incarnation(true, OpeningKind::Transient)
+        let is_excluded = self.drained.contains(&finder.host)
+            || self.maintenance.iter().any(|entry| entry.host == finder.host);
+        let was_excluded = std::mem::replace(&mut finder.is_drained_or_in_maintenance, is_excluded);
+        if is_excluded && !was_excluded {
+            RecordRole::opens_any_incarnation(Severity::Serious, OpeningKind::Transient)
         } else {
             RecordRole::JoinsIncident
         }
@@ -40,7 +40,8 @@ impl IncidentRecord for Operator {
         if !self.subject.includes_host(&finder.host, finder.site.as_deref()) {
             return RecordRole::Unrelated;
         }
-        // Every member records the exemption right before the fault of a drill, so the incident begins with that.
+        // Every member records a drill's exemption just before the fault. The incident should begin with the
+        // fault.
         if matches!(
             self.order,
             Some(
@@ -54,20 +55,20 @@ impl IncidentRecord for Operator {
             return RecordRole::Unrelated;
         }
         if self.refusal.is_some() {
-            return RecordRole::opens_any_incarnation(false, OpeningKind::Warning);
+            return RecordRole::opens_any_incarnation(Severity::Minor, OpeningKind::Warning);
         }
-        // An order that lets the host return harms nothing.
-        let lets_return =
+        let lets_host_return =
             [OrderKind::Unfence, OrderKind::Undrain, OrderKind::MaintenanceOff, OrderKind::SiteBack]
                 .map(Some)
                 .contains(&self.order);
-        RecordRole::opens_any_incarnation(!lets_return, OpeningKind::Transient)
+        let severity = if lets_host_return { Severity::Minor } else { Severity::Serious };
+        RecordRole::opens_any_incarnation(severity, OpeningKind::Transient)
     }
 
     fn describe_step(&self, _: &str, _: &str) -> String {
-        let Self { ordered_by: by, order_description: asked, outcome, statement, .. } = self;
-        let signed = if statement.is_some() { " (with a statement)" } else { "" };
-        format!("operator {by} asked: {asked}{signed}: {outcome}")
+        let Self { ordered_by, order_description, outcome, statement, .. } = self;
+        let statement_note = if statement.is_some() { " (with a statement)" } else { "" };
+        format!("operator {ordered_by} asked: {order_description}{statement_note}: {outcome}")
     }
 }
 

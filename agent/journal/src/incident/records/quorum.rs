@@ -4,40 +4,44 @@ use palisade_client::duration::format_precise_duration;
 use palisade_core::record::{Quorum, SelfFenced, View, Witness};
 
 use super::super::clocks::clamp_span_ms;
-use super::super::grouping::{IncidentFinder, MIN_SILENCE_MS, OpeningKind, RecordRole};
+use super::super::grouping::{IncidentFinder, MIN_SILENCE_MS, OpeningKind, RecordRole, Severity};
 use super::super::timeline::ImportanceContext;
 use super::super::typed_record::VoteState;
 use super::super::wording::{format_list, format_votes};
 use super::{IncidentRecord, TimedRecord};
 
 impl IncidentRecord for View {
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if let Some(lost) = self.lost.iter().find(|lost| lost.incarnation.host == finder.host) {
-            finder.lost_by_hosts.insert(at.writer().to_owned());
+            finder.lost_by_hosts.insert(record.writer().to_owned());
             let was_silent = clamp_span_ms(lost.silent_ms) >= MIN_SILENCE_MS;
             if was_silent {
-                finder.note_silence(at.time_ms - clamp_span_ms(lost.silent_ms));
+                finder.note_silence(record.time_ms - clamp_span_ms(lost.silent_ms));
             }
-            return RecordRole::opens(&lost.incarnation.life, was_silent, OpeningKind::Lasting);
+            let severity = if was_silent { Severity::Serious } else { Severity::Minor };
+            return RecordRole::opens(&lost.incarnation.life, severity, OpeningKind::Lasting);
         }
-        if self.view.iter().any(|who| who.host == finder.host) && finder.lost_by_hosts.remove(at.writer()) {
+        if self.view.iter().any(|member| member.host == finder.host)
+            && finder.lost_by_hosts.remove(record.writer())
+        {
             return RecordRole::ClosesIncident;
         }
-        // After the host's own incident, its changes of the view belong to the incidents of other hosts.
-        if finder.is_own_record(at) && finder.has_open_incident() {
+        // Outside its own incidents, the host's view changes are about other hosts.
+        if finder.is_own_record(record) && finder.has_open_incident() {
             RecordRole::JoinsIncident
         } else {
             RecordRole::Unrelated
         }
     }
 
-    fn weight(&self, at: &TimedRecord, weights: &ImportanceContext<'_>) -> u8 {
-        let (host, own) = (weights.facts.host, weights.facts.is_own_record(at));
+    fn weight(&self, record: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+        let host = context.facts.host;
+        let is_own_record = context.facts.is_own_record(record);
         if self.lost.iter().any(|lost| lost.incarnation.host == host) {
-            return if weights.is_by_fence_decider(at) { 9 } else { 6 };
+            return if context.is_by_fence_decider(record) { 9 } else { 6 };
         }
-        let is_back = self.lost.is_empty() && self.view.iter().any(|who| who.host == host);
-        match (self.lost.is_empty(), own) {
+        let is_back = self.lost.is_empty() && self.view.iter().any(|member| member.host == host);
+        match (self.lost.is_empty(), is_own_record) {
             (false, true) => 6,
             (false, false) => 3,
             (true, false) if is_back => 5,
@@ -46,12 +50,14 @@ impl IncidentRecord for View {
     }
 
     fn describe_step(&self, writer: &str, _: &str) -> String {
-        let others = self.view.iter().map(|who| who.host.as_str()).filter(|name| *name != writer);
+        let others = self.view.iter().map(|member| member.host.as_str()).filter(|name| *name != writer);
         let others = format_list(others, "no other host");
         let lost = self.lost.iter().map(|lost| match clamp_span_ms(lost.silent_ms) {
             // The host announced that it leaves, or other hosts reported it.
             0..MIN_SILENCE_MS => lost.incarnation.to_string(),
-            silent => format!("{} (unreachable for {})", lost.incarnation, format_precise_duration(silent)),
+            silent_ms => {
+                format!("{} (unreachable for {})", lost.incarnation, format_precise_duration(silent_ms))
+            }
         });
         let lost: Vec<String> = lost.collect();
         if lost.is_empty() {
@@ -63,50 +69,50 @@ impl IncidentRecord for View {
 }
 
 impl IncidentRecord for Quorum {
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if finder.begins_quorum_outage {
-            finder.note_silence(at.time_ms);
-            RecordRole::opens_lasting(&at.line.incarnation)
-        } else if self.quorate && finder.is_own_record(at) && finder.lost_by_hosts.is_empty() {
+            finder.note_silence(record.time_ms);
+            RecordRole::opens_lasting(&record.line.incarnation)
+        } else if self.quorate && finder.is_own_record(record) && finder.lost_by_hosts.is_empty() {
             RecordRole::ClosesIncident
         } else {
-            finder.joins_if_involved(at)
+            finder.joins_if_involved(record)
         }
     }
 
-    fn weight(&self, at: &TimedRecord, weights: &ImportanceContext<'_>) -> u8 {
-        let by_decider = weights.is_by_fence_decider(at);
+    fn weight(&self, record: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+        let by_decider = context.is_by_fence_decider(record);
         match self.quorate {
             true if by_decider => 7,
             true => 2,
-            false if by_decider || weights.facts.is_own_record(at) => 7,
+            false if by_decider || context.facts.is_own_record(record) => 7,
             false => 4,
         }
     }
 
     fn describe_step(&self, writer: &str, _: &str) -> String {
-        let has = if self.quorate { "has a quorum" } else { "has NO quorum" };
-        let by = format_list(self.votes.iter().map(|who| who.host.as_str()), "none");
-        format!("{writer} {has}, votes: {} ({by})", format_votes(&VoteState::Counted(self)))
+        let state = if self.quorate { "has a quorum" } else { "has NO quorum" };
+        let voters = format_list(self.votes.iter().map(|member| member.host.as_str()), "none");
+        format!("{writer} {state}, votes: {} ({voters})", format_votes(&VoteState::Counted(self)))
     }
 }
 
 impl IncidentRecord for Witness {
     const WEIGHT: u8 = 5;
 
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        finder.joins_if_involved(at)
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        finder.joins_if_involved(record)
     }
 }
 
 impl IncidentRecord for SelfFenced {
     const WEIGHT: u8 = 9;
 
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        if finder.is_own_record(at) {
-            RecordRole::opens_lasting(&at.line.incarnation)
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if finder.is_own_record(record) {
+            RecordRole::opens_lasting(&record.line.incarnation)
         } else {
-            finder.joins_if_involved(at)
+            finder.joins_if_involved(record)
         }
     }
 

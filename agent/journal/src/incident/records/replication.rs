@@ -1,4 +1,4 @@
-//! Records of the copies of workloads' data.
+//! Records about the replicas of workloads' data.
 
 use palisade_core::record::{DataLoss, Replicas};
 

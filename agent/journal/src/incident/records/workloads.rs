@@ -13,8 +13,8 @@ impl IncidentRecord for Placed {
         RecordRole::JoinsIncident
     }
 
-    fn weight(&self, _: &TimedRecord, weights: &ImportanceContext<'_>) -> u8 {
-        if weights.is_shown_on_small_screen(&self.workload) { 4 } else { 1 }
+    fn weight(&self, _: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+        if context.is_shown_on_small_screen(&self.workload) { 4 } else { 1 }
     }
 
     fn describe_step(&self, _: &str, _: &str) -> String {
@@ -31,8 +31,8 @@ impl IncidentRecord for Claimed {
 }
 
 impl IncidentRecord for ClaimDropped {
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
-        finder.joins_if_involved(at)
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        finder.joins_if_involved(record)
     }
 }
 
@@ -41,8 +41,8 @@ impl IncidentRecord for StartIntended {
         RecordRole::JoinsIncident
     }
 
-    fn weight(&self, _: &TimedRecord, weights: &ImportanceContext<'_>) -> u8 {
-        if weights.is_shown_on_small_screen(&self.workload) { 4 } else { 1 }
+    fn weight(&self, _: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
+        if context.is_shown_on_small_screen(&self.workload) { 4 } else { 1 }
     }
 
     fn describe_step(&self, writer: &str, _: &str) -> String {
@@ -51,15 +51,15 @@ impl IncidentRecord for StartIntended {
 }
 
 impl IncidentRecord for Workload {
-    /// A host gives a running workload away only for a reason. This is over when all these workloads have stopped there.
-    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+    /// An evacuation begins an incident, which ends when the last evacuated workload has stopped on the host.
+    fn role(&self, record: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         let name = &self.workload.name;
-        if !finder.is_own_record(at) {
+        if !finder.is_own_record(record) {
             return RecordRole::JoinsIncident;
         }
         if matches!(self.reason, Some(WorkloadChangeReason::Evacuated { .. })) {
             finder.stopping_workloads.insert(name.clone());
-            return RecordRole::opens_lasting(&at.line.incarnation);
+            return RecordRole::opens_lasting(&record.line.incarnation);
         }
         let has_stopped = !matches!(self.state, WorkloadState::Stopping | WorkloadState::Starting);
         let was_last =
@@ -71,11 +71,12 @@ impl IncidentRecord for Workload {
         }
     }
 
-    /// The first workloads and the last one that run again say enough. A workload that ran before the host was lost says nothing.
-    fn weight(&self, at: &TimedRecord, weights: &ImportanceContext<'_>) -> u8 {
+    /// Only the first few workloads to run again and the last one are important. A start before the host was
+    /// lost is not.
+    fn weight(&self, record: &TimedRecord, context: &ImportanceContext<'_>) -> u8 {
         match self.state {
-            WorkloadState::Running if at.time_ms < weights.start_ms => 2,
-            WorkloadState::Running if weights.is_shown_on_small_screen(&self.workload) => 9,
+            WorkloadState::Running if record.time_ms < context.start_ms => 2,
+            WorkloadState::Running if context.is_shown_on_small_screen(&self.workload) => 9,
             WorkloadState::Running => 3,
             WorkloadState::Failed => 8,
             WorkloadState::Stopping | WorkloadState::Stopped => 6,

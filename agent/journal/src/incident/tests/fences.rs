@@ -1,47 +1,50 @@
+//! Tests the reports about fences that succeeded, failed or were withheld.
+
 use super::*;
 
 #[test]
-fn a_fence_names_the_reason_the_proof_and_what_runs_again() {
+fn a_fence_report_names_the_reason_the_proof_and_the_recovered_workloads() {
     let journal = with_b_silent()
         .with_device_answer(5, "b", "bmc-b", DeviceCommand::Read, "reads on")
         .with_off_order(0, "b", "bmc-b")
         .with_device_answer(200, "b", "bmc-b", DeviceCommand::Off, "acknowledged")
         .with_device_answer(35, "b", "bmc-b", DeviceCommand::Read, "reads off")
-        .with_proof(0, "b", "power_off", OFF)
+        .with_proof(0, "b", "power_off", OFF_EVIDENCE)
         .with_running(30, "db");
-    let account = is_told(
+    let report = assert_headline(
         journal,
         "b",
         IncidentCause::Fenced,
         "b was fenced at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); confirmed off by bmc-b 240 ms \
          later; db runs on a, 1.30 s after b was last reachable",
     );
-    assert!(account.actions_not_taken.is_empty(), "{:?}", account.actions_not_taken);
+    assert!(report.actions_not_taken.is_empty(), "{:?}", report.actions_not_taken);
     let texts: Vec<(i64, &str)> =
-        account.timeline.iter().map(|step| (step.since_start_ms, step.text.as_str())).collect();
+        report.timeline.iter().map(|step| (step.since_start_ms, step.text.as_str())).collect();
     assert_eq!(texts.first(), Some(&(0, "last contact between a and b")));
     assert!(
         texts.contains(&(1_270, "PROOF power_off: bmc-b acknowledged the off and then read off")),
         "{texts:?}"
     );
-    // The burst of standings is one.
+    // The burst of quorum changes is shown as one step.
     assert_eq!(texts.iter().filter(|(_, text)| text.contains("quorum")).count(), 1, "{texts:?}");
 }
 
 #[test]
-fn the_wait_for_a_lost_host_is_told_whether_it_returns_or_not() {
+fn the_wait_for_a_lost_host_is_reported_whether_it_returns_or_not() {
     let lost = || {
         let lost = three_host_journal().with_lost_host(60_000, "b", 1_020, &["a", "c"]);
         lost.with_quorum(0, false, &["a"], "1 of 3").with_quorum(10, true, &["a", "c"], "2 of 3")
     };
     let back = lost().with_view(3_990, &["a", "b", "c"]);
-    let account = begins(vec![back], "b", "b was NOT fenced: the host was back 4.00 s later; ");
-    assert!(account.actions_not_taken.is_empty(), "{:?}", account.actions_not_taken);
+    let report =
+        assert_headline_starts_with(vec![back], "b", "b was NOT fenced: the host was back 4.00 s later; ");
+    assert!(report.actions_not_taken.is_empty(), "{:?}", report.actions_not_taken);
     let fenced = lost().with_fence_decision(10_000, "b", "not heard for 11030 ms").with_proof(
         200,
         "b",
         "power_off",
-        OFF,
+        OFF_EVIDENCE,
     );
     let headline = merged_report(vec![fenced], "b").headline;
     assert!(headline.contains("; a had first waited 10.00 s for the host to return; "), "{headline}");
@@ -57,7 +60,8 @@ fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
             DeviceCommand::Off,
             "acknowledged",
         );
-        let (proof, basis) = ("left".to_owned(), Some(record::ProofBasis::Left { failed_probes: vec![] }));
+        let proof = "left".to_owned();
+        let basis = Some(record::ProofBasis::Left { failed_probes: vec![] });
         ordered.with_event(
             1_990,
             record::Dead {
@@ -68,22 +72,22 @@ fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
             },
         )
     };
-    let rest = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the command could not be recalled";
-    is_told(left(), "b", IncidentCause::Left, &format!("b was ordered off {rest}"));
+    let headline_end = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the command could not be recalled";
+    assert_headline(left(), "b", IncidentCause::Left, &format!("b was ordered off {headline_end}"));
     let off = left().with_device_answer(5_000, "b", "bmc-b", DeviceCommand::Read, "reads off");
-    is_told(
+    assert_headline(
         off,
         "b",
         IncidentCause::Fenced,
-        &format!("b was fenced {rest}; confirmed off by bmc-b 7.00 s later"),
+        &format!("b was fenced {headline_end}; confirmed off by bmc-b 7.00 s later"),
     );
 }
 
 #[test]
-fn a_host_that_had_no_power_is_not_said_to_have_been_cut_off() {
-    let was_off = format!("{OFF} (it was off before)");
-    // The next host falls silent in the millisecond of the decision, which still had its quorum.
-    let account = is_told(
+fn a_host_that_was_already_off_is_not_reported_as_fenced() {
+    let was_off = format!("{OFF_EVIDENCE} (it was off before)");
+    // The quorum is lost in the same millisecond as the decision, but after it.
+    let report = assert_headline(
         with_b_silent().with_quorum(0, false, &["a"], "1 of 3").with_proof(9, "b", "power_off", &was_off),
         "b",
         IncidentCause::FoundOff,
@@ -91,23 +95,23 @@ fn a_host_that_had_no_power_is_not_said_to_have_been_cut_off() {
          9 ms later",
     );
     assert!(
-        account.actions_not_taken.iter().any(|text| text.starts_with("powering the host off")),
+        report.actions_not_taken.iter().any(|text| text.starts_with("powering the host off")),
         "{:?}",
-        account.actions_not_taken
+        report.actions_not_taken
     );
 }
 
 #[test]
-fn a_fence_that_failed_is_told_as_one_and_what_it_led_to() {
-    let why = "no level could prove: bmc-b: no answer within 4000 ms";
+fn a_failed_fence_is_reported_with_what_followed() {
+    let reason = "no level could prove: bmc-b: no answer within 4000 ms";
     let failed = || {
         with_b_silent()
             .with_off_order(500, "b", "bmc-b")
             .with_device_answer(4_000, "b", "bmc-b", DeviceCommand::Off, "no answer within 4000 ms")
             .with_withheld(0, "taking b for dead by fence level 1", "bmc-b: no answer within 4000 ms")
-            .with_fence_failure(0, "b", why)
+            .with_fence_failure(0, "b", reason)
     };
-    let account = is_told(
+    let report = assert_headline(
         failed(),
         "b",
         IncidentCause::NotFenced,
@@ -115,27 +119,28 @@ fn a_fence_that_failed_is_told_as_one_and_what_it_led_to() {
          quorate 2 of 3) at 14:04:10",
     );
     assert!(
-        account
+        report
             .actions_not_taken
             .iter()
             .any(|text| text.starts_with("starting the workloads of b elsewhere before b was confirmed off"))
     );
-    let headline = merged_report(vec![failed().with_proof(9_000, "b", "power_off", OFF)], "b").headline;
+    let headline =
+        merged_report(vec![failed().with_proof(9_000, "b", "power_off", OFF_EVIDENCE)], "b").headline;
     assert!(
         headline.contains(
             "confirmed off by bmc-b 13.50 s later (after 1 failed attempt: bmc-b: no answer within"
         ),
         "{headline}"
     );
-    let stated = "operator root (process 12) states: burnt; checked: cords";
-    begins(
-        vec![failed().with_proof(9_000, "b", "operator", stated)],
+    let operator_evidence = "operator root (process 12) states: burnt; checked: cords";
+    assert_headline_starts_with(
+        vec![failed().with_proof(9_000, "b", "operator", operator_evidence)],
         "b",
         "operator root confirmed at 14:04:23 that b is off: burnt; checked: cords. No device confirmed it",
     );
     let given_up = ("the fence of b goes no further", "it is back in the view");
     let back = failed().with_view(1_000, &["a", "b", "c"]).with_withheld(0, given_up.0, given_up.1);
-    begins(
+    assert_headline_starts_with(
         vec![back],
         "b",
         "b was NOT fenced: the host is reachable again (bmc-b: no answer within 4000 ms); ",
@@ -143,42 +148,45 @@ fn a_fence_that_failed_is_told_as_one_and_what_it_led_to() {
 }
 
 #[test]
-fn what_held_a_fence_back_is_the_cause_of_no_fence() {
+fn a_withheld_fence_is_reported_with_the_reason() {
     let order = "sending off to bmc-b (level 1)";
     let shadow =
         with_b_silent().with_withheld(0, order, "fencing is in shadow mode: it would have been sent");
-    begins(
+    assert_headline_starts_with(
         vec![shadow],
         "b",
         "b was NOT fenced: fencing is in shadow mode, so lost hosts are not fenced; unreachable for 1.03 s, decided by a",
     );
-    let spent = with_b_silent()
+    let budget_spent = with_b_silent()
         .with_alarm(
             0,
             "the fence budget of 1 in 600 s is spent: hosts are fenced only if they read off already",
         )
         .with_withheld(2, "cutting the power of b", "the fence budget is spent and bmc-b reads on");
-    let account =
-        begins(vec![spent], "b", "b was NOT fenced: the fence budget is spent and bmc-b reads on; ");
-    assert_eq!(account.actions_not_taken.len(), 2, "{:?}", account.actions_not_taken);
-    let why = "an operator has disarmed fencing: it is sent once that is over";
-    begins(
-        vec![with_b_silent().with_withheld(0, order, why)],
+    let report = assert_headline_starts_with(
+        vec![budget_spent],
+        "b",
+        "b was NOT fenced: the fence budget is spent and bmc-b reads on; ",
+    );
+    assert_eq!(report.actions_not_taken.len(), 2, "{:?}", report.actions_not_taken);
+    let reason = "an operator has disarmed fencing: it is sent once that is over";
+    assert_headline_starts_with(
+        vec![with_b_silent().with_withheld(0, order, reason)],
         "b",
         "b was NOT fenced: an operator has disarmed fencing; ",
     );
-    let full = three_host_journal()
+    let journal_full = three_host_journal()
         .with_lost_host(60_000, "b", 1_020, &["a", "c"])
         .with_alarm(10, "automatic fencing stands still: the journal cannot be written (no space)");
-    begins(
-        vec![full],
+    assert_headline_starts_with(
+        vec![journal_full],
         "b",
         "b was NOT fenced: automatic fencing stands still: the journal cannot be written",
     );
 }
 
 #[test]
-fn without_a_quorum_nothing_is_fenced_and_a_hosts_own_workloads_end() {
+fn a_host_without_a_quorum_fences_nobody_and_kills_its_workloads() {
     let split = || {
         JournalBuilder::for_host("a")
             .with_view(0, &["a", "b"])
@@ -187,13 +195,13 @@ fn without_a_quorum_nothing_is_fenced_and_a_hosts_own_workloads_end() {
             .with_quorum(0, false, &["a"], "1 of 2")
             .with_event(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() })
     };
-    is_told(
+    assert_headline(
         split(),
         "a",
         IncidentCause::SelfFenced,
         "a killed its workloads at 14:04:13: no quorum for 3 s (it had 1 of 2 votes and had lost b)",
     );
-    let account = is_told(
+    let report = assert_headline(
         split(),
         "b",
         IncidentCause::NotFenced,
@@ -201,19 +209,23 @@ fn without_a_quorum_nothing_is_fenced_and_a_hosts_own_workloads_end() {
          to reach the host for 1.02 s",
     );
     assert_eq!(
-        account.actions_not_taken,
+        report.actions_not_taken,
         ["fencing b: a had no quorum (1 of 2 votes), and only hosts with a quorum fence other hosts"]
     );
-    let kept = JournalBuilder::for_host("a")
+    let still_without_quorum = JournalBuilder::for_host("a")
         .with_quorum(0, true, &["a"], "2 of 2")
         .with_quorum(10, false, &["a"], "1 of 2")
         .with_view(9_000, &["a"]);
-    begins(vec![kept], "a", "a has had no quorum since 14:03:10 (it had 1 of 2 votes)");
+    assert_headline_starts_with(
+        vec![still_without_quorum],
+        "a",
+        "a has had no quorum since 14:03:10 (it had 1 of 2 votes)",
+    );
 }
 
 #[test]
-fn a_cut_is_no_death_and_a_death_after_it_tells_of_both() {
-    let cut = || {
+fn isolation_is_reported_separately_from_a_later_power_off() {
+    let isolated_journal = || {
         let isolated = Event::Isolated(record::Isolated {
             victim: named_incarnation("b"),
             proof_kind: "network_cut".to_owned(),
@@ -223,21 +235,23 @@ fn a_cut_is_no_death_and_a_death_after_it_tells_of_both() {
         });
         with_b_silent().with_event(3_000, isolated)
     };
-    let account = merged_report(vec![cut().with_running(20, "db")], "b");
-    assert_eq!(account.cause, IncidentCause::Isolated);
+    let report = merged_report(vec![isolated_journal().with_running(20, "db")], "b");
+    assert_eq!(report.cause, IncidentCause::Isolated);
     assert!(
-        account.headline.contains(
+        report.headline.contains(
             "; isolated from the network by port-b; the host is not confirmed off, and may still be running; db runs on a"
         ),
         "{}",
-        account.headline
+        report.headline
     );
     assert!(
-        account.actions_not_taken.iter().any(|text| text.contains("is isolated")),
+        report.actions_not_taken.iter().any(|text| text.contains("is isolated")),
         "{:?}",
-        account.actions_not_taken
+        report.actions_not_taken
     );
-    let headline = merged_report(vec![cut().with_proof(1_000, "b", "power_off", OFF)], "b").headline;
+    let headline =
+        merged_report(vec![isolated_journal().with_proof(1_000, "b", "power_off", OFF_EVIDENCE)], "b")
+            .headline;
     assert!(
         headline.contains(
             "; isolated from the network by port-b 3.00 s later; confirmed off by bmc-b 4.00 s later"
@@ -247,26 +261,26 @@ fn a_cut_is_no_death_and_a_death_after_it_tells_of_both() {
 }
 
 #[test]
-fn journals_of_several_hosts_are_one_story() {
+fn journals_of_several_hosts_are_combined_into_one_report() {
     let c = JournalBuilder::for_host("c")
         .with_quorum(0, true, &["c", "a"], "2 of 3")
         .with_lost_host(60_000, "b", 1_020, &["a", "c"])
         .with_proof(300, "b", "gossiped", "a holds the proof")
         .with_running(20, "db");
-    let account = merged_report(vec![c, with_b_silent().with_proof(240, "b", "power_off", OFF)], "b");
-    assert!(account.headline.contains("by a (coordinator, quorate 2 of 3)"), "{}", account.headline);
+    let report = merged_report(vec![c, with_b_silent().with_proof(240, "b", "power_off", OFF_EVIDENCE)], "b");
+    assert!(report.headline.contains("by a (coordinator, quorate 2 of 3)"), "{}", report.headline);
     assert!(
-        account.headline.ends_with("db runs on c, 1.34 s after b was last reachable"),
+        report.headline.ends_with("db runs on c, 1.34 s after b was last reachable"),
         "{}",
-        account.headline
+        report.headline
     );
-    assert_eq!(account.source_hosts, ["a", "c"]);
+    assert_eq!(report.source_hosts, ["a", "c"]);
 }
 
-/// A clock that is set in the middle of an incident changes no time between.
+/// Setting the wall clock during an incident does not change any interval.
 #[test]
-fn times_between_come_from_the_boots_own_clock() {
-    let mut journal = with_b_silent().with_proof(240, "b", "power_off", OFF);
+fn intervals_are_measured_with_the_boot_clock() {
+    let mut journal = with_b_silent().with_proof(240, "b", "power_off", OFF_EVIDENCE);
     for entry in journal.entries.iter_mut().rev().take(1) {
         entry.time = "2027-01-01T00:00:00.000Z".to_owned();
     }
@@ -274,8 +288,8 @@ fn times_between_come_from_the_boots_own_clock() {
 }
 
 #[test]
-fn a_journal_without_the_decision_does_not_tell_who_made_it() {
-    is_told(
+fn a_journal_without_a_fence_decision_reports_the_host_as_lost() {
+    assert_headline(
         three_host_journal().with_lost_host(60_000, "b", 1_020, &["a", "c"]).with_quorum(
             10,
             true,
@@ -289,17 +303,17 @@ fn a_journal_without_the_decision_does_not_tell_who_made_it() {
     );
 }
 
-/// A copy of a journal may have any number in it.
+/// A copied journal may contain any number.
 #[test]
-fn numbers_beyond_all_reason_break_no_story() {
+fn extreme_numbers_do_not_break_a_report() {
     let mut journal = with_b_silent()
         .with_lost_host(5, "b", u64::MAX, &["a"])
         .with_proof(9, "b", "power_off", "x read off")
         .with_running(1, "db");
-    for (at, entry) in journal.entries.iter_mut().enumerate() {
-        entry.boot_ms = if at % 2 == 0 { u64::MAX } else { 0 };
+    for (index, entry) in journal.entries.iter_mut().enumerate() {
+        entry.boot_ms = if index % 2 == 0 { u64::MAX } else { 0 };
     }
-    // In which order they stand is anybody's guess.
+    // The order of these records is undefined, so only check that there is a headline.
     assert!(!merged_report(vec![journal], "b").headline.is_empty());
     let early = JournalBuilder::for_host("a")
         .with_lost_host(0, "b", u64::MAX, &["a"])

@@ -1,4 +1,4 @@
-//! The hardware fault that preceded a crash.
+//! Tests that the headline of a crash names the hardware fault that preceded it.
 
 use palisade_core::record::AlarmCode::{self, HostFailing, HostPartFaulty};
 
@@ -17,23 +17,24 @@ fn cleared(code: AlarmCode, part: &str) -> Event {
     record::AlarmCleared { message: String::new(), code: Some(code), subject: subject(part) }.into()
 }
 
-/// What the headline says about the hardware of `b`, which writes these records before its crash, and so long after its boot.
+/// Returns the headline's clause about the hardware of `b`. Host `b` records the events `before`, crashes,
+/// boots, and then records the events `after` at intervals of `delay_ms`.
 fn named_fault(before: Vec<Event>, delay_ms: u64, after: Vec<Event>) -> String {
-    let mut own = JournalBuilder::for_host("b").with_view(0, &["a", "b", "c"]);
+    let mut journal_of_b = JournalBuilder::for_host("b").with_view(0, &["a", "b", "c"]);
     for event in before {
-        own = own.with_event(1_000, event);
+        journal_of_b = journal_of_b.with_event(1_000, event);
     }
     let incarnation = NamedIncarnation { host: "b".to_owned(), life: "b222222222222222".to_owned() };
-    own = own
+    journal_of_b = journal_of_b
         .in_incarnation("b222222222222222")
         .with_event(200_000, record::Started { incarnation, resumed: false });
     for event in after {
-        own = own.with_event(delay_ms, event);
+        journal_of_b = journal_of_b.with_event(delay_ms, event);
     }
-    let fencing = with_b_silent().with_proof(11, "b", "power_off", OFF);
-    let mut report = merged_report(vec![fencing], "b");
+    let journal_of_a = with_b_silent().with_proof(11, "b", "power_off", OFF_EVIDENCE);
+    let mut report = merged_report(vec![journal_of_a], "b");
     let length = report.headline.len();
-    report.name_hardware_fault(&merge_journals(vec![own.entries]));
+    report.name_hardware_fault(&merge_journals(vec![journal_of_b.entries]));
     report.headline.split_off(length)
 }
 

@@ -1,19 +1,20 @@
-//! Which records are one incident, and from when its times count.
+//! Tests which records are grouped into one incident, and from when its times are measured.
 
 use palisade_core::record::{self, AlarmCode};
 
 use super::*;
 
-/// The last and all incidents of `b`.
+/// Returns the report of the last incident of `b`, and the reports of all its incidents.
 fn incidents(journal: JournalBuilder) -> (IncidentReport, Vec<IncidentReport>) {
-    let (moments, names) = (merge_journals(vec![journal.entries]), ClusterNames::default());
-    let mut all = newest_reports(&moments, &names, usize::MAX);
-    all.retain(|account| account.host == "b");
-    (report_for_host(&moments, "b", &names), all)
+    let records = merge_journals(vec![journal.entries]);
+    let names = ClusterNames::default();
+    let mut all = newest_reports(&records, &names, usize::MAX);
+    all.retain(|report| report.host == "b");
+    (report_for_host(&records, "b", &names), all)
 }
 
-/// `b` is lost, its fence may only look, and `b` comes back.
-fn given_up(journal: JournalBuilder) -> JournalBuilder {
+/// Appends records in which `b` is lost, the fence budget prevents the power-off, and `b` comes back.
+fn with_abandoned_fence(journal: JournalBuilder) -> JournalBuilder {
     lose_b(journal)
         .with_device_answer(80, "b", "bmc-b", DeviceCommand::Read, "reads on")
         .with_withheld(0, "cutting the power of b", "the fence budget is spent and bmc-b reads on")
@@ -24,23 +25,23 @@ fn given_up(journal: JournalBuilder) -> JournalBuilder {
 fn fenced(journal: JournalBuilder) -> JournalBuilder {
     lose_b(journal)
         .with_off_order(30, "b", "bmc-b")
-        .with_proof(600, "b", "power_off", OFF)
+        .with_proof(600, "b", "power_off", OFF_EVIDENCE)
         .with_running(40, "db")
 }
 
 #[test]
-fn a_fence_that_was_given_up_and_a_later_one_are_two_incidents() {
-    let eleven_min = 660_000;
-    let wait = |journal: JournalBuilder| journal.with_quorum(eleven_min, true, &["a", "c"], "2 of 3");
-    let other = "b runs with another configuration: reload it there or here";
+fn an_abandoned_fence_and_a_later_one_are_two_incidents() {
+    let eleven_minutes_ms = 660_000;
+    let wait = |journal: JournalBuilder| journal.with_quorum(eleven_minutes_ms, true, &["a", "c"], "2 of 3");
+    let mismatch_alarm = "b runs with another configuration: reload it there or here";
     for journal in [
-        fenced(wait(given_up(three_host_journal()))),
-        // Nor does an alarm about the host keep the first one open.
-        fenced(wait(given_up(three_host_journal()).with_alarm(20_000, other))),
+        fenced(wait(with_abandoned_fence(three_host_journal()))),
+        // An alarm about the host does not keep the first incident open either.
+        fenced(wait(with_abandoned_fence(three_host_journal()).with_alarm(20_000, mismatch_alarm))),
     ] {
         for journal in [journal.entries.clone(), journal.with_codes().entries] {
             let (last, all) = incidents(JournalBuilder { entries: journal, ..three_host_journal() });
-            let causes: Vec<IncidentCause> = all.iter().map(|account| account.cause).collect();
+            let causes: Vec<IncidentCause> = all.iter().map(|report| report.cause).collect();
             assert_eq!(causes, [IncidentCause::NotFenced, IncidentCause::Fenced]);
             assert!(
                 all[0].headline.starts_with("b was NOT fenced: the host is reachable again"),
@@ -66,7 +67,7 @@ fn a_pulled_cable_and_a_crash_in_the_same_minute_are_two_incidents() {
         .with_view(4_000, &["a", "b", "c"]);
     let (last, all) = incidents(pulled.with_lost_host(20_000, "b", 1_100, &["a", "c"]));
     assert_eq!(
-        all.iter().map(|account| account.cause).collect::<Vec<_>>(),
+        all.iter().map(|report| report.cause).collect::<Vec<_>>(),
         [IncidentCause::NotFenced, IncidentCause::Lost]
     );
     assert_eq!(last.timeline.iter().map(|step| step.since_start_ms).collect::<Vec<_>>(), [0, 1_100]);
@@ -89,13 +90,13 @@ fn a_pulled_cable_is_an_incident_only_of_the_side_without_a_quorum() {
         );
         let all =
             newest_reports(&merge_journals(vec![a.entries, b.entries]), &ClusterNames::default(), usize::MAX);
-        let hosts: BTreeSet<&str> = all.iter().map(|account| account.host.as_str()).collect();
+        let hosts: BTreeSet<&str> = all.iter().map(|report| report.host.as_str()).collect();
         assert_eq!(Vec::from_iter(hosts), expected);
     }
 }
 
 #[test]
-fn a_lost_quorum_does_not_get_the_failover_from_another_host() {
+fn a_quorum_outage_is_not_blamed_for_another_hosts_failover() {
     let all = ["a", "b", "c"];
     let a = three_host_journal().with_lost_host(60_000, "b", 1_020, &["a"]).with_quorum(
         0,
@@ -105,12 +106,12 @@ fn a_lost_quorum_does_not_get_the_failover_from_another_host() {
     );
     let a = a.with_view(20_000, &all).with_quorum(0, true, &all, "3 of 3");
     let c = JournalBuilder::for_host("c").with_running(100_000, "db");
-    let account = report_for_host(&merge_journals(vec![a.entries, c.entries]), "a", &ClusterNames::default());
-    assert_eq!((account.cause, account.new_host_by_workload), (IncidentCause::NoQuorum, [].into()));
+    let report = report_for_host(&merge_journals(vec![a.entries, c.entries]), "a", &ClusterNames::default());
+    assert_eq!((report.cause, report.new_host_by_workload), (IncidentCause::NoQuorum, [].into()));
 }
 
 #[test]
-fn what_an_operator_does_after_a_failover_is_not_part_of_it() {
+fn operator_actions_after_a_failover_are_not_part_of_it() {
     let restarts = |journal: JournalBuilder, name: &str| {
         let stopping = record::Workload {
             workload: named_workload(name),
@@ -132,21 +133,16 @@ fn what_an_operator_does_after_a_failover_is_not_part_of_it() {
     assert_eq!((last.headline, last.record_indices), (alone.headline, alone.record_indices));
 }
 
-/// Two fences by hand, past the agents, whose devices proved nothing.
+/// An operator fences the host twice without the agents, and the device gives no proof either time.
 #[test]
-fn a_fence_that_is_not_tried_again_is_over() {
+fn a_failed_fence_without_a_retry_ends_the_incident() {
     let by_hand = |journal: JournalBuilder, after_ms| {
-        let said = "bmc-b: no answer within 4000 ms".to_owned();
-        let (victim, why) = (named_incarnation("b"), said.clone());
+        let device_answers = "bmc-b: no answer within 4000 ms".to_owned();
+        let victim = named_incarnation("b");
+        let reason = device_answers.clone();
         journal.with_fence_decision(after_ms, "b", "operator root: smoke").with_event(
             4_000,
-            record::FenceFailed {
-                victim,
-                reason: why,
-                retry_in_ms: 0,
-                reason_code: None,
-                device_answers: said,
-            },
+            record::FenceFailed { victim, reason, retry_in_ms: 0, reason_code: None, device_answers },
         )
     };
     let (_, all) = incidents(by_hand(by_hand(JournalBuilder::for_host("a"), 0), 3_600_000));
@@ -155,41 +151,37 @@ fn a_fence_that_is_not_tried_again_is_over() {
 
 #[test]
 fn times_count_from_the_loss_and_not_from_an_alarm_before() {
-    let other = "b runs with another configuration: reload it there or here";
+    let mismatch_alarm = "b runs with another configuration: reload it there or here";
     let journal = three_host_journal()
-        .with_alarm(9_000, other)
+        .with_alarm(9_000, mismatch_alarm)
         .with_running(500, "web")
         .with_proof(31_000, "b", "left", "its own word")
         .with_lost_host(0, "b", 0, &["a", "c"])
         .with_running(90, "db");
-    let account = is_told(
+    let report = assert_headline(
         journal,
         "b",
         IncidentCause::Left,
         "b left the cluster at 14:03:50; b was not fenced; db runs on a, 90 ms later",
     );
-    let last = account.timeline.last().unwrap();
+    let last = report.timeline.last().unwrap();
     assert_eq!((last.since_start_ms, last.text.as_str()), (90, "db is running"));
-    assert!(account.timeline.iter().any(|step| step.text == format!("before that, ALARM: {other}")));
+    assert!(report.timeline.iter().any(|step| step.text == format!("before that, ALARM: {mismatch_alarm}")));
 }
 
 #[test]
-fn an_alarm_that_stood_before_is_still_a_reason() {
+fn an_alarm_from_before_the_incident_can_explain_it() {
     let clone = "another machine speaks under the name of b: check for a cloned host";
-    let account = merged_report(vec![lose_b(three_host_journal().with_alarm(100, clone))], "b");
-    assert!(
-        account.headline.contains("; another machine speaks under the name of b"),
-        "{}",
-        account.headline
-    );
+    let report = merged_report(vec![lose_b(three_host_journal().with_alarm(100, clone))], "b");
+    assert!(report.headline.contains("; another machine speaks under the name of b"), "{}", report.headline);
 }
 
 #[test]
 fn a_workload_that_ran_elsewhere_has_not_moved() {
-    let placed = |workload: &str, on: &str| {
+    let placed = |workload: &str, host: &str| {
         Event::Placed(record::Placed {
             workload: NamedWorkload { id: WorkloadId(2), name: workload.to_owned() },
-            host: named_incarnation(on),
+            host: named_incarnation(host),
             reason: String::new(),
         })
     };
@@ -200,7 +192,7 @@ fn a_workload_that_ran_elsewhere_has_not_moved() {
     );
     let found = "found running by a new agent process";
     let journal = lose_b(journal)
-        .with_proof(240, "b", "power_off", OFF)
+        .with_proof(240, "b", "power_off", OFF_EVIDENCE)
         .with_workload_state(5, "log", WorkloadState::Running, found)
         .with_running(30, "web")
         .with_running(10, "db")
@@ -213,56 +205,62 @@ fn a_workload_that_ran_elsewhere_has_not_moved() {
 
 #[test]
 fn a_quarantine_lasts_until_an_operator_ends_it_however_late() {
-    let kept_off = || {
-        let why = "it is quarantined: it was fenced too often";
-        with_b_silent().with_proof(240, "b", "power_off", OFF).with_withheld(
+    let quarantined = || {
+        let reason = "it is quarantined: it was fenced too often";
+        with_b_silent().with_proof(240, "b", "power_off", OFF_EVIDENCE).with_withheld(
             0,
             "giving b its power back",
-            why,
+            reason,
         )
     };
-    assert!(merged_report(vec![kept_off()], "b").headline.ends_with("so it stays powered off"));
-    let ended = kept_off().with_operator_order(900_000, "unfence b (new memory)", "b may return");
+    assert!(merged_report(vec![quarantined()], "b").headline.ends_with("so it stays powered off"));
+    let ended = quarantined().with_operator_order(900_000, "unfence b (new memory)", "b may return");
     let headline = merged_report(vec![ended], "b").headline;
     assert!(headline.ends_with("until operator root let it return at 14:19:10"), "{headline}");
 }
 
 #[test]
-fn a_second_life_has_a_story_of_its_own_and_a_record_leads_to_its_incident() {
-    let mut journal = with_b_silent().with_proof(9, "b", "power_off", OFF);
+fn each_incarnation_has_its_own_incident_which_a_record_number_finds() {
+    let mut journal = with_b_silent().with_proof(9, "b", "power_off", OFF_EVIDENCE);
     let first = journal.entries.len() as u64;
-    let again = NamedIncarnation { host: "b".to_owned(), life: "2".repeat(16) };
+    let second_incarnation = NamedIncarnation { host: "b".to_owned(), life: "2".repeat(16) };
     journal = journal
         .with_event(
             9_000,
-            record::Electorate { joined: vec![again.clone()], removed: Vec::new(), member_count: 3 },
+            record::Electorate {
+                joined: vec![second_incarnation.clone()],
+                removed: Vec::new(),
+                member_count: 3,
+            },
         )
         .with_view(0, &["a", "b", "c"]);
-    let lost = vec![LostHost { incarnation: again.clone(), silent_ms: 1_020 }];
-    let (victim, because) = (again.clone(), "not heard for 1030 ms".to_owned());
-    let (proof, evidence) = ("power_off".to_owned(), OFF.to_owned());
+    let lost = vec![LostHost { incarnation: second_incarnation.clone(), silent_ms: 1_020 }];
+    let victim = second_incarnation.clone();
+    let reason_text = "not heard for 1030 ms".to_owned();
+    let proof = "power_off".to_owned();
+    let evidence = OFF_EVIDENCE.to_owned();
     journal = journal
         .with_event(9_000, record::View { view: named_incarnations(&["a", "c"]), lost })
-        .with_event(0, record::FenceDecided { victim, reason_text: because, reason: None })
-        .with_event(9, record::Dead { victim: again, proof_kind: proof, evidence, basis: None });
+        .with_event(0, record::FenceDecided { victim, reason_text, reason: None })
+        .with_event(9, record::Dead { victim: second_incarnation, proof_kind: proof, evidence, basis: None });
     let last = journal.entries.len() as u64;
-    let moments = merge_journals(vec![journal.entries]);
+    let records = merge_journals(vec![journal.entries]);
     let names = ClusterNames::default();
-    assert_eq!(newest_reports(&moments, &names, usize::MAX).len(), 2);
-    let of = |n| report_for_record(&moments, n, None, &names).unwrap();
-    assert_eq!(of(first).incarnation.as_deref(), Some("b111111111111111"));
-    assert_eq!(of(last).incarnation, Some("2".repeat(16)));
-    assert_eq!(report_for_host(&moments, "b", &names).incarnation, Some("2".repeat(16)));
-    assert!(report_for_record(&moments, last + 1, None, &names).is_none());
-    assert!(report_for_record(&moments, first, Some("q"), &names).is_none());
+    assert_eq!(newest_reports(&records, &names, usize::MAX).len(), 2);
+    let report_for = |number| report_for_record(&records, number, None, &names).unwrap();
+    assert_eq!(report_for(first).incarnation.as_deref(), Some("b111111111111111"));
+    assert_eq!(report_for(last).incarnation, Some("2".repeat(16)));
+    assert_eq!(report_for_host(&records, "b", &names).incarnation, Some("2".repeat(16)));
+    assert!(report_for_record(&records, last + 1, None, &names).is_none());
+    assert!(report_for_record(&records, first, Some("q"), &names).is_none());
 }
 
-/// Every sentence may change: what a record is to an incident, and what the incident is called, comes from types.
+/// The grouping and the cause depend only on codes, so the sentences in records are free to change.
 #[test]
-fn sentences_decide_nothing() {
+fn rewording_records_does_not_change_the_analysis() {
     let journals: [fn() -> JournalBuilder; 9] = [
-        || fenced(given_up(three_host_journal())),
-        || with_b_silent().with_proof(9, "b", "power_off", &format!("{OFF} (it was off before)")),
+        || fenced(with_abandoned_fence(three_host_journal())),
+        || with_b_silent().with_proof(9, "b", "power_off", &format!("{OFF_EVIDENCE} (it was off before)")),
         || with_b_silent().with_proof(9, "b", "left", "its own word"),
         || with_b_silent().with_proof(9, "b", "operator", "operator root states: burnt"),
         || with_b_silent().with_withheld(0, "sending off to bmc-b (level 1)", "fencing is in shadow mode: x"),
@@ -284,60 +282,63 @@ fn sentences_decide_nothing() {
             )
         },
     ];
-    for (at, journal) in journals.iter().enumerate() {
+    for (index, journal) in journals.iter().enumerate() {
         let mut reworded = journal().with_codes();
         for entry in &mut reworded.entries {
             for (name, field) in entry.event.as_object_mut().unwrap() {
-                let is_sentence =
+                let sentence_fields =
                     ["because", "answer", "evidence", "what", "why", "asked", "outcome", "detail", "needed"];
-                if is_sentence.contains(&name.as_str()) {
+                if sentence_fields.contains(&name.as_str()) {
                     *field = "other words".into();
                 }
             }
         }
         for host in ["a", "b"] {
-            let (was, is) = (
-                merged_report(vec![journal()], host),
-                merged_report(
-                    vec![JournalBuilder { entries: reworded.entries.clone(), ..three_host_journal() }],
-                    host,
-                ),
+            let original = merged_report(vec![journal()], host);
+            let reworded_report = merged_report(
+                vec![JournalBuilder { entries: reworded.entries.clone(), ..three_host_journal() }],
+                host,
             );
-            let steps = |account: &IncidentReport| {
-                account.timeline.iter().map(|step| (step.since_start_ms, step.importance)).collect::<Vec<_>>()
+            let steps = |report: &IncidentReport| {
+                report.timeline.iter().map(|step| (step.since_start_ms, step.importance)).collect::<Vec<_>>()
             };
             assert_eq!(
-                (was.cause, was.record_indices.clone()),
-                (is.cause, is.record_indices.clone()),
-                "{at} {host}: {}",
-                is.headline
+                (original.cause, original.record_indices.clone()),
+                (reworded_report.cause, reworded_report.record_indices.clone()),
+                "{index} {host}: {}",
+                reworded_report.headline
             );
-            assert_eq!(steps(&was), steps(&is), "{at} {host}");
+            assert_eq!(steps(&original), steps(&reworded_report), "{index} {host}");
         }
     }
 }
 
 #[test]
-fn an_alarm_is_known_by_its_code() {
-    let about = AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() };
-    let (code, what) = (Some(AlarmCode::HostInMaintenance), "x".to_owned());
-    let journal = three_host_journal()
-        .with_event(100, record::Alarm { message: what, code, subject: about })
-        .with_proof(300_000, "b", "left", "its own word");
-    begins(
+fn an_alarm_is_recognised_by_its_code() {
+    let subject = AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() };
+    let code = Some(AlarmCode::HostInMaintenance);
+    let message = "x".to_owned();
+    let journal = three_host_journal().with_event(100, record::Alarm { message, code, subject }).with_proof(
+        300_000,
+        "b",
+        "left",
+        "its own word",
+    );
+    assert_headline_starts_with(
         vec![journal],
         "b",
         "b left the cluster at 14:08:10 (an operator has put this host into maintenance)",
     );
 }
 
-/// A host that leaves gives its workloads away one by one, and says that it has left when the last has stopped.
+/// A leaving host evacuates its workloads one by one, and announces that it has left only when the last one
+/// has stopped.
 #[test]
-fn what_a_leaving_host_gave_away_before_it_had_left_has_moved() {
-    let placed = |on: &str| {
+fn a_workload_evacuated_before_its_host_left_counts_as_moved() {
+    let placed = |host: &str| {
         Event::Placed(record::Placed {
             workload: named_workload("db"),
-            host: named_incarnation(on),
+            host: named_incarnation(host),
             reason: String::new(),
         })
     };
@@ -353,19 +354,19 @@ fn what_a_leaving_host_gave_away_before_it_had_left_has_moved() {
 
 #[test]
 fn the_hosts_that_a_fenced_host_had_lost_have_no_incident() {
-    let hosts = |of_a: JournalBuilder| {
-        let of_b = JournalBuilder::for_host("b").with_view(0, &["a", "b", "c"]).with_lost_host(
+    let hosts = |journal_of_a: JournalBuilder| {
+        let journal_of_b = JournalBuilder::for_host("b").with_view(0, &["a", "b", "c"]).with_lost_host(
             60_005,
             "a",
             1_020,
             &["b"],
         );
         let all = newest_reports(
-            &merge_journals(vec![of_a.entries, of_b.entries]),
+            &merge_journals(vec![journal_of_a.entries, journal_of_b.entries]),
             &ClusterNames::default(),
             usize::MAX,
         );
-        all.into_iter().map(|account| account.host).collect::<Vec<_>>()
+        all.into_iter().map(|report| report.host).collect::<Vec<_>>()
     };
     assert_eq!(hosts(fenced(three_host_journal())), ["b"]);
     assert_eq!(hosts(three_host_journal()), ["a"]);

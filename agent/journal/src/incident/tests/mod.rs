@@ -1,11 +1,11 @@
-//! Journals in the making, and what is told of them.
+//! Builds small journals, and checks the incident reports that result from them.
 
 mod clocks;
-mod ends;
 mod fences;
 mod hardware;
 mod incidents;
-mod untyped;
+mod legacy_records;
+mod other_causes;
 mod workloads;
 
 use palisade_core::record::{
@@ -17,23 +17,28 @@ use palisade_proto::WorkloadId;
 use super::*;
 use crate::testing::*;
 
-const OFF: &str = "bmc-b acknowledged the off and then read off";
+const OFF_EVIDENCE: &str = "bmc-b acknowledged the off and then read off";
 
 fn merged_report(journals: Vec<JournalBuilder>, host: &str) -> IncidentReport {
-    let moments = merge_journals(journals.into_iter().map(|journal| journal.entries).collect());
-    report_for_host(&moments, host, &ClusterNames::default())
+    let records = merge_journals(journals.into_iter().map(|journal| journal.entries).collect());
+    report_for_host(&records, host, &ClusterNames::default())
 }
 
 #[track_caller]
-fn is_told(journal: JournalBuilder, host: &str, cause: IncidentCause, headline: &str) -> IncidentReport {
-    let account = merged_report(vec![journal], host);
-    assert_eq!((account.cause, account.headline.as_str()), (cause, headline));
-    account
+fn assert_headline(
+    journal: JournalBuilder,
+    host: &str,
+    cause: IncidentCause,
+    headline: &str,
+) -> IncidentReport {
+    let report = merged_report(vec![journal], host);
+    assert_eq!((report.cause, report.headline.as_str()), (cause, headline));
+    report
 }
 
 #[track_caller]
-fn begins(journals: Vec<JournalBuilder>, host: &str, words: &str) -> IncidentReport {
-    let account = merged_report(journals, host);
-    assert!(account.headline.starts_with(words), "{}", account.headline);
-    account
+fn assert_headline_starts_with(journals: Vec<JournalBuilder>, host: &str, prefix: &str) -> IncidentReport {
+    let report = merged_report(journals, host);
+    assert!(report.headline.starts_with(prefix), "{}", report.headline);
+    report
 }

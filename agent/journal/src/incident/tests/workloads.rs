@@ -1,10 +1,10 @@
-//! What is told of a workload: what happened, who ordered it, and why.
+//! Tests the reports about workloads: what happened, who ordered it, and why.
 
 use palisade_core::record::{AlarmCode, MaintenanceEntry, OrderKind, ReplicaChange, WorkloadChangeReason};
 
 use super::*;
 
-fn db(state: WorkloadState, detail: &str, reason: Option<WorkloadChangeReason>) -> Event {
+fn db_event(state: WorkloadState, detail: &str, reason: Option<WorkloadChangeReason>) -> Event {
     record::Workload {
         workload: named_workload("db"),
         state,
@@ -16,7 +16,7 @@ fn db(state: WorkloadState, detail: &str, reason: Option<WorkloadChangeReason>) 
     .into()
 }
 
-fn of_db(host: Option<&str>) -> AlarmSubject {
+fn db_subject(host: Option<&str>) -> AlarmSubject {
     AlarmSubject { host: host.map(str::to_owned), workload: Some("db".to_owned()), ..AlarmSubject::default() }
 }
 
@@ -27,12 +27,12 @@ impl JournalBuilder {
     }
 
     /// The coordinator chooses a host.
-    fn places(self, on: &str) -> Self {
+    fn places_db_on(self, host: &str) -> Self {
         self.with_event(
             1,
             record::Placed {
                 workload: named_workload("db"),
-                host: named_incarnation(on),
+                host: named_incarnation(host),
                 reason: String::new(),
             },
         )
@@ -43,113 +43,129 @@ impl JournalBuilder {
             record::StartIntended { workload: named_workload("db"), safety_evidence: String::new() };
         let claimed =
             self.with_event(1, record::Claimed { workload: named_workload("db") }).with_event(9, intended);
-        claimed.with_event(1, db(WorkloadState::Starting, "", None))
+        claimed.with_event(1, db_event(WorkloadState::Starting, "", None))
     }
 
     fn runs_db(self) -> Self {
-        self.starts().with_event(89, db(WorkloadState::Running, "", None))
+        self.starts().with_event(89, db_event(WorkloadState::Running, "", None))
     }
 
     fn stops(self, reason: WorkloadChangeReason) -> Self {
         let detail = reason.to_string();
-        self.with_event(0, db(WorkloadState::Stopping, &detail, Some(reason))).stopped()
+        self.with_event(0, db_event(WorkloadState::Stopping, &detail, Some(reason))).stopped()
     }
 
     fn stopped(self) -> Self {
-        self.with_event(50, db(WorkloadState::Stopped, "", None))
+        self.with_event(50, db_event(WorkloadState::Stopped, "", None))
     }
 
-    fn failed(self, after_ms: u64, why: &str, count: u32) -> Self {
+    fn failed(self, after_ms: u64, reason_text: &str, count: u32) -> Self {
         let reason = WorkloadChangeReason::Failed { count };
-        self.with_event(after_ms, db(WorkloadState::Failed, &format!("{why} ({reason})"), Some(reason)))
+        self.with_event(
+            after_ms,
+            db_event(WorkloadState::Failed, &format!("{reason_text} ({reason})"), Some(reason)),
+        )
     }
 
-    fn ordered(self, order: OrderKind, asked: &str, about: AlarmSubject) -> Self {
-        let (by, asked) = ("root (process 9)".to_owned(), asked.to_owned());
+    fn with_granted_order(self, order: OrderKind, description: &str, subject: AlarmSubject) -> Self {
+        let ordered_by = "root (process 9)".to_owned();
+        let description = description.to_owned();
         let outcome = "done".to_owned();
         self.with_event(
             0,
             record::Operator {
-                ordered_by: by,
-                order_description: asked,
+                ordered_by,
+                order_description: description,
                 outcome,
                 order: Some(order),
-                subject: about,
+                subject,
                 ..Default::default()
             },
         )
     }
 
-    fn wants(self, version: u64, stopped: &[&str], by: &str) -> Self {
+    fn with_desired_state(self, version: u64, stopped: &[&str], ordered_by: &str) -> Self {
         let stopped = stopped.iter().map(|name| named_workload(name)).collect();
-        self.with_event(0, record::Desired { version, stopped, ordered_by: by.to_owned() })
+        self.with_event(0, record::Desired { version, stopped, ordered_by: ordered_by.to_owned() })
     }
 
-    fn admin_orders(self, drained: &[&str], maintained: &[&str], by: &str) -> Self {
+    fn with_admin_change(self, drained: &[&str], maintained: &[&str], ordered_by: &str) -> Self {
         let drained = drained.iter().map(|host| (*host).to_owned()).collect();
         let maintained =
             maintained.iter().map(|host| MaintenanceEntry { host: (*host).to_owned(), remaining_ms: 1 });
-        let (by, maintenance) = (by.to_owned(), maintained.collect());
+        let ordered_by = ordered_by.to_owned();
+        let maintenance = maintained.collect();
         self.with_event(
             0,
             record::AdminChange {
                 version: 1,
                 drained,
                 disarmed_remaining_ms: 0,
-                ordered_by: by,
+                ordered_by,
                 maintenance,
                 unmanaged: Vec::new(),
             },
         )
     }
 
-    fn alarmed(self, after_ms: u64, code: AlarmCode, what: &str, about: AlarmSubject) -> Self {
-        self.with_event(
-            after_ms,
-            record::Alarm { message: what.to_owned(), code: Some(code), subject: about },
-        )
+    fn with_coded_alarm(self, after_ms: u64, code: AlarmCode, message: &str, subject: AlarmSubject) -> Self {
+        self.with_event(after_ms, record::Alarm { message: message.to_owned(), code: Some(code), subject })
     }
 }
 
-/// `a` coordinates, and has run `db` for a while.
+/// The journal of `a`, which is the coordinator and has been running `db` for a while.
 fn on_a() -> JournalBuilder {
-    three_host_journal().places("a").runs_db().at(100_000)
+    three_host_journal().places_db_on("a").runs_db().at(100_000)
 }
 
-/// `b` begins to start `db` a moment later.
+/// The journal of `b`, which starts `db` a moment after the end of [`on_a`].
 fn on_b() -> JournalBuilder {
     JournalBuilder::for_host("b").at(100_060).runs_db()
 }
 
-fn why_db(journals: Vec<JournalBuilder>, names: &ClusterNames) -> String {
-    let moments = merge_journals(journals.into_iter().map(|journal| journal.entries).collect());
-    report_for_workload(&moments, "db", names).unwrap().headline
+fn db_headline(journals: Vec<JournalBuilder>, names: &ClusterNames) -> String {
+    let records = merge_journals(journals.into_iter().map(|journal| journal.entries).collect());
+    report_for_workload(&records, "db", names).unwrap().headline
 }
 
 #[track_caller]
-fn are_told(cases: Vec<(Vec<JournalBuilder>, &str)>) {
+fn assert_db_headlines(cases: Vec<(Vec<JournalBuilder>, &str)>) {
     let (journals, headlines): (Vec<_>, Vec<&str>) = cases.into_iter().unzip();
-    let told: Vec<String> =
-        journals.into_iter().map(|journals| why_db(journals, &ClusterNames::default())).collect();
-    assert_eq!(told, headlines);
+    let actual: Vec<String> =
+        journals.into_iter().map(|journals| db_headline(journals, &ClusterNames::default())).collect();
+    assert_eq!(actual, headlines);
 }
 
 #[test]
-fn an_operators_order_is_told_with_its_reason() {
+fn an_operators_order_is_reported_with_its_reason() {
     let moved = || WorkloadChangeReason::Moved {
         ordered_by: "root (process 9)".to_owned(),
         target_host: Some("b".to_owned()),
     };
-    let moves =
-        || on_a().stops(moved()).ordered(OrderKind::Move, "move db to b (patches)", of_db(None)).places("b");
-    let (asked_stop, asked_start) = ("stop db (upgrade)", "start db (upgraded)");
-    let c = || JournalBuilder::for_host("c").at(100_000).wants(1, &["db"], "operator root (process 9)");
-    let c = || c().ordered(OrderKind::Stop, asked_stop, of_db(None));
-    let stopped = || on_a().wants(1, &["db"], "host c").stops(WorkloadChangeReason::Stopped);
-    let again = |journal: JournalBuilder, by: &str| journal.at(200_000).wants(2, &[], by);
-    let c_again =
-        || again(c(), "operator root (process 9)").ordered(OrderKind::Start, asked_start, of_db(None));
-    are_told(vec![
+    let moves = || {
+        on_a()
+            .stops(moved())
+            .with_granted_order(OrderKind::Move, "move db to b (patches)", db_subject(None))
+            .places_db_on("b")
+    };
+    let asked_stop = "stop db (upgrade)";
+    let asked_start = "start db (upgraded)";
+    let c = || {
+        JournalBuilder::for_host("c").at(100_000).with_desired_state(1, &["db"], "operator root (process 9)")
+    };
+    let c = || c().with_granted_order(OrderKind::Stop, asked_stop, db_subject(None));
+    let stopped = || on_a().with_desired_state(1, &["db"], "host c").stops(WorkloadChangeReason::Stopped);
+    let again = |journal: JournalBuilder, ordered_by: &str| {
+        journal.at(200_000).with_desired_state(2, &[], ordered_by)
+    };
+    let c_again = || {
+        again(c(), "operator root (process 9)").with_granted_order(
+            OrderKind::Start,
+            asked_start,
+            db_subject(None),
+        )
+    };
+    assert_db_headlines(vec![
         (
             vec![moves(), on_b()],
             "db moved from a to b at 14:04:40, because operator root asked: move db to b (patches); db runs on b, 160 ms later",
@@ -171,7 +187,7 @@ fn an_operators_order_is_told_with_its_reason() {
             "db was stopped on a at 14:04:40, because an operator stopped it, as host c reports; db stays stopped until you run `palisade workload start db`",
         ),
         (
-            vec![again(stopped(), "host c").places("a").runs_db(), c_again()],
+            vec![again(stopped(), "host c").places_db_on("a").runs_db(), c_again()],
             "db was started on a at 14:06:20, because operator root asked: start db (upgraded); db runs on a, 101 ms later",
         ),
         (
@@ -182,20 +198,28 @@ fn an_operators_order_is_told_with_its_reason() {
 }
 
 #[test]
-fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
+fn an_evacuation_is_reported_with_its_reason() {
     let host = |name: &str| AlarmSubject { host: Some(name.to_owned()), ..AlarmSubject::default() };
-    let drains = |why: &str| WorkloadChangeReason::Evacuated { reason: why.to_owned(), drained: false };
-    let drained = || {
-        on_a().admin_orders(&["a"], &[], "host c").stops(drains("an operator drains this host")).places("b")
+    let evacuated = |reason_text: &str| WorkloadChangeReason::Evacuated {
+        reason: reason_text.to_owned(),
+        drained: false,
     };
-    let c = |order, asked: &str| JournalBuilder::for_host("c").at(100_000).ordered(order, asked, host("a"));
+    let drained = || {
+        on_a()
+            .with_admin_change(&["a"], &[], "host c")
+            .stops(evacuated("an operator drains this host"))
+            .places_db_on("b")
+    };
+    let c = |order, description: &str| {
+        JournalBuilder::for_host("c").at(100_000).with_granted_order(order, description, host("a"))
+    };
     let left = || {
         on_a()
-            .admin_orders(&[], &["a"], "host c")
+            .with_admin_change(&[], &["a"], "host c")
             .with_event(0, record::Left { reason: "maintenance".to_owned() })
     };
     let left = || left().stops(WorkloadChangeReason::HostLeaves);
-    are_told(vec![
+    assert_db_headlines(vec![
         (
             vec![drained(), on_b(), c(OrderKind::Drain, "drain a (a new disk)")],
             "db moved from a to b at 14:04:40, because operator root asked: drain a (a new disk); db runs on b, 160 ms later",
@@ -213,34 +237,35 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
             "db moved from a to b at 14:04:40, because a left the cluster (maintenance); host c reports the operator's command; db runs on b, 160 ms later",
         ),
         (
-            vec![on_a().stops(drains("room has failed: /srv is 99 % full")).places("b"), on_b()],
+            vec![on_a().stops(evacuated("room has failed: /srv is 99 % full")).places_db_on("b"), on_b()],
             "db moved from a to b at 14:04:40, because a has a problem (room has failed: /srv is 99 % full); db runs on b, 160 ms later",
         ),
     ]);
 }
 
-/// The host learns why it is out, also from the journal of a host that has only heard of the order.
+/// The report gives the reason even from the journal of a host that only learned of the order from a peer.
 #[test]
-fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
+fn a_drained_or_absent_host_is_reported_as_such() {
     let host = |name: &str| AlarmSubject { host: Some(name.to_owned()), ..AlarmSubject::default() };
-    let drained = |journal: JournalBuilder| journal.at(100_000).admin_orders(&["b"], &[], "host c");
+    let drained = |journal: JournalBuilder| journal.at(100_000).with_admin_change(&["b"], &[], "host c");
     let drain = drained(JournalBuilder::for_host("b")).stops(WorkloadChangeReason::Evacuated {
         reason: "an operator drains this host".to_owned(),
         drained: true,
     });
     // The clock of c is ahead.
-    let order =
-        |order, asked: &str| JournalBuilder::for_host("c").at(100_003).ordered(order, asked, host("b"));
-    let left = JournalBuilder::for_host("b").at(100_000).admin_orders(&[], &["b"], "host c");
+    let order = |order, description: &str| {
+        JournalBuilder::for_host("c").at(100_003).with_granted_order(order, description, host("b"))
+    };
+    let left = JournalBuilder::for_host("b").at(100_000).with_admin_change(&[], &["b"], "host c");
     let left = left.with_event(0, record::Left { reason: "maintenance".to_owned() });
-    let away = with_b_silent().with_proof(600, "b", "power_off", OFF);
-    let away = away.alarmed(
+    let away = with_b_silent().with_proof(600, "b", "power_off", OFF_EVIDENCE);
+    let away = away.with_coded_alarm(
         900_000,
         AlarmCode::HostNotBack,
         "b was fenced and has not returned within 15 min",
         host("b"),
     );
-    let told = [
+    let actual = [
         vec![drained(three_host_journal())],
         vec![drain, order(OrderKind::Drain, "drain b (a new disk)")],
         vec![left, order(OrderKind::MaintenanceOn, "maintenance of b for 1 h (a new board)")],
@@ -248,7 +273,7 @@ fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
     ]
     .map(|journals| merged_report(journals, "b").headline);
     assert_eq!(
-        told,
+        actual,
         [
             "b runs no workloads since 14:04:40: an operator has drained this host; host c reports the operator's command",
             "b began to move its workloads to other hosts at 14:04:40: an operator drains this host; b was not fenced; operator root asked: drain b (a new disk)",
@@ -259,9 +284,9 @@ fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
 }
 
 #[test]
-fn a_workload_that_fails_is_told_with_the_fault_and_the_remedy() {
+fn a_failed_workload_is_reported_with_the_fault_and_the_recovery() {
     let answers =
-        |reason: WorkloadChangeReason| db(WorkloadState::Running, &reason.to_string(), Some(reason));
+        |reason: WorkloadChangeReason| db_event(WorkloadState::Running, &reason.to_string(), Some(reason));
     let crashed = || on_a().failed(0, "part 1 (command) has stopped", 1).runs_db();
     let hung = on_a().failed(0, "the http check failed: no answer within 400 ms", 1).starts();
     let hung = hung
@@ -269,9 +294,13 @@ fn a_workload_that_fails_is_told_with_the_fault_and_the_remedy() {
         .with_event(40, answers(WorkloadChangeReason::ChecksPass));
     let thrice =
         crashed().failed(2_000, "part 1 (command) has stopped", 2).starts().failed(7, "exit status 1", 3);
-    let thrice =
-        thrice.alarmed(0, AlarmCode::WorkloadFailed, "workload db failed 3 times on a", of_db(Some("a")));
-    are_told(vec![
+    let thrice = thrice.with_coded_alarm(
+        0,
+        AlarmCode::WorkloadFailed,
+        "workload db failed 3 times on a",
+        db_subject(Some("a")),
+    );
+    assert_db_headlines(vec![
         (
             vec![crashed()],
             "db failed on a at 14:04:40: part 1 (command) has stopped; db runs on a again, 100 ms later",
@@ -281,25 +310,25 @@ fn a_workload_that_fails_is_told_with_the_fault_and_the_remedy() {
             "db failed on a at 14:04:40: the http check failed: no answer within 400 ms; db runs on a again, 951 ms later",
         ),
         (
-            vec![thrice.places("b"), JournalBuilder::for_host("b").at(103_000).runs_db()],
+            vec![thrice.places_db_on("b"), JournalBuilder::for_host("b").at(103_000).runs_db()],
             "db failed 3 times on a, the last time at 14:04:42: exit status 1; db runs on b, 982 ms later",
         ),
     ]);
 }
 
 #[test]
-fn a_workload_that_waits_is_told_with_what_it_waits_for() {
-    let nowhere = |journal: JournalBuilder, why: &str| {
-        journal.alarmed(
+fn a_waiting_workload_is_reported_with_what_it_waits_for() {
+    let nowhere = |journal: JournalBuilder, reason_text: &str| {
+        journal.with_coded_alarm(
             9_000,
             AlarmCode::RunsNowhere,
-            &format!("workload db runs nowhere: {why}"),
-            of_db(None),
+            &format!("workload db runs nowhere: {reason_text}"),
+            db_subject(None),
         )
     };
     let lost = || {
         lose_b(three_host_journal())
-            .places("a")
+            .places_db_on("a")
             .with_event(0, record::Claimed { workload: named_workload("db") })
     };
     let budget =
@@ -309,14 +338,14 @@ fn a_workload_that_waits_is_told_with_what_it_waits_for() {
         storage: Some("san".to_owned()),
         ..AlarmSubject::default()
     };
-    let storage = three_host_journal().alarmed(
+    let storage = three_host_journal().with_coded_alarm(
         0,
         AlarmCode::StorageFailed,
         "storage san has failed on a: not mounted",
         san,
     );
     let held = "workload db is not started: two workloads have its address";
-    are_told(vec![
+    assert_db_headlines(vec![
         (
             vec![nowhere(
                 lost().with_fence_failure(4_000, "b", "no level could prove: bmc-b: no answer"),
@@ -338,7 +367,12 @@ fn a_workload_that_waits_is_told_with_what_it_waits_for() {
         ),
         (
             vec![nowhere(
-                three_host_journal().alarmed(0, AlarmCode::WorkloadHeldBack, held, of_db(Some("a"))),
+                three_host_journal().with_coded_alarm(
+                    0,
+                    AlarmCode::WorkloadHeldBack,
+                    held,
+                    db_subject(Some("a")),
+                ),
                 "none can run it",
             )],
             "since 14:03:10, workload db is not started: two workloads have its address",
@@ -347,21 +381,23 @@ fn a_workload_that_waits_is_told_with_what_it_waits_for() {
 }
 
 #[test]
-fn a_workload_that_its_host_loses_is_told_with_what_happened_to_the_host() {
-    let fenced =
-        lose_b(three_host_journal().places("b")).places("a").with_proof(600, "b", "power_off", OFF).runs_db();
+fn a_workload_on_a_lost_host_is_reported_with_that_hosts_incident() {
+    let fenced = lose_b(three_host_journal().places_db_on("b"))
+        .places_db_on("a")
+        .with_proof(600, "b", "power_off", OFF_EVIDENCE)
+        .runs_db();
     let killed = JournalBuilder::for_host("b")
         .runs_db()
         .with_lost_host(60_000, "a", 1_020, &["b"])
         .with_quorum(0, false, &["b"], "1 of 3");
     let killed =
         killed.with_event(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() }).stopped();
-    let anew = on_a().in_incarnation(&"2".repeat(16));
+    let rebooted = on_a().in_incarnation(&"2".repeat(16));
     let started = record::Started {
         incarnation: NamedIncarnation { host: "a".to_owned(), life: "2".repeat(16) },
         resumed: false,
     };
-    are_told(vec![
+    assert_db_headlines(vec![
         (
             vec![fenced],
             "db moved from b to a at 14:04:10. b was fenced at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); confirmed off by bmc-b 601 ms later; db runs on a, 1.73 s after b was last reachable",
@@ -371,30 +407,34 @@ fn a_workload_that_its_host_loses_is_told_with_what_happened_to_the_host() {
             "db was stopped on b at 14:04:13. b killed its workloads at 14:04:13: no quorum for 3 s (it had 1 of 3 votes and had lost a)",
         ),
         (
-            vec![anew.at(200_000).with_event(0, started)],
+            vec![rebooted.at(200_000).with_event(0, started)],
             "db ran on a. a started again at 14:06:20. Its audit log ends at 14:03:10 without a reason, so it lost its power, was reset or was fenced. The audit logs of the other hosts show which",
         ),
     ]);
 }
 
 #[test]
-fn a_live_migration_is_told_as_one() {
+fn a_live_migration_is_reported_as_such() {
     let reason =
         WorkloadChangeReason::Moved { ordered_by: "root".to_owned(), target_host: Some("b".to_owned()) };
     let detail = format!("{reason}: the workload is migrated to b");
     let begun = || {
-        let stopping = db(WorkloadState::Stopping, &detail, Some(reason.clone()));
-        on_a().with_event(0, stopping).ordered(OrderKind::Move, "move db to b (patches)", of_db(None))
+        let stopping = db_event(WorkloadState::Stopping, &detail, Some(reason.clone()));
+        on_a().with_event(0, stopping).with_granted_order(
+            OrderKind::Move,
+            "move db to b (patches)",
+            db_subject(None),
+        )
     };
-    let from = begun().with_event(9_000, db(WorkloadState::Stopped, "", None));
+    let from = begun().with_event(9_000, db_event(WorkloadState::Stopped, "", None));
     let stayed = begun().with_event(
         400,
-        db(WorkloadState::Running, "unsafe", Some(WorkloadChangeReason::MigrationFailedStillRunning)),
+        db_event(WorkloadState::Running, "unsafe", Some(WorkloadChangeReason::MigrationFailedStillRunning)),
     );
-    let arrived = db(WorkloadState::Running, "found running", Some(WorkloadChangeReason::FoundRunning));
-    // The host that it has left looks a moment later.
+    let arrived = db_event(WorkloadState::Running, "found running", Some(WorkloadChangeReason::FoundRunning));
+    // The source host notices a moment later that the workload is gone.
     let lost = on_a().failed(200, "the workload stopped by itself", 1);
-    are_told(vec![
+    assert_db_headlines(vec![
         (
             vec![from, JournalBuilder::for_host("b").at(108_990).with_event(0, arrived.clone())],
             "db was migrated live from a to b at 14:04:40, because operator root asked: move db to b (patches); db runs on b, 8.99 s later",
@@ -410,9 +450,9 @@ fn a_live_migration_is_told_as_one() {
     ]);
 }
 
-/// Neither an alarm about something else nor an order that was refused hides what was done.
+/// Neither an unrelated alarm nor a refused order hides an earlier failure.
 #[test]
-fn lesser_things_hide_nothing() {
+fn minor_events_do_not_hide_a_serious_change() {
     let crashed = || on_a().failed(0, "part 1 (command) has stopped", 1).runs_db().at(900_000);
     let refused = record::Operator {
         ordered_by: "root".to_owned(),
@@ -420,10 +460,10 @@ fn lesser_things_hide_nothing() {
         outcome: "refused: no other host can run it".to_owned(),
         order: Some(OrderKind::Move),
         refusal: Some(record::RefusalCode::NoOtherHost),
-        subject: of_db(None),
+        subject: db_subject(None),
         ..Default::default()
     };
-    are_told(vec![
+    assert_db_headlines(vec![
         (
             vec![crashed().with_alarm(0, "the fence path bmc-b does not work: login refused")],
             "db failed on a at 14:04:40: part 1 (command) has stopped; db runs on a again, 100 ms later",
@@ -440,24 +480,29 @@ fn lesser_things_hide_nothing() {
 }
 
 #[test]
-fn a_copy_that_lacks_writes_is_told_with_its_beginning() {
-    let copies = |change, host: &str, complete: &[&str]| record::Replicas {
+fn a_stale_replica_is_reported_with_the_time_it_fell_behind() {
+    let replica_change = |change, host: &str, in_sync_hosts: &[&str]| record::Replicas {
         workload: named_workload("db"),
         change,
         host: host.to_owned(),
         primary: "a".to_owned(),
-        in_sync_hosts: complete.iter().map(|host| (*host).to_owned()).collect(),
+        in_sync_hosts: in_sync_hosts.iter().map(|host| (*host).to_owned()).collect(),
     };
-    let left_out =
-        || on_a().at(200_000).with_event(0, copies(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
+    let out_of_sync =
+        || on_a().at(200_000).with_event(0, replica_change(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
     // b records the same a little earlier.
-    let of_b = JournalBuilder::for_host("b")
+    let journal_of_b = JournalBuilder::for_host("b")
         .at(199_990)
-        .with_event(0, copies(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
+        .with_event(0, replica_change(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
     let started = "db was started on a at 14:03:10. The audit log of the host where it ran before shows why; db runs on a, 100 ms later";
-    let lacks = "The replica on b lacks all writes since 14:06:19, when a went on without it";
-    are_told(vec![
-        (vec![left_out(), of_b], &format!("{started}. {lacks}")),
-        (vec![left_out().with_event(5_000, copies(ReplicaChange::BackInSync, "b", &["a", "b"]))], started),
+    let out_of_sync_sentence = "The replica on b lacks all writes since 14:06:19, when a went on without it";
+    assert_db_headlines(vec![
+        (vec![out_of_sync(), journal_of_b], &format!("{started}. {out_of_sync_sentence}")),
+        (
+            vec![
+                out_of_sync().with_event(5_000, replica_change(ReplicaChange::BackInSync, "b", &["a", "b"])),
+            ],
+            started,
+        ),
     ]);
 }

@@ -1,4 +1,6 @@
-//! The first line: a head, and clauses after it.
+//! The statements and clauses from which `cause` composes the headline of a host's incident.
+//!
+//! A parameter of type [`TimedRecord`] supplies the time of day, and sometimes the host that wrote it.
 
 use palisade_client::duration::format_precise_duration;
 use palisade_core::record::{
@@ -13,18 +15,18 @@ use super::super::legacy_records::operator_name;
 use super::super::typed_record::{FailedProbe, MovedWorkload, TypedRecord, VoteState};
 use super::{fence_failure, fence_reason, format_list, format_votes, time_of_day};
 
-/// The most workloads that are named.
-const NAMED: usize = 3;
+/// The most workloads that a headline names.
+const NAMED_WORKLOADS_MAX: usize = 3;
 
-/// The whole line.
+/// Appends the clauses that are present to `statement`, separated by semicolons.
 pub(in super::super) fn join_clauses(
-    head: String,
+    statement: String,
     clauses: impl IntoIterator<Item = Option<String>>,
 ) -> String {
-    clauses.into_iter().flatten().fold(head, |line, clause| format!("{line}; {clause}"))
+    clauses.into_iter().flatten().fold(statement, |line, clause| format!("{line}; {clause}"))
 }
 
-/// Who decided it, and why.
+/// Says why a fence was decided, and by whom.
 pub(in super::super) fn fence_decision(
     decision: &TypedRecord<'_, FenceDecided>,
     by_coordinator: bool,
@@ -32,27 +34,26 @@ pub(in super::super) fn fence_decision(
 ) -> String {
     let role = if by_coordinator { "coordinator" } else { "member" };
     let quorum = quorum.map_or_else(String::new, |quorum| format!(", quorate {}", format_votes(&quorum)));
-    let why = fence_reason(decision);
-    format!("{why}, decided by {} ({role}{quorum})", decision.timed.writer())
+    let reason = fence_reason(decision);
+    format!("{reason}, decided by {} ({role}{quorum})", decision.timed.writer())
 }
 
-/// A whole site was unreachable.
 pub(in super::super) fn lost_site(alarm: &TypedRecord<'_, Alarm>) -> String {
     let site = alarm.subject.site.as_deref().unwrap_or_default();
     format!("all of site {site} was unreachable for {}", alarm.timed.writer())
 }
 
-/// What happened to the hosts of a site, a line each.
+/// Joins the headlines of a site's hosts.
 pub(in super::super) fn site_summary(
     name: &str,
     lost: Option<&TypedRecord<'_, Alarm>>,
     hosts: &[String],
 ) -> String {
-    let head = lost.map_or_else(|| format!("at site {name}"), lost_site);
-    format!("{head}: {}", hosts.join(". "))
+    let statement = lost.map_or_else(|| format!("at site {name}"), lost_site);
+    format!("{statement}: {}", hosts.join(". "))
 }
 
-/// The fate of a host that was to be fenced.
+/// What became of a host that was to be fenced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum FenceResult {
     Fenced,
@@ -61,65 +62,67 @@ pub(in super::super) enum FenceResult {
     Isolated,
 }
 
-/// Its fate, and who decided it; `decided` is what [`fence_decision`] says.
+/// Says what became of the host, and who decided it. `decision_text` comes from [`fence_decision`].
 pub(in super::super) fn fenced(
     host: &str,
-    fate: FenceResult,
+    result: FenceResult,
     decision: Option<&TypedRecord<'_, FenceDecided>>,
-    decided: &str,
+    decision_text: &str,
 ) -> String {
-    let did = match fate {
+    let outcome = match result {
         FenceResult::Fenced => format!("{host} was fenced"),
         FenceResult::OrderedOff => format!("{host} was ordered off"),
         FenceResult::FoundOff => format!("{host} was already powered off"),
         FenceResult::Isolated => format!("{host} was isolated"),
     };
     let Some(decision) = decision else {
-        return format!("{did}, and these audit logs do not show which host decided it");
+        return format!("{outcome}, and these audit logs do not show which host decided it");
     };
-    let at = decision.timed;
-    let Some(FenceReason::Operator { ordered_by: by, reason }) = &decision.reason else {
-        return format!("{did} at {}: {decided}", time_of_day(at));
+    let record = decision.timed;
+    let Some(FenceReason::Operator { ordered_by: operator, reason }) = &decision.reason else {
+        return format!("{outcome} at {}: {decision_text}", time_of_day(record));
     };
-    let (by, writer) = (operator_name(by), at.writer());
-    let head = format!("operator {by} had {host} fenced at {} by {writer}: {reason}", time_of_day(at));
-    if fate == FenceResult::Fenced { head } else { format!("{head}; {did}") }
+    let operator = operator_name(operator);
+    let writer = record.writer();
+    let statement =
+        format!("operator {operator} had {host} fenced at {} by {writer}: {reason}", time_of_day(record));
+    if result == FenceResult::Fenced { statement } else { format!("{statement}; {outcome}") }
 }
 
-pub(in super::super) fn returned_before_power_off(host: &str, later: i64) -> String {
+pub(in super::super) fn returned_before_power_off(host: &str, delay_ms: i64) -> String {
     format!(
         "{host} was back {} later and left the cluster, because the command could not be recalled",
-        format_precise_duration(later)
+        format_precise_duration(delay_ms)
     )
 }
 
-/// Which devices proved it, how much later, and how often that had failed.
-pub(in super::super) fn confirmed_off(devices: &[String], later: i64, failed: Option<String>) -> String {
+/// Says which devices confirmed the power-off, and when. `failed` comes from [`after_failures`].
+pub(in super::super) fn confirmed_off(devices: &[String], delay_ms: i64, failed: Option<String>) -> String {
     let failed = failed.map_or_else(String::new, |failed| format!(" ({failed})"));
-    format!("confirmed off by {} {} later{failed}", devices.join(" and "), format_precise_duration(later))
+    format!("confirmed off by {} {} later{failed}", devices.join(" and "), format_precise_duration(delay_ms))
 }
 
-/// `after 2 failed attempts: bmc-b: no answer within 4000 ms`.
+/// For example, `after 2 failed attempts: bmc-b: no answer within 4000 ms`.
 pub(in super::super) fn after_failures(count: usize, last: &FenceFailed) -> String {
     let attempts = if count == 1 { "attempt" } else { "attempts" };
     format!("after {count} failed {attempts}: {}", answers_or_failure(last))
 }
 
-/// The headline of a host that was isolated, but is not dead.
-pub(in super::super) fn isolated(cut: &TypedRecord<'_, Isolated>) -> String {
-    let from = if cut.proof_kind == ProofKind::StorageRevoked.name() {
+/// Says what the host was isolated from, and by which devices.
+pub(in super::super) fn isolated(isolation: &TypedRecord<'_, Isolated>) -> String {
+    let resource = if isolation.proof_kind == ProofKind::StorageRevoked.name() {
         "its storage"
-    } else if cut.proof_kind == ProofKind::NetworkCut.name() {
+    } else if isolation.proof_kind == ProofKind::NetworkCut.name() {
         "the network"
     } else {
         "shared resources"
     };
-    match &cut.basis {
+    match &isolation.basis {
         Some(ProofBasis::DevicesReadOff { devices, .. }) => {
-            format!("isolated from {from} by {}", devices.join(" and "))
+            format!("isolated from {resource} by {}", devices.join(" and "))
         }
-        Some(ProofBasis::ReportedByPeer { reported_by: by }) => {
-            format!("isolated from {from}, as {by} reports")
+        Some(ProofBasis::ReportedByPeer { reported_by }) => {
+            format!("isolated from {resource}, as {reported_by} reports")
         }
         Some(
             ProofBasis::Left { .. }
@@ -128,35 +131,34 @@ pub(in super::super) fn isolated(cut: &TypedRecord<'_, Isolated>) -> String {
             | ProofBasis::Operator { .. }
             | ProofBasis::Other,
         )
-        | None => format!("isolated from {from}"),
+        | None => format!("isolated from {resource}"),
     }
 }
 
-pub(in super::super) fn isolated_later(proven: &TypedRecord<'_, Isolated>, later: i64) -> String {
-    format!("{} {} later", isolated(proven), format_precise_duration(later))
+pub(in super::super) fn isolated_later(isolation: &TypedRecord<'_, Isolated>, delay_ms: i64) -> String {
+    format!("{} {} later", isolated(isolation), format_precise_duration(delay_ms))
 }
 
-pub(in super::super) fn isolated_before(proven: &TypedRecord<'_, Isolated>) -> String {
-    format!("{} before", isolated(proven))
+pub(in super::super) fn isolated_before(isolation: &TypedRecord<'_, Isolated>) -> String {
+    format!("{} before", isolated(isolation))
 }
 
 pub(in super::super) fn may_still_run() -> String {
     "the host is not confirmed off, and may still be running".to_owned()
 }
 
-/// Why it was not fenced at once.
+/// Says why the host was not fenced at once.
 pub(in super::super) fn fence_delayed(alarm: &TypedRecord<'_, Alarm>) -> String {
     format!("delayed since {}: {}", time_of_day(alarm.timed), alarm.message)
 }
 
-/// The time that the host had to return.
-pub(in super::super) fn waited_for_return(by: &str, ms: i64) -> String {
-    format!("{by} had first waited {} for the host to return", format_precise_duration(ms))
+pub(in super::super) fn waited_for_return(writer: &str, ms: i64) -> String {
+    format!("{writer} had first waited {} for the host to return", format_precise_duration(ms))
 }
 
-/// It was fenced too often, and stays off until an operator lets it return.
-pub(in super::super) fn quarantined(let_return: Option<&TypedRecord<'_, Operator>>) -> String {
-    match let_return {
+/// A host that was fenced too often stays off until an operator unfences it.
+pub(in super::super) fn quarantined(unfence_order: Option<&TypedRecord<'_, Operator>>) -> String {
+    match unfence_order {
         Some(order) => format!(
             "the host was quarantined after too many fences, until operator {} let it return at {}",
             operator_name(&order.ordered_by),
@@ -166,101 +168,117 @@ pub(in super::super) fn quarantined(let_return: Option<&TypedRecord<'_, Operator
     }
 }
 
-/// Where its workloads run now. Times count from `from`; `reached`: that is when the host was last reachable.
+/// Says where the host's workloads run now, and how long after `outage_start_ms` the last one was back.
+/// Returns `None` if no workload moved.
 pub(in super::super) fn workload_recovery(
     host: &str,
     moved: &[MovedWorkload<'_>],
-    from: i64,
-    reached: bool,
+    outage_start_ms: i64,
+    starts_at_last_contact: bool,
 ) -> Option<String> {
-    let last = moved.iter().filter_map(|moved| moved.running_since_ms).max();
-    let more = moved.len().saturating_sub(NAMED);
-    let mut told = if more > 0 {
-        let named: Vec<&str> = moved.iter().take(NAMED).map(|moved| moved.workload).collect();
-        let run = if last.is_some() { "run" } else { "are to run" };
-        format!("{} and {more} more {run} elsewhere", named.join(", "))
-    } else {
-        let each = moved.iter().map(|moved| {
-            let runs = if moved.running_since_ms.is_some() { "runs" } else { "is to run" };
-            format!("{} {runs} on {}", moved.workload, moved.host)
-        });
-        each.collect::<Vec<_>>().join(", ")
-    };
-    if let Some(last) = last.filter(|last| *last >= from) {
-        let the_last = if more > 0 { ", the last" } else { "," };
-        let after = if reached { format!("after {host} was last reachable") } else { "later".to_owned() };
-        told.push_str(&format!("{the_last} {} {after}", format_precise_duration(last - from)));
+    if moved.is_empty() {
+        return None;
     }
-    (!moved.is_empty()).then_some(told)
+    let last_start_ms = moved.iter().filter_map(|moved| moved.running_since_ms).max();
+    let more = moved.len().saturating_sub(NAMED_WORKLOADS_MAX);
+
+    let mut text = if more > 0 {
+        let names: Vec<&str> = moved.iter().take(NAMED_WORKLOADS_MAX).map(|moved| moved.workload).collect();
+        let verb = if last_start_ms.is_some() { "run" } else { "are to run" };
+        format!("{} and {more} more {verb} elsewhere", names.join(", "))
+    } else {
+        let clauses = moved.iter().map(|moved| {
+            let verb = if moved.running_since_ms.is_some() { "runs" } else { "is to run" };
+            format!("{} {verb} on {}", moved.workload, moved.host)
+        });
+        clauses.collect::<Vec<_>>().join(", ")
+    };
+
+    if let Some(last_start_ms) = last_start_ms
+        && last_start_ms >= outage_start_ms
+    {
+        let separator = if more > 0 { ", the last" } else { "," };
+        let reference = if starts_at_last_contact {
+            format!("after {host} was last reachable")
+        } else {
+            "later".to_owned()
+        };
+        text.push_str(&format!(
+            "{separator} {} {reference}",
+            format_precise_duration(last_start_ms - outage_start_ms)
+        ));
+    }
+    Some(text)
 }
 
-pub(in super::super) fn rebooted(host: &str, at: &TimedRecord, why: &str) -> String {
-    format!("{host} fenced itself by a reboot at {}: {why}", time_of_day(at))
+pub(in super::super) fn rebooted(host: &str, record: &TimedRecord, reason: &str) -> String {
+    format!("{host} fenced itself by a reboot at {}: {reason}", time_of_day(record))
 }
 
-pub(in super::super) fn confirmed_off_later(later: i64) -> String {
-    format!("confirmed off {} later", format_precise_duration(later))
+pub(in super::super) fn confirmed_off_later(delay_ms: i64) -> String {
+    format!("confirmed off {} later", format_precise_duration(delay_ms))
 }
 
-/// `why`: in its own words, or what is known of it elsewhere.
-pub(in super::super) fn left_cluster(host: &str, at: &TimedRecord, why: Option<&str>) -> String {
-    let why = why.map_or_else(String::new, |why| format!(" ({why})"));
-    format!("{host} left the cluster at {}{why}", time_of_day(at))
+pub(in super::super) fn left_cluster(host: &str, record: &TimedRecord, reason: Option<&str>) -> String {
+    let reason = reason.map_or_else(String::new, |reason| format!(" ({reason})"));
+    format!("{host} left the cluster at {}{reason}", time_of_day(record))
 }
 
 pub(in super::super) const MAINTENANCE_REASON: &str = "an operator has put this host into maintenance";
 
 pub(in super::super) const DRAINED_REASON: &str = "an operator has drained this host";
 
-/// An operator keeps workloads away from the host.
-pub(in super::super) fn host_excluded(host: &str, at: &TimedRecord, why: &str) -> String {
-    format!("{host} runs no workloads since {}: {why}", time_of_day(at))
+pub(in super::super) fn host_excluded(host: &str, record: &TimedRecord, reason: &str) -> String {
+    format!("{host} runs no workloads since {}: {reason}", time_of_day(record))
 }
 
 pub(in super::super) fn nobody_fenced_it(host: &str) -> String {
     format!("{host} was not fenced")
 }
 
-pub(in super::super) fn restarted_by_itself(host: &str, at: &TimedRecord) -> String {
-    format!("{host} was NOT fenced: it restarted by itself and was back at {}", time_of_day(at))
+pub(in super::super) fn restarted_by_itself(host: &str, record: &TimedRecord) -> String {
+    format!("{host} was NOT fenced: it restarted by itself and was back at {}", time_of_day(record))
 }
 
 pub(in super::super) fn confirmed_by_operator(
     host: &str,
-    at: &TimedRecord,
-    by: &str,
+    record: &TimedRecord,
+    operator: &str,
     statement: &str,
 ) -> String {
     format!(
         "operator {} confirmed at {} that {host} is off: {statement}. No device confirmed it",
-        operator_name(by),
-        time_of_day(at)
+        operator_name(operator),
+        time_of_day(record)
     )
 }
 
 pub(in super::super) fn reset_by_watchdog(
     host: &str,
-    at: &TimedRecord,
+    record: &TimedRecord,
     silent_ms: u64,
     bound_ms: u64,
 ) -> String {
     format!(
         "{host} was reset by its own watchdog at {} at the latest: it had been unreachable for {}, and its watchdog resets it within {}",
-        time_of_day(at),
+        time_of_day(record),
         format_precise_duration(clamp_span_ms(silent_ms)),
         format_precise_duration(clamp_span_ms(bound_ms))
     )
 }
 
-pub(in super::super) fn confirmed_by_peer(host: &str, at: &TimedRecord, by: &str) -> String {
-    format!("{host} was confirmed off by {by} at {}. The audit log of {by} shows how", time_of_day(at))
+pub(in super::super) fn confirmed_by_peer(host: &str, record: &TimedRecord, reported_by: &str) -> String {
+    format!(
+        "{host} was confirmed off by {reported_by} at {}. The audit log of {reported_by} shows how",
+        time_of_day(record)
+    )
 }
 
-pub(in super::super) fn confirmed_by_evidence(host: &str, at: &TimedRecord, evidence: &str) -> String {
-    format!("{host} was confirmed off at {}: {evidence}", time_of_day(at))
+pub(in super::super) fn confirmed_by_evidence(host: &str, record: &TimedRecord, evidence: &str) -> String {
+    format!("{host} was confirmed off at {}: {evidence}", time_of_day(record))
 }
 
-/// The words about a fence that was tried before another proof came.
+/// Describes the fence attempts that failed before another kind of proof arrived.
 pub(in super::super) fn earlier_fence_failures(count: usize, last: &FenceFailed) -> String {
     let times = if count == 1 { String::new() } else { format!(" {count} times") };
     format!("fencing the host had failed{times}: {}", fence_failure(last))
@@ -270,22 +288,22 @@ pub(in super::super) fn shadow_mode() -> String {
     "fencing is in shadow mode, so lost hosts are not fenced".to_owned()
 }
 
-pub(in super::super) fn not_fenced(host: &str, why: &str) -> String {
-    format!("{host} was NOT fenced: {why}")
+pub(in super::super) fn not_fenced(host: &str, reason: &str) -> String {
+    format!("{host} was NOT fenced: {reason}")
 }
 
-/// Why something was held back, by the host that says so.
-pub(in super::super) fn withheld_reason(held: &TypedRecord<'_, Withheld>) -> String {
-    let by = held.timed.writer();
-    match held.reason {
+/// Says why an action was withheld.
+pub(in super::super) fn withheld_reason(withheld: &TypedRecord<'_, Withheld>) -> String {
+    let writer = withheld.timed.writer();
+    match withheld.reason {
         Some(WithheldReason::AlreadyDead) => "the host was already confirmed off".to_owned(),
         Some(WithheldReason::HostReturned) => "the host is reachable again".to_owned(),
         Some(WithheldReason::Disarmed) => "an operator has disarmed fencing".to_owned(),
         Some(WithheldReason::ShadowMode) => shadow_mode(),
-        Some(WithheldReason::QuorumLost) => format!("{by} lost its quorum"),
-        Some(WithheldReason::NotCoordinator) => format!("{by} is no longer the coordinator"),
+        Some(WithheldReason::QuorumLost) => format!("{writer} lost its quorum"),
+        Some(WithheldReason::NotCoordinator) => format!("{writer} is no longer the coordinator"),
         Some(WithheldReason::JournalSlow) => {
-            format!("the audit log of {by} took too long to record the command")
+            format!("the audit log of {writer} took too long to record the command")
         }
         Some(
             WithheldReason::BudgetSpent
@@ -297,18 +315,17 @@ pub(in super::super) fn withheld_reason(held: &TypedRecord<'_, Withheld>) -> Str
             | WithheldReason::WithinFenceDelay
             | WithheldReason::Other,
         )
-        | None => held.reason_text.clone(),
+        | None => withheld.reason_text.clone(),
     }
 }
 
-/// The answers of the devices, or else the reason for the failure.
+/// Returns the answers of the fence devices, or else the reason for the failure.
 pub(in super::super) fn answers_or_failure(failed: &FenceFailed) -> String {
     if failed.device_answers.is_empty() { fence_failure(failed) } else { failed.device_answers.clone() }
 }
 
-/// A reason, with the answers of the devices until then.
-pub(in super::super) fn reason_with_device_answer(why: &str, said: &str) -> String {
-    format!("{why} ({said})")
+pub(in super::super) fn reason_with_device_answer(reason: &str, answer: &str) -> String {
+    format!("{reason} ({answer})")
 }
 
 pub(in super::super) fn device_answer(answered: &OrderAnswered) -> String {
@@ -323,18 +340,24 @@ pub(in super::super) fn repeated_failure(count: usize, last: &FenceFailed) -> St
 pub(in super::super) const NO_ANSWER_YET: &str = "no fence device has answered yet";
 pub(in super::super) const NO_ORDER_YET: &str = "no fence command has been sent yet";
 
-/// An alarm that stands beside it.
 pub(in super::super) fn alarm_with_start_time(alarm: &TypedRecord<'_, Alarm>) -> String {
     format!("{} (since {})", alarm.message, time_of_day(alarm.timed))
 }
 
-/// Who wanted it fenced; `decided` is what [`fence_decision`] says.
-pub(in super::super) fn fence_requested(decision: &TypedRecord<'_, FenceDecided>, decided: &str) -> String {
-    let at = decision.timed;
+/// Says who wanted the host fenced. `decision_text` comes from [`fence_decision`].
+pub(in super::super) fn fence_requested(
+    decision: &TypedRecord<'_, FenceDecided>,
+    decision_text: &str,
+) -> String {
+    let record = decision.timed;
     match &decision.reason {
-        Some(FenceReason::Operator { ordered_by: by, reason }) => {
-            let (by, writer) = (operator_name(by), at.writer());
-            format!("operator {by} asked {writer} to fence the host at {}: {reason}", time_of_day(at))
+        Some(FenceReason::Operator { ordered_by: operator, reason }) => {
+            let operator = operator_name(operator);
+            let writer = record.writer();
+            format!(
+                "operator {operator} asked {writer} to fence the host at {}: {reason}",
+                time_of_day(record)
+            )
         }
         Some(
             FenceReason::Unreachable { .. }
@@ -346,60 +369,65 @@ pub(in super::super) fn fence_requested(decision: &TypedRecord<'_, FenceDecided>
             | FenceReason::LostStorageWithoutDevice
             | FenceReason::Other,
         )
-        | None => format!("{decided} at {}", time_of_day(at)),
+        | None => format!("{decision_text} at {}", time_of_day(record)),
     }
 }
 
-pub(in super::super) fn self_fenced(host: &str, at: &TimedRecord, why: &str, quorum: &str) -> String {
-    format!("{host} killed its workloads at {}: {why}{quorum}", time_of_day(at))
+pub(in super::super) fn self_fenced(host: &str, record: &TimedRecord, reason: &str, quorum: &str) -> String {
+    format!("{host} killed its workloads at {}: {reason}{quorum}", time_of_day(record))
 }
 
-pub(in super::super) fn drained(host: &str, at: &TimedRecord, why: &str) -> String {
-    format!("{host} began to move its workloads to other hosts at {}: {why}", time_of_day(at))
+pub(in super::super) fn drained(host: &str, record: &TimedRecord, reason: &str) -> String {
+    format!("{host} began to move its workloads to other hosts at {}: {reason}", time_of_day(record))
 }
 
 pub(in super::super) fn no_quorum(
     host: &str,
-    from: &TimedRecord,
-    until: Option<i64>,
+    start: &TimedRecord,
+    end_ms: Option<i64>,
     quorum: &str,
 ) -> String {
-    match until {
-        Some(until) => {
+    match end_ms {
+        Some(end_ms) => {
             format!(
                 "{host} had no quorum from {} for {}{quorum}",
-                time_of_day(from),
-                format_precise_duration(until - from.time_ms)
+                time_of_day(start),
+                format_precise_duration(end_ms - start.time_ms)
             )
         }
-        None => format!("{host} has had no quorum since {}{quorum}", time_of_day(from)),
+        None => format!("{host} has had no quorum since {}{quorum}", time_of_day(start)),
     }
 }
 
-/// ` (it had 1 of 2 votes and had lost b)`.
-pub(in super::super) fn quorum_clause(quorum: Option<VoteState<'_>>, lost: &[&str]) -> String {
-    let quorum = quorum.map(|quorum| match quorum {
-        VoteState::JustStarted => "the host had just started".to_owned(),
-        VoteState::Counted { .. } => format!("it had {} votes", format_votes(&quorum)),
-    });
-    let lost = (!lost.is_empty()).then(|| format!("had lost {}", format_list(lost.iter().copied(), "")));
-    let told: Vec<String> = quorum.into_iter().chain(lost).collect();
-    if told.is_empty() { String::new() } else { format!(" ({})", told.join(" and ")) }
+/// Returns a parenthesis such as ` (it had 1 of 2 votes and had lost b)`, or an empty string if nothing is
+/// known.
+pub(in super::super) fn quorum_clause(votes: Option<VoteState<'_>>, lost_hosts: &[&str]) -> String {
+    let mut parts = Vec::new();
+    match votes {
+        Some(VoteState::JustStarted) => parts.push("the host had just started".to_owned()),
+        Some(votes @ VoteState::Counted(_)) => parts.push(format!("it had {} votes", format_votes(&votes))),
+        None => {}
+    }
+    if !lost_hosts.is_empty() {
+        parts.push(format!("had lost {}", format_list(lost_hosts.iter().copied(), "")));
+    }
+    if parts.is_empty() { String::new() } else { format!(" ({})", parts.join(" and ")) }
 }
 
-/// How another host lost it; `silent_ms`: for how long it had been unreachable, if it had.
-pub(in super::super) fn contact_lost(at: &TimedRecord, silent_ms: Option<i64>) -> String {
-    let by = at.writer();
+/// Says how the writer of `record` lost the host. `silent_ms` is `None` if the host dropped out without
+/// falling silent.
+pub(in super::super) fn contact_lost(record: &TimedRecord, silent_ms: Option<i64>) -> String {
+    let writer = record.writer();
     match silent_ms {
         Some(ms) => format!(
-            "at {}, {by} had been unable to reach the host for {}",
-            time_of_day(at),
+            "at {}, {writer} had been unable to reach the host for {}",
+            time_of_day(record),
             format_precise_duration(ms)
         ),
         None => {
             format!(
-                "{by} no longer counted the host as a member at {}, which is normal during a restart",
-                time_of_day(at)
+                "{writer} no longer counted the host as a member at {}, which is normal during a restart",
+                time_of_day(record)
             )
         }
     }
@@ -407,92 +435,105 @@ pub(in super::super) fn contact_lost(at: &TimedRecord, silent_ms: Option<i64>) -
 
 pub(in super::super) fn not_fenced_without_quorum(
     host: &str,
-    by: &str,
+    writer: &str,
     quorum: &VoteState<'_>,
-    ended: Option<&TimedRecord>,
+    self_fence: Option<&TimedRecord>,
 ) -> String {
-    let ended =
-        ended.map_or_else(String::new, |at| format!(", and killed its own workloads at {}", time_of_day(at)));
+    let self_fence = self_fence.map_or_else(String::new, |record| {
+        format!(", and killed its own workloads at {}", time_of_day(record))
+    });
     let quorum = match quorum {
-        VoteState::JustStarted => format!("{by} had just started"),
+        VoteState::JustStarted => format!("{writer} had just started"),
         VoteState::Counted { .. } => format!("{} votes", format_votes(quorum)),
     };
-    format!("{host} was NOT fenced by {by}, which had no quorum ({quorum}){ended}")
+    format!("{host} was NOT fenced by {writer}, which had no quorum ({quorum}){self_fence}")
 }
 
-pub(in super::super) fn returned_later(later: i64) -> String {
-    format!("the host was back {} later", format_precise_duration(later))
+pub(in super::super) fn returned_later(delay_ms: i64) -> String {
+    format!("the host was back {} later", format_precise_duration(delay_ms))
 }
 
-pub(in super::super) fn lost_without_decision(host: &str, seen: &str, by: &str) -> String {
+pub(in super::super) fn lost_without_decision(host: &str, loss_clause: &str, writer: &str) -> String {
     format!(
-        "{host} was lost: {seen}. The audit log of {by} has no decision to fence it. If another host is the coordinator, its audit log shows the decision. A host that is not off is fenced only after `fence_delay`"
+        "{host} was lost: {loss_clause}. The audit log of {writer} has no decision to fence it. If another host is the coordinator, its audit log shows the decision. A host that is not off is fenced only after `fence_delay`"
     )
 }
 
 pub(in super::super) fn order_refused(host: &str, request: &TypedRecord<'_, Operator>) -> String {
-    let TypedRecord { timed: at, record: Operator { ordered_by: by, order_description: asked, outcome, .. } } =
-        request;
+    let TypedRecord {
+        timed: record,
+        record: Operator { ordered_by: operator, order_description, outcome, .. },
+    } = request;
     format!(
-        "{host} was NOT touched: operator {} asked at {} to {asked}, {outcome}",
-        operator_name(by),
-        time_of_day(at)
+        "{host} was NOT touched: operator {} asked at {} to {order_description}, {outcome}",
+        operator_name(operator),
+        time_of_day(record)
     )
 }
 
 pub(in super::super) fn order_granted(request: &TypedRecord<'_, Operator>) -> String {
-    let TypedRecord { timed: at, record: Operator { ordered_by: by, order_description: asked, outcome, .. } } =
-        request;
-    format!("operator {} asked at {} to {asked}: {outcome}", operator_name(by), time_of_day(at))
-}
-
-pub(in super::super) fn action_withheld(host: &str, held: &TypedRecord<'_, Withheld>) -> String {
+    let TypedRecord {
+        timed: record,
+        record: Operator { ordered_by: operator, order_description, outcome, .. },
+    } = request;
     format!(
-        "{host}: at {}, this was NOT done: {}, because {}",
-        time_of_day(held.timed),
-        held.action,
-        held.reason_text
+        "operator {} asked at {} to {order_description}: {outcome}",
+        operator_name(operator),
+        time_of_day(record)
     )
 }
 
-pub(in super::super) fn ended_without_record(host: &str, before: &TimedRecord, at: &TimedRecord) -> String {
+pub(in super::super) fn action_withheld(host: &str, withheld: &TypedRecord<'_, Withheld>) -> String {
+    format!(
+        "{host}: at {}, this was NOT done: {}, because {}",
+        time_of_day(withheld.timed),
+        withheld.action,
+        withheld.reason_text
+    )
+}
+
+pub(in super::super) fn ended_without_record(
+    host: &str,
+    previous_record: &TimedRecord,
+    record: &TimedRecord,
+) -> String {
     format!(
         "{host} started again at {}. Its audit log ends at {} without a reason, so it lost its power, was reset or was fenced. The audit logs of the other hosts show which",
-        time_of_day(at),
-        time_of_day(before)
+        time_of_day(record),
+        time_of_day(previous_record)
     )
 }
 
 pub(in super::super) fn failed_probe(host: &str, failed: &FailedProbe<'_>) -> String {
-    let FailedProbe { record: at, probe, reason: why, ended_by: until } = failed;
-    match until {
-        Some(until) => {
+    let FailedProbe { record, probe, reason, ended_by } = failed;
+    match ended_by {
+        Some(ended_by) => {
             format!(
-                "nothing happened to {host}, but its probe {probe} failed at {} for {}: {why}",
-                time_of_day(at),
-                format_precise_duration(until.time_ms - at.time_ms)
+                "nothing happened to {host}, but its probe {probe} failed at {} for {}: {reason}",
+                time_of_day(record),
+                format_precise_duration(ended_by.time_ms - record.time_ms)
             )
         }
         None => {
             format!(
-                "nothing happened to {host}, but its probe {probe} has been failing since {}: {why}",
-                time_of_day(at)
+                "nothing happened to {host}, but its probe {probe} has been failing since {}: {reason}",
+                time_of_day(record)
             )
         }
     }
 }
 
-pub(in super::super) fn agent_restarted(host: &str, at: &TimedRecord) -> String {
+pub(in super::super) fn agent_restarted(host: &str, record: &TimedRecord) -> String {
     format!(
         "{host} was NOT fenced: its agent was restarted at {}, and its workloads kept running",
-        time_of_day(at)
+        time_of_day(record)
     )
 }
 
-pub(in super::super) fn alarm_only(host: &str, alarm: &TypedRecord<'_, Alarm>, stands: bool) -> String {
-    let over = if stands { "" } else { " (now over)" };
+pub(in super::super) fn alarm_only(host: &str, alarm: &TypedRecord<'_, Alarm>, is_active: bool) -> String {
+    let ended_note = if is_active { "" } else { " (now over)" };
     format!(
-        "nothing happened to {host}, but an alarm was raised at {}: {}{over}",
+        "nothing happened to {host}, but an alarm was raised at {}: {}{ended_note}",
         time_of_day(alarm.timed),
         alarm.message
     )
@@ -502,12 +543,12 @@ pub(in super::super) fn nothing_happened(host: &str) -> String {
     format!("nothing happened to {host}")
 }
 
-/// Other journals may tell of a fence that these do not.
-pub(in super::super) fn nothing_happened_since(host: &str, since: &str, told_by: &[String]) -> String {
-    let journals = if told_by.len() == 1 { "audit log" } else { "audit logs" };
+/// Names the journals that were read, because others may show a fence.
+pub(in super::super) fn nothing_happened_since(host: &str, since: &str, source_hosts: &[String]) -> String {
+    let journals = if source_hosts.len() == 1 { "audit log" } else { "audit logs" };
     format!(
         "nothing happened to {host} since {since}, according to the {journals} of {}. To include the audit logs of other hosts, use --journal",
-        told_by.join(", ")
+        source_hosts.join(", ")
     )
 }
 
@@ -515,22 +556,22 @@ pub(in super::super) fn no_records(host: &str) -> String {
     format!("nothing is known of {host}: the audit log is empty")
 }
 
-/// `lost`: what happened to a host that may run the workload, and that is not back.
+/// `lost` is the headline about a host that may be running the workload, and has not come back.
 pub(in super::super) fn workload_not_mentioned(
     name: &str,
-    told_by: &[String],
+    source_hosts: &[String],
     hosts: &[String],
     lost: Option<&str>,
 ) -> String {
     let lost = lost.map_or_else(String::new, |lost| format!(". One of them is lost. {lost}"));
-    let told_by = format_list(told_by.iter().map(String::as_str), "this host");
+    let source_hosts = format_list(source_hosts.iter().map(String::as_str), "this host");
     let hosts = format_list(hosts.iter().map(String::as_str), "no host");
     format!(
-        "nothing is known of workload {name} in the audit logs of: {told_by}. It may run on {hosts}{lost}"
+        "nothing is known of workload {name} in the audit logs of: {source_hosts}. It may run on {hosts}{lost}"
     )
 }
 
-pub(in super::super) fn unrelated_record(moment: &TimedRecord, text: &str) -> String {
-    let entry = &moment.line;
+pub(in super::super) fn unrelated_record(record: &TimedRecord, text: &str) -> String {
+    let entry = &record.line;
     format!("record {} of {} is not part of an incident: {text}", entry.number, entry.host)
 }

@@ -1,5 +1,7 @@
-//! Every word that `why` adds to the records: the first line, the time line, and what was not done. What happened is
-//! decided elsewhere, by types; here it only gets its sentence.
+//! The wording of incident reports.
+//!
+//! Other modules decide what happened, and pass the result here to be put into words. This file has the
+//! phrases that several parts of a report share. The sentence for each step of the timeline is in `records/`.
 
 pub(super) mod headline;
 pub(super) mod not_done;
@@ -13,8 +15,8 @@ use super::clocks::clamp_span_ms;
 use super::legacy_records::operator_name;
 use super::typed_record::{ExclusionOrder, VoteState};
 
-pub(super) fn last_contact(host: &str, by: &str) -> String {
-    format!("last contact between {by} and {host}")
+pub(super) fn last_contact(host: &str, observer: &str) -> String {
+    format!("last contact between {observer} and {host}")
 }
 
 pub(super) fn prior_problem(record: &str) -> String {
@@ -29,7 +31,7 @@ pub(super) fn fault_found_after_boot(host: &str, fault: &str) -> String {
     format!("after its boot, {host} reported: {fault}")
 }
 
-/// The order of an operator behind the drain or the maintenance of a host.
+/// Describes the operator's order behind a drain or a maintenance.
 pub(super) fn exclusion_order(order: &ExclusionOrder<'_>) -> String {
     match order {
         ExclusionOrder::Order(order) => operator_order(order),
@@ -39,27 +41,27 @@ pub(super) fn exclusion_order(order: &ExclusionOrder<'_>) -> String {
     }
 }
 
-/// An operator's order, with the operator's reason.
+/// Describes an operator's order, including the reason that the operator gave.
 pub(super) fn operator_order(order: &Operator) -> String {
     format!("operator {} asked: {}", operator_name(&order.ordered_by), order.order_description)
 }
 
-/// `14:03:22`.
-fn time_of_day(at: &TimedRecord) -> &str {
-    at.line.time.get(11..19).unwrap_or(&at.line.time)
+/// Returns the record's wall-clock time, such as `14:03:22`.
+fn time_of_day(record: &TimedRecord) -> &str {
+    record.line.time.get(11..19).unwrap_or(&record.line.time)
 }
 
-pub(super) fn format_list<'a>(names: impl IntoIterator<Item = &'a str>, none: &str) -> String {
+pub(super) fn format_list<'a>(names: impl IntoIterator<Item = &'a str>, if_empty: &str) -> String {
     let names: Vec<&str> = names.into_iter().collect();
-    if names.is_empty() { none.to_owned() } else { names.join(", ") }
+    if names.is_empty() { if_empty.to_owned() } else { names.join(", ") }
 }
 
-/// `2 of 3 and the witness`.
+/// Formats a vote count, such as `2 of 3 and the witness`.
 pub(super) fn format_votes(votes: &VoteState<'_>) -> String {
     let VoteState::Counted(quorum) = votes else { return "none yet".to_owned() };
     let witness = if quorum.has_witness_vote { " and the witness" } else { "" };
     match quorum.electorate_size {
-        Some(counted) => format!("{} of {counted}{witness}", quorum.votes.len()),
+        Some(electorate_size) => format!("{} of {electorate_size}{witness}", quorum.votes.len()),
         None => format!("{}{witness}", quorum.needed_votes_text),
     }
 }
@@ -68,7 +70,7 @@ pub(super) fn not_healthy(failed_probes: &[String]) -> String {
     format!("not healthy: {}", failed_probes.join(", "))
 }
 
-/// Why a host is to be fenced.
+/// Describes why a host is to be fenced.
 pub(super) fn fence_reason(decision: &FenceDecided) -> String {
     let Some(reason) = &decision.reason else { return decision.reason_text.clone() };
     match reason {
@@ -91,8 +93,8 @@ pub(super) fn fence_reason(decision: &FenceDecided) -> String {
             )
         }
         FenceReason::PartlyConnected => "some members could not reach the host".to_owned(),
-        FenceReason::Operator { ordered_by: by, reason } => {
-            format!("operator {} ordered the fence: {reason}", operator_name(by))
+        FenceReason::Operator { ordered_by, reason } => {
+            format!("operator {} ordered the fence: {reason}", operator_name(ordered_by))
         }
         FenceReason::LostStorage | FenceReason::LostStorageWithoutDevice | FenceReason::Other => {
             decision.reason_text.clone()
@@ -100,17 +102,17 @@ pub(super) fn fence_reason(decision: &FenceDecided) -> String {
     }
 }
 
-/// Why a run through the devices came to no proof.
+/// Describes why a fence attempt produced no proof.
 pub(super) fn fence_failure(failed: &FenceFailed) -> String {
-    let why = match failed.reason_code {
+    let reason = match failed.reason_code {
         Some(FenceFailure::NotConfirmed) => "no fence device confirmed the fence",
         Some(FenceFailure::TimedOut) => "no fence device confirmed the fence in time",
         Some(FenceFailure::NoDevice) => "no fence device can be used",
         Some(FenceFailure::Other) | None => &failed.reason,
     };
     if failed.device_answers.is_empty() {
-        why.to_owned()
+        reason.to_owned()
     } else {
-        format!("{why} ({})", failed.device_answers)
+        format!("{reason} ({})", failed.device_answers)
     }
 }

@@ -1,4 +1,4 @@
-//! The sentences about actions that were not done.
+//! The sentences about actions that were not taken.
 
 use palisade_core::record::{Alarm, ClaimDropped, Operator, Quorum, Withheld};
 
@@ -6,8 +6,8 @@ use super::super::legacy_records::operator_name;
 use super::super::typed_record::{TypedRecord, VoteState};
 use super::format_votes;
 
-pub(in super::super) fn withheld(held: &TypedRecord<'_, Withheld>) -> String {
-    format!("{}: {}", held.action, held.reason_text)
+pub(in super::super) fn withheld(withheld: &TypedRecord<'_, Withheld>) -> String {
+    format!("{}: {}", withheld.action, withheld.reason_text)
 }
 
 pub(in super::super) fn order_refused(request: &TypedRecord<'_, Operator>) -> String {
@@ -44,12 +44,13 @@ pub(in super::super) fn isolation_is_no_death_proof(host: &str) -> String {
 }
 
 pub(in super::super) fn no_quorum(host: &str, quorum: &TypedRecord<'_, Quorum>) -> String {
-    let (by, votes) = (quorum.timed.writer(), format_votes(&VoteState::Counted(quorum.record)));
+    let observer = quorum.timed.writer();
+    let votes = format_votes(&VoteState::Counted(quorum.record));
     format!(
-        "fencing {host}: {by} had no quorum ({votes} votes), and only hosts with a quorum fence other hosts"
+        "fencing {host}: {observer} had no quorum ({votes} votes), and only hosts with a quorum fence other hosts"
     )
 }
 
-pub(in super::super) fn with_repeat_count(text: &str, times: usize) -> String {
-    if times > 1 { format!("{text} ({times} times)") } else { text.to_owned() }
+pub(in super::super) fn with_repeat_count(text: &str, count: usize) -> String {
+    if count > 1 { format!("{text} ({count} times)") } else { text.to_owned() }
 }

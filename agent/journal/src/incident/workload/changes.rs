@@ -1,7 +1,9 @@
-//! Which records of a workload belong together: from the first sign that the workload stops, fails, starts or waits, until it runs again
-//! or is to stay stopped. Such a change is told as one answer.
+//! Groups the records of one workload into changes.
 //!
-//! Never: looks at what happened to hosts. Why a host gave the workload up is found in the incidents of that host.
+//! A *change* runs from the first sign that the workload stops, fails, starts or waits, until it runs again
+//! or is meant to stay stopped. Each change gets one report.
+//!
+//! This module ignores what happened to hosts. `reason` looks that up if it explains a change.
 
 use std::collections::BTreeSet;
 
@@ -14,266 +16,338 @@ use super::super::TimedRecord;
 use super::super::grouping::AFTERMATH_MS;
 use super::super::typed_record::TypedRecord;
 
-/// An order and what it leads to at once are recorded within this time, sometimes the order last.
-const AT_ONCE_MS: i64 = 1_000;
-/// A host begins to start a workload so soon after an operator has ordered it. A later start has another reason.
-const OBEYED_MS: i64 = 5_000;
+/// An order and its immediate effect are recorded within this time, in either sequence.
+const ORDER_EFFECT_MS: i64 = 1_000;
+/// A host begins an ordered start within this time. A later start has another cause.
+const START_AFTER_ORDER_MS: i64 = 5_000;
 
 /// These orders and alarms neither stop nor start a workload, so they belong to no change.
-const LEFT_ALONE: [Option<OrderKind>; 2] = [Some(OrderKind::Unmanage), Some(OrderKind::Manage)];
-const LEFT_ALONE_ALARMS: [Option<AlarmCode>; 2] =
+const IGNORED_ORDERS: [Option<OrderKind>; 2] = [Some(OrderKind::Unmanage), Some(OrderKind::Manage)];
+const IGNORED_ALARMS: [Option<AlarmCode>; 2] =
     [Some(AlarmCode::WorkloadUnmanaged), Some(AlarmCode::UnmanagedOverdue)];
 
 /// Something that happened to a workload.
 #[derive(Clone, Debug)]
 pub(super) struct WorkloadChange {
-    /// Places among the moments, oldest first.
+    /// Indices into the merged records, oldest first.
     pub(super) record_indices: Vec<usize>,
-    /// The host where the workload ran before, where a record tells.
+    /// The host that ran the workload before the change, if a record shows it.
     pub(super) previous_host: Option<String>,
-    /// Something was done with the workload, or an alarm about it stands. Otherwise, an order was refused, or an alarm is over.
+    /// Whether something was done to the workload, or an alarm about it is still active. False for a refused
+    /// order, or an alarm that has ended.
     pub(super) is_serious: bool,
 }
 
 impl WorkloadChange {
-    /// The place of its first record.
+    /// The index of the change's first record.
     pub(super) fn start_index(&self) -> usize {
         self.record_indices.first().copied().unwrap_or(0)
     }
 }
 
-/// The meaning of one record for the workload.
+/// What one record means for the workload.
 #[derive(Clone, Copy)]
-enum Sign {
+enum WorkloadEvent {
     /// An operator's order was accepted.
     Ordered,
     /// An operator's order was refused.
     Refused,
-    /// Operators have stopped the workload, or let it run again.
-    Wanted,
-    /// Its host is to stop it.
-    Stops,
-    /// It failed. `again`: soon after an earlier failure.
-    Fails { again: bool },
-    /// It has stopped.
+    /// The workload was added to the operators' list of stopped workloads, or removed from it.
+    DesiredStateChanged,
+    /// The workload's host has begun to stop it.
+    Stopping,
+    /// The workload has failed. `is_repeat` means that it also failed shortly before.
+    Failed {
+        is_repeat: bool,
+    },
     Stopped,
-    /// A host is chosen or prepares to start it.
-    Starts,
-    /// It runs.
-    Runs,
-    /// It ran all the time, and the agent is new.
-    Found,
-    /// It answers its checks.
-    Answers,
-    /// An alarm about it. `down`: it runs nowhere.
-    Alarm { down: bool },
-    /// The alarm is over.
+    /// A host has been chosen for the workload, or is preparing to start it.
+    Starting,
+    Running,
+    /// A restarted agent has found the workload still running.
+    FoundByNewAgent,
+    ChecksPass,
+    /// An alarm about the workload. `is_down` means that the workload runs nowhere.
+    Alarm {
+        is_down: bool,
+    },
+    /// An alarm about the workload has ended.
     Cleared,
 }
 
-/// Every change of the workload, oldest first.
-pub(super) fn find_changes(moments: &[TimedRecord], name: &str) -> Vec<WorkloadChange> {
-    let mut finder =
-        Finder { moments, name, desired: (0, false), runs_on: None, open: None, done: Vec::new() };
-    for (at, moment) in moments.iter().enumerate() {
-        if let Some(sign) = finder.sign(moment) {
-            finder.take(at, moment, sign);
+/// Returns every change of the workload, oldest first.
+pub(super) fn find_changes(records: &[TimedRecord], name: &str) -> Vec<WorkloadChange> {
+    let mut finder = ChangeFinder {
+        records,
+        name,
+        desired_version: 0,
+        is_stopped_by_operator: false,
+        current_host: None,
+        open: None,
+        finished: Vec::new(),
+    };
+    for (index, record) in records.iter().enumerate() {
+        if let Some(event) = finder.classify(record) {
+            finder.push_record(index, record, event);
         }
     }
-    finder.done.extend(finder.open.take().map(|open| open.change));
-    finder.done
+    finder.close();
+    finder.finished
 }
 
-struct Finder<'a> {
-    moments: &'a [TimedRecord],
+struct ChangeFinder<'a> {
+    records: &'a [TimedRecord],
     name: &'a str,
-    /// The newest version of what operators want, and whether the workload is to stay stopped.
-    desired: (u64, bool),
-    /// The host that runs it, or was chosen to.
-    runs_on: Option<&'a str>,
-    open: Option<Open<'a>>,
-    done: Vec<WorkloadChange>,
+    /// The newest version of the operators' list of stopped workloads.
+    desired_version: u64,
+    /// Whether that list contains this workload.
+    is_stopped_by_operator: bool,
+    /// The host that runs the workload, or has been chosen to.
+    current_host: Option<&'a str>,
+    open: Option<OpenChange<'a>>,
+    finished: Vec<WorkloadChange>,
 }
 
-struct Open<'a> {
+/// The most recent change, to which records can still be added.
+struct OpenChange<'a> {
     change: WorkloadChange,
-    began: i64,
-    /// Since when the workload runs again, or stays stopped.
-    over: Option<i64>,
-    /// Until when a host is expected to start it.
-    awaited: Option<i64>,
-    /// The host that it has left, and that does not start it again for the same reason.
-    left: Option<&'a str>,
-    ordered: bool,
-    failed: bool,
-    /// The hosts that are stopping it.
-    stopping: BTreeSet<&'a str>,
+    began_ms: i64,
+    /// Since when the workload has been running again, or is meant to stay stopped.
+    ended_ms: Option<i64>,
+    /// If nothing happens by this time, later records begin a new change.
+    deadline_ms: Option<i64>,
+    /// The host that stopped the workload on purpose. A start on that host belongs to a new change.
+    vacated_host: Option<&'a str>,
+    has_order: bool,
+    has_failed: bool,
+    stopping_hosts: BTreeSet<&'a str>,
 }
 
-impl Open<'_> {
-    fn goes_on(&self, now: i64) -> bool {
-        self.over.is_none() && self.awaited.is_none_or(|until| now <= until)
+impl OpenChange<'_> {
+    fn is_in_progress(&self, now_ms: i64) -> bool {
+        self.ended_ms.is_none() && self.deadline_ms.is_none_or(|deadline_ms| now_ms <= deadline_ms)
     }
 }
 
-impl<'a> Finder<'a> {
+impl<'a> ChangeFinder<'a> {
     fn is_about(&self, name: Option<&String>) -> bool {
         name.is_some_and(|name| name == self.name)
     }
 
-    fn sign(&mut self, moment: &TimedRecord) -> Option<Sign> {
-        let event = moment.event.as_ref()?;
-        if let Some(Desired { version, stopped, .. }) = event.as_kind() {
-            let stays = stopped.iter().any(|workload| workload.name == self.name);
-            let (known, stayed) = self.desired;
-            // The other hosts record the same version later.
-            if *version <= known {
-                return None;
-            }
-            self.desired = (*version, stays);
-            return (stays != stayed).then_some(Sign::Wanted);
+    /// Returns what `record` means for the workload, or `None` if it is irrelevant.
+    fn classify(&mut self, record: &TimedRecord) -> Option<WorkloadEvent> {
+        let event = record.event.as_ref()?;
+        if let Some(desired) = event.as_kind() {
+            return self.classify_desired_state(desired);
         }
-        if let Some(order) = TypedRecord::<Operator>::from_record(moment) {
-            // Of the steps of a restart or a reload, only the restart of the primary stops the workload.
-            let stops =
-                order.order == Some(OrderKind::RestartReplica) && self.runs_on == Some(moment.writer());
-            if (order.order.is_some_and(OrderKind::is_replica_task) && !stops)
-                || LEFT_ALONE.contains(&order.order)
-            {
-                return None;
-            }
-            let sign = if order.refusal.is_some() { Sign::Refused } else { Sign::Ordered };
-            return self.is_about(order.subject.workload.as_ref()).then_some(sign);
+        if let Some(order) = event.as_kind() {
+            return self.classify_order(order, record.writer());
         }
-        if let Some(Alarm { code, subject: about, .. }) = event.as_kind() {
-            let down = matches!(code, Some(AlarmCode::RunsNowhere | AlarmCode::WorkloadHeldBack));
-            let counts = self.is_about(about.workload.as_ref()) && !LEFT_ALONE_ALARMS.contains(code);
-            return counts.then_some(Sign::Alarm { down });
+        if let Some(Alarm { code, subject, .. }) = event.as_kind() {
+            let is_down = matches!(code, Some(AlarmCode::RunsNowhere | AlarmCode::WorkloadHeldBack));
+            let is_relevant = self.is_about(subject.workload.as_ref()) && !IGNORED_ALARMS.contains(code);
+            return if is_relevant { Some(WorkloadEvent::Alarm { is_down }) } else { None };
         }
-        if let Some(AlarmCleared { code, subject: about, .. }) = event.as_kind() {
-            let counts = self.is_about(about.workload.as_ref()) && !LEFT_ALONE_ALARMS.contains(code);
-            return counts.then_some(Sign::Cleared);
+        if let Some(AlarmCleared { code, subject, .. }) = event.as_kind() {
+            let is_relevant = self.is_about(subject.workload.as_ref()) && !IGNORED_ALARMS.contains(code);
+            return if is_relevant { Some(WorkloadEvent::Cleared) } else { None };
         }
-        event.workload().filter(|workload| workload.name == self.name)?;
-        if matches!(event, Event::Replicas(_)) {
+
+        if event.workload()?.name != self.name || matches!(event, Event::Replicas(_)) {
             return None;
         }
-        let Event::Workload(Workload { state, reason, .. }) = event else { return Some(Sign::Starts) };
+        let Event::Workload(Workload { state, reason, .. }) = event else {
+            return Some(WorkloadEvent::Starting);
+        };
         Some(match (state, reason) {
-            (_, Some(WorkloadChangeReason::AlreadyRunning)) => Sign::Found,
-            (_, Some(WorkloadChangeReason::ChecksPass)) => Sign::Answers,
-            (WorkloadState::Starting, _) => Sign::Starts,
-            (WorkloadState::Running, _) => Sign::Runs,
-            (WorkloadState::Stopping, _) => Sign::Stops,
-            (WorkloadState::Stopped, _) => Sign::Stopped,
-            (WorkloadState::Failed, reason) => {
-                Sign::Fails { again: matches!(reason, Some(WorkloadChangeReason::Failed { count: 2.. })) }
-            }
+            (_, Some(WorkloadChangeReason::AlreadyRunning)) => WorkloadEvent::FoundByNewAgent,
+            (_, Some(WorkloadChangeReason::ChecksPass)) => WorkloadEvent::ChecksPass,
+            (WorkloadState::Starting, _) => WorkloadEvent::Starting,
+            (WorkloadState::Running, _) => WorkloadEvent::Running,
+            (WorkloadState::Stopping, _) => WorkloadEvent::Stopping,
+            (WorkloadState::Stopped, _) => WorkloadEvent::Stopped,
+            (WorkloadState::Failed, reason) => WorkloadEvent::Failed {
+                is_repeat: matches!(reason, Some(WorkloadChangeReason::Failed { count: 2.. })),
+            },
         })
     }
 
-    fn take(&mut self, at: usize, moment: &'a TimedRecord, sign: Sign) {
-        let (now, writer) = (moment.time_ms, moment.writer());
-        if !self.joins(moment, sign) {
-            self.done.extend(self.open.take().map(|open| open.change));
+    fn classify_desired_state(&mut self, desired: &Desired) -> Option<WorkloadEvent> {
+        // Every host records each version, and only the first record counts.
+        if desired.version <= self.desired_version {
+            return None;
         }
-        let from = self.runs_on;
-        let open = self.open.get_or_insert_with(|| Open {
+        self.desired_version = desired.version;
+
+        let is_stopped = desired.stopped.iter().any(|workload| workload.name == self.name);
+        if is_stopped == self.is_stopped_by_operator {
+            return None;
+        }
+        self.is_stopped_by_operator = is_stopped;
+        Some(WorkloadEvent::DesiredStateChanged)
+    }
+
+    fn classify_order(&self, order: &Operator, writer: &str) -> Option<WorkloadEvent> {
+        // Among the tasks for replicas, only a restart of the primary interrupts the workload.
+        let restarts_primary =
+            order.order == Some(OrderKind::RestartReplica) && self.current_host == Some(writer);
+        let is_harmless_task = order.order.is_some_and(OrderKind::is_replica_task) && !restarts_primary;
+        if is_harmless_task
+            || IGNORED_ORDERS.contains(&order.order)
+            || !self.is_about(order.subject.workload.as_ref())
+        {
+            return None;
+        }
+        Some(if order.refusal.is_some() { WorkloadEvent::Refused } else { WorkloadEvent::Ordered })
+    }
+
+    fn close(&mut self) {
+        self.finished.extend(self.open.take().map(|open| open.change));
+    }
+
+    /// See [`WorkloadChange::is_serious`].
+    fn is_serious(&self, record: &TimedRecord, event: WorkloadEvent) -> bool {
+        match event {
+            WorkloadEvent::Refused
+            | WorkloadEvent::FoundByNewAgent
+            | WorkloadEvent::ChecksPass
+            | WorkloadEvent::Cleared => false,
+            WorkloadEvent::Alarm { .. } => TypedRecord::<Alarm>::from_record(record)
+                .is_some_and(|alarm| alarm.is_still_active(self.records)),
+            WorkloadEvent::Ordered
+            | WorkloadEvent::DesiredStateChanged
+            | WorkloadEvent::Stopping
+            | WorkloadEvent::Failed { .. }
+            | WorkloadEvent::Stopped
+            | WorkloadEvent::Starting
+            | WorkloadEvent::Running => true,
+        }
+    }
+
+    /// Adds the record to the open change or to a new one, and updates the state of that change.
+    fn push_record(&mut self, index: usize, record: &'a TimedRecord, event: WorkloadEvent) {
+        let now_ms = record.time_ms;
+        let writer = record.writer();
+        let is_serious = self.is_serious(record, event);
+        let is_elsewhere = self.is_elsewhere(writer);
+        if !self.joins_open_change(record, event) {
+            self.close();
+        }
+
+        let open = self.open.get_or_insert_with(|| OpenChange {
             change: WorkloadChange {
                 record_indices: Vec::new(),
-                previous_host: from.map(str::to_owned),
+                previous_host: self.current_host.map(str::to_owned),
                 is_serious: false,
             },
-            began: now,
-            over: None,
-            awaited: None,
-            left: None,
-            ordered: false,
-            failed: false,
-            stopping: BTreeSet::new(),
+            began_ms: now_ms,
+            ended_ms: None,
+            deadline_ms: None,
+            vacated_host: None,
+            has_order: false,
+            has_failed: false,
+            stopping_hosts: BTreeSet::new(),
         });
-        open.change.record_indices.push(at);
-        open.change.is_serious |= match sign {
-            Sign::Refused | Sign::Found | Sign::Answers | Sign::Cleared => false,
-            Sign::Alarm { .. } => TypedRecord::<Alarm>::from_record(moment)
-                .is_some_and(|alarm| alarm.is_still_active(self.moments)),
-            Sign::Ordered
-            | Sign::Wanted
-            | Sign::Stops
-            | Sign::Fails { .. }
-            | Sign::Stopped
-            | Sign::Starts
-            | Sign::Runs => true,
-        };
-        match sign {
-            Sign::Ordered => {
-                open.ordered = true;
-                open.awaited = open.stopping.is_empty().then_some(now + OBEYED_MS);
+        open.change.record_indices.push(index);
+        open.change.is_serious |= is_serious;
+
+        match event {
+            WorkloadEvent::Ordered => {
+                open.has_order = true;
+                open.deadline_ms =
+                    if open.stopping_hosts.is_empty() { Some(now_ms + START_AFTER_ORDER_MS) } else { None };
             }
-            Sign::Wanted => {
-                open.awaited = Some(now + OBEYED_MS);
-                self.runs_on = self.runs_on.filter(|_| !self.desired.1);
-            }
-            Sign::Stops => {
-                open.stopping.insert(writer);
-                open.awaited = None;
-            }
-            Sign::Fails { .. } if self.runs_on.is_some_and(|on| on != writer) => {}
-            Sign::Fails { .. } => (open.failed, open.over, open.awaited) = (true, None, None),
-            Sign::Stopped => {
-                let was_told = open.stopping.remove(writer);
-                open.left = Some(writer).filter(|_| was_told && !open.failed);
-                open.awaited = Some(now + AFTERMATH_MS);
-                open.over = open.over.or(self.desired.1.then_some(now));
-                self.runs_on = self.runs_on.filter(|on| *on != writer);
-            }
-            Sign::Starts => {
-                open.awaited = None;
-                if let Some(Placed { host: on, .. }) = moment.event.as_ref().and_then(Event::as_kind) {
-                    self.runs_on = Some(&on.host);
-                    // Whether another host starts it is in the journal of that host.
-                    open.awaited = (on.host != writer).then_some(now + AFTERMATH_MS);
+            WorkloadEvent::DesiredStateChanged => {
+                open.deadline_ms = Some(now_ms + START_AFTER_ORDER_MS);
+                if self.is_stopped_by_operator {
+                    self.current_host = None;
                 }
             }
-            Sign::Alarm { down: true } => (open.over, open.awaited, open.left) = (None, None, None),
-            Sign::Runs | Sign::Found => (open.over, self.runs_on) = (Some(now), Some(writer)),
-            // Alone, this changes nothing.
-            Sign::Refused | Sign::Alarm { down: false } | Sign::Cleared
-                if open.change.record_indices.len() == 1 =>
-            {
-                open.over = Some(now);
+            WorkloadEvent::Stopping => {
+                open.stopping_hosts.insert(writer);
+                open.deadline_ms = None;
             }
-            Sign::Refused | Sign::Alarm { down: false } | Sign::Cleared | Sign::Answers => {}
+            WorkloadEvent::Failed { .. } if is_elsewhere => {}
+            WorkloadEvent::Failed { .. } => {
+                open.has_failed = true;
+                open.ended_ms = None;
+                open.deadline_ms = None;
+            }
+            WorkloadEvent::Stopped => {
+                let was_stopping = open.stopping_hosts.remove(writer);
+                open.vacated_host = if was_stopping && !open.has_failed { Some(writer) } else { None };
+                open.deadline_ms = Some(now_ms + AFTERMATH_MS);
+                if self.is_stopped_by_operator {
+                    open.ended_ms.get_or_insert(now_ms);
+                }
+                if self.current_host == Some(writer) {
+                    self.current_host = None;
+                }
+            }
+            WorkloadEvent::Starting => {
+                open.deadline_ms = None;
+                if let Some(host) = placed_host(record) {
+                    self.current_host = Some(host);
+                    // The start on another host is in that host's journal, which may be missing.
+                    if host != writer {
+                        open.deadline_ms = Some(now_ms + AFTERMATH_MS);
+                    }
+                }
+            }
+            WorkloadEvent::Alarm { is_down: true } => {
+                open.ended_ms = None;
+                open.deadline_ms = None;
+                open.vacated_host = None;
+            }
+            WorkloadEvent::Running | WorkloadEvent::FoundByNewAgent => {
+                open.ended_ms = Some(now_ms);
+                self.current_host = Some(writer);
+            }
+            WorkloadEvent::Refused | WorkloadEvent::Alarm { is_down: false } | WorkloadEvent::Cleared => {
+                // These do not affect the workload, so a change that begins with one is over at once.
+                if open.change.record_indices.len() == 1 {
+                    open.ended_ms = Some(now_ms);
+                }
+            }
+            WorkloadEvent::ChecksPass => {}
         }
     }
 
-    /// Whether another host already runs the workload. A workload runs on one host at a time, so if a host reports its end after that, their
-    /// clocks differ, or the workload was migrated live.
+    /// Whether a host other than `writer` already runs the workload. If `writer` reports a stop or a failure
+    /// after that, then the clocks differ or the workload was migrated live.
     fn is_elsewhere(&self, writer: &str) -> bool {
-        self.runs_on.is_some_and(|on| on != writer)
+        self.current_host.is_some_and(|host| host != writer)
     }
 
-    /// Whether the record belongs to the present change.
-    fn joins(&self, moment: &TimedRecord, sign: Sign) -> bool {
+    fn joins_open_change(&self, record: &TimedRecord, event: WorkloadEvent) -> bool {
         let Some(open) = &self.open else { return false };
-        let (now, writer) = (moment.time_ms, moment.writer());
-        let (goes_on, at_once) = (open.goes_on(now), now - open.began <= AT_ONCE_MS);
-        match sign {
-            Sign::Ordered => at_once && !open.ordered,
-            Sign::Wanted => false,
-            Sign::Stops => goes_on || self.is_elsewhere(writer),
-            Sign::Fails { again } => goes_on || (again && open.failed) || self.is_elsewhere(writer),
-            Sign::Stopped => goes_on || open.stopping.contains(writer),
-            Sign::Starts | Sign::Runs => {
-                let placed = moment
-                    .event
-                    .as_ref()
-                    .and_then(Event::as_kind)
-                    .map(|placed: &Placed| placed.host.host.as_str());
-                goes_on && open.left != Some(placed.unwrap_or(writer))
+        let now_ms = record.time_ms;
+        let writer = record.writer();
+        let is_in_progress = open.is_in_progress(now_ms);
+        match event {
+            WorkloadEvent::Ordered => now_ms - open.began_ms <= ORDER_EFFECT_MS && !open.has_order,
+            WorkloadEvent::DesiredStateChanged => false,
+            WorkloadEvent::Stopping => is_in_progress || self.is_elsewhere(writer),
+            WorkloadEvent::Failed { is_repeat } => {
+                is_in_progress || (is_repeat && open.has_failed) || self.is_elsewhere(writer)
             }
-            Sign::Alarm { .. } => goes_on || open.over.is_some_and(|over| now - over <= AFTERMATH_MS),
-            Sign::Refused | Sign::Found | Sign::Answers | Sign::Cleared => true,
+            WorkloadEvent::Stopped => is_in_progress || open.stopping_hosts.contains(writer),
+            WorkloadEvent::Starting | WorkloadEvent::Running => {
+                is_in_progress && open.vacated_host != Some(placed_host(record).unwrap_or(writer))
+            }
+            WorkloadEvent::Alarm { .. } => {
+                is_in_progress || open.ended_ms.is_some_and(|ended_ms| now_ms - ended_ms <= AFTERMATH_MS)
+            }
+            WorkloadEvent::Refused
+            | WorkloadEvent::FoundByNewAgent
+            | WorkloadEvent::ChecksPass
+            | WorkloadEvent::Cleared => true,
         }
     }
+}
+
+/// If `record` is a placement, returns the chosen host.
+fn placed_host(record: &TimedRecord) -> Option<&str> {
+    let placed: &Placed = record.event.as_ref()?.as_kind()?;
+    Some(&placed.host.host)
 }

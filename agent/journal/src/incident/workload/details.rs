@@ -1,4 +1,4 @@
-//! The course of a change: the host that the workload left, and where it is at the end.
+//! Extracts the facts of one workload change: which host the workload left, and where it ended up.
 
 use palisade_core::record::{
     Alarm, AlarmCode, Desired, Placed, Record, Workload, WorkloadChangeReason, WorkloadState,
@@ -8,49 +8,52 @@ use super::super::TimedRecord;
 use super::super::typed_record::TypedRecord;
 use super::changes::WorkloadChange;
 
-/// What a change consists of.
+/// The records of one change, with queries about them.
 pub(in super::super) struct ChangeDetails<'a> {
     pub(in super::super) workload: &'a str,
     /// The host where the workload ran before.
     pub(in super::super) previous_host: Option<&'a str>,
     pub(super) all_records: &'a [TimedRecord],
     pub(super) records: Vec<&'a TimedRecord>,
-    /// The first record, and its place.
     pub(in super::super) first_record: &'a TimedRecord,
     pub(super) start_index: usize,
 }
 
 /// Where the workload is at the end of the change.
 pub(in super::super) enum FinalState<'a> {
-    /// It runs. `is_answering`: what its checks say, if it has any.
+    /// The workload runs. `is_answering` tells whether it has passed its checks, and is `None` if it has
+    /// none.
     Runs { record: &'a TimedRecord, is_answering: Option<bool> },
-    /// A host is to run it.
+    /// A host has been chosen, but no record shows the start.
     Placed { host: &'a str },
-    /// Operators have stopped it.
+    /// An operator has stopped the workload.
     Stopped,
-    /// It runs nowhere, or does not serve.
+    /// The workload runs nowhere, or fails its checks.
     Down(TypedRecord<'a, Alarm>),
-    /// It has left its host, and no record tells more.
+    /// No record shows where the workload is.
     Unknown,
 }
 
 impl<'a> ChangeDetails<'a> {
-    /// `None`: the change has no record.
+    /// Returns `None` if the change has no records.
     pub(super) fn new(all: &'a [TimedRecord], change: &'a WorkloadChange, name: &'a str) -> Option<Self> {
-        let moments: Vec<&TimedRecord> = change.record_indices.iter().filter_map(|at| all.get(*at)).collect();
-        let (first, began) = (*moments.first()?, *change.record_indices.first()?);
-        let course = Self {
+        let records: Vec<&TimedRecord> =
+            change.record_indices.iter().filter_map(|index| all.get(*index)).collect();
+        let first = *records.first()?;
+        let start_index = *change.record_indices.first()?;
+        let details = Self {
             workload: name,
             previous_host: change.previous_host.as_deref(),
             all_records: all,
-            records: moments,
+            records,
             first_record: first,
-            start_index: began,
+            start_index,
         };
-        // The host that stops it knows best.
-        let left = course.records_of_kind::<Workload>().find(|one| one.state == WorkloadState::Stopping);
-        let from = left.or(course.failures().next()).map(|one| one.timed.writer());
-        Some(Self { previous_host: from.or(course.previous_host), ..course })
+        // A record of the stop or the failure is the best evidence of where the workload ran.
+        let stop =
+            details.records_of_kind::<Workload>().find(|update| update.state == WorkloadState::Stopping);
+        let stopping_host = stop.or(details.failures().next()).map(|update| update.timed.writer());
+        Some(Self { previous_host: stopping_host.or(details.previous_host), ..details })
     }
 
     pub(super) fn records_of_kind<R: Record>(
@@ -60,7 +63,7 @@ impl<'a> ChangeDetails<'a> {
     }
 
     pub(super) fn failures(&self) -> impl DoubleEndedIterator<Item = TypedRecord<'a, Workload>> {
-        self.records_of_kind::<Workload>().filter(|one| one.state == WorkloadState::Failed)
+        self.records_of_kind::<Workload>().filter(|update| update.state == WorkloadState::Failed)
     }
 
     /// The host that the change is mostly about.
@@ -74,36 +77,20 @@ impl<'a> ChangeDetails<'a> {
     }
 
     pub(in super::super) fn final_state(&self) -> FinalState<'a> {
-        let wanted = self.records_of_kind::<Desired>().next_back();
-        if wanted.is_some_and(|wanted| wanted.stopped.iter().any(|one| one.name == self.workload)) {
+        let desired = self.records_of_kind::<Desired>().next_back();
+        if desired
+            .is_some_and(|desired| desired.stopped.iter().any(|workload| workload.name == self.workload))
+        {
             return FinalState::Stopped;
         }
-        let harms = [AlarmCode::RunsNowhere, AlarmCode::WorkloadHeldBack, AlarmCode::CheckFailed].map(Some);
-        let alarms = || {
-            self.records_of_kind::<Alarm>()
-                .filter(|alarm| harms.contains(&alarm.code) && alarm.is_still_active(self.all_records))
-        };
-        // Why it is held back says more than that it runs nowhere.
-        let held_back = alarms().find(|alarm| alarm.code == Some(AlarmCode::WorkloadHeldBack));
-        if let Some(alarm) = held_back.or(alarms().next_back()) {
+        if let Some(alarm) = self.active_outage_alarm() {
             return FinalState::Down(alarm);
         }
-        let runs = self.records_of_kind::<Workload>().rfind(|one| {
-            one.state == WorkloadState::Running && one.reason != Some(WorkloadChangeReason::ChecksPass)
-        });
-        // Another host may have stopped it later, by its own clock.
-        let ended = |run: &TypedRecord<'a, Workload>| {
-            self.records_of_kind::<Workload>()
-                .rev()
-                .take_while(|one| !std::ptr::eq(one.timed, run.timed))
-                .any(|one| {
-                    one.timed.writer() == run.timed.writer() && !matches!(one.state, WorkloadState::Running)
-                })
-        };
-        if let Some(run) = runs.filter(|run| !ended(run)) {
-            let answered = self.first_answer_after_start(run.timed).is_some();
-            let answers = (run.reason == Some(WorkloadChangeReason::ChecksPending)).then_some(answered);
-            return FinalState::Runs { record: run.timed, is_answering: answers };
+        if let Some(start) = self.lasting_start() {
+            let has_checks = start.reason == Some(WorkloadChangeReason::ChecksPending);
+            let is_answering =
+                if has_checks { Some(self.first_answer_after_start(start.timed).is_some()) } else { None };
+            return FinalState::Runs { record: start.timed, is_answering };
         }
         match self.records_of_kind::<Placed>().next_back() {
             Some(placed) => FinalState::Placed { host: &placed.record.host.host },
@@ -111,40 +98,72 @@ impl<'a> ChangeDetails<'a> {
         }
     }
 
-    /// The first answer after this start.
-    pub(in super::super) fn first_answer_after_start(&self, run: &TimedRecord) -> Option<&'a TimedRecord> {
-        let mut all = self.records_of_kind::<Workload>();
-        all.find(|one| {
-            one.timed.time_ms >= run.time_ms && one.reason == Some(WorkloadChangeReason::ChecksPass)
-        })
-        .map(|one| one.timed)
+    /// Returns an active alarm which says that the workload is not serving.
+    fn active_outage_alarm(&self) -> Option<TypedRecord<'a, Alarm>> {
+        let outage_codes =
+            [AlarmCode::RunsNowhere, AlarmCode::WorkloadHeldBack, AlarmCode::CheckFailed].map(Some);
+        let active_alarms = || {
+            self.records_of_kind::<Alarm>()
+                .filter(|alarm| outage_codes.contains(&alarm.code) && alarm.is_still_active(self.all_records))
+        };
+        // The reason why a workload is held back is more useful than the fact that it runs nowhere.
+        let held_back = active_alarms().find(|alarm| alarm.code == Some(AlarmCode::WorkloadHeldBack));
+        held_back.or(active_alarms().next_back())
     }
 
-    /// Whether a live migration took it to another host.
+    /// Returns the record of the workload's last start, unless the same host has ended it since.
+    fn lasting_start(&self) -> Option<TypedRecord<'a, Workload>> {
+        let start = self.records_of_kind::<Workload>().rfind(|update| {
+            update.state == WorkloadState::Running && update.reason != Some(WorkloadChangeReason::ChecksPass)
+        })?;
+        // A stop on another host does not count, because clock skew can make it appear later than this start.
+        let has_ended = self
+            .records_of_kind::<Workload>()
+            .rev()
+            .take_while(|update| !std::ptr::eq(update.timed, start.timed))
+            .any(|update| {
+                update.timed.writer() == start.timed.writer() && update.state != WorkloadState::Running
+            });
+        if has_ended { None } else { Some(start) }
+    }
+
+    /// Returns the record in which the workload first passed its checks after `start`.
+    pub(in super::super) fn first_answer_after_start(&self, start: &TimedRecord) -> Option<&'a TimedRecord> {
+        let mut updates = self.records_of_kind::<Workload>();
+        updates
+            .find(|update| {
+                update.timed.time_ms >= start.time_ms
+                    && update.reason == Some(WorkloadChangeReason::ChecksPass)
+            })
+            .map(|update| update.timed)
+    }
+
+    /// Whether a live migration took the workload to another host.
     pub(in super::super) fn was_migrated(&self) -> bool {
-        let migrates = self.records_of_kind::<Workload>().any(|one| one.is_live_migration);
-        let failed = self.records_of_kind::<Workload>().any(|one| {
+        let has_begun_migration = self.records_of_kind::<Workload>().any(|update| update.is_live_migration);
+        let has_migration_failed = self.records_of_kind::<Workload>().any(|update| {
             matches!(
-                one.reason,
+                update.reason,
                 Some(
                     WorkloadChangeReason::MigrationFailedStopping
                         | WorkloadChangeReason::MigrationFailedStillRunning
                 )
             )
         });
-        self.was_found_running() || (migrates && !failed)
+        self.was_found_running() || (has_begun_migration && !has_migration_failed)
     }
 
-    /// Whether it went on running after a migration that failed.
+    /// Whether the workload kept running after a failed migration.
     pub(in super::super) fn survived_failed_migration(&self) -> bool {
         let last = self
             .records_of_kind::<Workload>()
-            .rfind(|one| one.reason != Some(WorkloadChangeReason::ChecksPass));
-        last.is_some_and(|one| one.reason == Some(WorkloadChangeReason::MigrationFailedStillRunning))
+            .rfind(|update| update.reason != Some(WorkloadChangeReason::ChecksPass));
+        last.is_some_and(|update| update.reason == Some(WorkloadChangeReason::MigrationFailedStillRunning))
     }
 
-    /// Whether a host has found it running that had not started it.
+    /// Whether a host found the workload running without having started it.
     pub(super) fn was_found_running(&self) -> bool {
-        self.records_of_kind::<Workload>().any(|one| one.reason == Some(WorkloadChangeReason::FoundRunning))
+        self.records_of_kind::<Workload>()
+            .any(|update| update.reason == Some(WorkloadChangeReason::FoundRunning))
     }
 }

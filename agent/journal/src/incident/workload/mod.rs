@@ -1,7 +1,8 @@
-//! Why something happened to a workload: its last change, the order or the fault behind that, and where the workload runs now.
+//! Explains what happened to a workload: its last change, the order or fault that caused it, and where the
+//! workload runs now.
 //!
-//! A change that follows from the end of a host is told together with what happened to the host. Where the journals at hand do not tell the
-//! reason, the answer says so.
+//! If the change was caused by the loss of a host, the report includes that host's incident. If the given
+//! journals do not show the reason, the report says so.
 
 mod changes;
 mod details;
@@ -17,19 +18,27 @@ use palisade_core::record::{Alarm, AlarmCleared, Desired, Operator};
 use super::grouping::{self, Incident};
 use super::typed_record::{ExclusionOrder, TypedRecord};
 use super::wording::headline::join_clauses;
-use super::wording::workload as words;
+use super::wording::workload as wording;
 use super::wording::{exclusion_order, operator_order};
-use super::{ClusterNames, IncidentCause, IncidentReport, TimedRecord, build_report_with};
+use super::{ClusterNames, IncidentCause, IncidentReport, ReportFilter, TimedRecord, build_report_with};
 use changes::WorkloadChange;
 pub(super) use details::{ChangeDetails, FinalState};
 use reason::ChangeReason;
 
-/// The records in which changes of workloads are looked for.
+/// Searches the merged records for changes of workloads.
 pub(super) struct ChangeSearch<'a> {
     all: &'a [TimedRecord],
     names: &'a ClusterNames,
-    /// What happened to each host. It is looked for once, and only if a workload changed because of that.
+    /// The serious incidents of all hosts, newest first. They are computed on first use.
     hosts: OnceCell<Vec<Incident>>,
+}
+
+/// How much a report about a change covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReportScope {
+    ChangeOnly,
+    /// Also what has happened to the workload's host and replicas since.
+    UpToNow,
 }
 
 impl<'a> ChangeSearch<'a> {
@@ -37,14 +46,15 @@ impl<'a> ChangeSearch<'a> {
         Self { all, names, hosts: OnceCell::new() }
     }
 
-    /// The last change of the workload. `None`: no record is about it.
+    /// Reports the workload's last serious change, or else its last minor one. Returns `None` if no record is
+    /// about the workload.
     pub(super) fn last_change(&self, name: &str) -> Option<IncidentReport> {
         let changes = changes::find_changes(self.all, name);
         let last = changes.iter().rfind(|change| change.is_serious).or(changes.last())?;
-        self.account(last, name, true)
+        self.build_report(last, name, ReportScope::UpToNow)
     }
 
-    /// The place of the first record of the last change in which something was done with the workload.
+    /// Returns the index of the first record of the workload's last serious change.
     pub(super) fn last_change_start(&self, name: &str) -> Option<usize> {
         changes::find_changes(self.all, name)
             .iter()
@@ -52,42 +62,48 @@ impl<'a> ChangeSearch<'a> {
             .map(WorkloadChange::start_index)
     }
 
-    /// The change to which the record at this place belongs.
-    pub(super) fn change_containing(&self, at: usize, name: &str) -> Option<IncidentReport> {
+    /// Reports the change that contains the record at `index`.
+    pub(super) fn change_containing(&self, index: usize, name: &str) -> Option<IncidentReport> {
         let changes = changes::find_changes(self.all, name);
-        let change = changes.iter().find(|change| change.record_indices.contains(&at))?;
-        self.account(change, name, false)
+        let change = changes.iter().find(|change| change.record_indices.contains(&index))?;
+        self.build_report(change, name, ReportScope::ChangeOnly)
     }
 
-    /// The newest changes of all workloads with the places of their first records, at most `most` of each workload. A change that follows
-    /// from what happened to a host is told with the host.
-    pub(super) fn newest_changes(&self, most: usize, only_unplanned: bool) -> Vec<(usize, IncidentReport)> {
-        let mut newest = Vec::new();
+    /// Reports up to `max_count` of the newest changes of each workload, each with the index of its first
+    /// record. A change that a host's incident caused is skipped, because the report about that host covers
+    /// it.
+    pub(super) fn newest_changes(
+        &self,
+        max_count: usize,
+        filter: ReportFilter,
+    ) -> Vec<(usize, IncidentReport)> {
+        let mut reports = Vec::new();
         for name in &mentioned_workloads(self.all) {
             let changes = changes::find_changes(self.all, name);
-            let own = changes
+            let listed = changes
                 .iter()
                 .rev()
-                .filter(|change| change.is_serious && self.is_own(change, name, only_unplanned));
-            newest.extend(
-                own.take(most)
-                    .filter_map(|change| Some((change.start_index(), self.account(change, name, false)?))),
-            );
+                .filter(|change| change.is_serious && self.is_listed_separately(change, name, filter));
+            for change in listed.take(max_count) {
+                if let Some(report) = self.build_report(change, name, ReportScope::ChangeOnly) {
+                    reports.push((change.start_index(), report));
+                }
+            }
         }
-        newest
+        reports
     }
 
-    /// What keeps the workload from running, if something does.
+    /// If the workload is down, returns the message of the alarm that says why.
     fn down_reason(&self, name: &str) -> Option<String> {
         let changes = changes::find_changes(self.all, name);
-        let course = ChangeDetails::new(self.all, changes.iter().rfind(|change| change.is_serious)?, name)?;
-        if let FinalState::Down(alarm) = course.final_state() { Some(alarm.message.clone()) } else { None }
+        let details = ChangeDetails::new(self.all, changes.iter().rfind(|change| change.is_serious)?, name)?;
+        if let FinalState::Down(alarm) = details.final_state() { Some(alarm.message.clone()) } else { None }
     }
 
-    fn is_own(&self, change: &WorkloadChange, name: &str, only_unplanned: bool) -> bool {
-        ChangeDetails::new(self.all, change, name).is_some_and(|course| match course.reason(self) {
+    fn is_listed_separately(&self, change: &WorkloadChange, name: &str, filter: ReportFilter) -> bool {
+        ChangeDetails::new(self.all, change, name).is_some_and(|details| match details.reason(self) {
             ChangeReason::Order(_) | ChangeReason::OrderReportedByPeer(_) | ChangeReason::ManualMigration => {
-                !only_unplanned
+                filter == ReportFilter::All
             }
             ChangeReason::Failed { .. } | ChangeReason::Alarm { host_incident: None, .. } => true,
             ChangeReason::HostGaveUpWorkload { .. }
@@ -97,157 +113,187 @@ impl<'a> ChangeSearch<'a> {
         })
     }
 
-    /// What happened to hosts, the newest first.
+    /// Returns the serious incidents of all hosts, newest first.
     fn host_incidents(&self) -> impl Iterator<Item = &Incident> {
         let find = || {
             let mut hosts = grouping::mentioned_hosts(self.all);
             hosts.extend(self.names.hosts.iter().cloned());
-            let found = hosts.iter().flat_map(|host| grouping::find_incidents(self.all, host, self.names));
-            let mut found: Vec<Incident> = found.filter(|incident| incident.is_serious).collect();
-            found.sort_by_key(|incident| Reverse(incident.start_index));
-            found
+            let incidents =
+                hosts.iter().flat_map(|host| grouping::find_incidents(self.all, host, self.names));
+            let mut incidents: Vec<Incident> = incidents.filter(|incident| incident.is_serious).collect();
+            incidents.sort_by_key(|incident| Reverse(incident.start_index));
+            incidents
         };
         self.hosts.get_or_init(find).iter()
     }
 
-    /// `is_last`: what has happened to its host since then is told, too.
-    fn account(&self, change: &WorkloadChange, name: &str, is_last: bool) -> Option<IncidentReport> {
-        let course = ChangeDetails::new(self.all, change, name)?;
-        let reason = course.reason(self);
-        let (mut cause, mut headline) = tell(&course, &reason);
-        let mut moments = change.record_indices.clone();
-        let since = course.later_host_incident(self).filter(|_| is_last);
-        if let Some(since) = &since {
-            cause = since.cause;
-            headline = words::join_sentences([&words::previous_location(&course), &since.headline]);
+    fn build_report(
+        &self,
+        change: &WorkloadChange,
+        name: &str,
+        scope: ReportScope,
+    ) -> Option<IncidentReport> {
+        let details = ChangeDetails::new(self.all, change, name)?;
+        let reason = details.reason(self);
+        let (mut cause, mut headline) = explain_change(&details, &reason);
+        let mut needs_other_journal = reason.needs_other_journal() || details.needs_other_journal();
+
+        // If the workload's new host has gone down since, that matters more than the change itself.
+        let later_incident =
+            if scope == ReportScope::UpToNow { details.later_host_incident(self) } else { None };
+        if let Some(later) = &later_incident {
+            cause = later.cause;
+            headline = wording::join_sentences([&wording::previous_location(&details), &later.headline]);
+            needs_other_journal = later.cause.is_unexplained();
         }
-        let host = match since.as_ref().or(reason.host_incident()) {
-            Some(behind) => {
-                // The other workloads of the host say nothing about this one.
-                let is_its = |at: &&usize| {
-                    self.all.get(**at).and_then(workload_of).is_none_or(|workload| workload == name)
+
+        let mut record_indices = change.record_indices.clone();
+        let host = match later_incident.as_ref().or(reason.host_incident()) {
+            Some(explained) => {
+                // Leave out the records about the host's other workloads.
+                let is_relevant = |index: &&usize| {
+                    self.all.get(**index).and_then(workload_of).is_none_or(|workload| workload == name)
                 };
-                moments.extend(behind.incident.record_indices.iter().filter(is_its));
-                behind.incident.host.clone()
+                record_indices.extend(explained.incident.record_indices.iter().filter(is_relevant));
+                explained.incident.host.clone()
             }
-            None => course.main_host().to_owned(),
+            None => details.main_host().to_owned(),
         };
-        if is_last {
-            let copies = replication::records_since(self.all, name, change.start_index());
-            moments.extend(copies.iter().map(|(at, _)| *at));
-            let left_out = replication::out_of_sync_records(&copies);
-            let left_out: Vec<String> = left_out.iter().map(words::replica_out_of_sync).collect();
-            let loss = replication::last_data_loss(self.all, name, change.start_index());
-            moments.extend(loss.iter().map(|(at, _)| *at));
-            let loss = loss.map(|(_, loss)| words::data_loss(&loss));
-            headline = words::join_sentences([&headline].into_iter().chain(&loss).chain(&left_out));
+        if scope == ReportScope::UpToNow {
+            let (indices, sentences) = self.replication_since(change, name);
+            record_indices.extend(indices);
+            headline = wording::join_sentences([&headline].into_iter().chain(&sentences));
         }
-        let order = reason.host_order();
-        moments.extend(
-            self.all.iter().position(|moment| order.is_some_and(|order| std::ptr::eq(moment, order))),
-        );
-        moments.sort_unstable();
-        moments.dedup();
-        let began = moments.first().copied().unwrap_or(0);
-        let workload = Some(name.to_owned());
-        let (grave, goes_on) = (change.is_serious, false);
+        if let Some(order) = reason.host_order() {
+            record_indices.extend(self.all.iter().position(|record| std::ptr::eq(record, order)));
+        }
+        record_indices.sort_unstable();
+        record_indices.dedup();
+
         let incident = Incident {
             host,
             incarnation: None,
-            is_serious: grave,
-            record_indices: moments,
-            start_index: began,
-            is_ongoing: goes_on,
-            workload,
+            is_serious: change.is_serious,
+            start_index: record_indices.first().copied().unwrap_or(0),
+            record_indices,
+            is_ongoing: false,
+            workload: Some(name.to_owned()),
         };
-        let is_open = since.map_or_else(
-            || reason.needs_other_journal() || course.needs_other_journal(),
-            |since| since.cause.is_unexplained(),
-        );
         Some(IncidentReport {
-            needs_other_journal: is_open,
+            needs_other_journal,
             ..build_report_with(self.all, &incident, self.names, |_| (cause, headline))
         })
     }
+
+    /// Returns the indices of the records about the workload's replicas since `change` began, and sentences
+    /// about lost writes and stale replicas.
+    fn replication_since(&self, change: &WorkloadChange, name: &str) -> (Vec<usize>, Vec<String>) {
+        let replica_records = replication::records_since(self.all, name, change.start_index());
+        let mut indices: Vec<usize> = replica_records.iter().map(|(index, _)| *index).collect();
+        let mut sentences = Vec::new();
+        if let Some((index, loss)) = replication::last_data_loss(self.all, name, change.start_index()) {
+            indices.push(index);
+            sentences.push(wording::data_loss(&loss));
+        }
+        sentences.extend(
+            replication::out_of_sync_records(&replica_records).iter().map(wording::replica_out_of_sync),
+        );
+        (indices, sentences)
+    }
 }
 
-/// Every workload that a record is about.
-pub fn mentioned_workloads(all: &[TimedRecord]) -> BTreeSet<String> {
-    let stopped =
-        all.iter().filter_map(TypedRecord::<Desired>::from_record).flat_map(|one| &one.record.stopped);
+/// Returns every workload that a record is about.
+pub fn mentioned_workloads(records: &[TimedRecord]) -> BTreeSet<String> {
+    let stopped = records
+        .iter()
+        .filter_map(TypedRecord::<Desired>::from_record)
+        .flat_map(|desired| &desired.record.stopped);
     let stopped = stopped.map(|workload| workload.name.as_str());
-    let workloads: BTreeSet<&str> = all.iter().filter_map(workload_of).chain(stopped).collect();
+    let workloads: BTreeSet<&str> = records.iter().filter_map(workload_of).chain(stopped).collect();
     workloads.into_iter().map(str::to_owned).collect()
 }
 
 /// The workload that a record is about.
-pub(super) fn workload_of(moment: &TimedRecord) -> Option<&str> {
-    let event = moment.event.as_ref()?;
-    let about = || {
+pub(super) fn workload_of(record: &TimedRecord) -> Option<&str> {
+    let event = record.event.as_ref()?;
+    let subject_workload = || {
         let order = event.as_kind().map(|order: &Operator| &order.subject);
         let alarm = event.as_kind().map(|alarm: &Alarm| &alarm.subject);
         let cleared = event.as_kind().map(|cleared: &AlarmCleared| &cleared.subject);
         order.or(alarm).or(cleared)?.workload.as_deref()
     };
-    event.workload().map(|workload| workload.name.as_str()).or_else(about)
+    event.workload().map(|workload| workload.name.as_str()).or_else(subject_workload)
 }
 
-/// What happened, why, and where the workload is now.
-fn tell(course: &ChangeDetails<'_>, reason: &ChangeReason<'_>) -> (IncidentCause, String) {
-    let now = course.final_state();
-    let mut since = course.first_record;
-    let (cause, head) = match reason {
+/// Returns the cause of a change, and a headline that says what happened, why, and where the workload is now.
+fn explain_change(details: &ChangeDetails<'_>, reason: &ChangeReason<'_>) -> (IncidentCause, String) {
+    let final_state = details.final_state();
+    let mut outage_start = details.first_record;
+    let (cause, statement) = match reason {
         ChangeReason::Order(order) if order.refusal.is_some() => {
-            return (IncidentCause::OrderRefused, words::order_refused(course.workload, order));
+            return (IncidentCause::OrderRefused, wording::order_refused(details.workload, order));
         }
-        ChangeReason::Order(order) => {
-            (IncidentCause::WorkloadOrder, words::change_with_reason(course, &now, &operator_order(order)))
-        }
-        ChangeReason::OrderReportedByPeer(wanted) => (
+        ChangeReason::Order(order) => (
             IncidentCause::WorkloadOrder,
-            words::change_with_reason(course, &now, &words::desired_state_changed(wanted, &now)),
+            wording::change_with_reason(details, &final_state, &operator_order(order)),
+        ),
+        ChangeReason::OrderReportedByPeer(desired) => (
+            IncidentCause::WorkloadOrder,
+            wording::change_with_reason(
+                details,
+                &final_state,
+                &wording::desired_state_changed(desired, &final_state),
+            ),
         ),
         ChangeReason::Failed { count, last } => {
-            // A start that has failed does not end the outage.
-            since = course
+            // The outage began with the last failure of a healthy workload, because a failed start does not
+            // end it.
+            outage_start = details
                 .failures()
-                .rfind(|one| one.last_healthy_ago_ms.is_some())
-                .map_or(last.timed, |one| one.timed);
-            (IncidentCause::WorkloadFailed, words::failed(course.workload, *count, last))
+                .rfind(|failure| failure.last_healthy_ago_ms.is_some())
+                .map_or(last.timed, |failure| failure.timed);
+            (IncidentCause::WorkloadFailed, wording::failed(details.workload, *count, last))
         }
         ChangeReason::ManualMigration => {
-            return (IncidentCause::WorkloadOrder, words::changed_by_hand(course, &now));
+            return (IncidentCause::WorkloadOrder, wording::changed_by_hand(details, &final_state));
         }
-        ChangeReason::HostGaveUpWorkload { reason: why, order } => {
-            let why = match order {
+        ChangeReason::HostGaveUpWorkload { reason: text, order } => {
+            let text = match order {
                 Some(ExclusionOrder::Order(order)) => &operator_order(order),
-                Some(ExclusionOrder::ReportedByPeer(_)) | None => why,
+                Some(ExclusionOrder::ReportedByPeer(_)) | None => text,
             };
-            (IncidentCause::HostGaveUpWorkload, words::change_with_reason(course, &now, why))
+            (IncidentCause::HostGaveUpWorkload, wording::change_with_reason(details, &final_state, text))
         }
-        ChangeReason::Alarm { alarm, host_incident: host, unmet_needs: lacks } => {
+        ChangeReason::Alarm { alarm, host_incident: host, unmet_needs } => {
             let host = host.iter().map(|host| &host.headline);
             return (
                 IncidentCause::WorkloadDown,
-                words::join_sentences([&words::alarm(alarm)].into_iter().chain(host).chain(lacks)),
+                wording::join_sentences([&wording::alarm(alarm)].into_iter().chain(host).chain(unmet_needs)),
             );
         }
         ChangeReason::HostIncident(host) => {
-            let at = if let FinalState::Runs { record: on, .. } = now { on } else { since };
+            let moved_at =
+                if let FinalState::Runs { record: start, .. } = final_state { start } else { outage_start };
             return (
                 host.cause,
-                words::join_sentences([&words::change_summary(course, &now, at), &host.headline]),
+                wording::join_sentences([
+                    &wording::change_summary(details, &final_state, moved_at),
+                    &host.headline,
+                ]),
             );
         }
-        ChangeReason::Unknown { is_first: first } => {
-            (IncidentCause::UnexplainedStart, words::unexplained_change(course, &now, *first))
+        ChangeReason::Unknown { is_first } => {
+            (IncidentCause::UnexplainedStart, wording::unexplained_change(details, &final_state, *is_first))
         }
     };
     // After an order, the workload may have failed where it was to run.
-    let failures =
-        || Some(words::failed(course.workload, course.failures().count(), &course.failures().next_back()?));
-    let failures = (cause != IncidentCause::WorkloadFailed).then(failures).flatten();
-    let reported = if let ChangeReason::HostGaveUpWorkload {
+    let failures = match details.failures().next_back() {
+        Some(last) if cause != IncidentCause::WorkloadFailed => {
+            Some(wording::failed(details.workload, details.failures().count(), &last))
+        }
+        Some(_) | None => None,
+    };
+    let peer_report = if let ChangeReason::HostGaveUpWorkload {
         order: Some(order @ ExclusionOrder::ReportedByPeer(_)),
         ..
     } = reason
@@ -256,5 +302,11 @@ fn tell(course: &ChangeDetails<'_>, reason: &ChangeReason<'_>) -> (IncidentCause
     } else {
         None
     };
-    (cause, join_clauses(head, [reported, failures, words::current_location(course, &now, since)]))
+    (
+        cause,
+        join_clauses(
+            statement,
+            [peer_report, failures, wording::current_location(details, &final_state, outage_start)],
+        ),
+    )
 }

@@ -1,4 +1,5 @@
-//! The reason for a change of a workload: an order, a fault of the workload, or what happened to its host.
+//! Finds the reason for a change of a workload: an operator's order, a failure of the workload, or an
+//! incident of its host.
 
 use palisade_core::record::{
     Admitted, Alarm, AlarmCode, Desired, Founded, Left, Operator, Placed, Workload, WorkloadChangeReason,
@@ -8,7 +9,7 @@ use palisade_core::record::{
 use super::super::facts::IncidentFacts;
 use super::super::grouping::{AFTERMATH_MS, Incident};
 use super::super::typed_record::{ExclusionOrder, HostExclusion, TypedRecord};
-use super::super::wording::workload as words;
+use super::super::wording::workload as wording;
 use super::super::{IncidentCause, TimedRecord, cause};
 use super::ChangeSearch;
 use super::details::{ChangeDetails, FinalState};
@@ -17,32 +18,37 @@ use super::details::{ChangeDetails, FinalState};
 pub(super) enum ChangeReason<'a> {
     /// An operator's order about the workload.
     Order(TypedRecord<'a, Operator>),
-    /// An operator's order about the workload, of which only another host's word is at hand.
+    /// An operator's order that is known only through another host's report.
     OrderReportedByPeer(TypedRecord<'a, Desired>),
-    /// The workload failed, so often in a row.
+    /// The workload failed `count` times in a row.
     Failed { count: usize, last: TypedRecord<'a, Workload> },
     /// A live migration without an order to the agents, for example by `virsh`.
     ManualMigration,
-    /// Its host could not serve or left, with the operator's order behind that.
+    /// The host evacuated the workload or left the cluster, possibly because of an operator's `order`.
     HostGaveUpWorkload { reason: String, order: Option<ExclusionOrder<'a>> },
-    /// An alarm about the workload. `host_incident`: the lost host for which it waits. `unmet_needs`: what happened to the storages and workloads that it
-    /// needs.
-    Alarm { alarm: TypedRecord<'a, Alarm>, host_incident: Option<Box<Behind>>, unmet_needs: Vec<String> },
-    /// What happened to its host.
-    HostIncident(Box<Behind>),
-    /// No record tells. `is_first`: the cluster had just formed, and starts its workloads.
+    /// An alarm about the workload. `host_incident` concerns a lost host that the workload is waiting for.
+    /// `unmet_needs` describes the problems of the storages and workloads that it depends on.
+    Alarm {
+        alarm: TypedRecord<'a, Alarm>,
+        host_incident: Option<Box<ExplainedIncident>>,
+        unmet_needs: Vec<String>,
+    },
+    /// An incident ended the workloads of the host.
+    HostIncident(Box<ExplainedIncident>),
+    /// No record shows the reason. `is_first` means that the cluster had just formed, and was starting its
+    /// workloads.
     Unknown { is_first: bool },
 }
 
-/// What happened to a host, and how that is told.
-pub(super) struct Behind {
+/// An incident of a host, with its cause and headline.
+pub(super) struct ExplainedIncident {
     pub(super) incident: Incident,
     pub(super) cause: IncidentCause,
     pub(super) headline: String,
 }
 
 impl ChangeReason<'_> {
-    pub(super) fn host_incident(&self) -> Option<&Behind> {
+    pub(super) fn host_incident(&self) -> Option<&ExplainedIncident> {
         match self {
             Self::HostIncident(host) | Self::Alarm { host_incident: Some(host), .. } => Some(host),
             Self::Alarm { host_incident: None, .. }
@@ -71,7 +77,7 @@ impl ChangeReason<'_> {
         }
     }
 
-    /// The operator's order about the host, which is not among the records of the workload.
+    /// Returns the operator's order about the host, which is not among the workload's own records.
     pub(super) fn host_order(&self) -> Option<&TimedRecord> {
         if let Self::HostGaveUpWorkload { order: Some(order), .. } = self {
             Some(order.record())
@@ -82,129 +88,143 @@ impl ChangeReason<'_> {
 }
 
 impl<'a> ChangeDetails<'a> {
+    /// Determines the reason for this change. The candidates are tried from the most direct evidence to the
+    /// least.
     pub(super) fn reason(&self, search: &ChangeSearch<'_>) -> ChangeReason<'a> {
         if let Some(order) = self.records_of_kind::<Operator>().rfind(|order| order.refusal.is_none()) {
             return ChangeReason::Order(order);
         }
-        let now = self.final_state();
-        if let FinalState::Down(alarm) = now
+        let final_state = self.final_state();
+        if let FinalState::Down(alarm) = final_state
             && alarm.code == Some(AlarmCode::CheckFailed)
         {
             return ChangeReason::Alarm { alarm, host_incident: None, unmet_needs: Vec::new() };
         }
-        let stop = self.records_of_kind::<Workload>().find(|one| one.state == WorkloadState::Stopping);
+
+        let stop = self.records_of_kind::<Workload>().find(|update| update.state == WorkloadState::Stopping);
         if stop.is_none() && self.was_found_running() {
             return ChangeReason::ManualMigration;
         }
-        if let Some(last) = self.failures().next_back()
-            && stop.is_none_or(|stop| {
-                self.failures().next().is_some_and(|first| first.timed.time_ms <= stop.timed.time_ms)
-            })
-        {
+        let failed_before_stop = self
+            .failures()
+            .next()
+            .is_some_and(|first| stop.is_none_or(|stop| first.timed.time_ms <= stop.timed.time_ms));
+        if failed_before_stop && let Some(last) = self.failures().next_back() {
             return ChangeReason::Failed { count: self.failures().count(), last };
         }
         if let Some(stop) = stop
-            && let Some(reason) = self.given_away(stop, search)
+            && let Some(reason) = self.evacuation_reason(stop, search)
         {
             return reason;
         }
-        if let Some(wanted) = self.records_of_kind::<Desired>().next_back() {
-            return ChangeReason::OrderReportedByPeer(wanted);
+        if let Some(desired) = self.records_of_kind::<Desired>().next_back() {
+            return ChangeReason::OrderReportedByPeer(desired);
         }
-        let behind = self.behind(search).map(Box::new);
-        if let FinalState::Down(alarm) = now {
-            let waits = behind.is_none() && alarm.code == Some(AlarmCode::RunsNowhere);
-            let lacks = if waits { self.lacks(search) } else { Vec::new() };
-            return ChangeReason::Alarm { alarm, host_incident: behind, unmet_needs: lacks };
+
+        let host_incident = self.causing_host_incident(search).map(Box::new);
+        if let FinalState::Down(alarm) = final_state {
+            let may_wait_for_dependency =
+                host_incident.is_none() && alarm.code == Some(AlarmCode::RunsNowhere);
+            let unmet_needs = if may_wait_for_dependency { self.unmet_needs(search) } else { Vec::new() };
+            return ChangeReason::Alarm { alarm, host_incident, unmet_needs };
         }
-        match behind {
-            Some(behind) => ChangeReason::HostIncident(behind),
-            None => match self.records_of_kind::<Operator>().next_back() {
-                Some(refused) => ChangeReason::Order(refused),
-                None => match self.alarm_about_copy() {
-                    Some(alarm) => {
-                        ChangeReason::Alarm { alarm, host_incident: None, unmet_needs: Vec::new() }
-                    }
-                    None => ChangeReason::Unknown { is_first: self.is_first_start() },
-                },
-            },
+        if let Some(host_incident) = host_incident {
+            return ChangeReason::HostIncident(host_incident);
         }
+
+        if let Some(refused_order) = self.records_of_kind::<Operator>().next_back() {
+            return ChangeReason::Order(refused_order);
+        }
+        if let Some(alarm) = self.active_replica_alarm() {
+            return ChangeReason::Alarm { alarm, host_incident: None, unmet_needs: Vec::new() };
+        }
+        ChangeReason::Unknown { is_first: self.is_first_start() }
     }
 
-    /// The newest alarm about a copy that stands, if the workload itself was neither stopped nor started.
-    fn alarm_about_copy(&self) -> Option<TypedRecord<'a, Alarm>> {
+    /// Returns the newest active alarm about a replica, provided that the workload itself was neither stopped
+    /// nor started.
+    fn active_replica_alarm(&self) -> Option<TypedRecord<'a, Alarm>> {
+        if self.records_of_kind::<Workload>().next().is_some() {
+            return None;
+        }
         let codes =
             [AlarmCode::ReplicaMissing, AlarmCode::ReplicaFailed, AlarmCode::WritesWaitForReplica].map(Some);
-        let alarm = self
-            .records_of_kind::<Alarm>()
-            .rfind(|alarm| codes.contains(&alarm.code) && alarm.is_still_active(self.all_records));
-        alarm.filter(|_| self.records_of_kind::<Workload>().next().is_none())
+        self.records_of_kind::<Alarm>()
+            .rfind(|alarm| codes.contains(&alarm.code) && alarm.is_still_active(self.all_records))
     }
 
-    /// Why its host stopped it. `None`: operators have stopped it.
-    fn given_away(
+    /// Returns why the host stopped the workload. Returns `None` if an operator stopped it, or if the record
+    /// gives no reason.
+    fn evacuation_reason(
         &self,
         stop: TypedRecord<'a, Workload>,
         search: &ChangeSearch<'_>,
     ) -> Option<ChangeReason<'a>> {
-        let (at, host, reason) = (stop.timed, stop.timed.writer(), stop.record.reason.as_ref()?);
+        let reason = stop.record.reason.as_ref()?;
+        let host = stop.timed.writer();
         let site = search.names.site_by_host.get(host).map(String::as_str);
-        let ordered = |kept_out| ExclusionOrder::find(self.all_records, host, site, kept_out, at);
-        let (why, order) = if let WorkloadChangeReason::Evacuated { reason: why, drained } = reason {
+        let find_order =
+            |exclusion| ExclusionOrder::find(self.all_records, host, site, exclusion, stop.timed);
+        let (text, order) = if let WorkloadChangeReason::Evacuated { reason: text, drained } = reason {
             if *drained {
-                (words::host_drained(host), ordered(HostExclusion::Drained))
+                (wording::host_drained(host), find_order(HostExclusion::Drained))
             } else {
-                (words::host_problem(host, why), None)
+                (wording::host_problem(host, text), None)
             }
         } else if *reason == WorkloadChangeReason::HostLeaves {
-            let left =
-                self.all_records.iter().filter(|one| one.writer() == host && one.time_ms <= at.time_ms);
-            let left = left.rev().find_map(TypedRecord::<Left>::from_record);
+            let earlier = self
+                .all_records
+                .iter()
+                .filter(|record| record.writer() == host && record.time_ms <= stop.timed.time_ms);
+            let left = earlier.rev().find_map(TypedRecord::<Left>::from_record);
             (
-                words::host_left(host, left.map(|left| left.record.reason.as_str())),
-                ordered(HostExclusion::InMaintenance),
+                wording::host_left(host, left.map(|left| left.record.reason.as_str())),
+                find_order(HostExclusion::InMaintenance),
             )
         } else if *reason == WorkloadChangeReason::Stopped {
             return None;
         } else {
             (reason.describe(host), None)
         };
-        Some(ChangeReason::HostGaveUpWorkload { reason: why, order })
+        Some(ChangeReason::HostGaveUpWorkload { reason: text, order })
     }
 
-    /// What happened to a host, if the change followed from that: first of all to the host where the workload ran.
-    fn behind(&self, search: &ChangeSearch<'_>) -> Option<Behind> {
-        let found =
+    /// Returns the host incident that caused this change. An incident of the workload's previous host is
+    /// preferred.
+    fn causing_host_incident(&self, search: &ChangeSearch<'_>) -> Option<ExplainedIncident> {
+        let candidates =
             || search.host_incidents().filter(|incident| incident.record_indices.contains(&self.start_index));
-        let own = found().filter(|incident| self.previous_host == Some(&incident.host));
-        own.chain(found()).find_map(|incident| self.ended(incident, search))
+        let of_previous_host = candidates().filter(|incident| self.previous_host == Some(&incident.host));
+        of_previous_host.chain(candidates()).find_map(|incident| self.explain_if_fatal(incident, search))
     }
 
-    /// What has happened since to the host that runs the workload, or is to run it.
-    pub(super) fn later_host_incident(&self, search: &ChangeSearch<'_>) -> Option<Behind> {
-        let (on, from) = match self.final_state() {
-            FinalState::Runs { record: on, .. } => (on.writer(), on.time_ms),
-            FinalState::Placed { host: on } => (on, self.records.last()?.time_ms),
+    /// Returns a later incident that took down the host which runs the workload, or was chosen to.
+    pub(super) fn later_host_incident(&self, search: &ChangeSearch<'_>) -> Option<ExplainedIncident> {
+        let (host, since_ms) = match self.final_state() {
+            FinalState::Runs { record, .. } => (record.writer(), record.time_ms),
+            FinalState::Placed { host } => (host, self.records.last()?.time_ms),
             FinalState::Stopped | FinalState::Down(_) | FinalState::Unknown => return None,
         };
-        let later = |incident: &&Incident| {
-            incident.host == on
-                && self.all_records.get(incident.start_index).is_some_and(|began| began.time_ms > from)
+        let is_later_on_host = |incident: &&Incident| {
+            incident.host == host
+                && self.all_records.get(incident.start_index).is_some_and(|start| start.time_ms > since_ms)
         };
         // A host that was lost and is back has kept its workloads.
-        let kept = |behind: &Behind| {
-            matches!(behind.cause, IncidentCause::NotFenced | IncidentCause::Lost)
-                && !behind.incident.is_ongoing
+        let has_kept_workloads = |explained: &ExplainedIncident| {
+            matches!(explained.cause, IncidentCause::NotFenced | IncidentCause::Lost)
+                && !explained.incident.is_ongoing
         };
-        let mut ends =
-            search.host_incidents().filter(later).filter_map(|incident| self.ended(incident, search));
-        ends.find(|behind| !kept(behind))
+        let mut fatal_incidents = search
+            .host_incidents()
+            .filter(is_later_on_host)
+            .filter_map(|incident| self.explain_if_fatal(incident, search));
+        fatal_incidents.find(|explained| !has_kept_workloads(explained))
     }
 
-    /// How the incident ended the workloads of its host. `None`: it did not.
-    fn ended(&self, incident: &Incident, search: &ChangeSearch<'_>) -> Option<Behind> {
+    /// Explains `incident` if it may have ended the workloads of its host.
+    fn explain_if_fatal(&self, incident: &Incident, search: &ChangeSearch<'_>) -> Option<ExplainedIncident> {
         let (cause, headline) = cause::explain(&IncidentFacts::new(self.all_records, incident, search.names));
-        let ended = match cause {
+        let is_fatal = match cause {
             IncidentCause::Fenced
             | IncidentCause::FoundOff
             | IncidentCause::Isolated
@@ -231,40 +251,46 @@ impl<'a> ChangeDetails<'a> {
             | IncidentCause::UnexplainedStart
             | IncidentCause::Nothing => false,
         };
-        ended.then(|| Behind { incident: incident.clone(), cause, headline })
+        if is_fatal { Some(ExplainedIncident { incident: incident.clone(), cause, headline }) } else { None }
     }
 
-    /// What is wrong with the storages and the workloads that this one needs. Without the configuration, any storage may be meant.
-    fn lacks(&self, search: &ChangeSearch<'_>) -> Vec<String> {
+    /// Describes the problems of the storages and workloads that this workload depends on. Without the
+    /// configuration, every failed storage is included.
+    fn unmet_needs(&self, search: &ChangeSearch<'_>) -> Vec<String> {
         let needs = search.names.workloads.get(self.workload);
-        let is_needed = |alarm: &TypedRecord<'_, Alarm>| {
-            let needed = |name: &String| needs.is_none_or(|needs| needs.storages.contains(name));
-            alarm.code == Some(AlarmCode::StorageFailed) && alarm.subject.storage.as_ref().is_some_and(needed)
+        let is_about_needed_storage = |alarm: &TypedRecord<'_, Alarm>| {
+            let is_needed = |name: &String| needs.is_none_or(|needs| needs.storages.contains(name));
+            alarm.code == Some(AlarmCode::StorageFailed)
+                && alarm.subject.storage.as_ref().is_some_and(is_needed)
         };
-        let alarms = self.all_records.iter().filter_map(TypedRecord::<Alarm>::from_record).filter(is_needed);
-        let storages =
+        let alarms = self
+            .all_records
+            .iter()
+            .filter_map(TypedRecord::<Alarm>::from_record)
+            .filter(is_about_needed_storage);
+        let storage_problems =
             alarms.filter(|alarm| alarm.is_still_active(self.all_records)).map(|alarm| alarm.message.clone());
-        let others = needs
+        let workload_problems = needs
             .into_iter()
             .flat_map(|needs| &needs.start_after)
             .filter_map(|name| search.down_reason(name));
-        storages.chain(others).collect()
+        storage_problems.chain(workload_problems).collect()
     }
 
-    /// The first start in a cluster that has just formed.
+    /// Whether this change is the workload's first start in a cluster that has just formed.
     fn is_first_start(&self) -> bool {
         let first = self.first_record;
-        let before = self
+        let recent_records = self
             .all_records
             .iter()
             .take(self.start_index)
             .rev()
-            .take_while(|one| first.time_ms - one.time_ms <= AFTERMATH_MS);
-        let mut own = before.filter(|one| one.writer() == first.writer());
-        let formed = own.any(|one| {
-            TypedRecord::<Admitted>::from_record(one).is_some()
-                || TypedRecord::<Founded>::from_record(one).is_some()
+            .take_while(|record| first.time_ms - record.time_ms <= AFTERMATH_MS);
+        let mut own_records = recent_records.filter(|record| record.writer() == first.writer());
+        let has_just_formed = own_records.any(|record| {
+            TypedRecord::<Admitted>::from_record(record).is_some()
+                || TypedRecord::<Founded>::from_record(record).is_some()
         });
-        formed && self.previous_host.is_none() && self.records_of_kind::<Placed>().next().is_some()
+        has_just_formed && self.previous_host.is_none() && self.records_of_kind::<Placed>().next().is_some()
     }
 }

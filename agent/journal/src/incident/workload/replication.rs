@@ -1,4 +1,5 @@
-//! The copies of a workload's data since its last change: which host took over with its copy, and which copies were left out.
+//! Finds what has happened to a workload's replicas since a change began: lost writes, and replicas that have
+//! fallen out of sync.
 
 use std::collections::BTreeMap;
 
@@ -7,49 +8,54 @@ use palisade_core::record::{DataLoss, ReplicaChange, Replicas};
 use super::super::TimedRecord;
 use super::super::typed_record::TypedRecord;
 
-/// The records about the copies of this workload, from this place on.
+/// Returns the records about this workload's replicas from `start_index` on, with their indices.
 pub(super) fn records_since<'a>(
     all: &'a [TimedRecord],
     name: &str,
-    began: usize,
+    start_index: usize,
 ) -> Vec<(usize, TypedRecord<'a, Replicas>)> {
     let records = all
         .iter()
         .enumerate()
-        .skip(began)
-        .filter_map(|(at, moment)| Some((at, TypedRecord::from_record(moment)?)));
-    records.filter(|(_, copies): &(usize, TypedRecord<'_, Replicas>)| copies.workload.name == name).collect()
+        .skip(start_index)
+        .filter_map(|(index, record)| Some((index, TypedRecord::from_record(record)?)));
+    records
+        .filter(|(_, replicas): &(usize, TypedRecord<'_, Replicas>)| replicas.workload.name == name)
+        .collect()
 }
 
-/// The last loss of this workload's writes, from this place on.
+/// Returns the last record of lost writes of this workload from `start_index` on, with its index.
 pub(super) fn last_data_loss<'a>(
     all: &'a [TimedRecord],
     name: &str,
-    began: usize,
+    start_index: usize,
 ) -> Option<(usize, TypedRecord<'a, DataLoss>)> {
     let mut records = all
         .iter()
         .enumerate()
-        .skip(began)
-        .filter_map(|(at, moment)| Some((at, TypedRecord::from_record(moment)?)));
+        .skip(start_index)
+        .filter_map(|(index, record)| Some((index, TypedRecord::from_record(record)?)));
     records.rfind(|(_, loss): &(usize, TypedRecord<'_, DataLoss>)| loss.record.workload.name == name)
 }
 
-/// The records that tell since when a copy has lacked writes that it lacks still. The host of the copy may have recorded the same a moment
-/// later.
+/// For each replica that is still out of sync, returns the record in which it fell behind. Several hosts may
+/// have recorded that, and the first record is used.
 pub(super) fn out_of_sync_records<'a>(
     records: &[(usize, TypedRecord<'a, Replicas>)],
 ) -> Vec<TypedRecord<'a, Replicas>> {
-    let mut left_out: BTreeMap<&str, TypedRecord<'a, Replicas>> = BTreeMap::new();
-    for (_, copies) in records {
-        match copies.record.change {
-            ReplicaChange::RemovedFromSyncSet => drop(left_out.entry(&copies.record.host).or_insert(*copies)),
+    let mut out_of_sync: BTreeMap<&str, TypedRecord<'a, Replicas>> = BTreeMap::new();
+    for (_, replicas) in records {
+        match replicas.record.change {
+            ReplicaChange::RemovedFromSyncSet => {
+                out_of_sync.entry(&replicas.record.host).or_insert(*replicas);
+            }
             ReplicaChange::Promoted | ReplicaChange::BackInSync => {
-                left_out
-                    .retain(|host, _| !copies.record.in_sync_hosts.iter().any(|complete| complete == host));
+                out_of_sync.retain(|host, _| {
+                    !replicas.record.in_sync_hosts.iter().any(|in_sync_host| in_sync_host == host)
+                });
             }
             ReplicaChange::Rebuilding | ReplicaChange::NewGeneration | ReplicaChange::Other => {}
         }
     }
-    left_out.into_values().collect()
+    out_of_sync.into_values().collect()
 }

@@ -1,4 +1,4 @@
-//! Ends that no fence has brought about, and lesser things.
+//! Tests incidents in which no fence device cut the power, and minor incidents.
 
 use palisade_config::ProbeLevel;
 use palisade_core::health::ProbeVerdict;
@@ -6,12 +6,12 @@ use palisade_core::health::ProbeVerdict;
 use super::*;
 
 #[test]
-fn other_ends_name_what_ended_it() {
+fn the_headline_names_how_the_host_went_down() {
     let left = three_host_journal()
         .with_proof(60_000, "b", "left", "its own word")
         .with_lost_host(0, "b", 0, &["a", "c"])
         .with_running(50, "db");
-    is_told(
+    assert_headline(
         left,
         "b",
         IncidentCause::Left,
@@ -19,56 +19,60 @@ fn other_ends_name_what_ended_it() {
     );
     let unhealthy =
         three_host_journal().with_proof(60_000, "b", "left", "its own word; not healthy there: own-disk");
-    is_told(
+    assert_headline(
         unhealthy,
         "b",
         IncidentCause::Left,
         "b left the cluster at 14:04:10 (not healthy: own-disk); b was not fenced",
     );
-    let by_hand = three_host_journal()
+    let fenced_by_operator = three_host_journal()
         .with_fence_decision(60_000, "b", "operator root (process 8): smoke")
         .with_operator_order(0, "fence b (smoke)", "the fence of b has begun")
-        .with_proof(11, "b", "power_off", OFF)
+        .with_proof(11, "b", "power_off", OFF_EVIDENCE)
         .with_lost_host(0, "b", 74, &["a", "c"]);
-    is_told(
-        by_hand,
+    assert_headline(
+        fenced_by_operator,
         "b",
         IncidentCause::Fenced,
         "operator root had b fenced at 14:04:10 by a: smoke; confirmed off by bmc-b 11 ms later",
     );
     let reborn = with_b_silent().with_proof(2_000, "b", "reborn", "the same machine speaks as life 22");
-    begins(vec![reborn], "b", "b was NOT fenced: it restarted by itself and was back at 14:04:12");
+    assert_headline_starts_with(
+        vec![reborn],
+        "b",
+        "b was NOT fenced: it restarted by itself and was back at 14:04:12",
+    );
     let expired = "not in the view for 9 s, its watchdog's bound is 8 s";
-    begins(
+    assert_headline_starts_with(
         vec![with_b_silent().with_proof(9_000, "b", "watchdog_expired", expired)],
         "b",
         "b was reset by its own watchdog at 14:04:19 at the latest",
     );
-    let told_of = three_host_journal().with_lost_host(60_000, "b", 1_020, &["a", "c"]).with_proof(
+    let reported_by_peer = three_host_journal().with_lost_host(60_000, "b", 1_020, &["a", "c"]).with_proof(
         20,
         "b",
         "gossiped",
         "c holds the proof",
     );
-    is_told(
-        told_of,
+    assert_headline(
+        reported_by_peer,
         "b",
         IncidentCause::ProvenDeadByPeer,
         "b was confirmed off by c at 14:04:10. The audit log of c shows how",
     );
 }
 
-fn probe(verdict: ProbeVerdict, why: &str) -> Event {
+fn probe(verdict: ProbeVerdict, reason: &str) -> Event {
     Event::Probe(record::Probe {
         probe: "gateway".to_owned(),
         level: ProbeLevel::Readiness,
         verdict,
-        reason: why.to_owned(),
+        reason: reason.to_owned(),
     })
 }
 
 #[test]
-fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
+fn a_failed_probe_is_reported_as_the_cause_of_the_hosts_reaction() {
     let unhealthy = || three_host_journal().with_event(60_000, probe(ProbeVerdict::Failed, "no answer"));
     let headline = merged_report(vec![unhealthy()], "a").headline;
     assert_eq!(
@@ -81,7 +85,7 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
         headline,
         "nothing happened to a, but its probe gateway failed at 14:04:10 for 2.50 s: no answer"
     );
-    let why = "this host gives it away: gateway has failed: no answer";
+    let reason = "this host gives it away: gateway has failed: no answer";
     let b = JournalBuilder::for_host("b").with_event(
         61_000,
         record::Placed {
@@ -90,8 +94,8 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
             reason: String::new(),
         },
     );
-    let gives = unhealthy().with_workload_state(500, "db", WorkloadState::Stopping, why);
-    let drained = merged_report(vec![gives, b.with_running(50, "db")], "a");
+    let evacuates = unhealthy().with_workload_state(500, "db", WorkloadState::Stopping, reason);
+    let drained = merged_report(vec![evacuates, b.with_running(50, "db")], "a");
     assert_eq!(drained.cause, IncidentCause::Drained);
     assert_eq!(
         drained.headline,
@@ -99,9 +103,13 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
     );
     let reboots = unhealthy()
         .with_event(500, record::Reboots { reason: "memory has failed: uncorrected errors".to_owned() });
-    let account = begins(vec![reboots], "a", "a fenced itself by a reboot at 14:04:10: memory has failed");
-    assert_eq!(account.cause, IncidentCause::Rebooted);
-    // Health before: what it had found stands in the story of its end.
+    let report = assert_headline_starts_with(
+        vec![reboots],
+        "a",
+        "a fenced itself by a reboot at 14:04:10: memory has failed",
+    );
+    assert_eq!(report.cause, IncidentCause::Rebooted);
+    // A probe that had failed earlier appears in the timeline as a prior problem.
     let ended = unhealthy().with_event(70_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() });
     let steps = merged_report(vec![ended], "a").timeline;
     assert!(
@@ -110,67 +118,81 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
     );
 }
 
-/// A new process has no quorum for a moment, so a probe may fail in passing.
+/// A restarted agent briefly has no quorum, which can make a probe fail.
 #[test]
-fn a_restart_is_told_before_a_probe_that_failed_in_passing() {
+fn an_agent_restart_takes_precedence_over_a_brief_probe_failure() {
     let restarted = || {
         three_host_journal()
             .with_event(60_000, record::Away {})
             .with_event(200, record::Started { incarnation: named_incarnation("a"), resumed: true })
     };
     let failing = || restarted().with_event(50, probe(ProbeVerdict::Failed, "no answer"));
-    begins(
+    assert_headline_starts_with(
         vec![failing()],
         "a",
         "nothing happened to a, but its probe gateway has been failing since 14:04:10",
     );
-    let over = failing().with_event(900, probe(ProbeVerdict::Healthy, ""));
-    begins(vec![over], "a", "a was NOT fenced: its agent was restarted at 14:04:10");
-    let gone = three_host_journal().with_event(60_000, record::Away {}).with_quorum(5, false, &[], "0 of 3");
-    let slow = gone.with_event(2_800, record::Started { incarnation: named_incarnation("a"), resumed: true });
-    let slow = slow.with_quorum(20, true, &["a", "b"], "2 of 3");
-    begins(vec![slow], "a", "a was NOT fenced: its agent was restarted at 14:04:1");
+    let recovered = failing().with_event(900, probe(ProbeVerdict::Healthy, ""));
+    assert_headline_starts_with(
+        vec![recovered],
+        "a",
+        "a was NOT fenced: its agent was restarted at 14:04:10",
+    );
+    let restarting =
+        three_host_journal().with_event(60_000, record::Away {}).with_quorum(5, false, &[], "0 of 3");
+    let slow_restart =
+        restarting.with_event(2_800, record::Started { incarnation: named_incarnation("a"), resumed: true });
+    let slow_restart = slow_restart.with_quorum(20, true, &["a", "b"], "2 of 3");
+    assert_headline_starts_with(
+        vec![slow_restart],
+        "a",
+        "a was NOT fenced: its agent was restarted at 14:04:1",
+    );
 }
 
 #[test]
-fn a_life_that_ended_without_a_word_is_told_by_the_next_one() {
+fn a_new_incarnation_reveals_an_unrecorded_end() {
     let started = Event::Started(record::Started {
         incarnation: NamedIncarnation { host: "a".to_owned(), life: "2".repeat(16) },
         resumed: false,
     });
-    let anew = three_host_journal().in_incarnation(&"2".repeat(16)).with_event(90_000, started.clone());
-    begins(vec![anew], "a", "a started again at 14:04:40. Its audit log ends at 14:03:10 without a reason");
-    let said =
+    let rebooted = three_host_journal().in_incarnation(&"2".repeat(16)).with_event(90_000, started.clone());
+    assert_headline_starts_with(
+        vec![rebooted],
+        "a",
+        "a started again at 14:04:40. Its audit log ends at 14:03:10 without a reason",
+    );
+    let left =
         three_host_journal().with_event(1_000, record::Left { reason: "the agent is stopped".to_owned() });
-    begins(
-        vec![said.in_incarnation(&"2".repeat(16)).with_event(90_000, started)],
+    assert_headline_starts_with(
+        vec![left.in_incarnation(&"2".repeat(16)).with_event(90_000, started)],
         "a",
         "a left the cluster at 14:03:11 (the agent is stopped)",
     );
 }
 
 #[test]
-fn lesser_things_do_not_hide_graver_ones_and_nothing_is_said_to_be_nothing() {
+fn minor_incidents_are_reported_only_if_nothing_serious_happened() {
     let refused = "refused: it is not counted";
-    is_told(
+    assert_headline(
         three_host_journal().with_operator_order(5_000, "fence b (typo)", refused),
         "b",
         IncidentCause::OrderRefused,
         "b was NOT touched: operator root asked at 14:03:15 to fence b (typo), refused: it is not counted",
     );
-    let both = with_b_silent().with_proof(9, "b", "power_off", OFF).with_operator_order(
+    let both = with_b_silent().with_proof(9, "b", "power_off", OFF_EVIDENCE).with_operator_order(
         90_000,
         "fence b (typo)",
         refused,
     );
     assert_eq!(merged_report(vec![both], "b").cause, IncidentCause::Fenced);
-    let warned = three_host_journal().with_alarm(9, "the fence path bmc-b does not work: login refused");
+    let alarm_only = three_host_journal().with_alarm(9, "the fence path bmc-b does not work: login refused");
     let devices = [("bmc-b".to_owned(), "b".to_owned())].into();
     let names =
         ClusterNames { host_by_device: devices, hosts: vec!["b".to_owned()], ..ClusterNames::default() };
-    let account = report_for_host(&merge_journals(vec![warned.entries]), "b", &names);
-    assert_eq!(account.cause, IncidentCause::Alarm);
-    begins(
+    let report = report_for_host(&merge_journals(vec![alarm_only.entries]), "b", &names);
+    assert_eq!(report.cause, IncidentCause::Alarm);
+    assert_headline_starts_with(
         vec![three_host_journal()],
         "b",
         "nothing happened to b since 2026-11-30T14:03:10.000Z, according to the audit log of a",
@@ -178,33 +200,33 @@ fn lesser_things_do_not_hide_graver_ones_and_nothing_is_said_to_be_nothing() {
     assert!(merged_report(Vec::new(), "b").headline.contains("the audit log is empty"));
 }
 
-/// The incident is over long before the alarm is; what `status` no longer shows does not stand.
+/// An alarm can end long after the incident. The report must then omit it, as `palisade status` does.
 #[test]
-fn an_alarm_that_ended_after_the_incident_does_not_stand() {
+fn an_alarm_that_ended_after_the_incident_is_not_listed() {
     let witness = "the witness has not answered for more than 3 s";
     let incident = || {
         with_b_silent().with_alarm(5, witness).with_off_order(0, "b", "bmc-b").with_proof(
             4,
             "b",
             "power_off",
-            OFF,
+            OFF_EVIDENCE,
         )
     };
-    let stands = |journal: JournalBuilder| {
+    let is_alarm_listed = |journal: JournalBuilder| {
         merged_report(vec![journal], "b")
             .actions_not_taken
             .iter()
             .any(|text| text.contains("still has an alarm"))
     };
-    assert!(stands(incident()));
-    assert!(stands(incident().with_quorum(600_000, true, &["a", "c"], "2 of 3")));
+    assert!(is_alarm_listed(incident()));
+    assert!(is_alarm_listed(incident().with_quorum(600_000, true, &["a", "c"], "2 of 3")));
     let cleared = Event::AlarmCleared(record::AlarmCleared {
         message: witness.to_owned(),
         code: None,
         subject: AlarmSubject::default(),
     });
-    assert!(!stands(incident().with_event(600_000, cleared)));
-    assert!(!stands(
+    assert!(!is_alarm_listed(incident().with_event(600_000, cleared)));
+    assert!(!is_alarm_listed(
         incident()
             .with_event(600_000, record::Started { incarnation: named_incarnation("a"), resumed: true })
     ));

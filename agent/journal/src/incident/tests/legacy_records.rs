@@ -1,4 +1,4 @@
-//! The codes that are read from the sentences of the first release.
+//! Tests the codes that are derived from the sentences of the first release.
 
 use palisade_core::record::{
     self, DeviceAnswerCode, FenceFailure, FenceReason, OrderKind, ProofBasis, RefusalCode, WithheldReason,
@@ -7,20 +7,19 @@ use palisade_core::record::{
 
 use super::*;
 
-/// The only record of a journal, typed.
-fn typed(journal: JournalBuilder) -> Event {
+fn parse_only_record(journal: JournalBuilder) -> Event {
     parse_event(&journal.entries[0]).unwrap()
 }
 
-fn a() -> JournalBuilder {
+fn journal_of_a() -> JournalBuilder {
     JournalBuilder::for_host("a")
 }
 
 #[test]
-fn why_a_host_is_to_be_fenced() {
+fn fence_reasons_are_parsed() {
     let by_operator =
         FenceReason::Operator { ordered_by: "root (process 8)".to_owned(), reason: "x: y".to_owned() };
-    for (because, expected) in [
+    for (reason_text, expected) in [
         ("not heard for 1030 ms", FenceReason::Unreachable { silent_ms: 1030 }),
         ("it is counted and this process has never heard it", FenceReason::NeverReached),
         ("it did not become a member within 60 s", FenceReason::NotAdmitted { within_ms: 60_000 }),
@@ -33,16 +32,16 @@ fn why_a_host_is_to_be_fenced() {
         ("something else", FenceReason::Other),
     ] {
         let Event::FenceDecided(record::FenceDecided { reason, .. }) =
-            typed(a().with_fence_decision(0, "b", because))
+            parse_only_record(journal_of_a().with_fence_decision(0, "b", reason_text))
         else {
             panic!()
         };
-        assert_eq!(reason, Some(expected), "{because}");
+        assert_eq!(reason, Some(expected), "{reason_text}");
     }
 }
 
 #[test]
-fn what_a_device_answered_and_what_a_proof_rests_on() {
+fn device_answers_and_proof_evidence_are_parsed() {
     for (answer, expected) in [
         ("acknowledged", DeviceAnswerCode::Acknowledged),
         ("refused, it is so already", DeviceAnswerCode::AlreadyInState),
@@ -50,8 +49,10 @@ fn what_a_device_answered_and_what_a_proof_rests_on() {
         ("reads off", DeviceAnswerCode::ReadsOff),
         ("no answer within 4000 ms", DeviceAnswerCode::Failed),
     ] {
-        let answered = a().with_device_answer(0, "b", "bmc-b", DeviceCommand::Off, answer);
-        let Event::OrderAnswered(record::OrderAnswered { answer_code: code, .. }) = typed(answered) else {
+        let answered = journal_of_a().with_device_answer(0, "b", "bmc-b", DeviceCommand::Off, answer);
+        let Event::OrderAnswered(record::OrderAnswered { answer_code: code, .. }) =
+            parse_only_record(answered)
+        else {
             panic!()
         };
         assert_eq!(code, Some(expected), "{answer}");
@@ -63,7 +64,7 @@ fn what_a_device_answered_and_what_a_proof_rests_on() {
     let two =
         "bmc-b acknowledged the off and then read off, port-b said that it is off already and then read off";
     for (proof, evidence, expected) in [
-        ("power_off", OFF, devices(&["bmc-b"], false)),
+        ("power_off", OFF_EVIDENCE, devices(&["bmc-b"], false)),
         ("power_off", &format!("{two} (it was off before)"), devices(&["bmc-b", "port-b"], true)),
         ("left", "its own word", ProofBasis::Left { failed_probes: Vec::new() }),
         (
@@ -89,7 +90,9 @@ fn what_a_device_answered_and_what_a_proof_rests_on() {
         ),
         ("of_tomorrow", "x", ProofBasis::Other),
     ] {
-        let Event::Dead(record::Dead { basis, .. }) = typed(a().with_proof(0, "b", proof, evidence)) else {
+        let Event::Dead(record::Dead { basis, .. }) =
+            parse_only_record(journal_of_a().with_proof(0, "b", proof, evidence))
+        else {
             panic!()
         };
         assert_eq!(basis, Some(expected), "{evidence}");
@@ -97,8 +100,8 @@ fn what_a_device_answered_and_what_a_proof_rests_on() {
 }
 
 #[test]
-fn what_was_not_done_to_which_host_and_why() {
-    for (what, why, expected) in [
+fn withheld_actions_and_fence_failures_are_parsed() {
+    for (action, reason_text, expected) in [
         (
             "cutting the power of b",
             "the fence budget is spent and x",
@@ -120,33 +123,33 @@ fn what_was_not_done_to_which_host_and_why() {
             (WithheldStep::RestorePower, WithheldReason::Maintenance),
         ),
     ] {
-        let Event::Withheld(record::Withheld { step, reason, subject: about, .. }) =
-            typed(a().with_withheld(0, what, why))
+        let Event::Withheld(record::Withheld { step, reason, subject, .. }) =
+            parse_only_record(journal_of_a().with_withheld(0, action, reason_text))
         else {
             panic!()
         };
         assert_eq!(
-            (step, reason, about.host.as_deref()),
+            (step, reason, subject.host.as_deref()),
             (Some(expected.0), Some(expected.1), Some("b")),
-            "{what}"
+            "{action}"
         );
     }
-    let order = a().with_withheld(0, "sending off to bmc-b (level 1), port-b (level 2)", "x");
-    let Event::Withheld(record::Withheld { subject: about, .. }) = typed(order) else { panic!() };
-    assert_eq!(about.device.as_deref(), Some("bmc-b"));
-    let why = "no level could prove: bmc-b: no answer";
-    let Event::FenceFailed(record::FenceFailed { reason_code: code, device_answers: said, .. }) =
-        typed(a().with_fence_failure(0, "b", why))
+    let order = journal_of_a().with_withheld(0, "sending off to bmc-b (level 1), port-b (level 2)", "x");
+    let Event::Withheld(record::Withheld { subject, .. }) = parse_only_record(order) else { panic!() };
+    assert_eq!(subject.device.as_deref(), Some("bmc-b"));
+    let reason_text = "no level could prove: bmc-b: no answer";
+    let Event::FenceFailed(record::FenceFailed { reason_code: code, device_answers, .. }) =
+        parse_only_record(journal_of_a().with_fence_failure(0, "b", reason_text))
     else {
         panic!()
     };
-    assert_eq!((code, said.as_str()), (Some(FenceFailure::NotConfirmed), "bmc-b: no answer"));
+    assert_eq!((code, device_answers.as_str()), (Some(FenceFailure::NotConfirmed), "bmc-b: no answer"));
 }
 
-/// A host's name may be a word of the language too, such as `a`.
+/// A host name may also be an English word, such as `a`.
 #[test]
-fn what_an_operator_asked_for_and_about_which_host() {
-    for (asked, expected, host) in [
+fn operator_orders_and_their_hosts_are_parsed() {
+    for (description, expected, host) in [
         ("fence a (why)", OrderKind::Fence, Some("a")),
         ("unfence a (b is well)", OrderKind::Unfence, Some("a")),
         ("confirm that a is dead (b)", OrderKind::Confirm, Some("a")),
@@ -155,32 +158,41 @@ fn what_an_operator_asked_for_and_about_which_host() {
         ("disarm for 60 s (a switch)", OrderKind::Disarm, None),
         ("move db to a (a disk)", OrderKind::Move, None),
     ] {
-        let Event::Operator(record::Operator { order, refusal: refused, subject: about, .. }) =
-            typed(a().with_operator_order(0, asked, "done"))
+        let Event::Operator(record::Operator { order, refusal: refused, subject, .. }) =
+            parse_only_record(journal_of_a().with_operator_order(0, description, "done"))
         else {
             panic!()
         };
-        assert_eq!((order, refused, about.host.as_deref()), (Some(expected), None, host), "{asked}");
+        assert_eq!((order, refused, subject.host.as_deref()), (Some(expected), None, host), "{description}");
     }
-    let refused = typed(a().with_operator_order(0, "fence b (x)", "refused: x"));
+    let refused = parse_only_record(journal_of_a().with_operator_order(0, "fence b (x)", "refused: x"));
     assert!(
         matches!(refused, Event::Operator(record::Operator { refusal: Some(RefusalCode::Other), .. })),
         "{refused:?}"
     );
-    let given =
-        typed(a().with_workload_state(0, "db", WorkloadState::Stopping, "this host gives it away: x: y"));
-    let Event::Workload(record::Workload { reason, .. }) = given else { panic!() };
+    let evacuation = parse_only_record(journal_of_a().with_workload_state(
+        0,
+        "db",
+        WorkloadState::Stopping,
+        "this host gives it away: x: y",
+    ));
+    let Event::Workload(record::Workload { reason, .. }) = evacuation else { panic!() };
     assert_eq!(reason, Some(WorkloadChangeReason::Evacuated { reason: "x: y".to_owned(), drained: false }));
 }
 
-/// A journal may be read by an older program than wrote it.
+/// A journal may be read by an older release than the one that wrote it.
 #[test]
-fn a_code_of_a_later_version_keeps_the_record_readable() {
-    let mut journal =
-        a().with_fence_decision(0, "b", "x").with_device_answer(0, "b", "bmc-b", DeviceCommand::Off, "x");
+fn a_record_with_a_code_from_a_later_release_stays_readable() {
+    let mut journal = journal_of_a().with_fence_decision(0, "b", "x").with_device_answer(
+        0,
+        "b",
+        "bmc-b",
+        DeviceCommand::Off,
+        "x",
+    );
     journal.entries[0].event["reason"] = serde_json::json!({ "code": "of_tomorrow", "ms": 7 });
     journal.entries[1].event["code"] = "of_tomorrow".into();
-    let read = |at: usize| parse_event(&journal.entries[at]).unwrap();
+    let read = |index: usize| parse_event(&journal.entries[index]).unwrap();
     assert!(matches!(
         read(0),
         Event::FenceDecided(record::FenceDecided { reason: Some(FenceReason::Other), .. })
