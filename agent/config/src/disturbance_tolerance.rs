@@ -1,5 +1,6 @@
-//! Which disturbances a configuration bears without harm to a workload (PROTOCOL, "Brief disturbances"), and how soon it recovers from a
-//! failure. The simulation holds the engine to these times.
+//! Derives two sets of bounds from a configuration: the longest network outages that stop no workload
+//! (PROTOCOL, "Brief disturbances"), and the longest time to recover from a failed host. The simulation
+//! checks that the engine keeps these bounds.
 
 use core::fmt;
 
@@ -17,14 +18,14 @@ use crate::timing::Timing;
 pub struct ToleratedOutages {
     /// For how long one host may be cut off.
     pub one_host_cut_off: Duration,
-    /// For how long all hosts may be cut off. `None`: for any time.
+    /// For how long all hosts may be cut off. `None` means that there is no limit.
     pub all_hosts_cut_off: Option<Duration>,
     /// Whether each host has a second link.
     has_second_links: bool,
     /// See [`Cluster::assumes_independent_links`].
     assumes_independent_links: bool,
-    /// By how much the proof of a watchdog comes later for it.
-    costs: Duration,
+    /// How much later a watchdog proves a host off because of this tolerance.
+    watchdog_proof_delay: Duration,
 }
 
 impl fmt::Display for ToleratedOutages {
@@ -35,11 +36,11 @@ impl fmt::Display for ToleratedOutages {
         let cut_off = if self.has_second_links { "a host without links" } else { "a pulled cable" };
         write!(f, "{cut_off} for {}, and a silent network for ", self.one_host_cut_off)?;
         self.all_hosts_cut_off.map_or_else(|| "any time".to_owned(), |time| time.to_string()).fmt(f)?;
-        if self.costs.0 > 0 && !self.has_second_links {
-            let costs = self.costs;
+        if self.watchdog_proof_delay.0 > 0 && !self.has_second_links {
+            let delay = self.watchdog_proof_delay;
             write!(
                 f,
-                ". A second link on each host would bear the loss of one for any time, and with `independent_links = true` make a failover by the watchdog {costs} faster"
+                ". A second link on each host would bear the loss of one for any time, and with `independent_links = true` make a failover by the watchdog {delay} faster"
             )?;
         }
         if self.assumes_independent_links {
@@ -54,82 +55,94 @@ impl fmt::Display for ToleratedOutages {
 /// The longest times from the failure of one host until its workloads begin to start on another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecoveryTimes {
-    /// Without the time that its fence device needs.
+    /// The time with a working fence device, not counting the time that the device itself needs.
     pub with_power_fence: Duration,
-    /// If its fence device fails with it. `None`: no watchdog proves anything.
+    /// The time if the fence device fails together with the host. `None` if no watchdog can prove the host
+    /// off.
     pub with_watchdog_proof: Option<Duration>,
 }
 
 impl fmt::Display for RecoveryTimes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "within {}, plus the time that its fence device needs", self.with_power_fence)?;
-        self.with_watchdog_proof
-            .map_or(Ok(()), |time| write!(f, ". If that device fails too, within {time} by its watchdog"))
+        if let Some(time) = self.with_watchdog_proof {
+            write!(f, ". If that device fails too, within {time} by its watchdog")?;
+        }
+        Ok(())
     }
 }
 
 impl Cluster {
-    /// `None`: the other hosts would have no quorum.
+    /// Returns the recovery times, or `None` if the remaining hosts would have no quorum.
     #[must_use]
     pub fn recovery_times(&self) -> Option<RecoveryTimes> {
-        let (timing, has_sites) = (&self.timing, !self.sites.is_empty());
-        if self.hosts.len() + usize::from(self.witness.is_some()) < 3 || self.hosts.len() < 2 {
+        let timing = &self.timing;
+        let has_sites = !self.sites.is_empty();
+        let has_witness = self.witness.is_some();
+        if self.hosts.len() + usize::from(has_witness) < 3 || self.hosts.len() < 2 {
             return None;
         }
-        // The loss is noticed, and the old votes end. A witness that answers after a silence holds a fence for `suspect`.
-        let witness = self
-            .witness
-            .as_ref()
-            .map_or(0, |_| timing.witness_vote_delay(has_sites).0 + timing.suspect_after.0);
-        let quorate = timing.suspect_after.0 + timing.voter_lease().0 + timing.heartbeat_interval.0 + witness;
-        // The workload is placed and claimed when the dead host has left the electorate.
-        let placed = timing.voter_lease().0 + timing.heartbeat_interval.0;
-        let spared = if has_sites { self.losing_site_grace().0 + timing.lease.0 } else { 0 };
-        let read = FIRST_READING_TIMEOUT.0 + MAX_FALSE_OFF_DURATION.0 + SECOND_READING_DELAY.0;
-        let in_all = |proof: u64| {
-            let time = timing.clock_drift.add_margin(Duration(proof.saturating_add(quorate + placed)));
-            Duration::secs(time.0.div_ceil(1000))
+
+        // A witness that answers again after a silence delays a fence by `suspect`.
+        let witness_delay =
+            if has_witness { timing.witness_vote_delay(has_sites).0 + timing.suspect_after.0 } else { 0 };
+        // The loss must be noticed, and the votes for the lost host must expire.
+        let time_to_quorum =
+            timing.suspect_after.0 + timing.voter_lease().0 + timing.heartbeat_interval.0 + witness_delay;
+        // The workload is placed and claimed once the dead host is no longer a voter.
+        let time_to_place = timing.voter_lease().0 + timing.heartbeat_interval.0;
+        let total_time = |time_to_proof: u64| {
+            let time = Duration(time_to_proof.saturating_add(time_to_quorum + time_to_place));
+            Duration::secs(timing.clock_drift.add_margin(time).0.div_ceil(1000))
         };
-        let proves = self
-            .watchdog
-            .as_ref()
-            .filter(|it| it.runs_while_frozen && self.on_quorum_loss == OnQuorumLoss::Stop);
-        Some(RecoveryTimes {
-            with_power_fence: in_all(timing.fence_delay.0.max(spared).saturating_add(read)),
-            with_watchdog_proof: proves.map(|it| {
-                in_all(
-                    it.reset_bound(timing.clock_drift)
-                        .0
-                        .saturating_add(timing.clock_drift.add_margin(timing.watchdog_grace()).0),
-                )
-            }),
-        })
+
+        let site_grace = if has_sites { self.losing_site_grace().0 + timing.lease.0 } else { 0 };
+        let time_to_read_power = FIRST_READING_TIMEOUT.0 + MAX_FALSE_OFF_DURATION.0 + SECOND_READING_DELAY.0;
+        let with_power_fence =
+            total_time(timing.fence_delay.0.max(site_grace).saturating_add(time_to_read_power));
+
+        let with_watchdog_proof = match &self.watchdog {
+            Some(watchdog) if watchdog.runs_while_frozen && self.on_quorum_loss == OnQuorumLoss::Stop => {
+                let reset_bound = watchdog.reset_bound(timing.clock_drift);
+                let grace = timing.clock_drift.add_margin(timing.watchdog_grace());
+                Some(total_time(reset_bound.0.saturating_add(grace.0)))
+            }
+            Some(_) | None => None,
+        };
+        Some(RecoveryTimes { with_power_fence, with_watchdog_proof })
     }
 
-    /// What this cluster bears.
+    /// Returns the longest network outages that stop no workload.
     #[must_use]
     pub fn outage_tolerance(&self) -> ToleratedOutages {
         let timing = &self.timing;
-        // A host may have spoken an interval before the disturbance, and needs two after it until all hear each other.
-        let unnoticed = timing.lease.0.saturating_sub(timing.heartbeat_interval.times(3).0);
-        let unfed = self.watchdog.as_ref().map_or(u64::MAX, |watchdog| watchdog.tolerated_quorum_loss().0);
-        let grace = timing.watchdog_grace().0.saturating_add(timing.grace_after_last_feed().0.min(unfed));
-        let network = (self.on_quorum_loss == OnQuorumLoss::Stop)
-            .then(|| Duration(grace.saturating_sub(timing.lease.0).max(unnoticed)));
-        let cable = timing
-            .fence_delay
-            .0
-            .max(timing.suspect_after.0.saturating_sub(timing.heartbeat_interval.times(3).0));
+        // The last heartbeat may be one interval old when the outage begins, and two more are needed after it
+        // until all hosts hear each other.
+        let heartbeat_overhead = timing.heartbeat_interval.times(3).0;
+
+        let mut grace_after_last_feed = timing.grace_after_last_feed();
+        if let Some(watchdog) = &self.watchdog {
+            grace_after_last_feed = grace_after_last_feed.min(watchdog.tolerated_quorum_loss());
+        }
+        let grace = timing.watchdog_grace().0.saturating_add(grace_after_last_feed.0);
+        let unnoticed_outage = timing.lease.0.saturating_sub(heartbeat_overhead);
+        let all_hosts_cut_off = match self.on_quorum_loss {
+            OnQuorumLoss::Stop => Some(Duration(grace.saturating_sub(timing.lease.0).max(unnoticed_outage))),
+            OnQuorumLoss::Keep => None,
+        };
+
+        let time_to_fence =
+            Duration(timing.fence_delay.0.max(timing.suspect_after.0.saturating_sub(heartbeat_overhead)));
         ToleratedOutages {
-            one_host_cut_off: Duration(network.map_or(cable, |network| cable.min(network.0))),
-            all_hosts_cut_off: network,
+            one_host_cut_off: all_hosts_cut_off.map_or(time_to_fence, |limit| time_to_fence.min(limit)),
+            all_hosts_cut_off,
             has_second_links: all_have_redundant_links(&self.hosts),
             assumes_independent_links: self.assumes_independent_links,
-            costs: self.watchdog_grace(),
+            watchdog_proof_delay: self.watchdog_grace(),
         }
     }
 
-    /// The lines with which this cluster would bear more.
+    /// Suggests settings with which the cluster would tolerate longer outages.
     #[must_use]
     pub fn tolerance_advice(&self) -> Option<String> {
         if self.assumes_independent_links {
@@ -141,34 +154,41 @@ impl Cluster {
                 self.timing.fence_delay_after_outage()
             ));
         }
-        let advice = "To bear a loose cable and the restart of a switch, write fence_delay = \"10s\" and independent_links = false into [timing], remove `grace` and `on_quorum_loss` if the file has them, and run `palisade push`";
-        (self.timing.fence_delay.0 == 0 && self.hosts.len() > 1).then(|| advice.to_owned())
+        if self.timing.fence_delay.0 == 0 && self.hosts.len() > 1 {
+            let advice = "To bear a loose cable and the restart of a switch, write fence_delay = \"10s\" and independent_links = false into [timing], remove `grace` and `on_quorum_loss` if the file has them, and run `palisade push`";
+            return Some(advice.to_owned());
+        }
+        None
     }
 
     /// For how long a host without a quorum still feeds its watchdog.
     #[must_use]
     pub fn watchdog_grace(&self) -> Duration {
-        self.watchdog.as_ref().map_or(Duration(0), |_| self.timing.watchdog_grace())
+        if self.watchdog.is_some() { self.timing.watchdog_grace() } else { Duration(0) }
     }
 
     /// How long the site that has lost a split keeps its workloads.
     #[must_use]
     pub fn losing_site_grace(&self) -> Duration {
-        let Timing { fence_delay, suspect_after: suspect, quorum_loss_grace: grace, .. } = self.timing;
-        let refused = Duration(fence_delay.0.saturating_add(suspect.0));
+        let Timing { fence_delay, suspect_after, quorum_loss_grace, .. } = self.timing;
+        if fence_delay.0 == 0 {
+            return quorum_loss_grace;
+        }
+        let time_to_fence = Duration(fence_delay.0.saturating_add(suspect_after.0));
         match self.on_quorum_loss {
-            _ if fence_delay.0 == 0 => grace,
-            OnQuorumLoss::Stop => refused.min(grace),
-            OnQuorumLoss::Keep => refused,
+            OnQuorumLoss::Stop => time_to_fence.min(quorum_loss_grace),
+            OnQuorumLoss::Keep => time_to_fence,
         }
     }
 }
 
 impl OnQuorumLoss {
-    /// The default. A watchdog ends the workloads anyway, and an isolation can be undone, for example by the restart of a switch.
+    /// Returns the default of `on_quorum_loss`. Workloads must stop if there is a watchdog, which would reset
+    /// the host anyway, or an isolating device, whose effect can be undone, for example by the restart of a
+    /// switch.
     pub(crate) fn default_for(timing: &Timing, has_watchdog: bool, devices: &[Device]) -> Self {
-        let depends_on_end = has_watchdog || devices.iter().any(|device| device.effect != FenceEffect::Power);
-        if timing.fence_delay.0 > 0 && !depends_on_end { Self::Keep } else { Self::Stop }
+        let must_stop = has_watchdog || devices.iter().any(|device| device.effect != FenceEffect::Power);
+        if timing.fence_delay.0 > 0 && !must_stop { Self::Keep } else { Self::Stop }
     }
 }
 

@@ -1,4 +1,7 @@
-//! `[drills]`: when faults may be caused on purpose, and how often. `target` of a workload: what a recovery has to reach.
+//! The settings for drills, which cause a fault on purpose and measure the recovery.
+//!
+//! `[drills]` says when a drill may begin, and how often one is scheduled. The `target` of a workload says
+//! which downtime and data loss are acceptable.
 
 use std::net::SocketAddr;
 
@@ -6,17 +9,17 @@ use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use crate::config_reader::{ConfigReader, SpannedText, parse_duration, printable};
+use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::order::OrderKind;
 use crate::probe::digest;
 use crate::setting::{Setting, SettingsTable};
 use crate::time_window::{DAYS, MINUTES_PER_DAY, TimeWindow};
 
-/// A typical interval, for hints.
-const EVERY: Duration = Duration::secs(30 * 24 * 3600);
-const ANNOUNCE: Duration = Duration::secs(24 * 3600);
-const KINDS: [(&str, DrillKind); 4] = [
+/// A typical interval, used as an example in error messages.
+const TYPICAL_INTERVAL: Duration = Duration::secs(30 * 24 * 3600);
+const DEFAULT_ANNOUNCE_BEFORE: Duration = Duration::secs(24 * 3600);
+const SCHEDULABLE_KINDS: [(&str, DrillKind); 4] = [
     ("host", DrillKind::Host),
     ("link", DrillKind::Link),
     ("workload", DrillKind::Workload),
@@ -49,35 +52,36 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 pub struct DrillSettings {
     /// When a drill may begin.
     pub hours: TimeWindow,
-    /// Absent if drills begin only by an order.
+    /// `None` if only operators start drills.
     pub schedule: Option<DrillSchedule>,
-    /// A drill may take the last host that the quorum can spare.
+    /// Whether a drill may take a host away although the cluster could then not afford to lose another.
     pub allows_zero_margin: bool,
     /// The machine outside the cluster on which the clients run, as ssh takes it.
     pub client_machine: Option<String>,
 }
 
-/// The drills that begin by themselves.
+/// The schedule for automatic drills.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DrillSchedule {
-    /// How often.
+    /// The time between two drills.
     pub interval: Duration,
-    /// Never empty.
+    /// The kinds of drill that are scheduled, at least one.
     pub kinds: Vec<DrillKind>,
-    /// How long before people are told. `None`: they are not.
+    /// How far in advance a drill is announced. With `None`, drills are not announced.
     pub announce_before: Option<Duration>,
 }
 
 impl DrillSchedule {
-    /// The settings as the note of the schedule stores them. The text never changes, or each upgrade would move the next drill.
+    /// Returns the text that identifies these settings in the stored state of the schedule. The format must
+    /// never change, or an upgrade would reschedule the next drill.
     #[must_use]
     pub fn storage_key(&self, hours: &TimeWindow) -> String {
-        let Self { interval: every, kinds, announce_before: announce } = self;
-        let TimeWindow { start_minute: from, end_minute: until, weekdays: days } = hours;
-        let until = if *until == 0 { MINUTES_PER_DAY } else { *until };
+        let Self { interval, kinds, announce_before } = self;
+        let TimeWindow { start_minute, end_minute, weekdays } = hours;
+        let end_minute = if *end_minute == 0 { MINUTES_PER_DAY } else { *end_minute };
         let days: Vec<&str> =
-            DAYS.iter().filter(|(_, day)| days.contains(day)).map(|(name, _)| *name).collect();
+            DAYS.iter().filter(|(_, day)| weekdays.contains(day)).map(|(name, _)| *name).collect();
         let days = if days.is_empty() { String::new() } else { format!(" on {}", days.join(", ")) };
         let kinds = kinds.iter().map(|kind| match kind {
             DrillKind::Host => "Host",
@@ -87,12 +91,18 @@ impl DrillSchedule {
             DrillKind::SiteCut => "SiteCut",
         });
         let fields = [
-            ("every", digest::format_duration(*every)),
+            ("every", digest::format_duration(*interval)),
             ("kinds", digest::format_list(kinds.map(str::to_owned))),
-            ("announce", digest::format_option(announce.map(digest::format_duration))),
+            ("announce", digest::format_option(announce_before.map(digest::format_duration))),
         ];
         let settings = digest::format_struct("DrillSchedule", &fields);
-        format!("{:02}:{:02} to {:02}:{:02}{days} {settings}", from / 60, from % 60, until / 60, until % 60)
+        format!(
+            "{:02}:{:02} to {:02}:{:02}{days} {settings}",
+            start_minute / 60,
+            start_minute % 60,
+            end_minute / 60,
+            end_minute % 60
+        )
     }
 }
 
@@ -129,17 +139,18 @@ impl DrillKind {
     }
 }
 
-/// What the recovery of a workload has to reach.
+/// The recovery objectives of a workload, and how a drill measures them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecoveryTarget {
-    /// The longest time without an answer.
+    /// The longest time for which clients may get no answer (RTO).
     pub max_downtime: Option<Duration>,
-    /// The longest time whose writes may be lost.
+    /// The longest period whose writes may be lost (RPO).
     pub max_loss: Option<Duration>,
     /// Where a drill connects as a client, instead of the workload's `check`.
     pub client_address: Option<SocketAddr>,
-    /// The administrator's own client, which succeeds if the workload works. Never together with `client`.
+    /// A program that acts as the client, and succeeds if the workload works. Never set together with
+    /// `client_address`.
     pub client_program: Option<Vec<String>>,
 }
 
@@ -168,19 +179,20 @@ pub(crate) struct RawRecoveryTarget {
 impl ConfigReader<'_> {
     pub(crate) fn read_drills(&self, raw: &RawDrills) -> Result<DrillSettings, ConfigError> {
         let hours = self.read_time_window(raw.hours.as_ref(), raw.days.as_ref())?;
-        let clients_on = raw.clients_on.as_ref().map(|text| self.ssh_machine(text)).transpose()?;
+        let client_machine =
+            raw.clients_on.as_ref().map(|text| self.read_client_machine(text)).transpose()?;
         Ok(DrillSettings {
             hours,
-            schedule: self.schedule(raw)?,
+            schedule: self.read_drill_schedule(raw)?,
             allows_zero_margin: raw.without_margin,
-            client_machine: clients_on,
+            client_machine,
         })
     }
 
-    fn ssh_machine(&self, text: &SpannedText) -> Result<String, ConfigError> {
+    fn read_client_machine(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let name = text.get_ref();
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@:".contains(&byte);
-        if name.is_empty() || name.starts_with('-') || !name.bytes().all(plain) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@:".contains(&byte);
+        if name.is_empty() || name.starts_with('-') || !name.bytes().all(is_allowed) {
             let help = "write the machine as for ssh, such as \"probe@monitor.example.org\". Put options into root's ~/.ssh/config";
             return Err(self.error(
                 text.span(),
@@ -191,54 +203,47 @@ impl ConfigReader<'_> {
         Ok(name.clone())
     }
 
-    fn schedule(&self, raw: &RawDrills) -> Result<Option<DrillSchedule>, ConfigError> {
+    fn read_drill_schedule(&self, raw: &RawDrills) -> Result<Option<DrillSchedule>, ConfigError> {
         let Some(every) = &raw.every else {
-            let lonely = raw.kinds.as_ref().map(Spanned::span).or(raw.announce.as_ref().map(Spanned::span));
-            let what = "`kinds` and `announce` need a schedule";
-            return lonely.map_or(Ok(None), |span| {
-                Err(self.error(span, what, "add `every`, such as every = \"30d\""))
-            });
+            if let Some(span) =
+                raw.kinds.as_ref().map(Spanned::span).or(raw.announce.as_ref().map(Spanned::span))
+            {
+                let message = "`kinds` and `announce` need a schedule";
+                return Err(self.error(span, message, "add `every`, such as every = \"30d\""));
+            }
+            return Ok(None);
         };
         if raw.hours.is_none() {
             let help =
                 "add `hours`, such as hours = \"02:00-04:00\". For any time of day, write \"00:00-24:00\"";
             return Err(self.error(every.span(), "a schedule of drills needs `hours`", help));
         }
-        let kinds =
-            raw.kinds.as_ref().map(|kinds| self.read_choices(kinds, "kind of drill", &KINDS)).transpose()?;
-        let announce = match &raw.announce {
+        let kinds = raw
+            .kinds
+            .as_ref()
+            .map(|kinds| self.read_choices(kinds, "kind of drill", &SCHEDULABLE_KINDS))
+            .transpose()?;
+        let announce_before = match &raw.announce {
             Some(text) if text.get_ref().eq_ignore_ascii_case("never") => None,
-            Some(text) => Some(self.read_long_duration(text, ANNOUNCE)?),
-            None => Some(ANNOUNCE),
+            Some(text) => Some(self.read_long_duration(text, DEFAULT_ANNOUNCE_BEFORE)?),
+            None => Some(DEFAULT_ANNOUNCE_BEFORE),
         };
         Ok(Some(DrillSchedule {
-            interval: self.read_long_duration(every, EVERY)?,
+            interval: self.read_long_duration(every, TYPICAL_INTERVAL)?,
             kinds: kinds.unwrap_or_else(|| vec![DrillKind::Host]),
-            announce_before: announce,
+            announce_before,
         }))
     }
 
-    /// `max_loss` is that of the same workload.
+    /// Reads the `target` of a workload whose `max_loss` setting is `max_loss`.
     pub(crate) fn read_recovery_target(
         &self,
         raw: &RawRecoveryTarget,
         max_loss: Duration,
     ) -> Result<RecoveryTarget, ConfigError> {
-        let loss = |text: &SpannedText| {
-            let loss = if parse_duration(text.get_ref()) == Some(Duration(0)) {
-                Duration(0)
-            } else {
-                self.read_duration(text)?
-            };
-            if loss < max_loss {
-                let what = format!(
-                    "the target allows a loss of {loss}, but `max_loss` lets a host take over after a loss of {max_loss}"
-                );
-                return Err(self.error(text.span(), what, "lower `max_loss`, or raise `loss`"));
-            }
-            Ok(loss)
-        };
-        if let Some(client) = raw.client.as_ref().filter(|_| raw.program.is_some()) {
+        if let Some(client) = &raw.client
+            && raw.program.is_some()
+        {
             return Err(self.error(
                 client.span(),
                 "a target cannot have both `client` and `program`",
@@ -248,12 +253,23 @@ impl ConfigReader<'_> {
         Ok(RecoveryTarget {
             client_program: raw.program.as_ref().map(|words| self.read_command(words)).transpose()?,
             max_downtime: raw.recovery.as_ref().map(|text| self.read_duration(text)).transpose()?,
-            max_loss: raw.loss.as_ref().map(loss).transpose()?,
+            max_loss: raw.loss.as_ref().map(|text| self.read_target_loss(text, max_loss)).transpose()?,
             client_address: raw
                 .client
                 .as_ref()
                 .map(|text| self.read_address(text, "address of a service"))
                 .transpose()?,
         })
+    }
+
+    fn read_target_loss(&self, text: &SpannedText, max_loss: Duration) -> Result<Duration, ConfigError> {
+        let loss = self.read_duration_allowing_zero(text)?;
+        if loss < max_loss {
+            let message = format!(
+                "the target allows a loss of {loss}, but `max_loss` lets a host take over after a loss of {max_loss}"
+            );
+            return Err(self.error(text.span(), message, "lower `max_loss`, or raise `loss`"));
+        }
+        Ok(loss)
     }
 }

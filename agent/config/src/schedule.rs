@@ -1,4 +1,4 @@
-//! When a job runs: `every` so often, or `at` times of day on some `days`.
+//! The schedule of a job: either an interval (`every`), or times of day (`at`) on some weekdays (`days`).
 
 use std::fmt;
 
@@ -11,16 +11,16 @@ use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 
 const MINUTE_MS: u64 = 60_000;
-const DAY_MIN: u64 = 24 * 60;
-const DAY_MS: u64 = DAY_MIN * MINUTE_MS;
-/// The most times of one day: more are an interval.
+const MINUTES_PER_DAY: u64 = 24 * 60;
+const DAY_MS: u64 = MINUTES_PER_DAY * MINUTE_MS;
+/// The maximum number of times in `at`. More than that are better written as an interval.
 const TIMES_MAX: usize = 48;
-const DAYS: [&str; 7] = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
+const DAY_NAMES: [&str; 7] = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 
 /// When a job runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Schedule {
-    /// So long after the begin of its last run.
+    /// At this interval, counted from the start of the last run.
     Every(Duration),
     /// At times of day, in the host's time zone.
     At(WeeklyTimes),
@@ -30,11 +30,11 @@ pub enum Schedule {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WeeklyTimes {
-    /// Since midnight, ascending. Never empty.
+    /// Minutes since midnight, in ascending order. Never empty.
     pub minutes_of_day: Vec<u16>,
-    /// Monday is 0, ascending. Never empty.
+    /// Days of the week in ascending order, with Monday as 0. Never empty.
     pub weekdays: Vec<u8>,
-    /// A time is left out until about so long has passed since the last run. At least a day.
+    /// Scheduled times are skipped until about this long after the last run. Always more than a day.
     pub min_interval: Option<Duration>,
 }
 
@@ -42,40 +42,46 @@ impl Schedule {
     /// The longest time from one run to the next.
     #[must_use]
     pub fn longest_gap(&self) -> Duration {
-        let WeeklyTimes { minutes_of_day: minutes, weekdays: days, min_interval: every } = match self {
-            Self::Every(every) => return *every,
+        let WeeklyTimes { minutes_of_day, weekdays, min_interval } = match self {
+            Self::Every(interval) => return *interval,
             Self::At(times) => times,
         };
-        let of_day = |day: &u8| {
-            let midnight = u64::from(*day) * DAY_MIN;
-            minutes.iter().map(move |minute| midnight + u64::from(*minute))
+        let runs_on_day = |day: &u8| {
+            let midnight = u64::from(*day) * MINUTES_PER_DAY;
+            minutes_of_day.iter().map(move |minute| midnight + u64::from(*minute))
         };
-        let week: Vec<u64> = days.iter().flat_map(of_day).collect();
-        let next = week.iter().skip(1).copied().chain(week.first().map(|first| first + 7 * DAY_MIN));
-        let gap = week.iter().zip(next).map(|(one, next)| next - one).max().unwrap_or_default() * MINUTE_MS;
-        Duration(gap + every.map_or(0, |every| every.0.saturating_sub(DAY_MS)))
+        let runs: Vec<u64> = weekdays.iter().flat_map(runs_on_day).collect();
+        let next_runs =
+            runs.iter().skip(1).copied().chain(runs.first().map(|first| first + 7 * MINUTES_PER_DAY));
+        let gap = runs.iter().zip(next_runs).map(|(run, next_run)| next_run - run).max().unwrap_or_default()
+            * MINUTE_MS;
+        Duration(gap + min_interval.map_or(0, |interval| interval.0.saturating_sub(DAY_MS)))
     }
 }
 
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let WeeklyTimes { minutes_of_day: minutes, weekdays: days, min_interval: every } = match self {
-            Self::Every(every) => return write!(f, "every {}", format_interval(*every)),
+        let WeeklyTimes { minutes_of_day, weekdays, min_interval } = match self {
+            Self::Every(interval) => return write!(f, "every {}", format_interval(*interval)),
             Self::At(times) => times,
         };
-        let times: Vec<String> = minutes.iter().map(|at| format!("{:02}:{:02}", at / 60, at % 60)).collect();
-        let names: Vec<&str> = days.iter().filter_map(|day| DAYS.get(usize::from(*day)).copied()).collect();
-        match (every, names.len() == DAYS.len()) {
+        let times: Vec<String> =
+            minutes_of_day.iter().map(|minute| format!("{:02}:{:02}", minute / 60, minute % 60)).collect();
+        let names: Vec<&str> =
+            weekdays.iter().filter_map(|day| DAY_NAMES.get(usize::from(*day)).copied()).collect();
+        match (min_interval, names.len() == DAY_NAMES.len()) {
             (None, true) => f.write_str("every day")?,
             (None, false) => write!(f, "every {}", names.join(", "))?,
-            (Some(every), true) => write!(f, "every {}", format_interval(*every))?,
-            (Some(every), false) => write!(f, "every {} on {}", format_interval(*every), names.join(", "))?,
+            (Some(interval), true) => write!(f, "every {}", format_interval(*interval))?,
+            (Some(interval), false) => {
+                write!(f, "every {} on {}", format_interval(*interval), names.join(", "))?
+            }
         }
         write!(f, " at {}", times.join(", "))
     }
 }
 
-/// A time in its largest whole unit, as it follows "every": `hour`, `90 minutes`, `7 days`.
+/// Formats an interval so that it can follow the word "every": `hour`, `90 minutes`, `7 days`.
 #[must_use]
 pub fn format_interval(time: Duration) -> String {
     let units = [(DAY_MS, "day"), (60 * MINUTE_MS, "hour"), (MINUTE_MS, "minute"), (1000, "second")];
@@ -86,11 +92,11 @@ pub fn format_interval(time: Duration) -> String {
     }
 }
 
-/// `at`: one time of day, or a list of them.
+/// The value of `at`, which is one time of day or a list of them.
 pub(crate) struct RawTimes(Vec<String>);
 
 impl<'de> Deserialize<'de> for RawTimes {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct OneOrMore;
         impl<'de> Visitor<'de> for OneOrMore {
             type Value = RawTimes;
@@ -107,18 +113,19 @@ impl<'de> Deserialize<'de> for RawTimes {
                 std::iter::from_fn(|| list.next_element().transpose()).collect::<Result<_, _>>().map(RawTimes)
             }
         }
-        from.deserialize_any(OneOrMore)
+        deserializer.deserialize_any(OneOrMore)
     }
 }
 
 impl ConfigReader<'_> {
-    /// `every` is the checked value of the setting, with its place. Without any setting, the job runs every `usual`.
+    /// Builds a schedule from `every`, which is already validated, `at` and `days`. If all are absent, the
+    /// job runs at `default_interval`.
     pub(crate) fn read_schedule(
         &self,
         every: Option<Spanned<Duration>>,
         at: Option<&Spanned<RawTimes>>,
         days: Option<&Spanned<Vec<SpannedText>>>,
-        usual: Duration,
+        default_interval: Duration,
     ) -> Result<Schedule, ConfigError> {
         let Some(at) = at else {
             return match days {
@@ -127,56 +134,72 @@ impl ConfigReader<'_> {
                     "`days` needs a time of day",
                     "add `at`, such as at = \"02:00\"",
                 )),
-                None => Ok(Schedule::Every(every.map_or(usual, Spanned::into_inner))),
+                None => Ok(Schedule::Every(every.map_or(default_interval, Spanned::into_inner))),
             };
         };
-        let help =
-            "write hours and minutes from \"00:00\" to \"23:59\", or a list such as [\"02:00\", \"14:00\"]";
-        let RawTimes(written) = at.get_ref();
-        if !(1..=TIMES_MAX).contains(&written.len()) {
-            let help = format!("write 1 to {TIMES_MAX} times, or write `every` in place of `at`");
-            return Err(self.error(at.span(), format!("`at` has {} times", written.len()), help));
-        }
-        let minute = |text: &String| {
-            let wrong =
-                || self.error(at.span(), format!("`{}` is not a valid time of day", printable(text)), help);
-            minute_of_day(text).ok_or_else(wrong)
-        };
-        let mut minutes = written.iter().map(minute).collect::<Result<Vec<_>, _>>()?;
-        minutes.sort_unstable();
-        minutes.dedup();
-        if let Some(every) = every.as_ref().filter(|every| !every.get_ref().0.is_multiple_of(DAY_MS)) {
+        let minutes_of_day = self.read_times_of_day(at)?;
+        if let Some(every) = &every
+            && !every.get_ref().0.is_multiple_of(DAY_MS)
+        {
             let help = "remove `every`, or write whole days, such as every = \"28d\". For several runs a day, write a list of times in `at`";
             return Err(self.error(every.span(), "with `at`, `every` must be whole days", help));
         }
-        let days = days.map_or_else(|| Ok((0..7).collect()), |days| self.read_weekdays(days))?;
-        let every = every.map(Spanned::into_inner).filter(|every| every.0 > DAY_MS);
-        Ok(Schedule::At(WeeklyTimes { minutes_of_day: minutes, weekdays: days, min_interval: every }))
+        let weekdays = match days {
+            Some(days) => self.read_weekdays(days)?,
+            None => (0..7).collect(),
+        };
+        let min_interval = every.map(Spanned::into_inner).filter(|interval| interval.0 > DAY_MS);
+        Ok(Schedule::At(WeeklyTimes { minutes_of_day, weekdays, min_interval }))
     }
 
-    /// Days of the week, such as `mon` or `Monday`, ascending. Monday is 0.
+    /// Reads `at` as minutes since midnight, in ascending order.
+    fn read_times_of_day(&self, at: &Spanned<RawTimes>) -> Result<Vec<u16>, ConfigError> {
+        let RawTimes(times) = at.get_ref();
+        if !(1..=TIMES_MAX).contains(&times.len()) {
+            let help = format!("write 1 to {TIMES_MAX} times, or write `every` in place of `at`");
+            return Err(self.error(at.span(), format!("`at` has {} times", times.len()), help));
+        }
+        let mut minutes = Vec::new();
+        for time in times {
+            let Some(minute) = parse_time_of_day(time) else {
+                let message = format!("`{}` is not a valid time of day", printable(time));
+                let help = "write hours and minutes from \"00:00\" to \"23:59\", or a list such as [\"02:00\", \"14:00\"]";
+                return Err(self.error(at.span(), message, help));
+            };
+            minutes.push(minute);
+        }
+        minutes.sort_unstable();
+        minutes.dedup();
+        Ok(minutes)
+    }
+
+    /// Reads days such as `mon`, `Tues.` or `Mondays`, and returns them in ascending order, with Monday as 0.
     pub(crate) fn read_weekdays(&self, list: &Spanned<Vec<SpannedText>>) -> Result<Vec<u8>, ConfigError> {
-        const SHORT: [(&str, u8); 7] =
+        const SHORT_NAMES: [(&str, u8); 7] =
             [("mon", 0), ("tue", 1), ("wed", 2), ("thu", 3), ("fri", 4), ("sat", 5), ("sun", 6)];
-        let short = |text: &SpannedText| {
-            let lower = text.get_ref().trim().to_ascii_lowercase();
-            let begun = lower.trim_end_matches(['s', '.']);
-            let is_day = DAYS.iter().any(|day| day.to_ascii_lowercase().starts_with(begun));
-            Spanned::new(text.span(), begun.get(..3).filter(|_| is_day).unwrap_or(&lower).to_owned())
+        let abbreviate = |text: &SpannedText| {
+            let lowercase = text.get_ref().trim().to_ascii_lowercase();
+            let stem = lowercase.trim_end_matches(['s', '.']);
+            let is_day = DAY_NAMES.iter().any(|day| day.to_ascii_lowercase().starts_with(stem));
+            let name = if is_day { stem.get(..3).unwrap_or(&lowercase) } else { &lowercase };
+            Spanned::new(text.span(), name.to_owned())
         };
-        let list = Spanned::new(list.span(), list.get_ref().iter().map(short).collect());
-        let mut days = self.read_choices(&list, "day", &SHORT)?;
+        let list = Spanned::new(list.span(), list.get_ref().iter().map(abbreviate).collect());
+        let mut days = self.read_choices(&list, "day", &SHORT_NAMES)?;
         days.sort_unstable();
         days.dedup();
         Ok(days)
     }
 }
 
-/// `02:00`, `2:00` or `02:00:00`.
-fn minute_of_day(text: &str) -> Option<u16> {
+/// Parses `02:00`, `2:00` or `02:00:00` into minutes since midnight.
+fn parse_time_of_day(text: &str) -> Option<u16> {
     let (hours, rest) = text.trim().split_once(':')?;
     let minutes = rest.strip_suffix(":00").unwrap_or(rest);
-    let (hours, minutes) =
-        (hours.parse::<u16>().ok()?, minutes.parse::<u16>().ok().filter(|_| minutes.len() == 2)?);
-    (hours < 24 && minutes < 60).then(|| hours * 60 + minutes)
+    if minutes.len() != 2 {
+        return None;
+    }
+    let hours: u16 = hours.parse().ok()?;
+    let minutes: u16 = minutes.parse().ok()?;
+    if hours < 24 && minutes < 60 { Some(hours * 60 + minutes) } else { None }
 }

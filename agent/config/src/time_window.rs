@@ -1,4 +1,5 @@
-//! The hours of the week within which a drill or a failback may begin.
+//! A weekly time window, such as 22:00 to 06:00 on weekends, within which a drill or a failback may begin. A
+//! window that crosses midnight belongs to the day on which it starts.
 
 use std::fmt;
 
@@ -14,73 +15,88 @@ pub(crate) const DAYS: [(&str, u8); 7] =
 /// The times of the week at which something may begin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TimeWindow {
-    /// In minutes since midnight.
+    /// The start of the window, in minutes since midnight.
     pub(crate) start_minute: u16,
-    /// The first minute after them. If it is not later than `start_minute`, they end on the next day.
+    /// The first minute after the window. If this is not later than `start_minute`, the window ends on the
+    /// next day.
     pub(crate) end_minute: u16,
-    /// Monday is 0. Empty: every day.
+    /// The days on which the window starts, with Monday as 0. Empty means every day.
     pub(crate) weekdays: Vec<u8>,
 }
 
 impl TimeWindow {
-    /// Whether they include this minute since midnight, on this day of the week (Monday is 0).
+    /// Whether the window includes this minute since midnight, on this day of the week (Monday is 0).
     #[must_use]
     pub fn contains(&self, day: u8, minute: u16) -> bool {
-        let began_on = |day: u8| self.weekdays.is_empty() || self.weekdays.contains(&(day % 7));
+        let starts_on = |day: u8| self.weekdays.is_empty() || self.weekdays.contains(&(day % 7));
         if self.start_minute < self.end_minute {
-            return began_on(day) && (self.start_minute..self.end_minute).contains(&minute);
+            return starts_on(day) && (self.start_minute..self.end_minute).contains(&minute);
         }
-        (began_on(day) && minute >= self.start_minute)
-            || (began_on(day.saturating_add(6)) && minute < self.end_minute)
+        let previous_day = day.saturating_add(6);
+        (starts_on(day) && minute >= self.start_minute)
+            || (starts_on(previous_day) && minute < self.end_minute)
     }
 }
 
 impl fmt::Display for TimeWindow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { start_minute: from, end_minute: until, weekdays: days } = self;
-        let until = if *until == 0 { MINUTES_PER_DAY } else { *until };
-        write!(f, "{:02}:{:02} to {:02}:{:02}", from / 60, from % 60, until / 60, until % 60)?;
+        let Self { start_minute, end_minute, weekdays } = self;
+        let end_minute = if *end_minute == 0 { MINUTES_PER_DAY } else { *end_minute };
+        write!(
+            f,
+            "{:02}:{:02} to {:02}:{:02}",
+            start_minute / 60,
+            start_minute % 60,
+            end_minute / 60,
+            end_minute % 60
+        )?;
         let days: Vec<&str> =
-            DAYS.iter().filter(|(_, day)| days.contains(day)).map(|(name, _)| *name).collect();
+            DAYS.iter().filter(|(_, day)| weekdays.contains(day)).map(|(name, _)| *name).collect();
         if days.is_empty() { Ok(()) } else { write!(f, " on {}", days.join(", ")) }
     }
 }
 
 impl ConfigReader<'_> {
-    /// Without either setting, it is any time.
+    /// Reads a range of hours and a list of days. If both are absent, the window is always open.
     pub(crate) fn read_time_window(
         &self,
         range: Option<&SpannedText>,
         days: Option<&Spanned<Vec<SpannedText>>>,
     ) -> Result<TimeWindow, ConfigError> {
-        let (from, until) = range.map_or(Ok((0, 0)), |text| {
-            hours(text.get_ref()).ok_or_else(|| {
-                let what = format!("`{}` is not a valid range of hours", printable(text.get_ref()));
-                self.error(
-                    text.span(),
-                    what,
-                    "write two different times of day, such as \"02:00-04:00\" or \"22:00-06:00\"",
-                )
-            })
-        })?;
+        let (start_minute, end_minute) = match range {
+            Some(text) => parse_hour_range(text.get_ref()).ok_or_else(|| {
+                let message = format!("`{}` is not a valid range of hours", printable(text.get_ref()));
+                let help = "write two different times of day, such as \"02:00-04:00\" or \"22:00-06:00\"";
+                self.error(text.span(), message, help)
+            })?,
+            None => (0, 0),
+        };
         Ok(TimeWindow {
-            start_minute: from,
-            end_minute: until,
+            start_minute,
+            end_minute,
             weekdays: days.map(|days| self.read_weekdays(days)).transpose()?.unwrap_or_default(),
         })
     }
 }
 
-/// `02:00-04:00` in minutes since midnight.
-fn hours(text: &str) -> Option<(u16, u16)> {
-    let minutes = |time: &str| {
-        let (hour, minute) = time.trim().split_once(':')?;
-        let (hour, minute) = (u16::from(hour.parse::<u8>().ok()?), u16::from(minute.parse::<u8>().ok()?));
-        Some(hour * 60 + minute).filter(|all| minute < 60 && *all <= MINUTES_PER_DAY)
-    };
-    let (from, until) = text.split_once(['-', '\u{2013}']).or_else(|| text.split_once(" to "))?;
-    let (from, until) = (minutes(from)?, minutes(until)?);
-    (from != until && from < MINUTES_PER_DAY).then_some((from, until % MINUTES_PER_DAY))
+/// Parses a range such as `02:00-04:00` into its start and end, in minutes since midnight.
+fn parse_hour_range(text: &str) -> Option<(u16, u16)> {
+    let (start, end) = text.split_once(['-', '\u{2013}']).or_else(|| text.split_once(" to "))?;
+    let start = parse_minute_of_day(start)?;
+    let end = parse_minute_of_day(end)?;
+    if start == end || start >= MINUTES_PER_DAY {
+        return None;
+    }
+    Some((start, end % MINUTES_PER_DAY))
+}
+
+/// Parses a time from `0:00` to `24:00`.
+fn parse_minute_of_day(text: &str) -> Option<u16> {
+    let (hour, minute) = text.trim().split_once(':')?;
+    let hour = u16::from(hour.parse::<u8>().ok()?);
+    let minute = u16::from(minute.parse::<u8>().ok()?);
+    let total = hour * 60 + minute;
+    if minute < 60 && total <= MINUTES_PER_DAY { Some(total) } else { None }
 }
 
 #[cfg(test)]
@@ -100,9 +116,9 @@ mod tests {
             ("00:00-24:00", 6, 1439, true),
             ("00:00-24:00", 0, 0, false),
         ] {
-            let (from, until) = hours(text).unwrap();
+            let (start_minute, end_minute) = parse_hour_range(text).unwrap();
             assert_eq!(
-                TimeWindow { start_minute: from, end_minute: until, weekdays: vec![6] }.contains(day, minute),
+                TimeWindow { start_minute, end_minute, weekdays: vec![6] }.contains(day, minute),
                 within,
                 "{text} {day} {minute}"
             );
@@ -110,7 +126,7 @@ mod tests {
         for text in
             ["", "2-4", "02:00", "02:00-02:00", "02:60-04:00", "24:00-01:00", "02:00-25:00", "300:00-1:00"]
         {
-            assert_eq!(hours(text), None, "{text}");
+            assert_eq!(parse_hour_range(text), None, "{text}");
         }
     }
 }

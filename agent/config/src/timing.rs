@@ -1,4 +1,6 @@
-//! `[timing]`: every time-out of the protocol (SAFE-10; PROTOCOL, "Limits on parameters").
+//! Reads `[timing]`, which has all time-outs of the protocol, and derives further times from them.
+//!
+//! [`crate::timing_check`] checks the values against one another (SAFE-10; PROTOCOL, "Limits on parameters").
 
 use core::ops::Range;
 use std::collections::BTreeMap;
@@ -9,11 +11,11 @@ use palisade_proto::{ClockDrift, Duration};
 use serde::Deserialize;
 
 use crate::canonical::CanonicalHasher;
-use crate::config_reader::{ConfigReader, SpannedText, parse_duration};
+use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 use crate::setting::{Setting, SettingsTable};
 
-/// Where each setting that takes part in the timing check stands, by its name in a contradiction.
+/// The byte range of each setting that the timing check may blame, by a name such as `timing.lease`.
 pub(crate) type SettingSpans = BTreeMap<String, Range<usize>>;
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -57,9 +59,10 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     );
 
 /// The default of `grace` without `fence_delay`.
-const GRACE: Duration = Duration::secs(3);
-/// A switch needs about six times as long to restart as a port to come up.
-const DELAYS_IN_AN_OUTAGE: u64 = 6;
+const BASE_GRACE: Duration = Duration::secs(3);
+/// After an outage, `fence_delay` is multiplied by this, because a switch takes about six times as long to
+/// restart as a port takes to come up.
+const OUTAGE_DELAY_FACTOR: u64 = 6;
 
 /// Which set of defaults [`Timing`] starts from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -77,29 +80,29 @@ pub enum TimingProfile {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Timing {
-    /// hb: how often a heartbeat goes out.
+    /// How often a host sends a heartbeat (`hb` in the protocol).
     pub heartbeat_interval: Duration,
-    /// Ls: how long a holder counts a grant.
+    /// How long a host counts a vote that it has received (`Ls` in the protocol).
     pub lease: Duration,
-    /// After how much silence a host is no longer heard.
+    /// How long a host may be silent before it counts as lost.
     pub suspect_after: Duration,
-    /// How long a lost host that does not read off may take to return.
+    /// How long a lost host that is not found off has to return before it is fenced.
     pub fence_delay: Duration,
     /// The bound on the ratio of two clock rates.
     pub clock_drift: ClockDrift,
     /// How long a host may be without quorum before it kills its workloads.
     pub quorum_loss_grace: Duration,
-    /// How long a new incarnation is heard steadily before it may join.
+    /// How long a new incarnation must be reachable without a gap before it may join.
     pub rejoin_hold: Duration,
-    /// How long a joining host has until it is admitted.
+    /// How long a host may take to join before it is fenced.
     pub join_timeout: Duration,
     /// How long a host must be silent in a cold start before its BMC is read.
     pub boot_wait: Duration,
     /// How long a host that said `AgentRestarting` is not fenced.
     pub restart_hold: Duration,
-    /// How long a cold start waits for a silent host before it may be sent off.
+    /// How long a cold start waits for a silent host before it may power that host off.
     pub cold_off_wait: Duration,
-    /// The end of one fence of one victim, all retries included.
+    /// How long one fence may take, including all retries.
     pub order_deadline: Duration,
     /// The time from a question to the witness until its answer, as assumed until it is measured.
     pub broker_round_trip: Duration,
@@ -120,7 +123,7 @@ impl Timing {
             suspect_after: Duration::ms(suspect),
             clock_drift: ClockDrift { ppm: 10_000 },
             fence_delay: Duration(0),
-            quorum_loss_grace: GRACE,
+            quorum_loss_grace: BASE_GRACE,
             rejoin_hold: Duration::secs(10),
             join_timeout: Duration::secs(10),
             boot_wait: Duration::secs(2),
@@ -131,7 +134,8 @@ impl Timing {
         }
     }
 
-    /// vls: how long a voter keeps one; also its silent period after a start.
+    /// How long a voter stays bound by a vote, and how long it must not vote after it starts (`vls` in the
+    /// protocol).
     #[must_use]
     pub fn voter_lease(&self) -> Duration {
         if mutant::is_active(Mutant::NoDrift) {
@@ -144,55 +148,59 @@ impl Timing {
     /// `fence_delay` after a time without a quorum.
     #[must_use]
     pub fn fence_delay_after_outage(&self) -> Duration {
-        self.fence_delay.times(DELAYS_IN_AN_OUTAGE)
+        self.fence_delay.times(OUTAGE_DELAY_FACTOR)
     }
 
     /// The first part of `grace`, in which a host without a quorum still feeds its watchdog.
     #[must_use]
     pub fn watchdog_grace(&self) -> Duration {
-        Duration(if self.fence_delay.0 > 0 { self.quorum_loss_grace.0.saturating_sub(GRACE.0) } else { 0 })
+        Duration(if self.fence_delay.0 > 0 {
+            self.quorum_loss_grace.0.saturating_sub(BASE_GRACE.0)
+        } else {
+            0
+        })
     }
 
-    /// The rest of `grace`. A quorum that is only being counted anew is back within this time.
+    /// The rest of `grace`, in which the watchdog is no longer fed. A quorum that is merely being recounted
+    /// is back within this time.
     #[must_use]
     pub fn grace_after_last_feed(&self) -> Duration {
         Duration(self.quorum_loss_grace.0 - self.watchdog_grace().0)
     }
 
-    /// How long a group of hosts that ranks lower than the other hosts waits before it asks the witness. Two sites may be differently far
-    /// from the broker.
+    /// How long a group of hosts that ranks lower than the other hosts waits before it asks the witness. Two
+    /// sites may be differently far from the broker.
     #[must_use]
     pub fn witness_request_delay(&self, has_sites: bool) -> Duration {
-        Duration(self.heartbeat_interval.times(2).0.saturating_add(if has_sites {
-            self.broker_round_trip.0
-        } else {
-            0
-        }))
+        let site_allowance = if has_sites { self.broker_round_trip.0 } else { 0 };
+        Duration(self.heartbeat_interval.times(2).0.saturating_add(site_allowance))
     }
 
-    /// How much longer than `suspect` it may take until the witness votes for the hosts that are left. A lost host's vote may answer a
-    /// request that is one heartbeat old, and the half that ranks lower asks the witness late.
+    /// How much longer than `suspect` it may take until the witness votes for the hosts that are left. A lost
+    /// host's vote may answer a request that is one heartbeat old, and the half that ranks lower asks the
+    /// witness late.
     #[must_use]
     pub fn witness_vote_delay(&self, has_sites: bool) -> Duration {
         let delays = [self.heartbeat_interval, self.witness_request_delay(has_sites), self.broker_round_trip];
         Duration(delays.into_iter().fold(0, |sum, delay| sum.saturating_add(delay.0)))
     }
 
-    /// After this time, a vote that a lost or restarted host gave has run out, and each host has spoken twice.
+    /// The time after which the vote of a lost or restarted host has expired, and each host has sent two
+    /// heartbeats.
     #[must_use]
     pub fn vote_renewal_time(&self) -> Duration {
         Duration(self.voter_lease().0.saturating_add(self.heartbeat_interval.times(2).0))
     }
 
     pub(crate) fn write_digest(&self, canonical: &mut CanonicalHasher) {
-        // Destructured in full: a new time-out cannot be forgotten here.
+        // Destructuring all fields makes the compiler point here when a time-out is added.
         let Self {
-            heartbeat_interval: heartbeat,
+            heartbeat_interval,
             lease,
-            suspect_after: suspect,
+            suspect_after,
             fence_delay,
-            clock_drift: drift,
-            quorum_loss_grace: grace,
+            clock_drift,
+            quorum_loss_grace,
             rejoin_hold,
             join_timeout,
             boot_wait,
@@ -201,12 +209,12 @@ impl Timing {
             order_deadline,
             broker_round_trip,
         } = self;
-        canonical.write_number(u64::from(drift.ppm));
-        for length in [
-            heartbeat,
+        canonical.write_number(u64::from(clock_drift.ppm));
+        for duration in [
+            heartbeat_interval,
             lease,
-            suspect,
-            grace,
+            suspect_after,
+            quorum_loss_grace,
             rejoin_hold,
             join_timeout,
             boot_wait,
@@ -215,7 +223,7 @@ impl Timing {
             order_deadline,
             broker_round_trip,
         ] {
-            canonical.write_number(length.0);
+            canonical.write_number(duration.0);
         }
         if fence_delay.0 > 0 {
             canonical.write_text("fence_delay");
@@ -244,7 +252,8 @@ pub(crate) struct RawTiming {
 }
 
 impl RawTiming {
-    /// Whether the links count as independent. They do by default, because files of 0.5.0 must keep their timing and their digest.
+    /// Whether the links count as independent. They do by default, because files of 0.5.0 must keep their
+    /// timing and their digest.
     pub(crate) fn has_independent_links(&self) -> bool {
         self.independent_links.unwrap_or(true)
     }
@@ -256,20 +265,23 @@ impl RawTiming {
 }
 
 impl ConfigReader<'_> {
-    /// `is_hurried`: a long `grace` would delay the proof by a watchdog, and independent links make it needless.
+    /// Reads `[timing]`, and records the location of each setting in `setting_spans`.
+    ///
+    /// With `prefers_short_grace`, the default of `grace` does not grow with `fence_delay`. A long grace
+    /// would delay the proof by a watchdog, and independent links make it unnecessary.
     pub(crate) fn read_timing(
         &self,
         raw: &RawTiming,
         profile: TimingProfile,
-        is_hurried: bool,
-        settings: &mut SettingSpans,
+        prefers_short_grace: bool,
+        setting_spans: &mut SettingSpans,
     ) -> Result<Timing, ConfigError> {
         let mut timing = Timing::for_profile(profile);
         if let Some(text) = &raw.drift {
             timing.clock_drift = self.read_clock_drift(text)?;
-            settings.insert("timing.drift".to_owned(), text.span());
+            setting_spans.insert("timing.drift".to_owned(), text.span());
         }
-        let lengths = [
+        let durations = [
             ("heartbeat", &raw.heartbeat, &mut timing.heartbeat_interval),
             ("lease", &raw.lease, &mut timing.lease),
             ("suspect", &raw.suspect, &mut timing.suspect_after),
@@ -282,22 +294,24 @@ impl ConfigReader<'_> {
             ("order_deadline", &raw.order_deadline, &mut timing.order_deadline),
             ("broker_round_trip", &raw.broker_round_trip, &mut timing.broker_round_trip),
         ];
-        for (name, text, field) in lengths {
+        for (name, text, field) in durations {
             if let Some(text) = text {
                 *field = self.read_duration(text)?;
-                settings.insert(format!("timing.{name}"), text.span());
+                setting_spans.insert(format!("timing.{name}"), text.span());
             }
         }
         if raw.suspect.is_none() && (raw.lease.is_some() || raw.drift.is_some()) {
-            // PROTOCOL, Views: 1.02*Ls by default, never below vls.
-            let usual = Duration(timing.lease.0.saturating_mul(102).div_ceil(100));
-            timing.suspect_after = usual.max(voter_lease(timing.lease, timing.clock_drift));
+            // By default, `suspect` is 1.02 times the lease, but at least the voter's lease (PROTOCOL,
+            // "Views").
+            let default = Duration(timing.lease.0.saturating_mul(102).div_ceil(100));
+            timing.suspect_after = default.max(voter_lease(timing.lease, timing.clock_drift));
         }
-        let delay =
-            raw.fence_delay.as_ref().filter(|text| parse_duration(text.get_ref()) != Some(Duration(0)));
-        timing.fence_delay = self.read_duration_or(delay, Duration(0))?;
-        if raw.grace.is_none() && !is_hurried {
-            timing.quorum_loss_grace = Duration(GRACE.0.saturating_add(timing.fence_delay_after_outage().0));
+        if let Some(text) = &raw.fence_delay {
+            timing.fence_delay = self.read_duration_allowing_zero(text)?;
+        }
+        if raw.grace.is_none() && !prefers_short_grace {
+            timing.quorum_loss_grace =
+                Duration(BASE_GRACE.0.saturating_add(timing.fence_delay_after_outage().0));
         }
         Ok(timing)
     }

@@ -1,4 +1,8 @@
-//! `[watchdog]`: the hardware watchdog of each host.
+//! Reads `[watchdog]`, and derives the times that depend on the hardware watchdog (PROTOCOL, "The watchdog").
+//!
+//! A host feeds its watchdog only while it has a quorum. After a long enough silence, the other hosts
+//! therefore know that it has been reset, without asking a fence device. A host whose watchdog has passed a
+//! test can use a shorter time-out, which makes that proof faster.
 
 use std::path::PathBuf;
 
@@ -41,90 +45,92 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 pub struct WatchdogSettings {
     /// The device file.
     pub device: PathBuf,
-    /// T: whole seconds.
+    /// How long the agent may hang before the watchdog resets the host, in whole seconds (`T` in the
+    /// protocol).
     pub timeout: Duration,
     /// See [`Self::short_timeout`].
     device_timeout: Duration,
-    /// Added to the bound for the reset itself.
+    /// The time that the reset itself may take.
     pub reset_margin: Duration,
-    /// Whether it keeps running when the host is frozen; without that it never proves a death.
+    /// Whether the watchdog keeps running while the host is frozen. Only then can it prove that the host is
+    /// off.
     pub runs_while_frozen: bool,
-    /// Whether it proves a death only on a machine that it has reset in a test.
+    /// Whether a watchdog counts as proof only on a machine that it has reset in a test.
     pub require_test: bool,
-    /// Whether the hosts are virtual machines that nobody ever pauses: only then an emulated watchdog proves anything.
+    /// Whether the hosts are virtual machines that are never paused. Only then does an emulated watchdog
+    /// count as proof.
     pub hosts_never_paused: bool,
 }
 
 impl WatchdogSettings {
-    /// After how much silence the host is dead: `3*T*(1+drift) + margin`. Three, because a freeze between the check and
-    /// the feed can delay one feed by T, and the kernel pings once when a dead process's device is closed.
+    /// Returns the silence after which a host has certainly been reset: `3 * timeout * (1 + drift) + margin`.
+    ///
+    /// One time-out ends in the reset. A freeze between the check of the quorum and the feed can add a second
+    /// one, and the kernel adds a third by feeding once more when a dead process's device is closed.
     #[must_use]
     pub fn reset_bound(&self, drift: ClockDrift) -> Duration {
         Duration(drift.add_margin(self.timeout.times(3)).0.saturating_add(self.reset_margin.0))
     }
 
-    /// The time-out that the device gets on a host on which it is proven. `None`: it would not shorten a proof.
+    /// Returns the time-out for a device that has passed its test, or `None` if that would not make the proof
+    /// faster.
     #[must_use]
     pub fn short_timeout(&self) -> Option<Duration> {
-        Some(self.device_timeout).filter(|short| self.runs_while_frozen && short.0 <= self.timeout.0 / 2)
+        let is_short_enough = self.device_timeout.0 <= self.timeout.0 / 2;
+        if self.runs_while_frozen && is_short_enough { Some(self.device_timeout) } else { None }
     }
 
-    /// The time between two feeds of the agent, with a `short` time-out or with `timeout`.
+    /// Returns the time between two feeds. `short_timeout` is `None` if the device uses `timeout`.
     #[must_use]
-    pub fn feed_interval(&self, short: Option<Duration>, timing: &Timing) -> Duration {
-        short.map_or(Duration(self.timeout.0 / 4), |short| {
-            timing.heartbeat_interval.min(Duration(short.0 / 4))
-        })
+    pub fn feed_interval(&self, short_timeout: Option<Duration>, timing: &Timing) -> Duration {
+        match short_timeout {
+            Some(short_timeout) => timing.heartbeat_interval.min(Duration(short_timeout.0 / 4)),
+            None => Duration(self.timeout.0 / 4),
+        }
     }
 
-    /// How long a host bears a loss of its quorum for certain, with either time-out.
+    /// Returns how long a host is certain to survive the loss of its quorum, with either time-out.
     #[must_use]
     pub fn tolerated_quorum_loss(&self) -> Duration {
         Duration(self.timeout.0 - self.timeout.0 / 4)
     }
 
-    /// For how long after a check of the quorum a device with a `short` time-out is fed.
+    /// Returns for how long after a check of the quorum a device with the short time-out is still fed.
     #[must_use]
-    pub fn feed_window(&self, short: Duration, timing: &Timing) -> Duration {
-        Duration(
-            self.tolerated_quorum_loss()
-                .0
-                .saturating_sub(short.0)
-                .saturating_add(self.feed_interval(Some(short), timing).0),
-        )
+    pub fn feed_window(&self, short_timeout: Duration, timing: &Timing) -> Duration {
+        let window = self.tolerated_quorum_loss().0.saturating_sub(short_timeout.0);
+        Duration(window.saturating_add(self.feed_interval(Some(short_timeout), timing).0))
     }
 
-    /// [`Self::reset_bound`] with a `short` time-out: `(hold + 3*t)*(1+drift) + margin`.
+    /// Like [`Self::reset_bound`], but for the short time-out: `(feed_window + 3 * short_timeout) * (1 +
+    /// drift) + margin`.
     #[must_use]
-    pub fn short_reset_bound(&self, short: Duration, timing: &Timing) -> Duration {
-        let hold = if mutant::is_active(Mutant::WatchdogBoundWithoutHold) {
+    pub fn short_reset_bound(&self, short_timeout: Duration, timing: &Timing) -> Duration {
+        let feed_window = if mutant::is_active(Mutant::WatchdogBoundWithoutHold) {
             0
         } else {
-            self.feed_window(short, timing).0
+            self.feed_window(short_timeout, timing).0
         };
-        let timeouts = short.times(if mutant::is_active(Mutant::WatchdogBoundWithoutClose) { 2 } else { 3 });
-        Duration(
-            timing
-                .clock_drift
-                .add_margin(Duration(hold.saturating_add(timeouts.0)))
-                .0
-                .saturating_add(self.reset_margin.0),
-        )
+        let timeouts =
+            short_timeout.times(if mutant::is_active(Mutant::WatchdogBoundWithoutClose) { 2 } else { 3 });
+        let until_expiry = timing.clock_drift.add_margin(Duration(feed_window.saturating_add(timeouts.0)));
+        Duration(until_expiry.0.saturating_add(self.reset_margin.0))
     }
 
-    /// Whether it may count, and with which time-out of the device, is each host's own to say.
+    /// The ignored fields need not agree between hosts, because each host announces whether its watchdog
+    /// counts as proof, and which time-out it uses.
     pub(crate) fn write_digest(&self, canonical: &mut CanonicalHasher) {
         let Self {
             device: _,
             timeout,
             device_timeout: _,
-            reset_margin: margin,
+            reset_margin,
             runs_while_frozen,
             require_test: _,
             hosts_never_paused: _,
         } = self;
         canonical.write_number(timeout.0);
-        canonical.write_number(margin.0);
+        canonical.write_number(reset_margin.0);
         canonical.write_number(u64::from(*runs_while_frozen));
     }
 }
@@ -147,21 +153,30 @@ impl ConfigReader<'_> {
     pub(crate) fn read_watchdog(
         &self,
         raw: &RawWatchdog,
-        settings: &mut SettingSpans,
+        setting_spans: &mut SettingSpans,
     ) -> Result<WatchdogSettings, ConfigError> {
-        let seconds = |name: &str, text: Option<&SpannedText>, default| {
+        let read_seconds = |name: &str, text: Option<&SpannedText>, default| {
             let time = self.read_duration_or(text, Duration::secs(default))?;
-            let Some(text) = text.filter(|_| time.0 == 0 || !time.0.is_multiple_of(1000)) else {
-                return Ok(time);
-            };
-            let what = format!("the watchdog's `{name}` of {time} is not a whole number of seconds");
-            Err(self.error(text.span(), what, format!("write whole seconds, such as \"{default}s\"")))
+            let is_whole_seconds = time.0 > 0 && time.0.is_multiple_of(1000);
+            if let Some(text) = text
+                && !is_whole_seconds
+            {
+                let message = format!("the watchdog's `{name}` of {time} is not a whole number of seconds");
+                return Err(self.error(
+                    text.span(),
+                    message,
+                    format!("write whole seconds, such as \"{default}s\""),
+                ));
+            }
+            Ok(time)
         };
-        settings.extend(raw.timeout.as_ref().map(|text| ("watchdog.timeout".to_owned(), text.span())));
+        if let Some(text) = &raw.timeout {
+            setting_spans.insert("watchdog.timeout".to_owned(), text.span());
+        }
         Ok(WatchdogSettings {
             device: self.read_absolute_path(&raw.device)?,
-            timeout: seconds("timeout", raw.timeout.as_ref(), 10)?,
-            device_timeout: seconds("device_timeout", raw.device_timeout.as_ref(), 3)?,
+            timeout: read_seconds("timeout", raw.timeout.as_ref(), 10)?,
+            device_timeout: read_seconds("device_timeout", raw.device_timeout.as_ref(), 3)?,
             reset_margin: self.read_duration_or(raw.margin.as_ref(), Duration::secs(2))?,
             runs_while_frozen: raw.runs_while_frozen,
             require_test: raw.require_test,
