@@ -1,4 +1,5 @@
-//! An inequality between time-outs that does not hold (SAFE-10).
+//! Describes a violated inequality between time-outs (SAFE-10). [`crate::timing_check`] lists the
+//! inequalities.
 
 use core::fmt;
 
@@ -12,7 +13,7 @@ pub struct TimingContradiction {
     relation: BoundComparison,
     right: String,
     bound: Duration,
-    /// The settings that take part, the likeliest culprit first.
+    /// The settings involved, beginning with the one that is most likely wrong.
     pub(crate) settings: Vec<String>,
 }
 
@@ -53,11 +54,13 @@ impl fmt::Display for BoundComparison {
     }
 }
 
-/// The inequalities that do not hold, in the order of the protocol's list.
+/// Collects the violated inequalities in the order in which they are checked.
 #[derive(Default)]
 pub(crate) struct TimingContradictions(pub(crate) Vec<TimingContradiction>);
 
 impl TimingContradictions {
+    /// Records a contradiction unless `value` and `bound` satisfy `relation`. `left` and `right` name them in
+    /// the message.
     pub(crate) fn require(
         &mut self,
         (left, value): (&str, Duration),

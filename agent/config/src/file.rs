@@ -1,5 +1,8 @@
-//! From the text of a file to a checked [`Cluster`]: each table is read by its own file, in an order in which everything that a table names is
-//! known.
+//! Parses the text of a configuration file into a validated [`Cluster`].
+//!
+//! Parsing has two stages. The first deserialises the TOML into `Raw…` types, which keep the location of each
+//! value. The second passes each table to its own module for validation, in an order in which a table refers
+//! only to tables that have been read. Only the first error is reported, so that order is visible to users.
 
 use core::cell::RefCell;
 
@@ -21,23 +24,23 @@ use crate::hazard::ConfigHazard;
 use crate::health::RawHealth;
 use crate::host::RawHost;
 use crate::metrics::RawMetrics;
-use crate::notify::{NotifyChannel, NotifyEvent, RawChannel};
+use crate::notify::{NotifyEvent, RawChannel};
 use crate::operator::RawOperator;
 use crate::part::RawPart;
 use crate::plan::{CHECK_PLANS_JOB, PlanContext, RawPlan};
-use crate::probe::{self, ProbeTargets, RawProbe};
+use crate::probe::{self, Job, Probe, ProbeTargets, RawProbe};
 use crate::reminders::RawSecretAgeReminders;
 use crate::signed_orders::RawOrders;
 use crate::storage::RawStorage;
 use crate::telemetry::RawTelemetry;
 use crate::timing::{RawTiming, SettingSpans, TimingProfile};
-use crate::timing_check::{find_contradictions, find_risks};
+use crate::timing_check::{RiskContext, find_contradictions, find_risks};
 use crate::update::RawUpdate;
 use crate::watchdog::RawWatchdog;
 use crate::witness::RawWitness;
 use crate::workload::RawWorkload;
 
-/// The largest configuration that is read (SAFE-12): 32 hosts and 256 workloads need a tenth of it.
+/// SAFE-12: the maximum size of the file. A file with 32 hosts and 256 workloads needs a tenth of this.
 pub(crate) const TEXT_MAX: usize = 1 << 20;
 
 #[derive(Deserialize)]
@@ -54,9 +57,11 @@ pub(crate) struct RawConfigFile {
     pub(crate) fencing: RawFencing,
     #[serde(default)]
     pub(crate) host: Vec<Spanned<RawHost>>,
-    /// Only what is not a list of tables: [`RawTableWithKind`](crate::kind_table::RawTableWithKind) has taken the others.
+    /// Valid devices and probes have already been removed from the document by
+    /// [`RawTableWithKind`](crate::kind_table::RawTableWithKind). This field and `_probe` only report a value
+    /// of the wrong type.
     #[serde(default, rename = "device")]
-    _device: Vec<NoTable>,
+    _device: Vec<TablePlaceholder>,
     #[serde(default)]
     pub(crate) storage: Vec<Spanned<RawStorage>>,
     #[serde(default)]
@@ -76,7 +81,7 @@ pub(crate) struct RawConfigFile {
     #[serde(default)]
     pub(crate) health: RawHealth,
     #[serde(default, rename = "probe")]
-    _probe: Vec<NoTable>,
+    _probe: Vec<TablePlaceholder>,
     #[serde(default)]
     pub(crate) operator: Vec<Spanned<RawOperator>>,
     pub(crate) orders: Option<Spanned<RawOrders>>,
@@ -84,176 +89,176 @@ pub(crate) struct RawConfigFile {
 
 #[derive(Deserialize)]
 #[serde(expecting = "a table")]
-struct NoTable {}
+struct TablePlaceholder {}
+
+/// The whole file after deserialising. Devices, probes, checks and parts are taken out of the document
+/// first, because their settings depend on their kind.
+struct RawDocument<'t> {
+    tables: RawConfigFile,
+    devices: Vec<RawDevice<'t>>,
+    probes: Vec<RawProbe<'t>>,
+    /// The `check` of each workload, which is already validated.
+    checks: Vec<Option<Probe>>,
+    /// The parts of each workload.
+    parts: Vec<Vec<RawPart<'t>>>,
+}
 
 impl Cluster {
-    /// Reads and checks a whole configuration. `name` is what messages call the file.
+    /// Parses and validates a configuration. `file_name` is used in error messages.
     ///
     /// # Errors
-    /// The first mistake found, with its place and the way out; all contradictions between time-outs together (SAFE-10).
-    pub fn parse(text: &str, name: &str) -> Result<Self, ConfigError> {
-        Self::parse_with(text, name, &[])
+    /// The first mistake found. Contradictions between time-outs are all reported together (SAFE-10).
+    pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigError> {
+        Self::parse_with(text, file_name, &[])
     }
 
-    /// Reads and checks a configuration with some of its times replaced, before they are checked against one another.
+    /// Like [`Self::parse`], but applies `overrides` before the time-outs are checked against one another.
     pub(crate) fn parse_with(
         text: &str,
-        name: &str,
+        file_name: &str,
         overrides: &[TimingOverride],
     ) -> Result<Self, ConfigError> {
-        let doubts = RefCell::default();
-        let source = ConfigReader { text, file_name: name, sibling_settings: &[], deferred_errors: &doubts };
-        // What an earlier release made of a doubtful line may be wrong, too. The doubt says what the user has to correct.
-        Self::read(source, overrides).map_err(|error| {
-            let line = error.line_column().map(|(line, _)| line);
-            let is_there =
-                |doubt: &ConfigError| line.is_some() && doubt.line_column().map(|(line, _)| line) == line;
-            doubts.take().into_iter().find(is_there).unwrap_or(error)
+        let deferred_errors = &RefCell::default();
+        let reader = ConfigReader { text, file_name, sibling_settings: &[], deferred_errors };
+        Self::read(reader, overrides).map_err(|error| {
+            // A line that is only tolerated may have been misread, and so have caused this error. The
+            // deferred error for that line then says better what the user has to correct.
+            let line_of = |error: &ConfigError| error.line_column().map(|(line, _)| line);
+            let Some(line) = line_of(&error) else { return error };
+            deferred_errors
+                .take()
+                .into_iter()
+                .find(|deferred| line_of(deferred) == Some(line))
+                .unwrap_or(error)
         })
     }
 
-    fn read(source: ConfigReader<'_>, overrides: &[TimingOverride]) -> Result<Self, ConfigError> {
-        let text = source.text;
-        if text.len() > TEXT_MAX {
-            let what = format!("the file has {} bytes, more than {TEXT_MAX}", text.len());
-            return Err(
-                source.error_without_span(what, "check that the path of the configuration file is correct")
-            );
-        }
-        let mut document = DeTable::parse(text).map_err(|error| source.syntax_error(&error))?;
-        source.check_shape(document.get_ref())?;
-        let raw_devices =
-            RawDevice::take_all_from_document(document.get_mut(), "device", device::SETTINGS, source)?;
-        let raw_probes =
-            RawProbe::take_all_from_document(document.get_mut(), "probe", probe::SETTINGS, source)?;
-        let checks = source.take_checks(document.get_mut())?;
-        let raw_parts = RawPart::take_all(document.get_mut(), source)?;
-        let raw = RawConfigFile::deserialize(Deserializer::from(document));
-        let raw = raw.map_err(|error| source.toml_error(&error))?;
-        let mut settings = SettingSpans::new();
+    fn read(reader: ConfigReader<'_>, overrides: &[TimingOverride]) -> Result<Self, ConfigError> {
+        let RawDocument { tables: raw, devices: raw_devices, probes: raw_probes, checks, parts: raw_parts } =
+            reader.deserialize_document()?;
+        let mut setting_spans = SettingSpans::new();
 
-        let cluster_name = source.read_cluster_name(&raw.cluster)?;
-        let profile = match &raw.cluster.profile {
-            Some(text) => {
-                let profiles = [
-                    ("default", TimingProfile::Default),
-                    ("fast", TimingProfile::Fast),
-                    ("wan", TimingProfile::Wan),
-                ];
-                source.read_choice(text, "profile", &profiles)?
-            }
-            None => TimingProfile::Default,
-        };
-        let choices = [("stop", OnQuorumLoss::Stop), ("keep", OnQuorumLoss::Keep)];
-        let on_quorum_loss = raw.cluster.on_quorum_loss.as_ref();
-        let on_quorum_loss =
-            on_quorum_loss.map(|text| source.read_choice(text, "`on_quorum_loss`", &choices)).transpose()?;
-        let keys = source.read_keys(raw.cluster.keys.span(), raw.cluster.keys.get_ref())?;
-        let hosts = source.read_hosts(&raw.host)?;
-        let sites = source.read_sites(&raw, &hosts)?;
-        let is_hurried =
+        let cluster_name = reader.read_cluster_name(&raw.cluster)?;
+        let profile = reader.read_timing_profile(&raw.cluster)?;
+        let explicit_on_quorum_loss = reader.read_on_quorum_loss(&raw.cluster)?;
+        let keys = reader.read_keys(raw.cluster.keys.span(), raw.cluster.keys.get_ref())?;
+        let hosts = reader.read_hosts(&raw.host)?;
+        let sites = reader.read_sites(&raw, &hosts)?;
+
+        let prefers_short_grace =
             raw.watchdog.is_some() && all_have_redundant_links(&hosts) && raw.timing.has_independent_links();
-        let mut timing = source.read_timing(&raw.timing, profile, is_hurried, &mut settings)?;
+        let mut timing = reader.read_timing(&raw.timing, profile, prefers_short_grace, &mut setting_spans)?;
         let assumes_independent_links =
-            is_hurried && timing.fence_delay.0 > 0 && !raw.timing.has_explicit_grace_choice();
-        for other in overrides {
-            other.apply(&mut timing);
-            // The setting in the file is no longer the cause.
-            settings.remove(&other.setting_name());
+            prefers_short_grace && timing.fence_delay.0 > 0 && !raw.timing.has_explicit_grace_choice();
+        for timing_override in overrides {
+            timing_override.apply(&mut timing);
+            // An error must not point at the overridden line of the file.
+            setting_spans.remove(&timing_override.setting_name());
         }
         let watchdog = raw
             .watchdog
             .as_ref()
-            .map(|raw| source.read_watchdog(raw.get_ref(), &mut settings))
+            .map(|raw| reader.read_watchdog(raw.get_ref(), &mut setting_spans))
             .transpose()?;
-        if let (Some(raw), Some(OnQuorumLoss::Keep)) = (&raw.watchdog, on_quorum_loss) {
-            // SAFE-3: `keep` arms no watchdog and yields no WatchdogExpired.
-            let what = "[watchdog] cannot be used with on_quorum_loss = \"keep\"";
-            return Err(source.error(
+        if let (Some(raw), Some(OnQuorumLoss::Keep)) = (&raw.watchdog, explicit_on_quorum_loss) {
+            // SAFE-3: with `keep`, no watchdog is armed, so none could prove that a host is off.
+            let message = "[watchdog] cannot be used with on_quorum_loss = \"keep\"";
+            return Err(reader.error(
                 raw.span(),
-                what,
+                message,
                 "remove [watchdog], or write on_quorum_loss = \"stop\"",
             ));
         }
-        let witness = raw.witness.as_ref().map(|raw| source.read_witness(raw, &keys)).transpose()?;
-        let telemetry = raw.telemetry.as_ref().map(|raw| source.read_telemetry(raw)).transpose()?;
-        let listen = raw.metrics.as_ref().map(|raw| source.read_listen_address(&raw.listen));
-        let fencing = source.read_fencing(&raw.fencing, hosts.len())?;
-        let storages = source.read_storages(&raw.storage)?;
-        let devices = source.read_devices(&raw_devices, &hosts, &storages, &mut settings)?;
-        let health = source.read_health(&raw.health)?;
-        let workloads = source.read_workloads(&raw.workload, &raw_parts, checks, &hosts, &storages)?;
-        let workloads = source.apply_site_settings(&raw.workload, &raw_parts, workloads, &sites)?;
-        source.refuse_taken_addresses(&raw_parts, &hosts, &devices)?;
-        let (backups, guest_backup) = source.read_backups(&raw.backup, &workloads)?;
-        let channels = source.read_channels(&raw.notify)?;
+        let witness = raw.witness.as_ref().map(|raw| reader.read_witness(raw, &keys)).transpose()?;
+        let telemetry = raw.telemetry.as_ref().map(|raw| reader.read_telemetry(raw)).transpose()?;
+        let metrics_address = raw.metrics.as_ref().map(|raw| reader.read_listen_address(&raw.listen));
+        let fencing = reader.read_fencing(&raw.fencing, hosts.len())?;
+        let storages = reader.read_storages(&raw.storage)?;
+        let devices = reader.read_devices(&raw_devices, &hosts, &storages, &mut setting_spans)?;
+        let health = reader.read_health(&raw.health)?;
+        let workloads = reader.read_workloads(&raw.workload, &raw_parts, checks, &hosts, &storages)?;
+        let workloads = reader.apply_site_settings(&raw.workload, &raw_parts, workloads, &sites)?;
+        reader.refuse_taken_addresses(&raw_parts, &hosts, &devices)?;
+        let (backups, guest_backup) = reader.read_backups(&raw.backup, &workloads)?;
+        let channels = reader.read_channels(&raw.notify)?;
         let has_channel = channels.iter().any(|channel| channel.events.contains(&NotifyEvent::Plan));
-        let plans = source.read_plans(
+        let plans = reader.read_plans(
             &raw.plan,
             &PlanContext { hosts: &hosts, workloads: &workloads, backups: &backups, has_channel },
         )?;
-        let reminders = source.read_reminders(&raw.reminders)?;
+        let reminders = reader.read_reminders(&raw.reminders)?;
+
         let mut jobs = backup::job_probes(&backups, guest_backup.as_ref());
-        let others =
-            plans.first().map(|_| CHECK_PLANS_JOB).into_iter().chain(reminders.job_name()).map(str::to_owned);
-        jobs.extend(channels.iter().map(NotifyChannel::job_name).chain(others).map(probe::Job::named));
-        let has = ProbeTargets {
+        jobs.extend(channels.iter().map(|channel| Job::named(channel.job_name())));
+        if !plans.is_empty() {
+            jobs.push(Job::named(CHECK_PLANS_JOB.to_owned()));
+        }
+        if let Some(name) = reminders.job_name() {
+            jobs.push(Job::named(name.to_owned()));
+        }
+        let probe_targets = ProbeTargets {
             jobs: &jobs,
             storages: &storages,
             has_workloads: !workloads.is_empty(),
             has_witness: witness.is_some(),
             has_devices: !devices.is_empty(),
         };
-        let probes = source.read_probes(&raw_probes, &health, &hosts, &has)?;
+        let probes = reader.read_probes(&raw_probes, &health, &hosts, &probe_targets)?;
 
-        let drills = source.read_drills(&raw.drills)?;
-        let operators = source.read_operators(&raw.operator)?;
+        let drills = reader.read_drills(&raw.drills)?;
+        let operators = reader.read_operators(&raw.operator)?;
         let orders =
-            raw.orders.as_ref().map(|raw| source.read_signed_orders(raw, telemetry.is_some(), &operators));
+            raw.orders.as_ref().map(|raw| reader.read_signed_orders(raw, telemetry.is_some(), &operators));
 
-        let stops_only_for_watchdog = on_quorum_loss.is_none()
+        let stop_implied_by_watchdog = explicit_on_quorum_loss.is_none()
             && watchdog.is_some()
             && OnQuorumLoss::default_for(&timing, false, &devices) == OnQuorumLoss::Keep;
-        let on_quorum_loss = on_quorum_loss
+        let on_quorum_loss = explicit_on_quorum_loss
             .unwrap_or_else(|| OnQuorumLoss::default_for(&timing, watchdog.is_some(), &devices));
-        let kills = on_quorum_loss == OnQuorumLoss::Stop;
-        let harms =
-            find_risks(&timing, watchdog.as_ref(), witness.is_some(), kills, hosts.len(), !sites.is_empty());
+        let risk_context = RiskContext {
+            host_count: hosts.len(),
+            has_witness: witness.is_some(),
+            has_sites: !sites.is_empty(),
+            on_quorum_loss,
+        };
+        let risks = find_risks(&timing, watchdog.as_ref(), risk_context);
         let hazards = [
-            source.shared_resource_hazards(&raw.workload, &raw_parts),
-            source.double_replication_hazards(&raw.workload, &raw_parts),
-            source.taken_address_hazards(&raw.workload, &raw_parts, &hosts, &devices),
-            source.wrong_host_hazards(&raw_devices, &devices, &hosts),
-            source.misleading_setting_hazards(&raw.host, &raw_probes, &probes),
-            source.timing_hazards(harms, &settings),
-            source.deferred_errors.take().into_iter().map(ConfigHazard::non_blocking).collect(),
+            reader.shared_resource_hazards(&raw.workload, &raw_parts),
+            reader.double_replication_hazards(&raw.workload, &raw_parts),
+            reader.taken_address_hazards(&raw.workload, &raw_parts, &hosts, &devices),
+            reader.wrong_host_hazards(&raw_devices, &devices, &hosts),
+            reader.misleading_setting_hazards(&raw.host, &raw_probes, &probes),
+            reader.timing_hazards(risks, &setting_spans),
+            reader.deferred_errors.take().into_iter().map(ConfigHazard::non_blocking).collect(),
         ]
         .concat();
 
-        // SAFE-10: a configuration whose time-outs contradict one another does not load, so nothing can arm with it.
-        let found = find_contradictions(&timing, watchdog.as_ref(), witness.is_some(), &devices);
-        if !found.is_empty() {
-            return Err(source.contradiction_error(found, &settings));
+        // SAFE-10: a configuration whose time-outs contradict one another does not load, so no agent can run
+        // with it.
+        let contradictions = find_contradictions(&timing, watchdog.as_ref(), witness.is_some(), &devices);
+        if !contradictions.is_empty() {
+            return Err(reader.contradiction_error(contradictions, &setting_spans));
         }
         let revision = raw
             .cluster
             .revision
             .as_ref()
-            .map(|number| source.read_number(number, 0..=i64::from(u32::MAX), "revision"));
+            .map(|number| reader.read_number(number, 0..=i64::from(u32::MAX), "revision"));
         Ok(Self {
             name: cluster_name,
             profile,
             on_quorum_loss,
-            stop_implied_by_watchdog: stops_only_for_watchdog,
+            stop_implied_by_watchdog,
             has_direct_cable: raw.cluster.direct_cable,
-            allows_agent_push: raw.cluster.push_by.as_ref().map_or(Ok(false), |text| {
-                source.read_choice(text, "`push_by`", &[("ssh", false), ("agents", true)])
-            })?,
-            power_down_timeout: source.read_duration_or(
+            allows_agent_push: match &raw.cluster.push_by {
+                Some(text) => reader.read_choice(text, "`push_by`", &[("ssh", false), ("agents", true)])?,
+                None => false,
+            },
+            power_down_timeout: reader.read_duration_or(
                 raw.cluster.power_down_within.as_ref(),
                 crate::cluster::DEFAULT_POWER_DOWN_TIMEOUT,
             )?,
-            web_url: raw.cluster.web_url.as_ref().map(|url| source.read_web_url(url)).transpose()?,
+            web_url: raw.cluster.web_url.as_ref().map(|url| reader.read_web_url(url)).transpose()?,
             revision: revision.transpose()?.unwrap_or(0),
             keys,
             timing,
@@ -261,7 +266,7 @@ impl Cluster {
             watchdog,
             witness,
             telemetry,
-            metrics_address: listen.transpose()?,
+            metrics_address: metrics_address.transpose()?,
             fencing,
             hosts,
             sites,
@@ -273,11 +278,11 @@ impl Cluster {
             notify_channels: channels,
             drills,
             plans,
-            update: source.read_update(&raw.update)?,
+            update: reader.read_update(&raw.update)?,
             reminders,
             operators,
             signed_orders: orders.transpose()?,
-            host_checks: source.read_host_checks(&raw.health, &health)?,
+            host_checks: reader.read_host_checks(&raw.health, &health)?,
             health,
             probes,
             hazards,
@@ -285,27 +290,60 @@ impl Cluster {
     }
 }
 
-impl ConfigReader<'_> {
-    /// One message for all contradictions, at the first setting of the first one that stands in the file.
+impl<'t> ConfigReader<'t> {
+    fn deserialize_document(self) -> Result<RawDocument<'t>, ConfigError> {
+        if self.text.len() > TEXT_MAX {
+            let message = format!("the file has {} bytes, more than {TEXT_MAX}", self.text.len());
+            let help = "check that the path of the configuration file is correct";
+            return Err(self.error_without_span(message, help));
+        }
+        let mut document = DeTable::parse(self.text).map_err(|error| self.syntax_error(&error))?;
+        self.check_shape(document.get_ref())?;
+
+        let devices =
+            RawDevice::take_all_from_document(document.get_mut(), "device", device::SETTINGS, self)?;
+        let probes = RawProbe::take_all_from_document(document.get_mut(), "probe", probe::SETTINGS, self)?;
+        let checks = self.take_checks(document.get_mut())?;
+        let parts = RawPart::take_all(document.get_mut(), self)?;
+        let tables = RawConfigFile::deserialize(Deserializer::from(document))
+            .map_err(|error| self.toml_error(&error))?;
+        Ok(RawDocument { tables, devices, probes, checks, parts })
+    }
+
+    fn read_timing_profile(&self, raw: &RawCluster) -> Result<TimingProfile, ConfigError> {
+        let Some(text) = &raw.profile else { return Ok(TimingProfile::Default) };
+        let profiles =
+            [("default", TimingProfile::Default), ("fast", TimingProfile::Fast), ("wan", TimingProfile::Wan)];
+        self.read_choice(text, "profile", &profiles)
+    }
+
+    /// Returns `None` if the setting is absent, because its default depends on other tables.
+    fn read_on_quorum_loss(&self, raw: &RawCluster) -> Result<Option<OnQuorumLoss>, ConfigError> {
+        let Some(text) = &raw.on_quorum_loss else { return Ok(None) };
+        let choices = [("stop", OnQuorumLoss::Stop), ("keep", OnQuorumLoss::Keep)];
+        self.read_choice(text, "`on_quorum_loss`", &choices).map(Some)
+    }
+
+    /// Combines all contradictions into one error, which points at a setting of the first one.
     pub(crate) fn contradiction_error(
         &self,
-        found: Vec<TimingContradiction>,
-        settings: &SettingSpans,
+        contradictions: Vec<TimingContradiction>,
+        setting_spans: &SettingSpans,
     ) -> ConfigError {
-        let place = |contradiction: &TimingContradiction| {
-            let span = contradiction.settings.iter().find_map(|setting| settings.get(setting))?;
+        let location_of = |contradiction: &TimingContradiction| {
+            let span = contradiction.settings.iter().find_map(|setting| setting_spans.get(setting))?;
             Some(SourceExcerpt::from_span(self.text, span))
         };
-        let also = found.iter().skip(1).map(|contradiction| match place(contradiction) {
-            Some(place) => format!("{contradiction} (line {})", place.line_number()),
+        let notes = contradictions.iter().skip(1).map(|contradiction| match location_of(contradiction) {
+            Some(location) => format!("{contradiction} (line {})", location.line_number()),
             None => contradiction.to_string(),
         });
-        let what = found.first().map(ToString::to_string).unwrap_or_default();
+        let message = contradictions.first().map(ToString::to_string).unwrap_or_default();
         let help = "change one of the two time-outs in each condition that this message lists";
-        let mut error = self.error_without_span(what, help);
-        error.0.excerpt = found.first().and_then(place);
-        error.0.notes = also.collect();
-        error.0.contradictions = found;
+        let mut error = self.error_without_span(message, help);
+        error.0.excerpt = contradictions.first().and_then(location_of);
+        error.0.notes = notes.collect();
+        error.0.contradictions = contradictions;
         error
     }
 }

@@ -1,6 +1,9 @@
-//! Settings that an earlier release accepted, and that are known to be unsafe now. `palisade check config` and a reload refuse them. An agent
-//! that starts with them holds back the workloads concerned, and nothing else: the file of a running cluster never keeps a host from its
-//! peers.
+//! Finds *hazards*: settings that an earlier release accepted, but that are now known to be unsafe or
+//! misleading.
+//!
+//! `palisade check config` and a reload reject a file with a hazard. An agent still starts with it, because
+//! an upgrade must not keep a host out of a running cluster. The agent only refuses to use the workloads and
+//! fence devices that the hazard affects.
 
 use palisade_ladder::{DeviceId, DeviceIdentity};
 use palisade_proto::WorkloadId;
@@ -17,7 +20,8 @@ use crate::timing::SettingSpans;
 use crate::timing_check::TimingRisk;
 use crate::workload::RawWorkload;
 
-/// One such finding.
+/// An unsafe or misleading setting, with the workloads and the fence device that must not be used because of
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigHazard {
     error: ConfigError,
@@ -26,18 +30,18 @@ pub struct ConfigHazard {
 }
 
 impl ConfigHazard {
-    /// One for which no workload and no device is held back.
+    /// Creates a hazard that blocks neither a workload nor a device.
     pub(crate) fn non_blocking(error: ConfigError) -> Self {
         Self { error, blocked_workloads: Vec::new(), blocked_device: None }
     }
 
-    /// The fault, its place, and the way out.
+    /// The description of the hazard, with its location and the suggested fix.
     #[must_use]
     pub fn error(&self) -> &ConfigError {
         &self.error
     }
 
-    /// Whether no workload and no fence device is held back because of it.
+    /// Whether all workloads and fence devices can still be used.
     #[must_use]
     pub fn blocks_nothing(&self) -> bool {
         self.blocked_workloads.is_empty() && self.blocked_device.is_none()
@@ -48,15 +52,15 @@ impl ConfigReader<'_> {
     /// SAFE-10: time-outs with which a healthy host loses its workloads or its power.
     pub(crate) fn timing_hazards(
         &self,
-        harms: Vec<TimingRisk>,
+        risks: Vec<TimingRisk>,
         settings: &SettingSpans,
     ) -> Vec<ConfigHazard> {
-        let hazard = |(contradiction, harm): TimingRisk| {
+        let hazard = |TimingRisk { contradiction, consequence }| {
             let mut error = self.contradiction_error(vec![contradiction], settings);
-            error.0.help = format!("change one of the time-outs in this condition. Otherwise, {harm}");
+            error.0.help = format!("change one of the time-outs in this condition. Otherwise, {consequence}");
             ConfigHazard::non_blocking(error)
         };
-        harms.into_iter().map(hazard).collect()
+        risks.into_iter().map(hazard).collect()
     }
 
     /// Settings whose effect differs from their obvious meaning.
@@ -70,26 +74,24 @@ impl ConfigReader<'_> {
         let mut add = |error: ConfigError| hazards.push(ConfigHazard::non_blocking(error));
         let mut names: SeenValues<String> = SeenValues::new();
         for name in raw_hosts.iter().map(|host| &host.get_ref().name) {
-            let (lower, what) = (
-                name.get_ref().to_ascii_lowercase(),
-                format!("host name `{}` (ignoring upper and lower case)", name.get_ref()),
-            );
+            let lowercase = name.get_ref().to_ascii_lowercase();
+            let subject = format!("host name `{}` (ignoring upper and lower case)", name.get_ref());
             let help = "write a name that differs in more than upper and lower case";
-            if let Err(error) = self.check_unique(&mut names, lower, name.span(), &what, help) {
+            if let Err(error) = self.check_unique(&mut names, lowercase, name.span(), &subject, help) {
                 add(error);
             }
         }
         for (raw, probe) in raw_probes.iter().zip(probes) {
-            let Some((settings, what, help)) = probe.kind.misleading_settings() else { continue };
-            if let Some(written) = settings.iter().find_map(|setting| raw.setting_span(setting)) {
-                add(self.error(written, what, help));
+            let Some((settings, message, help)) = probe.kind.misleading_settings() else { continue };
+            if let Some(span) = settings.iter().find_map(|setting| raw.setting_span(setting)) {
+                add(self.error(span, message, help));
             }
         }
         hazards
     }
 
-    /// SAFE-4: a device that says which machine it switches, and that is another host's: `fences` was left as it stood where the device was
-    /// copied from.
+    /// SAFE-4: finds devices whose UUID belongs to another host than the one that they fence. This happens
+    /// when a `[[device]]` is copied and its `fences` is not updated.
     pub(crate) fn wrong_host_hazards(
         &self,
         raw: &[RawDevice<'_>],
@@ -98,15 +100,18 @@ impl ConfigReader<'_> {
     ) -> Vec<ConfigHazard> {
         let mut hazards = Vec::new();
         for (id, (raw, device)) in (0u16..).map(DeviceId).zip(raw.iter().zip(devices)) {
-            let written = raw.setting_span("guid").or_else(|| raw.setting_span("uuid"));
-            let (Some(uuid), Some(written)) = (device.kind.uuid(), written) else { continue };
-            let is_its =
+            let Some(uuid) = device.kind.uuid() else { continue };
+            let Some(span) = raw.setting_span("guid").or_else(|| raw.setting_span("uuid")) else { continue };
+            let has_uuid =
                 |host: &&Host| DeviceIdentity(hex_digits(host.machine_id.bytes())).is_same_uuid(uuid);
-            let Some(owner) = hosts.iter().find(is_its).filter(|owner| owner.id != device.target_host) else {
+            let Some(owner) = hosts.iter().find(has_uuid) else { continue };
+            if owner.id == device.target_host {
                 continue;
-            };
-            let (owner, fenced) = (&owner.name, raw.target_host());
-            let what = format!(
+            }
+
+            let owner = &owner.name;
+            let fenced = raw.target_host();
+            let message = format!(
                 "device `{}` fences host `{fenced}`, but has the UUID of host `{owner}`",
                 device.name
             );
@@ -114,7 +119,7 @@ impl ConfigReader<'_> {
                 "write fences = \"{owner}\", or write the UUID of host `{fenced}`. Otherwise, a fence of host `{fenced}` powers off host `{owner}`"
             );
             hazards.push(ConfigHazard {
-                error: self.error(written, what, &help),
+                error: self.error(span, message, &help),
                 blocked_workloads: Vec::new(),
                 blocked_device: Some(id),
             });
@@ -130,40 +135,43 @@ impl ConfigReader<'_> {
         hosts: &[Host],
         devices: &[Device],
     ) -> Vec<ConfigHazard> {
-        let of_workload = |(workload, parts): (&Spanned<RawWorkload>, &Vec<RawPart<'_>>)| {
-            let errors = parts.iter().filter_map(|part| self.taken_address_error(part, hosts, devices));
-            let hazard = |error| ConfigHazard {
-                error,
-                blocked_workloads: vec![workload.get_ref().id()],
-                blocked_device: None,
-            };
-            errors.map(hazard).collect::<Vec<_>>()
-        };
-        raw.iter().zip(parts).flat_map(of_workload).collect()
+        let mut hazards = Vec::new();
+        for (workload, parts) in raw.iter().map(Spanned::get_ref).zip(parts) {
+            for error in parts.iter().filter_map(|part| self.taken_address_error(part, hosts, devices)) {
+                hazards.push(ConfigHazard {
+                    error,
+                    blocked_workloads: vec![workload.id()],
+                    blocked_device: None,
+                });
+            }
+        }
+        hazards
     }
 
-    /// A workload has one register of complete copies. With a second part that copies data, it never starts.
+    /// Finds workloads with two parts that replicate data. The cluster keeps only one record of in-sync
+    /// replicas per workload, so such a workload would never start.
     pub(crate) fn double_replication_hazards(
         &self,
         raw: &[Spanned<RawWorkload>],
         parts: &[Vec<RawPart<'_>>],
     ) -> Vec<ConfigHazard> {
-        let of_workload = |(workload, parts): (&RawWorkload, &Vec<RawPart<'_>>)| {
-            let read = parts.iter().filter_map(|part| part.read(self).ok());
-            let (_, second) = read.filter(|(kind, _)| kind.is_replicated()).nth(1)?;
-            let what =
+        let hazard_of = |(workload, parts): (&RawWorkload, &Vec<RawPart<'_>>)| {
+            let valid_parts = parts.iter().filter_map(|part| part.read(self).ok());
+            let (_, second) = valid_parts.filter(|(kind, _)| kind.is_replicated()).nth(1)?;
+            let message =
                 format!("workload `{}` has more than one part that replicates data", workload.name.get_ref());
             let help = "make a workload of each of these parts. For several disks, write one DRBD resource with a `volume` for each disk";
             Some(ConfigHazard {
-                error: self.error(second.span, what, help),
+                error: self.error(second.span, message, help),
                 blocked_workloads: vec![workload.id()],
                 blocked_device: None,
             })
         };
-        raw.iter().map(Spanned::get_ref).zip(parts).filter_map(of_workload).collect()
+        raw.iter().map(Spanned::get_ref).zip(parts).filter_map(hazard_of).collect()
     }
 
-    /// SAFE-1: two workloads that start one thing are placed on two hosts, and it runs twice.
+    /// SAFE-1: finds workloads that start the same resource, such as a systemd unit or a VM. If they were
+    /// placed on different hosts, the resource would run twice.
     pub(crate) fn shared_resource_hazards(
         &self,
         raw: &[Spanned<RawWorkload>],
@@ -171,28 +179,38 @@ impl ConfigReader<'_> {
     ) -> Vec<ConfigHazard> {
         let mut seen: Vec<(&RawWorkload, ExclusiveResources)> = Vec::new();
         let mut hazards = Vec::new();
-        let each = raw.iter().map(Spanned::get_ref).zip(parts);
-        for (workload, part) in
-            each.flat_map(|(workload, parts)| parts.iter().map(move |part| (workload, part)))
-        {
-            let Ok((_, starts)) = part.read(self) else { continue };
-            let again = seen.iter().find_map(|(other, earlier)| {
-                let same = |thing: &&ExclusiveResource| {
-                    let is_same = earlier.resources.iter().any(|other| other.identity == thing.identity);
-                    is_same && (!thing.is_host_local || other.shares_a_host_with(workload))
-                };
-                Some((*other, earlier, starts.resources.iter().find(same)?))
-            });
-            if let Some((other, earlier, ExclusiveResource { description: what, kind_name: own, .. })) = again
-            {
-                let help = format!(
-                    "write another {own}, or remove one of the two workloads. Otherwise, the same {own} could run on two hosts at once"
-                );
-                let error = self.duplicate_error(&earlier.span, starts.span.clone(), what, &help);
-                let holds = [other, workload].map(RawWorkload::id).to_vec();
-                hazards.push(ConfigHazard { error, blocked_workloads: holds, blocked_device: None });
+        for (workload, parts) in raw.iter().map(Spanned::get_ref).zip(parts) {
+            for part in parts {
+                let Ok((_, claimed)) = part.read(self) else { continue };
+                let conflict = seen.iter().find_map(|(other, claimed_earlier)| {
+                    let is_shared = |resource: &&ExclusiveResource| {
+                        let is_same = claimed_earlier
+                            .resources
+                            .iter()
+                            .any(|earlier| earlier.identity == resource.identity);
+                        is_same && (!resource.is_host_local || other.shares_a_host_with(workload))
+                    };
+                    Some((*other, claimed_earlier, claimed.resources.iter().find(is_shared)?))
+                });
+                if let Some((other, claimed_earlier, ExclusiveResource { description, kind_name, .. })) =
+                    conflict
+                {
+                    let help = format!(
+                        "write another {kind_name}, or remove one of the two workloads. Otherwise, the same {kind_name} could run on two hosts at once"
+                    );
+                    hazards.push(ConfigHazard {
+                        error: self.duplicate_error(
+                            &claimed_earlier.span,
+                            claimed.span.clone(),
+                            description,
+                            &help,
+                        ),
+                        blocked_workloads: vec![other.id(), workload.id()],
+                        blocked_device: None,
+                    });
+                }
+                seen.push((workload, claimed));
             }
-            seen.push((workload, starts));
         }
         hazards
     }

@@ -1,5 +1,7 @@
-//! Settings that are valid one by one, and cannot do what they are written for. Earlier releases have accepted them, and they endanger no
-//! other workload, so `palisade check config` prints a warning.
+//! Finds settings that are each valid, but cannot do what they were written for.
+//!
+//! Earlier releases accepted such settings, and they endanger no other workload, so `palisade check config`
+//! only prints a warning.
 
 use crate::backup::{Backup, BackupTool};
 use crate::cluster::Cluster;
@@ -11,49 +13,61 @@ use crate::probe::ProbeKind;
 use crate::workload::Workload;
 
 /// Words that only a shell understands.
-const OPERATORS: [&str; 10] = [">", ">>", "<", "|", "||", "&&", "&", "2>", "2>&1", "&>"];
+const SHELL_OPERATORS: [&str; 10] = [">", ">>", "<", "|", "||", "&&", "&", "2>", "2>&1", "&>"];
 
 impl Cluster {
     pub(crate) fn ineffective_settings(&self) -> Vec<String> {
-        let mut all = Vec::new();
+        let mut warnings = Vec::new();
         for workload in &self.workloads {
-            let found = misordered(workload).into_iter().chain(self.unit_of_database(workload));
-            let found = found.chain(programs(workload).into_iter().find_map(needs_shell));
-            all.extend(found.map(|what| format!("workload `{}`: {what}", workload.name)));
+            let problems = [
+                part_order_problem(workload),
+                self.duplicate_database_problem(workload),
+                workload_commands(workload).into_iter().find_map(shell_operator_problem),
+            ];
+            for problem in problems.into_iter().flatten() {
+                warnings.push(format!("workload `{}`: {problem}", workload.name));
+            }
         }
-        all.extend(self.guest_backup_warnings());
+        warnings.extend(self.guest_backup_warnings());
         for backup in self.backup_tables() {
-            let hooks = [&backup.pre_command, &backup.post_command]
-                .into_iter()
-                .flatten()
-                .find_map(|words| needs_shell(words));
-            let found = saves_nothing(backup).into_iter().chain(one_place_twice(backup)).chain(hooks);
-            all.extend(found.map(|what| format!("backup `{}`: {what}", backup.name)));
+            let hooks = [&backup.pre_command, &backup.post_command];
+            let problems = [
+                exclude_problem(backup),
+                repository_overlap_problem(backup),
+                hooks.into_iter().flatten().find_map(|words| shell_operator_problem(words)),
+            ];
+            for problem in problems.into_iter().flatten() {
+                warnings.push(format!("backup `{}`: {problem}", backup.name));
+            }
         }
         for channel in &self.notify_channels {
-            all.extend(cannot_send(channel).map(|what| format!("channel `{}`: {what}", channel.name)));
+            warnings.extend(
+                channel_problem(channel).map(|problem| format!("channel `{}`: {problem}", channel.name)),
+            );
         }
         for plan in &self.plans {
-            all.extend(self.failing_steps(plan).map(|what| format!("plan `{}`: {what}", plan.name)));
+            warnings
+                .extend(self.plan_problems(plan).map(|problem| format!("plan `{}`: {problem}", plan.name)));
         }
         let mut kinds = self.drills.schedule.iter().flat_map(|schedule| &schedule.kinds);
         if self.sites.is_empty() && kinds.any(|kind| matches!(kind, DrillKind::Site | DrillKind::SiteCut)) {
-            all.push(
+            warnings.push(
                 "no drill of a site can run, because no host has a `site`. Remove it from `kinds`".to_owned(),
             );
         }
-        all
+        warnings
     }
 
-    /// Two names of one service.
-    fn unit_of_database(&self, workload: &Workload) -> Option<String> {
-        let parts = || {
+    /// Detects a PostgreSQL cluster that is both a part `postgres` and, under its unit name, a part
+    /// `systemd`.
+    fn duplicate_database_problem(&self, workload: &Workload) -> Option<String> {
+        let all_parts = || {
             self.workloads.iter().flat_map(|other| other.parts.iter().map(move |part| (other, &part.kind)))
         };
         workload.parts.iter().find_map(|part| {
             let PartKind::Postgres(database) = &part.kind else { return None };
             let unit = format!("postgresql@{}-{}.service", database.version, database.name);
-            let (other, _) = parts().find(|(_, kind)| matches!(kind, PartKind::Systemd(its) if its.unit == unit))?;
+            let (other, _) = all_parts().find(|(_, kind)| matches!(kind, PartKind::Systemd(service) if service.unit == unit))?;
             Some(format!(
                 "its PostgreSQL is also the unit `{unit}` of workload `{}`, so it would be started twice. Remove that unit",
                 other.name
@@ -61,118 +75,144 @@ impl Cluster {
         })
     }
 
-    fn failing_steps<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = String> + 'a {
-        (1..).zip(&plan.steps).filter_map(move |(number, step)| {
-            let what = if let PlanStep::Move(name, to) = step {
-                let (workload, host) =
-                    (self.workloads.iter().find(|one| one.name == *name)?, self.host_named(to)?);
-                (!workload.hosts.contains(&host.id))
-                    .then(|| format!("`{to}` is not among the `hosts` of `{name}`. Write another host"))
-            } else if let PlanStep::RunProgram(program) = step {
-                [Some(&program.run), program.done_check.as_ref(), program.undo.as_ref()]
-                    .into_iter()
-                    .flatten()
-                    .find_map(|words| needs_shell(words))
-            } else {
-                None
-            };
-            what.map(|what| format!("step {number} cannot work: {what}"))
+    fn plan_problems(&self, plan: &Plan) -> impl Iterator<Item = String> {
+        (1..).zip(&plan.steps).filter_map(|(number, step)| {
+            let problem = self.step_problem(step)?;
+            Some(format!("step {number} cannot work: {problem}"))
         })
+    }
+
+    fn step_problem(&self, step: &PlanStep) -> Option<String> {
+        if let PlanStep::Move(name, target) = step {
+            let workload = self.workload_named(name)?;
+            let host = self.host_named(target)?;
+            if !workload.hosts.contains(&host.id) {
+                return Some(format!("`{target}` is not among the `hosts` of `{name}`. Write another host"));
+            }
+        }
+        if let PlanStep::RunProgram(program) = step {
+            let commands = [Some(&program.run), program.done_check.as_ref(), program.undo.as_ref()];
+            return commands.into_iter().flatten().find_map(|words| shell_operator_problem(words));
+        }
+        None
     }
 }
 
-/// Parts start in their order, so a volume has to come before all that uses it.
-fn misordered(workload: &Workload) -> Option<String> {
-    let rank = |kind: &PartKind| {
-        if let PartKind::Ocf(ocf) = kind {
-            return ["LVM-activate", "Filesystem"]
-                .iter()
-                .position(|agent| *agent == ocf.agent)
-                .map(|at| at + 1);
-        }
-        if matches!(kind, PartKind::Drbd(_)) {
-            Some(0)
-        } else {
-            matches!(kind, PartKind::Libvirt(_) | PartKind::Postgres(_)).then_some(3)
-        }
-    };
-    let kinds: Vec<&PartKind> = workload.parts.iter().map(|part| &part.kind).collect();
-    kinds.iter().enumerate().find_map(|(at, later)| {
-        let its = rank(later)?;
-        // A service may have to run before a mount, as a client of iSCSI does. None has to before DRBD.
-        let is_service = |kind: &PartKind| {
-            its == 0 && (matches!(kind, PartKind::Systemd(_)) || kind.containers().is_some())
-        };
-        let user = kinds.iter().take(at).find(|kind| rank(kind) > Some(its) || is_service(kind))?;
-        Some(format!(
-            "`{}` starts before `{}`, which provides its data. Change the order of `parts`",
-            user.title(),
-            later.title()
-        ))
-    })
+/// The layers of a storage stack, from the bottom up. Each layer needs the ones below it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum StorageLayer {
+    Drbd,
+    LogicalVolume,
+    FileSystem,
+    Application,
 }
 
-fn programs(workload: &Workload) -> Vec<&[String]> {
-    let mut all: Vec<&[String]> = workload.recovery_target.client_program.as_deref().into_iter().collect();
+fn storage_layer(kind: &PartKind) -> Option<StorageLayer> {
+    if let PartKind::Ocf(ocf) = kind {
+        match ocf.agent.as_str() {
+            "LVM-activate" => Some(StorageLayer::LogicalVolume),
+            "Filesystem" => Some(StorageLayer::FileSystem),
+            _ => None,
+        }
+    } else if matches!(kind, PartKind::Drbd(_)) {
+        Some(StorageLayer::Drbd)
+    } else if matches!(kind, PartKind::Libvirt(_) | PartKind::Postgres(_)) {
+        Some(StorageLayer::Application)
+    } else {
+        None
+    }
+}
+
+/// Detects a part that is listed, and therefore started, before the storage that it uses.
+fn part_order_problem(workload: &Workload) -> Option<String> {
+    let kinds: Vec<&PartKind> = workload.parts.iter().map(|part| &part.kind).collect();
+    for (index, provider) in kinds.iter().enumerate() {
+        let Some(layer) = storage_layer(provider) else { continue };
+        let needs_provider = |kind: &PartKind| {
+            // A service, such as an iSCSI initiator, may have to run before a mount, but never before DRBD.
+            let is_service = matches!(kind, PartKind::Systemd(_)) || kind.containers().is_some();
+            storage_layer(kind) > Some(layer) || (is_service && layer == StorageLayer::Drbd)
+        };
+        if let Some(consumer) = kinds.iter().take(index).find(|kind| needs_provider(kind)) {
+            return Some(format!(
+                "`{}` starts before `{}`, which provides its data. Change the order of `parts`",
+                consumer.title(),
+                provider.title()
+            ));
+        }
+    }
+    None
+}
+
+fn workload_commands(workload: &Workload) -> Vec<&[String]> {
+    let mut commands: Vec<&[String]> =
+        workload.recovery_target.client_program.as_deref().into_iter().collect();
     for part in &workload.parts {
         if let PartKind::Command(part) = &part.kind {
-            all.extend([&part.start, &part.stop, &part.status].map(Vec::as_slice));
+            commands.extend([&part.start, &part.stop, &part.status].map(Vec::as_slice));
         }
     }
     for check in workload.checks() {
         if let ProbeKind::Command(program) | ProbeKind::Exec(crate::probe::Exec(program)) = &check.probe.kind
         {
-            all.push(&program.command);
+            commands.push(&program.command);
         }
     }
-    all
+    commands
 }
 
-fn needs_shell(words: &[String]) -> Option<String> {
-    let operator = words.iter().find(|word| OPERATORS.contains(&word.as_str()) || word.starts_with(">/"))?;
+fn shell_operator_problem(words: &[String]) -> Option<String> {
+    let operator =
+        words.iter().find(|word| SHELL_OPERATORS.contains(&word.as_str()) || word.starts_with(">/"))?;
     Some(format!(
         "{} gets `{operator}` as an argument, because no shell reads the command. Write [\"/bin/sh\", \"-c\", \"...\"]",
         words.first()?
     ))
 }
 
-/// A pattern that matches a whole path or all that is in it, such as `*` or `/srv/shop/**`.
-fn saves_nothing(backup: &Backup) -> Option<String> {
+/// Detects an `exclude` pattern that matches everything in a backed-up path, such as `*` or `/srv/shop/**`.
+fn exclude_problem(backup: &Backup) -> Option<String> {
     let BackupTool::Restic { paths } = &backup.tool else { return None };
-    // A pattern with `!` takes files back in.
-    backup.exclude.iter().filter(|_| backup.exclude.iter().all(|pattern| !pattern.starts_with('!'))).find_map(
-        |pattern| {
-            let before = pattern.trim_end_matches(['*', '/']);
-            let is_wild = pattern
-                .get(before.len()..)
-                .is_some_and(|rest| rest.contains('*') && (before.is_empty() || rest.starts_with('/')));
-            let path = paths
-                .iter()
-                .find(|path| is_wild && path.ancestors().any(|folder| folder.ends_with(before)))?;
-            Some(format!(
+    // A pattern that starts with `!` includes files again.
+    if backup.exclude.iter().any(|pattern| pattern.starts_with('!')) {
+        return None;
+    }
+    for pattern in &backup.exclude {
+        let prefix = pattern.trim_end_matches(['*', '/']);
+        let suffix = pattern.get(prefix.len()..).unwrap_or_default();
+        let matches_all_below_prefix = suffix.contains('*') && (prefix.is_empty() || suffix.starts_with('/'));
+        if matches_all_below_prefix
+            && let Some(path) =
+                paths.iter().find(|path| path.ancestors().any(|directory| directory.ends_with(prefix)))
+        {
+            return Some(format!(
                 "`exclude` has `{pattern}`, which leaves out all of {}. Write what is not to be saved",
                 path.display()
-            ))
-        },
-    )
+            ));
+        }
+    }
+    None
 }
 
-/// Two names of one place.
-fn one_place_twice(backup: &Backup) -> Option<String> {
+/// Detects two repositories that are the same location, or of which one is inside the other.
+fn repository_overlap_problem(backup: &Backup) -> Option<String> {
     let [first, second] = backup.repositories.as_slice() else { return None };
     let is_same = match first.local_directory().zip(second.local_directory()) {
         Some((one, other)) => one.starts_with(other) || other.starts_with(one),
         None => first.location.trim_end_matches('/') == second.location.trim_end_matches('/'),
     };
-    is_same.then(|| {
+    if !is_same {
+        return None;
+    }
+    Some(
         "both repositories are in one place, so one loss takes both. Write another place into `second`"
-            .to_owned()
-    })
+            .to_owned(),
+    )
 }
 
-fn cannot_send(channel: &NotifyChannel) -> Option<String> {
-    let what = match &channel.transport {
-        NotifyTransport::Command(words) => return needs_shell(words),
+fn channel_problem(channel: &NotifyChannel) -> Option<String> {
+    let problem = match &channel.transport {
+        NotifyTransport::Command(words) => return shell_operator_problem(words),
         NotifyTransport::Mail(mail) => match mail.relay.as_ref()?.url.split_once("://")? {
             ("smtp", server) if server.ends_with(":465") => "port 465 begins with TLS. Write smtps://",
             ("smtps", server) if server.ends_with(":587") || server.ends_with(":25") => {
@@ -180,22 +220,20 @@ fn cannot_send(channel: &NotifyChannel) -> Option<String> {
             }
             _ => return None,
         },
-        NotifyTransport::Webhook(webhook) => match () {
-            () if !webhook.template.is_empty()
-                && !webhook.template.iter().any(|piece| matches!(piece, TemplatePiece::Field(_))) =>
-            {
+        NotifyTransport::Webhook(webhook) => {
+            let has_field = webhook.template.iter().any(|piece| matches!(piece, TemplatePiece::Field(_)));
+            let is_pagerduty = webhook.known_format() == Some(WebhookFormat::PagerDuty);
+            if !webhook.template.is_empty() && !has_field {
                 "its `template` has no field, so all messages are the same. Write a field such as {{text}}"
-            }
-            () if webhook.known_format() == Some(WebhookFormat::PagerDuty)
-                && webhook.routing_key.is_none() =>
-            {
+            } else if is_pagerduty && webhook.routing_key.is_none() {
                 "PagerDuty takes no message without the integration key. Add routing_key = { file = \"/path\" }"
+            } else {
+                return None;
             }
-            () => return None,
-        },
+        }
         NotifyTransport::HealthPing(_) => return None,
     };
-    Some(what.to_owned())
+    Some(problem.to_owned())
 }
 
 #[cfg(test)]
@@ -203,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_work_is_named_and_its_neighbour_is_not() {
+    fn ineffective_setting_gets_a_warning_and_its_correction_does_not() {
         let host = |id: u8| {
             format!(
                 "[[host]]\nid = {id}\nname = 'h{id}'\nmachine = '4c4c4544-0051-3510-8052-b4c04f4d313{id}'\nlinks = ['10.0.0.{id}:1']\n"
@@ -218,16 +256,12 @@ mod tests {
         let workload = "[[workload]]\nid = 1\nname = 'w'\nhosts = ['h1', 'h2']\n";
         let backup = "systemd = 'w.service'; [[backup]]; name = 'b'; workload = 'w'; restic = { repository = '/mnt/b', paths = ['/srv/w'], password = { file = '/p' } }; ";
         let channel = "systemd = 'w.service'; [[notify]]; name = 'n'; ";
-        let (excluding, second, hook) = (
-            format!("{backup}exclude = [@]"),
-            format!("{backup}second = {{ repository = @ }}"),
-            format!("{backup}before = ['/bin/dump', @, '/srv/w/d']"),
-        );
-        let (relay, template) = (
-            format!("{channel}mail = ['root']; from = 'a@b'; smtp = @").replace("a@b", "root"),
-            format!("{channel}webhook = {{ url = 'https://h/' }}; template = @"),
-        );
-        for (settings, wrong, right, told) in [
+        let excluding = format!("{backup}exclude = [@]");
+        let second = format!("{backup}second = {{ repository = @ }}");
+        let hook = format!("{backup}before = ['/bin/dump', @, '/srv/w/d']");
+        let relay = format!("{channel}mail = ['root']; from = 'a@b'; smtp = @").replace("a@b", "root");
+        let template = format!("{channel}webhook = {{ url = 'https://h/' }}; template = @");
+        for (settings, wrong, right, expected) in [
             (
                 "parts = [@]",
                 "{ systemd = 'w.service' }, { drbd = 'r0' }",
@@ -271,7 +305,7 @@ mod tests {
                 Cluster::parse(&text, "test").unwrap_or_else(|error| panic!("{error}")).ineffective_settings()
             });
             assert!(
-                wrong.len() == 1 && wrong[0].contains(told) && right.is_empty(),
+                wrong.len() == 1 && wrong[0].contains(expected) && right.is_empty(),
                 "{settings}: {wrong:?} {right:?}"
             );
         }

@@ -1,4 +1,5 @@
-//! Decides whether the isolation of a host frees a workload, so that another host may start it (PROTOCOL, "Isolation").
+//! Decides whether the isolation of a host frees a workload, so that another host may start it (PROTOCOL,
+//! "Isolation").
 //!
 //! The engine and the warnings of `palisade check config` both use this rule, so they cannot disagree.
 
@@ -26,7 +27,8 @@ enum IsolationObstacle<'a> {
 }
 
 impl Cluster {
-    /// Whether another host may start the workload once `host` is isolated, whichever level of its devices has proven that.
+    /// Whether another host may start the workload once `host` is isolated, whichever level of its devices
+    /// has proven that.
     #[must_use]
     pub fn isolation_allows_failover(&self, host: HostId, workload: &Workload) -> bool {
         self.isolation_obstacle(host, workload).is_none()
@@ -59,7 +61,8 @@ impl Cluster {
         None
     }
 
-    /// All of these devices have the same effect, because a host is isolated in only one way.
+    /// Returns the devices that isolate `host`. All have the same effect, because a host is isolated in only
+    /// one way.
     fn isolating_devices(&self, host: HostId) -> impl Iterator<Item = &Device> {
         self.devices_of(host).filter(|device| device.effect != FenceEffect::Power)
     }
@@ -74,7 +77,8 @@ impl Cluster {
 
     /// Warns if the workload stays stopped although its host can be isolated.
     ///
-    /// A host with only a BMC gets no warning, and neither does a cluster whose watchdogs free every workload.
+    /// A host with only a BMC gets no warning, and neither does a cluster whose watchdogs free every
+    /// workload.
     pub(crate) fn isolation_warning(&self, workload: &Workload) -> Option<String> {
         let has_watchdog_proof = self.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen);
         if has_watchdog_proof || workload.hosts.len() < 2 {
@@ -113,7 +117,8 @@ impl Cluster {
 }
 
 impl IsolationObstacle<'_> {
-    /// The cause and its remedy. `None` for a host without an isolating device, which has a warning of its own if it needs one.
+    /// The cause and its remedy. `None` for a host without an isolating device, which has a warning of its
+    /// own if it needs one.
     fn advice(self, workload: &Workload) -> Option<String> {
         let advice = match self {
             Self::NoDevice | Self::ProofNotAccepted(FenceEffect::Power) => return None,

@@ -1,6 +1,5 @@
-//! The protection that workloads lose with another configuration. The operator is told before it is in use.
-
-use palisade_proto::HostId;
+//! Compares two configurations, and lists the protection that the new one gives up, so that the operator can
+//! be warned before it takes effect.
 
 use crate::cluster::{Cluster, OnQuorumLoss};
 use crate::fencing::FencingMode;
@@ -8,7 +7,7 @@ use crate::host::Host;
 use crate::workload::Workload;
 
 impl Cluster {
-    /// The losses of protection once `new` replaces this configuration, a sentence each.
+    /// Returns one sentence for each protection that is lost if `new` replaces this configuration.
     #[must_use]
     pub fn protection_losses(&self, new: &Self) -> Vec<String> {
         let mut losses = Vec::new();
@@ -18,15 +17,16 @@ impl Cluster {
                     .to_owned(),
             );
         }
-        let (before, after) = (self.may_fail(), new.may_fail());
+        let before = self.tolerated_host_failures();
+        let after = new.tolerated_host_failures();
         if after < before {
             losses.push(format!(
                 "the hosts lose their quorum if more than {after} of them fail at the same time. Before this change, {before} could fail. To prevent this, add a host or a [witness]"
             ));
         }
-        let proves =
+        let has_watchdog_proof =
             |cluster: &Self| cluster.watchdog.as_ref().is_some_and(|watchdog| watchdog.runs_while_frozen);
-        if proves(self) && !proves(new) {
+        if has_watchdog_proof(self) && !has_watchdog_proof(new) {
             losses.push(
                 "the watchdogs no longer prove that a host is off. If a host loses its power together with its BMC, its workloads wait for `palisade confirm`"
                     .to_owned(),
@@ -36,7 +36,7 @@ impl Cluster {
             new.require_test
                 && (!old.require_test || new.device != old.device || new.reset_margin < old.reset_margin)
         });
-        if needs_test && proves(self) && proves(new) {
+        if needs_test && has_watchdog_proof(self) && has_watchdog_proof(new) {
             losses.push("a watchdog that has not passed `palisade check watchdog` with these settings no longer proves that its host is off".to_owned());
         }
         let tolerated_longer_outage = self.on_quorum_loss == OnQuorumLoss::Keep
@@ -47,34 +47,39 @@ impl Cluster {
                 new.timing.quorum_loss_grace
             ));
         }
-        losses.extend(new.hosts.iter().filter_map(|host| self.no_longer_fenced(new, host)));
-        losses.extend(new.workloads.iter().filter_map(|workload| self.no_longer_moved(new, workload)));
+        losses.extend(new.hosts.iter().filter_map(|host| self.lost_fencing_warning(new, host)));
+        losses.extend(new.workloads.iter().filter_map(|workload| self.lost_failover_warning(new, workload)));
         losses
     }
 
-    /// How many hosts can fail at once and leave the others a quorum.
-    fn may_fail(&self) -> usize {
+    /// Returns how many hosts can fail at once while the others keep a quorum.
+    fn tolerated_host_failures(&self) -> usize {
         let needed = self.votes_needed(self.hosts.iter().map(|host| host.id));
         self.hosts.len().saturating_sub(needed.min_votes(self.witness.is_some()))
     }
 
-    fn no_longer_fenced(&self, new: &Self, host: &Host) -> Option<String> {
-        let had_any = self.devices_of(host.id).next().is_some();
-        (had_any && new.devices_of(host.id).next().is_none()).then(|| {
-            format!(
-                "{0} can no longer be fenced. If it is lost, its workloads stay stopped. To prevent this, add a [[device]] for {0}",
-                host.name
-            )
-        })
+    fn lost_fencing_warning(&self, new: &Self, host: &Host) -> Option<String> {
+        let had_device = self.devices_of(host.id).next().is_some();
+        let has_device = new.devices_of(host.id).next().is_some();
+        if !had_device || has_device {
+            return None;
+        }
+        Some(format!(
+            "{0} can no longer be fenced. If it is lost, its workloads stay stopped. To prevent this, add a [[device]] for {0}",
+            host.name
+        ))
     }
 
-    fn no_longer_moved(&self, new: &Self, workload: &Workload) -> Option<String> {
+    fn lost_failover_warning(&self, new: &Self, workload: &Workload) -> Option<String> {
         let before = self.workload(workload.id)?;
-        let [only]: [HostId; 1] = workload.hosts.as_slice().try_into().ok()?;
-        let only = new.host(only).filter(|_| before.hosts.len() > 1)?;
+        let &[only_host] = workload.hosts.as_slice() else { return None };
+        if before.hosts.len() <= 1 {
+            return None;
+        }
+        let only_host = new.host(only_host)?;
         Some(format!(
             "workload {} can run only on {1}. If {1} fails, the workload stays stopped. To prevent this, add more `hosts` to it",
-            workload.name, only.name
+            workload.name, only_host.name
         ))
     }
 }
