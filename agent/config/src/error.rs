@@ -1,4 +1,5 @@
-//! How a mistake in the configuration reads: where it is, what is wrong, the way out.
+//! The error type of this crate, and its layout. An error names the file, line and column, says what is
+//! wrong, quotes the line unless that may reveal a secret, and suggests a fix.
 
 use core::fmt;
 use core::ops::Range;
@@ -9,7 +10,7 @@ use crate::secret_detection::may_hold_secret;
 /// The most characters of a line that a message shows.
 const EXCERPT_MAX: usize = 120;
 
-/// A configuration that does not check. Displayed as a whole message of several lines, without a final newline.
+/// A mistake in a configuration. `Display` writes several lines, without a final newline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError(pub(super) Box<ConfigErrorDetails>);
 
@@ -26,25 +27,26 @@ pub(super) struct ConfigErrorDetails {
 }
 
 impl ConfigError {
-    /// Line and column, both from 1, the column in characters; `None` where no single place is to blame.
+    /// Returns the line and the column in characters, both counted from 1. `None` if the error has no single
+    /// location.
     #[must_use]
     pub fn line_column(&self) -> Option<(usize, usize)> {
-        self.0.excerpt.as_ref().map(|place| (place.line, place.column))
+        self.0.excerpt.as_ref().map(|location| (location.line, location.column))
     }
 
-    /// The fault, in one line and without the place.
+    /// A one-line description of the mistake, without its location.
     #[must_use]
     pub fn message(&self) -> &str {
         &self.0.message
     }
 
-    /// If something is used twice: what that is, and the line of its first use.
+    /// For a value that must be unique, returns its description and the line of its first use.
     #[must_use]
     pub fn first_use(&self) -> Option<(&str, usize)> {
         self.0.first_use.as_ref().map(|(what, line)| (what.as_str(), *line))
     }
 
-    /// The way out.
+    /// The suggested fix.
     #[must_use]
     pub fn help(&self) -> &str {
         &self.0.help
@@ -56,19 +58,22 @@ impl ConfigError {
         &self.0.contradictions
     }
 
-    /// The error without the text of its line.
+    /// Keeps the location, but does not quote the line.
     pub(super) fn without_excerpt(mut self) -> Self {
-        if let Some(place) = &mut self.0.excerpt {
-            place.excerpt = None;
+        if let Some(location) = &mut self.0.excerpt {
+            location.excerpt = None;
         }
         self
     }
 
-    /// The error with the text of its line, up to a byte of the whole text.
+    /// Quotes the line only up to the byte offset `end` of `text`.
     pub(super) fn with_excerpt_until(mut self, text: &str, end: usize) -> Self {
-        let start = text.get(..end).and_then(|before| before.rfind('\n')).map_or(0, |at| at + 1);
-        if let (Some(place), Some(part)) = (&mut self.0.excerpt, text.get(start..end)) {
-            place.excerpt = place.excerpt.is_some().then(|| excerpt(part));
+        let start = text.get(..end).and_then(|before| before.rfind('\n')).map_or(0, |newline| newline + 1);
+        if let Some(location) = &mut self.0.excerpt
+            && location.excerpt.is_some()
+            && let Some(prefix) = text.get(start..end)
+        {
+            location.excerpt = Some(printable_line(prefix));
         }
         self
     }
@@ -77,13 +82,15 @@ impl ConfigError {
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0.excerpt {
-            Some(place) => {
-                write!(f, "{}:{}:{}: {}{place}", self.0.file, place.line, place.column, self.0.message)?
-            }
+            Some(location) => write!(
+                f,
+                "{}:{}:{}: {}{location}",
+                self.0.file, location.line, location.column, self.0.message
+            )?,
             None => write!(f, "{}: {}", self.0.file, self.0.message)?,
         }
-        for also in &self.0.notes {
-            write!(f, "\n  and: {also}")?;
+        for note in &self.0.notes {
+            write!(f, "\n  and: {note}")?;
         }
         write!(f, "\n  fix: {}", self.0.help)
     }
@@ -91,7 +98,7 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// A place in the text with the line that it stands in.
+/// A location in the file, with the text of its line if that is safe to quote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SourceExcerpt {
     line: usize,
@@ -100,29 +107,30 @@ pub(super) struct SourceExcerpt {
     carets: usize,
 }
 
-/// The start of a line, without what a terminal would obey.
-fn excerpt(line: &str) -> String {
+/// Shortens a line, and replaces its control characters.
+fn printable_line(line: &str) -> String {
     line.chars().take(EXCERPT_MAX).map(|char| if char.is_control() { ' ' } else { char }).collect()
 }
 
 impl SourceExcerpt {
-    /// The place of a byte range; a range outside of the text is its end.
+    /// Locates a byte range. A range outside the text is treated as the end of the text.
     pub(super) fn from_span(text: &str, span: &Range<usize>) -> Self {
         let before = text.get(..span.start).unwrap_or(text);
         let line = 1 + before.matches('\n').count();
-        let line_start = before.rfind('\n').map_or(0, |at| at + 1);
+        let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
         let column = 1 + before.get(line_start..).map_or(0, |part| part.chars().count());
-        let whole = text.get(line_start..).and_then(|rest| rest.lines().next()).unwrap_or("");
-        let marked = text
+        let line_text = text.get(line_start..).and_then(|rest| rest.lines().next()).unwrap_or("");
+        let marked_chars = text
             .get(span.clone())
             .and_then(|part| part.lines().next())
             .map_or(0, |part| part.chars().count());
-        let excerpt = excerpt(whole);
-        let carets = marked.clamp(1, (excerpt.chars().count() + 1).saturating_sub(column).max(1));
-        // SAFE-6: the entry before it in a list may be `--password`.
-        let above = before.lines().rev().nth(usize::from(!before.ends_with('\n'))).unwrap_or("");
-        let follows = above.trim_end().ends_with(',') && may_hold_secret(above);
-        let excerpt = Some(excerpt).filter(|_| !follows && !may_hold_secret(whole));
+        let excerpt = printable_line(line_text);
+        let carets = marked_chars.clamp(1, (excerpt.chars().count() + 1).saturating_sub(column).max(1));
+
+        // SAFE-6: in a list that spans lines, the entry before this one may be `--password`.
+        let line_above = before.lines().rev().nth(usize::from(!before.ends_with('\n'))).unwrap_or("");
+        let may_continue_secret = line_above.trim_end().ends_with(',') && may_hold_secret(line_above);
+        let excerpt = if may_continue_secret || may_hold_secret(line_text) { None } else { Some(excerpt) };
         Self { line, column, excerpt, carets }
     }
 

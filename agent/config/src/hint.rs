@@ -1,5 +1,8 @@
-//! What was meant by a setting that does not belong where it stands. A hint looks first within the table that the user is writing, and names
-//! another table only as a possibility.
+//! Suggests what the user meant by a key that is not valid where it is written.
+//!
+//! The key may be misspelt, be in the wrong table, or be another program's word for one of our settings. A
+//! hint prefers an explanation within the table that the user is writing, and mentions other tables only as a
+//! possibility.
 
 use core::ops::Range;
 
@@ -10,12 +13,14 @@ use crate::reference::tables_with_setting;
 use crate::schema_check::{settings_of, table_named};
 use crate::setting::{Setting, closest_names, format_choices};
 
-/// A name that more tables have says nothing about the table that was meant.
-const OWNERS_MAX: usize = 2;
+/// A key that exists in more tables than this does not reveal which table was meant.
+const MAX_CANDIDATE_TABLES: usize = 2;
 
-/// The words of other programs: a setting that is valid at the place, the words, and the hint. Their nearest spelling may mean another thing:
-/// `restart` is close to `restore`.
-const OTHER_WORDS: [(&str, &[&str], &str); 19] = [
+/// Hints for the keys that other programs use. The closest spelling would mislead here: `restart` is close to
+/// `restore`.
+///
+/// Each entry has a setting that identifies the table by being valid in it, the foreign keys, and the hint.
+const FOREIGN_KEYS: [(&str, &[&str], &str); 19] = [
     ("undrain", &["restart", "reload"], "write two steps, `stop` and then `start`"),
     ("undrain", &["reboot"], "write three steps: `drain`, a `run` that reboots the host, and `undrain`"),
     ("undrain", &["command", "cmd", "exec", "script", "shell"], "write `run`"),
@@ -41,169 +46,194 @@ const OTHER_WORDS: [(&str, &[&str], &str); 19] = [
     ("tcp", &["address", "port"], "write `tcp`, with an address and its port"),
 ];
 
-/// Times within a table of which the reference has no example, by the end of their name.
-const EXAMPLES: [(&str, &str); 3] =
+/// Examples for nested durations that have none in the reference, by the suffix of their key.
+const FALLBACK_EXAMPLES: [(&str, &str); 3] =
     [("full_every", "\"7d\""), ("every", "\"1min\""), ("timeout", "\"5min\"")];
 
-/// The table of the file to which a place belongs, with the tables within it.
+/// A top-level table of the file, including its nested tables.
 struct Section<'t> {
     header: &'static str,
     settings: Vec<Setting>,
-    /// The settings that its lines begin with, or name in a header such as `[backup.prove]`.
-    written: Vec<&'t str>,
-    /// The one of them in which the place lies.
-    around: Option<&'t str>,
+    /// The keys that the file sets in this table, either on a line or by a header such as `[backup.prove]`.
+    written_keys: Vec<&'t str>,
+    /// The key whose value contains the offset that was looked up.
+    enclosing_key: Option<&'t str>,
+}
+
+impl Section<'_> {
+    /// Says where in this section `key` belongs, if it was written in the nested table whose keys are
+    /// `nested_keys`.
+    fn move_hint(&self, key: &str, nested_keys: &[&str]) -> Option<String> {
+        // Parts are left out: a part is a separate service, and not a setting in the wrong braces.
+        let mut settings =
+            self.settings.iter().filter(|setting| KINDS.iter().all(|kind| kind.name != setting.name));
+        if settings.clone().any(|setting| setting.name == key) {
+            return Some(format!("move it out of this table, to a line directly below {}", self.header));
+        }
+        let example_has = |setting: &Setting, key: &str| setting.example.contains(&format!(" {key} = "));
+        let other_table = settings.find(|setting| {
+            example_has(setting, key) && !nested_keys.iter().any(|nested| example_has(setting, nested))
+        })?;
+        Some(format!("move it into `{}`", other_table.name))
+    }
 }
 
 impl<'t> ConfigReader<'t> {
-    /// An unknown key directly below the header of a table, and the settings that can stand there.
-    pub(crate) fn unknown_key_error(&self, span: Range<usize>, key: &str, here: &[Setting]) -> ConfigError {
-        let written = self.section(span.start).map(|section| section.written).unwrap_or_default();
-        let mut holders: Vec<&Setting> =
-            here.iter().filter(|one| inner_keys(one).any(|own| own == key)).collect();
-        if holders.iter().any(|holder| written.contains(&holder.name)) {
-            holders.retain(|holder| written.contains(&holder.name));
+    /// Builds the error for an unknown key directly in a top-level table, whose settings are `valid`.
+    pub(crate) fn unknown_key_error(&self, span: Range<usize>, key: &str, valid: &[Setting]) -> ConfigError {
+        let written_keys =
+            self.section_at(span.start).map(|section| section.written_keys).unwrap_or_default();
+        let valid_names: Vec<&str> = valid.iter().map(|setting| setting.name).collect();
+        let similar = closest_names(key, valid_names.iter().copied());
+
+        // The nested tables that have this key. Those that the user has written are the likelier ones.
+        let mut parents: Vec<&str> = valid
+            .iter()
+            .filter(|setting| inner_keys(setting).any(|inner| inner == key))
+            .map(|setting| setting.name)
+            .collect();
+        if parents.iter().any(|parent| written_keys.contains(parent)) {
+            parents.retain(|parent| written_keys.contains(parent));
         }
-        let holders: Vec<&str> = holders.iter().map(|holder| holder.name).collect();
-        let names: Vec<&str> = here.iter().map(|setting| setting.name).collect();
-        let near = closest_names(key, names.iter().copied());
-        let near_inside = here.iter().filter(|one| written.contains(&one.name)).find_map(|one| {
-            let near = closest_names(key, inner_keys(one)).first().copied()?;
-            Some(format!("did you mean `{near}` in `{}`?", one.name))
-        });
-        let owners = Some(tables_with_setting(key)).filter(|owners| (1..=OWNERS_MAX).contains(&owners.len()));
-        let elsewhere =
-            owners.map(|owners| format!("it is meant for {}, move it there", owners.join(" or ")));
-        let help = match (near.as_slice(), holders.as_slice(), elsewhere) {
-            ([], [_, ..], _) => format!("move it into {}", format_choices(&holders)),
-            ([_, ..], [_, ..], _) => {
-                format!(
-                    "did you mean {}? Otherwise, move it into {}",
-                    format_choices(&near),
-                    format_choices(&holders)
-                )
-            }
-            ([_, ..], [], None) => format!("did you mean {}?", format_choices(&near)),
-            ([_, ..], [], Some(elsewhere)) => {
-                format!("did you mean {}? If {elsewhere}", format_choices(&near))
-            }
-            ([], [], None) => near_inside.unwrap_or_else(|| valid(&names)),
-            ([], [], Some(elsewhere)) => {
-                near_inside.unwrap_or_else(|| format!("if {elsewhere}. Otherwise, {}", valid(&names)))
-            }
+
+        let nested_hint =
+            valid.iter().filter(|setting| written_keys.contains(&setting.name)).find_map(|setting| {
+                let similar = closest_names(key, inner_keys(setting)).first().copied()?;
+                Some(format!("did you mean `{similar}` in `{}`?", setting.name))
+            });
+        let tables = tables_with_setting(key);
+        let other_table_hint = if (1..=MAX_CANDIDATE_TABLES).contains(&tables.len()) {
+            Some(format!("it is meant for {}, move it there", tables.join(" or ")))
+        } else {
+            None
         };
-        self.not_a_setting(span, key, &names, help)
+
+        let help = match (similar.as_slice(), parents.as_slice(), other_table_hint) {
+            ([], [_, ..], _) => format!("move it into {}", format_choices(&parents)),
+            ([_, ..], [_, ..], _) => format!(
+                "did you mean {}? Otherwise, move it into {}",
+                format_choices(&similar),
+                format_choices(&parents)
+            ),
+            ([_, ..], [], None) => format!("did you mean {}?", format_choices(&similar)),
+            ([_, ..], [], Some(hint)) => format!("did you mean {}? If {hint}", format_choices(&similar)),
+            ([], [], None) => nested_hint.unwrap_or_else(|| valid_settings_hint(&valid_names)),
+            ([], [], Some(hint)) => nested_hint
+                .unwrap_or_else(|| format!("if {hint}. Otherwise, {}", valid_settings_hint(&valid_names))),
+        };
+        self.invalid_key_error(span, key, &valid_names, help)
     }
 
-    /// An unknown key in a table within a table, and the settings that can stand there.
+    /// Builds the error for an unknown key in a nested table, whose keys are `valid`.
     pub(crate) fn unknown_nested_key_error(
         &self,
         span: Range<usize>,
         key: &str,
-        here: &[&str],
+        valid: &[&str],
     ) -> ConfigError {
-        let outside = self.section(span.start).and_then(|section| {
-            // A part is a thing of its own, never a setting that has slipped into other braces.
-            let mut outer =
-                section.settings.iter().filter(|one| KINDS.iter().all(|kind| kind.name != one.name));
-            if outer.clone().any(|one| one.name == key) {
-                return Some(format!(
-                    "move it out of this table, to a line directly below {}",
-                    section.header
-                ));
-            }
-            let has = |one: &Setting, key: &str| one.example.contains(&format!(" {key} = "));
-            let other = outer.find(|one| has(one, key) && !here.iter().any(|own| has(one, own)))?;
-            Some(format!("move it into `{}`", other.name))
-        });
-        let help = match (closest_names(key, here.iter().copied()).as_slice(), outside) {
-            ([], None) => valid(here),
-            ([], Some(outside)) => format!("{outside}. Otherwise, {}", valid(here)),
-            (near, _) => format!("did you mean {}?", format_choices(near)),
+        let move_hint = self.section_at(span.start).and_then(|section| section.move_hint(key, valid));
+        let help = match (closest_names(key, valid.iter().copied()).as_slice(), move_hint) {
+            ([], None) => valid_settings_hint(valid),
+            ([], Some(hint)) => format!("{hint}. Otherwise, {}", valid_settings_hint(valid)),
+            (similar, _) => format!("did you mean {}?", format_choices(similar)),
         };
-        self.not_a_setting(span, key, here, help)
+        self.invalid_key_error(span, key, valid, help)
     }
 
-    fn not_a_setting(&self, span: Range<usize>, key: &str, here: &[&str], help: String) -> ConfigError {
-        let other = OTHER_WORDS.iter().find(|(place, words, _)| here.contains(place) && words.contains(&key));
-        let help = other.map_or(help, |(.., hint)| (*hint).to_owned());
+    fn invalid_key_error(&self, span: Range<usize>, key: &str, valid: &[&str], help: String) -> ConfigError {
+        let foreign =
+            FOREIGN_KEYS.iter().find(|(marker, keys, _)| valid.contains(marker) && keys.contains(&key));
+        let help = foreign.map_or(help, |(.., hint)| (*hint).to_owned());
         // SAFE-6: what follows an unknown key may be a secret.
         let end = span.end;
         self.error(span, format!("`{}` is not a valid setting here", printable(key)), help)
             .with_excerpt_until(self.text, end)
     }
 
-    /// The setting of the reference in whose value a place lies.
-    pub(crate) fn setting_at(&self, at: usize) -> Option<Setting> {
-        let section = self.section(at)?;
-        section.settings.into_iter().find(|setting| Some(setting.name) == section.around)
+    /// Returns the setting whose value contains the byte `offset`.
+    pub(crate) fn setting_at(&self, offset: usize) -> Option<Setting> {
+        let section = self.section_at(offset)?;
+        section.settings.into_iter().find(|setting| Some(setting.name) == section.enclosing_key)
     }
 
-    /// The reference's example of the text that begins at a place, without its quotation marks.
-    pub(crate) fn example_at(&self, at: usize) -> Option<&'static str> {
-        let before = self.text.get(..at)?.trim_end().strip_suffix('=')?.trim_end();
-        let key = before.rsplit(|char| !is_of_key(char)).next()?;
-        let setting = self.setting_at(at)?;
-        let example = match setting.name == key {
-            true => setting.example,
-            false => {
-                let inner = setting.example.split_once(&format!(" {key} = ")).map(|(_, example)| example);
-                inner.or_else(|| Some(EXAMPLES.iter().find(|(end, _)| key.ends_with(end))?.1))?
-            }
+    /// Returns the reference's example, without quotes, for the string that starts at the byte `offset`.
+    pub(crate) fn example_at(&self, offset: usize) -> Option<&'static str> {
+        let before = self.text.get(..offset)?.trim_end().strip_suffix('=')?.trim_end();
+        let key = before.rsplit(|char| !is_key_char(char)).next()?;
+        let setting = self.setting_at(offset)?;
+        let example = if setting.name == key {
+            setting.example
+        } else if let Some((_, nested_example)) = setting.example.split_once(&format!(" {key} = ")) {
+            nested_example
+        } else {
+            FALLBACK_EXAMPLES.iter().find(|(suffix, _)| key.ends_with(suffix))?.1
         };
         example.strip_prefix('"')?.split('"').next()
     }
 
-    fn section(&self, at: usize) -> Option<Section<'t>> {
+    /// Finds the top-level table that contains the byte `offset`, by scanning the lines of the text.
+    fn section_at(&self, offset: usize) -> Option<Section<'t>> {
         let mut section: Option<Section<'t>> = None;
-        let (mut start, mut is_inner) = (0, false);
+        let mut line_start = 0;
+        let mut is_in_nested_table = false;
         for line in self.text.split_inclusive('\n') {
-            let (is_above, code) = (start <= at, line.trim());
-            start += line.len();
-            let (first, rest) = first_key(code.trim_start_matches(['[', ' ']));
-            let key = match (code.starts_with('['), rest.strip_prefix('.')) {
-                (true, Some(inner)) => first_key(inner).0,
-                (true, None) if !is_above => break,
-                (true, None) => {
-                    let header = table_named(first).map(|table| table.header);
-                    let new =
-                        |header| Section { header, settings: Vec::new(), written: Vec::new(), around: None };
-                    (section, is_inner) = (header.map(new), false);
+            let starts_after_offset = line_start > offset;
+            line_start += line.len();
+            let line = line.trim();
+            let (first_key, rest) = split_first_key(line.trim_start_matches(['[', ' ']));
+
+            let key = if !line.starts_with('[') {
+                let is_assignment = rest.trim_start().starts_with(['=', '.']);
+                if is_in_nested_table || !is_assignment {
                     continue;
                 }
-                (false, _) if is_inner || !rest.trim_start().starts_with(['=', '.']) => continue,
-                (false, _) => first,
+                first_key
+            } else if let Some(nested_name) = rest.strip_prefix('.') {
+                is_in_nested_table = true;
+                split_first_key(nested_name).0
+            } else if starts_after_offset {
+                break;
+            } else {
+                is_in_nested_table = false;
+                section = table_named(first_key).map(|table| Section {
+                    header: table.header,
+                    settings: Vec::new(),
+                    written_keys: Vec::new(),
+                    enclosing_key: None,
+                });
+                continue;
             };
-            is_inner |= code.starts_with('[');
+
             let Some(section) = &mut section else { continue };
-            section.written.push(key);
-            if is_above {
-                section.around = Some(key);
+            section.written_keys.push(key);
+            if !starts_after_offset {
+                section.enclosing_key = Some(key);
             }
         }
         section.map(|section| Section { settings: settings_of(section.header, None), ..section })
     }
 }
 
-fn valid(names: &[&str]) -> String {
+fn valid_settings_hint(names: &[&str]) -> String {
     format!("valid settings here are: {}", names.join(", "))
 }
 
-fn is_of_key(char: char) -> bool {
+fn is_key_char(char: char) -> bool {
     char.is_ascii_alphanumeric() || "_-".contains(char)
 }
 
-/// The key with which a text begins, and the rest.
-fn first_key(text: &str) -> (&str, &str) {
-    text.split_at(text.find(|char| !is_of_key(char)).unwrap_or(text.len()))
+/// Splits `text` after the key with which it begins.
+fn split_first_key(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|char| !is_key_char(char)).unwrap_or(text.len()))
 }
 
-/// The settings within a setting that is a table or a list of tables, as far as the reference names them.
+/// Returns the keys of a setting that is a table or a list of tables, as far as its example and description
+/// mention them.
 fn inner_keys(setting: &Setting) -> impl Iterator<Item = &'static str> + use<> {
-    let of_example = setting.example.split(" = ").filter_map(|before| before.rsplit(' ').next());
-    let of_meaning = setting.description.split('`').skip(1).step_by(2);
+    let from_example = setting.example.split(" = ").filter_map(|before| before.rsplit(' ').next());
+    let from_description = setting.description.split('`').skip(1).step_by(2);
     let has_tables = setting.example.contains('{');
     let is_key =
         move |word: &&str| has_tables && word.chars().all(|char| char.is_ascii_lowercase() || char == '_');
-    of_example.chain(of_meaning).filter(is_key)
+    from_example.chain(from_description).filter(is_key)
 }

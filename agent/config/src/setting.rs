@@ -1,103 +1,113 @@
-//! How the settings of the file are described, for the reference and for the answer to an unknown key.
+//! The types that describe settings, for the reference and for hints in error messages, and the search for
+//! similar names.
 
-/// One setting.
+/// The description of one setting.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
-    /// Its key.
+    /// The setting's key.
     pub name: &'static str,
     /// The possible values, with their unit.
     pub allowed_values: &'static str,
-    /// The value if it is left out. `None`: it must be written.
+    /// The value if the setting is absent. `None` for a required setting.
     pub default: Option<&'static str>,
-    /// As it stands in the file.
+    /// An example value, in TOML. The type of this example is the type that the setting must have.
     pub example: &'static str,
-    /// Its effect.
+    /// What the setting does.
     pub description: &'static str,
 }
 
 impl Setting {
     pub(crate) const fn new(
         name: &'static str,
-        value: &'static str,
+        allowed_values: &'static str,
         default: &'static str,
         example: &'static str,
     ) -> Self {
-        Self { name, allowed_values: value, default: Some(default), example, description: "" }
+        Self { name, allowed_values, default: Some(default), example, description: "" }
     }
 
-    pub(crate) const fn required(name: &'static str, value: &'static str, example: &'static str) -> Self {
-        Self { name, allowed_values: value, default: None, example, description: "" }
+    pub(crate) const fn required(
+        name: &'static str,
+        allowed_values: &'static str,
+        example: &'static str,
+    ) -> Self {
+        Self { name, allowed_values, default: None, example, description: "" }
     }
 
-    pub(crate) const fn with_description(self, meaning: &'static str) -> Self {
-        Self { description: meaning, ..self }
+    pub(crate) const fn with_description(self, description: &'static str) -> Self {
+        Self { description, ..self }
     }
 
-    /// This setting for a kind that can do without it.
+    /// Makes a required setting optional, for a kind that does not need it.
     pub(crate) const fn optional(self, default: &'static str) -> Self {
         Self { default: Some(default), ..self }
     }
 }
 
-/// A table of the file.
+/// The description of one table.
 #[derive(Clone, Copy, Debug)]
 pub struct SettingsTable {
-    /// As it stands in the file, with its brackets.
+    /// The table's header, with its brackets.
     pub header: &'static str,
-    /// The kinds whose own settings these are; none: those of every kind.
+    /// The kinds of device or probe that have these settings. Empty if the settings apply to every kind.
     pub applies_to_kinds: &'static [&'static str],
-    /// Its purpose.
+    /// What the table is for.
     pub description: &'static str,
-    /// Its settings.
+    /// The table's settings.
     pub settings: &'static [Setting],
 }
 
 impl SettingsTable {
-    pub(crate) const fn new(header: &'static str, about: &'static str, settings: &'static [Setting]) -> Self {
-        Self { header, applies_to_kinds: &[], description: about, settings }
+    pub(crate) const fn new(
+        header: &'static str,
+        description: &'static str,
+        settings: &'static [Setting],
+    ) -> Self {
+        Self { header, applies_to_kinds: &[], description, settings }
     }
 
-    /// The title of a table that holds for some kinds alone.
+    /// Returns the heading for a table that applies only to some kinds.
     #[must_use]
     pub fn kinds_title(&self) -> Option<String> {
         let kinds: Vec<String> = self.applies_to_kinds.iter().map(|kind| format!("\"{kind}\"")).collect();
-        (!kinds.is_empty()).then(|| format!("kind = {}", kinds.join(" or ")))
+        if kinds.is_empty() { None } else { Some(format!("kind = {}", kinds.join(" or "))) }
     }
 }
 
-/// So many names are offered at once.
-const OFFERED: usize = 4;
+const MAX_SUGGESTIONS: usize = 4;
 
-/// The known names that somebody most likely meant: all those that are equally close.
+/// Returns the names that `written` is most likely a misspelling of. There are several if they are equally
+/// close.
 #[must_use]
 pub fn closest_names<'a>(written: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    let plain = |name: &str| name.to_ascii_lowercase().replace(['-', ' '], "_");
-    let written = plain(written);
+    let normalize = |name: &str| name.to_ascii_lowercase().replace(['-', ' '], "_");
+    let written = normalize(written);
     let mut names: Vec<&str> = names.collect();
     names.sort_unstable();
     names.dedup();
-    let distance = |name: &str| strsim::damerau_levenshtein(&written, &plain(name));
-    // A name of one letter is as far from every other one.
+    let distance = |name: &str| strsim::damerau_levenshtein(&written, &normalize(name));
+    // The second condition rejects names that share nothing with `written`, such as a different single
+    // letter.
     let is_near = |(distance, name): &(usize, &str)| {
         *distance <= 1 + name.len() / 5 && *distance < name.len().max(written.len())
     };
     let near: Vec<(usize, &str)> = names.iter().map(|name| (distance(name), *name)).filter(is_near).collect();
-    let least = near.iter().map(|(distance, _)| *distance).min();
-    let mut meant: Vec<&str> =
-        near.iter().filter(|(distance, _)| Some(*distance) == least).map(|(_, name)| *name).collect();
-    if meant.is_empty() {
-        // `timeout` for `start_timeout`.
-        let has = |long: &str, short: &str| {
+    let min_distance = near.iter().map(|(distance, _)| *distance).min();
+    let mut closest: Vec<&str> =
+        near.iter().filter(|(distance, _)| Some(*distance) == min_distance).map(|(_, name)| *name).collect();
+    if closest.is_empty() {
+        // Fall back to names that differ by a prefix or suffix, such as `start_timeout` for `timeout`.
+        let has_component = |long: &str, short: &str| {
             long.split_once('_').is_some_and(|(first, last)| first == short || last == short)
         };
-        let holds = |name: &&str| has(name, &written) || has(&written, name);
-        meant = names.into_iter().filter(holds).collect();
+        let is_related = |name: &&str| has_component(name, &written) || has_component(&written, name);
+        closest = names.into_iter().filter(is_related).collect();
     }
-    meant.truncate(OFFERED);
-    meant
+    closest.truncate(MAX_SUGGESTIONS);
+    closest
 }
 
-/// `a`, `b` or `c`.
+/// Joins quoted names for a hint: "`a`, `b` or `c`".
 pub(crate) fn format_choices(names: &[&str]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     match quoted.split_last() {

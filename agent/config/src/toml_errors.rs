@@ -1,4 +1,8 @@
-//! Errors of the TOML reader about tables within tables, in words for administrators. The shape of the tables themselves is checked before.
+//! Translates the errors of deserialising into messages for administrators.
+//!
+//! These errors are mostly about nested tables, because [`crate::schema_check`] has already checked the
+//! top-level ones. Serde gives its errors no structure, so they are classified by their text. That text may
+//! quote a value, and is therefore not passed on where the value could be a secret.
 
 use std::ops::Range;
 
@@ -7,13 +11,14 @@ use crate::error::{ConfigError, SourceExcerpt};
 use crate::schema_check::{settings_of, table_named};
 use crate::value_type::{ValueType, suggest_rewrite};
 
-/// The most characters of a message of the reader: room for every key that a table can have.
-const READER_MAX: usize = 1000;
+/// The maximum length of a deserialiser's message that is passed on. This is enough to list all keys of a
+/// table.
+const MAX_SERDE_MESSAGE_CHARS: usize = 1000;
 
-const COMPARE: &str = "compare the file with `man 5 palisade.toml`";
+const GENERIC_HINT: &str = "compare the file with `man 5 palisade.toml`";
 
-/// The reader's names of the forms that a value can have.
-const FORMS: [(&str, ValueType); 6] = [
+/// The deserialiser's names for the types of values.
+const SERDE_TYPE_NAMES: [(&str, ValueType); 6] = [
     ("a string", ValueType::Text),
     ("i64", ValueType::Number),
     ("a boolean", ValueType::Flag),
@@ -22,15 +27,16 @@ const FORMS: [(&str, ValueType); 6] = [
     ("a map", ValueType::Table),
 ];
 
-/// Whether a text in the place of a secret is a path. A secret could begin with a slash, too.
+/// Whether a string that stands in place of a secret is clearly a path. A leading slash is not enough,
+/// because a secret could have one too.
 fn is_path_of_secret(text: &str) -> bool {
     let folders = ["/etc/", "/root/", "/run/", "/srv/", "/usr/", "/var/", "/home/", "/opt/"];
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
     folders.iter().any(|folder| text.starts_with(folder)) && text.bytes().all(is_plain)
 }
 
-/// A step of a plan that is written as a sentence, such as "move shop to b", as a table.
-fn step_in_braces(raw: &str) -> Option<String> {
+/// Rewrites a step of a plan that is written as a sentence, such as "move shop to b", as a table.
+fn step_as_table(raw: &str) -> Option<String> {
     let words: Vec<&str> = raw.trim_matches(['"', '\'']).split_whitespace().collect();
     match words.as_slice() {
         [verb @ ("stop" | "start" | "drain" | "undrain" | "backup" | "prove" | "restore"), name] => {
@@ -45,79 +51,96 @@ fn step_in_braces(raw: &str) -> Option<String> {
 
 impl ConfigReader<'_> {
     pub(crate) fn toml_error(&self, error: &toml::de::Error) -> ConfigError {
-        let said = error.message().trim().replace('\n', "; ");
+        let serde_message = error.message().trim().replace('\n', "; ");
         let Some(span) = error.span() else {
-            return self.error_without_span(printable_prefix(&said, READER_MAX), COMPARE);
+            return self
+                .error_without_span(printable_prefix(&serde_message, MAX_SERDE_MESSAGE_CHARS), GENERIC_HINT);
         };
-        // The whole message: a long secret would hide its end.
-        if said.ends_with("a table that names the file of the secret")
-            || said.ends_with("a table that names the file of the key")
+        // This must test the message before it is shortened, because a long secret would push its end out.
+        if serde_message.ends_with("a table that names the file of the secret")
+            || serde_message.ends_with("a table that names the file of the key")
         {
-            let raw = self.text.get(span.clone()).unwrap_or_default();
-            if is_path_of_secret(raw.trim_matches('"')) {
-                let what = "the file of a secret must be written in a table";
-                return self.error(
-                    span,
-                    what,
-                    format!("write {{ file = {raw} }} in braces, and the `id` too if it is a key"),
-                );
-            }
-            // SAFE-6: a secret written here by mistake is not repeated, neither by the reader's message nor by ours.
-            let what = "a secret must not be written in the configuration file";
-            let help = "write the secret into a file that belongs to root and has mode 0600, and write { file = \"/path\" } in place of the secret. Also change the secret, because others may have read it";
-            return self.error(span, what, help).without_excerpt();
+            return self.inline_secret_error(span);
         }
-        // It names the keys concerned, each between backticks.
-        let mut names = said.split('`').skip(1).step_by(2);
-        if said.starts_with("unknown field") {
-            let (key, here) =
-                (names.next().unwrap_or_default(), names.chain(self.sibling_settings.iter().copied()));
-            return self.unknown_nested_key_error(span, key, &here.collect::<Vec<_>>());
+
+        // The message has each key that it mentions between backticks.
+        let mut keys = serde_message.split('`').skip(1).step_by(2);
+        if serde_message.starts_with("unknown field") {
+            let key = keys.next().unwrap_or_default();
+            let valid: Vec<&str> = keys.chain(self.sibling_settings.iter().copied()).collect();
+            return self.unknown_nested_key_error(span, key, &valid);
         }
-        if said.starts_with("missing field") {
-            let name = names.next().unwrap_or_default();
-            // The place is the header of the table, or a table in braces.
-            let header = self.text.get(span.clone()).unwrap_or_default().trim_matches(['[', ']']);
-            let settings =
-                table_named(header).map(|table| settings_of(table.header, None)).unwrap_or_default();
-            let example = settings.iter().find(|setting| setting.name == name);
-            let help = match example {
-                Some(setting) => format!("add this setting, such as {name} = {}", setting.example),
-                None => "add this setting".to_owned(),
-            };
-            return self.error(span, format!("`{name}` is missing"), help);
+        if serde_message.starts_with("missing field") {
+            return self.missing_setting_error(span, keys.next().unwrap_or_default());
         }
-        let wanted = said
-            .split_once(", expected ")
-            .and_then(|(_, wanted)| FORMS.iter().find(|(name, _)| *name == wanted));
-        if let Some((_, form)) = wanted {
-            // The reader itself repeats the value, which may be a secret.
-            let own = self
-                .example_at(span.start)
-                .filter(|_| *form == ValueType::Text)
-                .map(|text| format!("\"{text}\""));
-            let help = suggest_rewrite("", own.as_deref().unwrap_or(form.example()), self.harmless(&span));
-            return self.error(span, format!("this value must be {}", form.describe()), help);
+        if let Some((_, expected)) = serde_message.split_once(", expected ")
+            && let Some((_, value_type)) = SERDE_TYPE_NAMES.iter().find(|(name, _)| *name == expected)
+        {
+            return self.wrong_type_error(span, *value_type);
         }
-        if said.contains("overflow") {
+        if serde_message.contains("overflow") {
             return self.error(span, "this number is too large", "write a smaller number");
         }
-        let Some((_, wanted)) = said.rsplit_once(", expected ") else {
-            let help = suggest_rewrite("", ValueType::Text.example(), self.harmless(&span));
-            return self.error(span, printable_prefix(&said, READER_MAX), help);
+        if let Some((_, expected)) = serde_message.rsplit_once(", expected ") {
+            return self.unexpected_value_error(span, expected);
+        }
+        let help = suggest_rewrite("", ValueType::Text.example(), self.text_unless_secret(&span));
+        self.error(span, printable_prefix(&serde_message, MAX_SERDE_MESSAGE_CHARS), help)
+    }
+
+    /// Builds the error for a plain value in place of a reference to a secret.
+    fn inline_secret_error(&self, span: Range<usize>) -> ConfigError {
+        let raw = self.text.get(span.clone()).unwrap_or_default();
+        if is_path_of_secret(raw.trim_matches('"')) {
+            let message = "the file of a secret must be written in a table";
+            let help = format!("write {{ file = {raw} }} in braces, and the `id` too if it is a key");
+            return self.error(span, message, help);
+        }
+        // SAFE-6: the value is probably the secret itself, so the error quotes neither it nor its line.
+        let message = "a secret must not be written in the configuration file";
+        let help = "write the secret into a file that belongs to root and has mode 0600, and write { file = \"/path\" } in place of the secret. Also change the secret, because others may have read it";
+        self.error(span, message, help).without_excerpt()
+    }
+
+    /// `span` is the header of the table that lacks the setting, or a whole inline table.
+    fn missing_setting_error(&self, span: Range<usize>, name: &str) -> ConfigError {
+        let header = self.text.get(span.clone()).unwrap_or_default().trim_matches(['[', ']']);
+        let settings = table_named(header).map(|table| settings_of(table.header, None)).unwrap_or_default();
+        let help = match settings.iter().find(|setting| setting.name == name) {
+            Some(setting) => format!("add this setting, such as {name} = {}", setting.example),
+            None => "add this setting".to_owned(),
         };
-        let (kind, example) = wanted.split_once(", such as ").unwrap_or((wanted, ""));
-        let help = match (step_in_braces(self.harmless(&span)).filter(|_| kind == "a step"), example) {
-            (Some(step), _) => format!("write {step}"),
-            (None, "") => COMPARE.to_owned(),
-            (None, example) => format!("write a value such as {example}"),
+        self.error(span, format!("`{name}` is missing"), help)
+    }
+
+    fn wrong_type_error(&self, span: Range<usize>, expected: ValueType) -> ConfigError {
+        let example = match self.example_at(span.start) {
+            Some(text) if expected == ValueType::Text => format!("\"{text}\""),
+            Some(_) | None => expected.example().to_owned(),
+        };
+        let help = suggest_rewrite("", &example, self.text_unless_secret(&span));
+        self.error(span, format!("this value must be {}", expected.describe()), help)
+    }
+
+    /// `expected` is the `expecting` text of one of our types, which may end with an example.
+    fn unexpected_value_error(&self, span: Range<usize>, expected: &str) -> ConfigError {
+        let (kind, example) = expected.split_once(", such as ").unwrap_or((expected, ""));
+        let help = if kind == "a step"
+            && let Some(step) = step_as_table(self.text_unless_secret(&span))
+        {
+            format!("write {step}")
+        } else if example.is_empty() {
+            GENERIC_HINT.to_owned()
+        } else {
+            format!("write a value such as {example}")
         };
         self.error(span, format!("this value must be {kind}"), help)
     }
 
-    /// SAFE-6: the text of a place, unless its line may hold a secret.
-    fn harmless(&self, span: &Range<usize>) -> &str {
-        let is_shown = SourceExcerpt::from_span(self.text, span).is_printable();
-        self.text.get(span.clone()).filter(|_| is_shown).unwrap_or_default()
+    /// SAFE-6: returns the text at `span`, or an empty string if its line may hold a secret.
+    fn text_unless_secret(&self, span: &Range<usize>) -> &str {
+        let is_printable = SourceExcerpt::from_span(self.text, span).is_printable();
+        let text = if is_printable { self.text.get(span.clone()) } else { None };
+        text.unwrap_or_default()
     }
 }

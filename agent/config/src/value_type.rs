@@ -1,4 +1,4 @@
-//! The form of a value: text, number, list and so on, and how a value is written in the form that its setting needs.
+//! The types of TOML values, and hints that rewrite a value as the type that its setting needs.
 
 use palisade_proto::broker::find_unicode_space;
 use toml::de::DeValue;
@@ -8,7 +8,7 @@ use crate::quantity::{suggest_unit, units_for_example};
 use crate::secret_detection::{is_secret_name, may_hold_secret};
 use crate::setting::closest_names;
 
-/// The form of a value in the file.
+/// The type of a value in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ValueType {
     Text,
@@ -16,12 +16,12 @@ pub(crate) enum ValueType {
     Flag,
     List,
     Table,
-    /// A date, or a number with a point. No setting has such a value.
+    /// A date or a floating-point number. No setting has such a value.
     Other,
 }
 
 impl ValueType {
-    /// That of an example in the reference.
+    /// Returns the type of an example in the reference.
     pub(crate) fn from_example(example: &str) -> Self {
         match example.as_bytes() {
             [b'"', ..] => Self::Text,
@@ -43,7 +43,7 @@ impl ValueType {
         }
     }
 
-    /// A value of this form, where nothing more is known of it.
+    /// Returns a generic example of this type.
     pub(crate) fn example(self) -> &'static str {
         match self {
             Self::Text => "\"value\"",
@@ -65,44 +65,51 @@ impl ValueType {
     }
 }
 
-/// What separates the words of a line, also the spaces that pages and mails have.
+/// Whether a character separates words. This includes the unusual spaces that come with text pasted from web
+/// pages and mail.
 pub(crate) fn is_space(char: char) -> bool {
     char.is_whitespace() || find_unicode_space(char.encode_utf8(&mut [0; 4]), 0).is_some()
 }
 
-/// How to write a setting whose value has a wrong form, or is not valid TOML, after an example from the reference.
+/// Suggests how to write the setting `name`, whose source text `raw` has the wrong type or is not valid TOML.
+/// The suggestion reuses the user's value where it can, and otherwise shows `example`. An empty `name` is
+/// left out of the hint.
 pub(crate) fn suggest_rewrite(name: &str, example: &str, raw: &str) -> String {
-    let setting = if name.is_empty() { String::new() } else { format!("{name} = ") };
-    let such_as = format!("write a value such as {setting}{example}");
-    // SAFE-6. And in a template, the marks are part of the value.
+    let assignment = if name.is_empty() { String::new() } else { format!("{name} = ") };
+    let generic_hint = format!("write a value such as {assignment}{example}");
+    // SAFE-6: never repeat what may be a secret. A template cannot be rewritten either, because its
+    // punctuation is part of the value.
     if is_secret_name(name) || may_hold_secret(raw) || example.contains("{{") {
-        return such_as;
+        return generic_hint;
     }
-    let marks = "[](){}<>\"',;`\u{201c}\u{201d}\u{201e}\u{2018}\u{2019}\u{ab}\u{bb}";
-    let words: Vec<&str> =
-        raw.split(|char| is_space(char) || marks.contains(char)).filter(|word| !word.is_empty()).collect();
+    let punctuation = "[](){}<>\"',;`\u{201c}\u{201d}\u{201e}\u{2018}\u{2019}\u{ab}\u{bb}";
+    let words: Vec<&str> = raw
+        .split(|char| is_space(char) || punctuation.contains(char))
+        .filter(|word| !word.is_empty())
+        .collect();
     let quoted = |word: &str| format!("\"{}\"", printable(word));
-    let bare = example.trim_matches('"');
+    let bare_example = example.trim_matches('"');
     let is_number = |word: &str| word.parse::<f64>().is_ok();
-    let written = match (ValueType::from_example(example), words.as_slice()) {
-        (ValueType::Text, [number]) if bare.ends_with('%') && is_number(number) => {
+    let rewritten = match (ValueType::from_example(example), words.as_slice()) {
+        (ValueType::Text, [number]) if bare_example.ends_with('%') && is_number(number) => {
             Some(format!("\"{number}%\""))
         }
-        (ValueType::Text, [word]) if let Some(units) = units_for_example(bare) => {
-            return match suggest_unit(word, bare, &(1..=u64::MAX)) {
+        (ValueType::Text, [word]) if let Some(units) = units_for_example(bare_example) => {
+            return match suggest_unit(word, bare_example, &(1..=u64::MAX)) {
                 Some(value) => {
-                    format!("write the value with its unit ({units}), such as {setting}\"{value}\"")
+                    format!("write the value with its unit ({units}), such as {assignment}\"{value}\"")
                 }
                 None if is_number(word) => {
-                    format!("write a whole number with its unit ({units}), such as {setting}{example}")
+                    format!("write a whole number with its unit ({units}), such as {assignment}{example}")
                 }
-                None if flag(word).is_some() => such_as,
-                None => format!("write {setting}{}", quoted(word)),
+                None if normalize_boolean(word).is_some() => generic_hint,
+                None => format!("write {assignment}{}", quoted(word)),
             };
         }
-        // A number alone is neither a time of day nor an address, and `true` is not a name.
+        // A bare number is neither a time of day nor an address, and `true` is not a name, so quoting them
+        // would not help.
         (ValueType::Text, [word])
-            if (bare.contains(':') && is_number(word)) || ["true", "false"].contains(&raw) =>
+            if (bare_example.contains(':') && is_number(word)) || ["true", "false"].contains(&raw) =>
         {
             None
         }
@@ -113,14 +120,14 @@ pub(crate) fn suggest_rewrite(name: &str, example: &str, raw: &str) -> String {
             let digits = digits.strip_suffix(".0").unwrap_or(digits);
             digits.parse::<i64>().ok().map(|number| number.to_string())
         }
-        (ValueType::Flag, [word]) => flag(word).map(str::to_owned),
-        // Not a list of tables, and not a program with its arguments.
+        (ValueType::Flag, [word]) => normalize_boolean(word).map(str::to_owned),
+        // Only a list of plain strings can be rebuilt from words, not a list of tables or a command.
         (ValueType::List, [_, ..]) if example.starts_with("[\"") && !example.starts_with("[\"/") => {
             Some(format!("[{}]", words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(", ")))
         }
         _ => None,
     };
-    written.map_or(such_as, |written| format!("write {setting}{written}"))
+    rewritten.map_or(generic_hint, |rewritten| format!("write {assignment}{rewritten}"))
 }
 
 /// Whether a value is meant to switch its setting off.
@@ -128,8 +135,8 @@ pub(crate) fn means_disabled(raw: &str) -> bool {
     ["false", "no", "off", "never", "none"].contains(&raw.trim_matches(['"', '\'']))
 }
 
-/// `true` or `false`, as people and other formats write them.
-fn flag(word: &str) -> Option<&'static str> {
+/// Maps the ways in which people and other formats write a boolean to `true` or `false`.
+fn normalize_boolean(word: &str) -> Option<&'static str> {
     match word.to_ascii_lowercase().as_str() {
         "yes" | "on" | "1" | "y" => Some("true"),
         "no" | "off" | "0" | "n" => Some("false"),
