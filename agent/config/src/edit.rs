@@ -1,5 +1,8 @@
-//! Changes the hosts of a `cluster.toml` as text, so that its comments, its order and its spelling stay. It does not check what the changes
-//! mean: the new text is parsed as any other file.
+//! Edits the text of a `cluster.toml` in place, so that its comments, order and formatting are preserved.
+//!
+//! The editor parses the file once to find the byte ranges of its values, and collects replacements of such
+//! ranges. Edits therefore do not see one another. The editor does not validate the result: callers parse the
+//! new text like any other file.
 
 mod backup;
 mod database;
@@ -14,10 +17,10 @@ use toml::de::{DeArray, DeTable, DeValue};
 
 use crate::quote_toml;
 
-/// The comment that keeps the id of a removed host from being given to another one begins with this.
-const RETIRED: &str = "# The id ";
+/// The start of the comment that replaces a removed host, and that keeps its id from being reused.
+const RETIRED_ID_COMMENT: &str = "# The id ";
 
-/// A value of the file, with its place.
+/// A value of the file, with its byte range.
 type TomlValue<'a> = Spanned<DeValue<'a>>;
 
 /// The text of a configuration, with the changes so far.
@@ -25,127 +28,145 @@ type TomlValue<'a> = Spanned<DeValue<'a>>;
 pub struct ConfigEditor<'a> {
     text: &'a str,
     root: DeTable<'a>,
-    /// Parts of the text, each with the text that takes its place.
+    /// Byte ranges of the original text, each with its replacement.
     changes: Vec<(Range<usize>, String)>,
 }
 
 impl<'a> ConfigEditor<'a> {
-    /// `None`: the text is not valid TOML.
+    /// Returns `None` if the text is not valid TOML.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
         Some(Self { text, root: DeTable::parse(text).ok()?.into_inner(), changes: Vec::new() })
     }
 
-    /// The lowest id that no host has or had. If none is left, one that a removed host had.
+    /// Returns the lowest id that no host has or had. If there is none, reuses the id of a removed host.
     #[must_use]
     pub fn free_host_id(&self) -> Option<u8> {
-        let number = |host: &TomlValue<'_>| field(host, "id")?.get_ref().as_integer()?.as_str().parse().ok();
-        let present: Vec<u8> = self.tables("host").iter().filter_map(number).collect();
-        let retired = self.text.lines().filter_map(|line| line.trim().strip_prefix(RETIRED));
-        let retired: Vec<u8> = retired.filter_map(|rest| rest.split(' ').next()?.parse().ok()).collect();
-        let free = |id: &u8| !present.contains(id);
-        (0..32).find(|id| free(id) && !retired.contains(id)).or_else(|| (0..32).find(free))
+        let used_ids = self.used_ids("host");
+        let retired_ids: Vec<u8> = self
+            .text
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix(RETIRED_ID_COMMENT))
+            .filter_map(|rest| rest.split(' ').next()?.parse().ok())
+            .collect();
+        let is_unused = |id: &u8| !used_ids.contains(id);
+        (0..32).find(|id| is_unused(id) && !retired_ids.contains(id)).or_else(|| (0..32).find(is_unused))
     }
 
-    /// Adds the `[[host]]` and the `[[device]]` of a new host where the file has those of the others: together, or hosts and devices apart.
+    /// Adds the `[[host]]` and `[[device]]` tables of a new host. Follows the layout of the file, which
+    /// either lists all hosts before all devices, or keeps each host together with its device.
     pub fn add_host(&mut self, host: &str, device: &str) {
-        let end = |kind| self.tables(kind).iter().map(table_end).max();
-        let (hosts, devices) = (end("host").unwrap_or(self.text.len()), end("device"));
-        let first_device = self.tables("device").first().map(|device| device.span().start);
-        match devices {
-            Some(devices) if self.tables("host").len() > 1 && first_device > Some(hosts) => {
-                self.insert_below(hosts, host);
-                self.insert_below(devices, device);
-            }
-            Some(_) | None => {
-                self.insert_below(hosts.max(devices.unwrap_or(0)), &format!("{host}\n{device}"))
-            }
+        let end_of_last = |kind| self.tables(kind).iter().map(table_end).max();
+        let hosts_end = end_of_last("host").unwrap_or(self.text.len());
+        let devices_end = end_of_last("device").unwrap_or(0);
+        let devices_follow_hosts =
+            self.tables("device").first().is_some_and(|device| device.span().start > hosts_end);
+        if devices_follow_hosts && self.tables("host").len() > 1 {
+            self.insert_below(hosts_end, host);
+            self.insert_below(devices_end, device);
+        } else {
+            self.insert_below(hosts_end.max(devices_end), &format!("{host}\n{device}"));
         }
     }
 
-    /// Lets a workload run on this host too, which becomes the last choice.
+    /// Appends `host` to the `hosts` of a workload, as its last choice.
     pub fn allow_on_host(&mut self, workload: &str, host: &str) {
-        let hosts = self.table_named("workload", workload).and_then(|workload| field(workload, "hosts"));
-        let change = hosts.map(|hosts| self.with_item(hosts, &quote_toml(host))).unwrap_or_default();
-        self.changes.extend(change);
+        let Some(table) = self.table_named("workload", workload) else { return };
+        let Some(hosts) = field(table, "hosts") else { return };
+        let changes = self.changes_to_append(hosts, &quote_toml(host));
+        self.changes.extend(changes);
     }
 
     /// Whether a host of this name was removed from the file.
     #[must_use]
     pub fn has_removed_host(&self, name: &str) -> bool {
-        let mut retired = self.text.lines().filter(|line| line.trim().starts_with(RETIRED));
+        let mut retired = self.text.lines().filter(|line| line.trim().starts_with(RETIRED_ID_COMMENT));
         retired.any(|line| line.contains(&format!(" belonged to host {name}. ")))
     }
 
-    /// Removes hosts, their fence devices, and their names from all lists of hosts. A comment keeps each id from being used again.
+    /// Removes hosts, their fence devices, and their names from all lists of hosts. A comment keeps each id
+    /// from being used again.
     pub fn remove_hosts(&mut self, names: &[&str]) {
-        let is_one = |value: Option<&TomlValue<'_>>| text_of(value).is_some_and(|name| names.contains(&name));
+        let names_removed_host =
+            |value: Option<&TomlValue<'_>>| text_of(value).is_some_and(|name| names.contains(&name));
+
         let mut changes = Vec::new();
-        let goes = |host: &TomlValue<'_>| is_one(field(host, "name"));
-        for (host, lines) in self.places(self.tables("host"), goes) {
+        for (host, span) in
+            self.items_to_remove(self.tables("host"), |host| names_removed_host(field(host, "name")))
+        {
             let id = field(host, "id").and_then(|id| self.text.get(id.span())).unwrap_or_default();
             let name = text_of(field(host, "name")).unwrap_or_default();
-            let note =
-                format!("{RETIRED}{id} belonged to host {name}. Do not give this id to another host.\n");
-            // A comment would swallow the rest of the line.
-            changes.push((lines, if self.is_inline(host) { String::new() } else { note }));
+            let comment = format!(
+                "{RETIRED_ID_COMMENT}{id} belonged to host {name}. Do not give this id to another host.\n"
+            );
+            // In place of an inline table, a comment would swallow the rest of the line.
+            changes.push((span, if self.is_inline(host) { String::new() } else { comment }));
         }
-        let mut gone =
-            self.item_removal_spans(self.tables("device"), |device| is_one(field(device, "fences")));
-        // A probe that no host runs is not valid.
-        let is_unused = |probe: &TomlValue<'_>| {
-            field(probe, "on").is_some_and(|on| list_items(Some(on)).iter().all(|host| is_one(Some(host))))
+
+        let mut deletions = self
+            .item_removal_spans(self.tables("device"), |device| names_removed_host(field(device, "fences")));
+        // A probe that runs on no host is invalid, so it is removed with its last host.
+        let loses_all_hosts = |probe: &TomlValue<'_>| {
+            field(probe, "on").is_some_and(|hosts| {
+                list_items(Some(hosts)).iter().all(|host| names_removed_host(Some(host)))
+            })
         };
-        gone.extend(self.item_removal_spans(self.tables("probe"), is_unused));
-        let probes = self.tables("probe").iter().filter(|probe| !is_unused(probe));
-        let lists = probes.map(|probe| field(probe, "on"));
-        for list in self.tables("workload").iter().map(|workload| field(workload, "hosts")).chain(lists) {
-            gone.extend(self.item_removal_spans(list_items(list), |host| is_one(Some(host))));
+        deletions.extend(self.item_removal_spans(self.tables("probe"), loses_all_hosts));
+
+        let workload_hosts = self.tables("workload").iter().map(|workload| field(workload, "hosts"));
+        let remaining_probes = self.tables("probe").iter().filter(|probe| !loses_all_hosts(probe));
+        let probe_hosts = remaining_probes.map(|probe| field(probe, "on"));
+        for hosts in workload_hosts.chain(probe_hosts) {
+            deletions
+                .extend(self.item_removal_spans(list_items(hosts), |host| names_removed_host(Some(host))));
         }
-        changes.extend(gone.into_iter().map(|place| (place, String::new())));
+
+        changes.extend(deletions.into_iter().map(|span| (span, String::new())));
         self.changes.extend(changes);
     }
 
-    /// Adds a workload with a new id. `rest` are the lines of its table after its id.
-    pub fn add_workload(&mut self, rest: &str) {
-        let number =
-            |table: &TomlValue<'_>| field(table, "id")?.get_ref().as_integer()?.as_str().parse().ok();
-        let present: Vec<u8> = self.tables("workload").iter().filter_map(number).collect();
-        let id = (1..=u8::MAX).find(|id| !present.contains(id)).unwrap_or_default();
+    /// Adds a workload with an unused id. `settings` are the lines of its table after the id.
+    pub fn add_workload(&mut self, settings: &str) {
+        let used_ids = self.used_ids("workload");
+        let id = (1..=u8::MAX).find(|id| !used_ids.contains(id)).unwrap_or_default();
         let end = self.tables("workload").iter().map(table_end).max().unwrap_or(self.text.len());
-        self.insert_below(end, &format!("[[workload]]\nid = {id}\n{rest}"));
+        self.insert_below(end, &format!("[[workload]]\nid = {id}\n{settings}"));
     }
 
-    /// Turns the part of a workload that has this setting with this text, such as `systemd = "db.service"`, into another one. False: there is
-    /// no such part, or it is not written in one place.
+    /// Replaces a part of a workload with `new`. `old` is the key and value that identify the part, such as
+    /// `("systemd", "db.service")`. Returns false if there is no such part, or if it is not written as a
+    /// single `key = value`.
     pub fn replace_part(&mut self, workload: &str, old: (&str, &str), new: &str) -> bool {
+        let (old_key, old_value) = old;
         let Some(table) = self.table_named("workload", workload) else { return false };
-        let parts = field(table, "parts").and_then(|parts| parts.get_ref().as_array());
-        let parts = parts.map(|parts| parts.iter().as_slice()).unwrap_or_default();
-        let place = parts.iter().chain([table]).find_map(|part| {
-            let (key, value) = part.get_ref().as_table()?.get_key_value(old.0)?;
-            let place = key.span().start..value.span().end;
-            let written = self.text.get(place.clone())?;
-            // A table with a header of its own has its settings elsewhere.
-            let is_whole = written.split_once('=')?.0.trim() == old.0;
-            (is_whole && has_text(value, old.1)).then_some(place)
+        let span = list_items(field(table, "parts")).iter().chain([table]).find_map(|part| {
+            let (key, value) = part.get_ref().as_table()?.get_key_value(old_key)?;
+            let span = key.span().start..value.span().end;
+            // If the part has a header of its own, its settings are outside this span.
+            let is_assignment = self.text.get(span.clone())?.split_once('=')?.0.trim() == old_key;
+            if is_assignment && has_text(value, old_value) { Some(span) } else { None }
         });
-        self.changes.extend(place.clone().map(|place| (place, new.to_owned())));
-        place.is_some()
+        let Some(span) = span else { return false };
+        self.changes.push((span, new.to_owned()));
+        true
     }
 
-    /// Gives a workload one more part, as its last one. `only` is the setting of its part if it has no list `parts`, such as `systemd`. Call
-    /// this before [`ConfigEditor::replace_part`]. False: the parts are not written in one place.
-    pub fn add_part(&mut self, workload: &str, only: &str, new: &str) -> bool {
+    /// Appends the part `new` to a workload. If the workload has no list `parts` yet, `sole_part_key` is the
+    /// key of its only part, such as `systemd`. Returns false if the parts are not written as a single
+    /// `key = value`.
+    ///
+    /// Call this before [`ConfigEditor::replace_part`].
+    pub fn add_part(&mut self, workload: &str, sole_part_key: &str, new: &str) -> bool {
         let Some(table) = self.table_named("workload", workload) else { return false };
-        let is_whole = |(key, value): &(&Spanned<_>, &TomlValue<'_>)| {
+        let is_assignment = |(key, value): &(&Spanned<_>, &TomlValue<'_>)| {
             self.text.get(key.span().end..value.span().start).is_some_and(|between| between.trim() == "=")
         };
-        let written = |key: &str| table.get_ref().as_table()?.get_key_value(key).filter(is_whole);
-        let changes = match (written("parts"), written(only)) {
-            (Some((_, parts)), _) => self.with_item(parts, &format!("{{ {new} }}")),
+        let assignment_of = |key: &str| table.get_ref().as_table()?.get_key_value(key).filter(is_assignment);
+        let changes = match (assignment_of("parts"), assignment_of(sole_part_key)) {
+            (Some((_, parts)), _) => self.changes_to_append(parts, &format!("{{ {new} }}")),
             (None, Some((key, value))) => {
-                let (start, end) = (key.span().start, value.span().end);
+                let start = key.span().start;
+                let end = value.span().end;
                 vec![(start..start, "parts = [ { ".to_owned()), (end..end, format!(" }}, {{ {new} }} ]"))]
             }
             (None, None) => return false,
@@ -154,26 +175,26 @@ impl<'a> ConfigEditor<'a> {
         true
     }
 
-    /// Gives a setting of the table with this name another value, which is written as in the file.
+    /// Sets `key` in the `[[kind]]` table with this `name`. `value` is TOML text.
     pub fn set_value(&mut self, kind: &str, name: &str, key: &str, value: &str) {
         let Some(table) = self.table_named(kind, name) else { return };
         let change = match field(table, key) {
             Some(old) if self.text.get(old.span()) == Some(value) => return,
             Some(old) => (old.span(), value.to_owned()),
             None => {
-                let at = field(table, "name").map_or(table.span().end, |name| name.span().end);
-                let (at, line) = if self.is_inline(table) {
-                    (at, format!(", {key} = {value}"))
+                let name_end = field(table, "name").map_or(table.span().end, |name| name.span().end);
+                if self.is_inline(table) {
+                    (name_end..name_end, format!(", {key} = {value}"))
                 } else {
-                    (self.line_end(at), format!("{key} = {value}\n"))
-                };
-                (at..at, line)
+                    let next_line = self.line_end(name_end);
+                    (next_line..next_line, format!("{key} = {value}\n"))
+                }
             }
         };
         self.changes.push(change);
     }
 
-    /// Gives `keys` of the table `[cluster]` or `[witness]` another value, which is written as in the file.
+    /// Replaces `keys` of the table `[cluster]` or `[witness]`. `value` is TOML text.
     pub fn set_keys(&mut self, table: &str, value: &str) {
         if let Some(old) = self.root.get(table).and_then(|table| field(table, "keys")) {
             self.changes.push((old.span(), value.to_owned()));
@@ -190,11 +211,12 @@ impl<'a> ConfigEditor<'a> {
                 (name.span().end..name.span().end, format!(", revision = {revision}"))
             }
             (None, Some((key, name))) => {
-                // It is `cluster.` if the table has no header.
-                let before = self.text.get(self.line_start(key.span().start)..key.span().start);
-                let (before, at) = (before.unwrap_or_default(), self.line_end(name.span().end));
-                let why = "# A host that has missed a change has a lower one, and cannot join.";
-                (at..at, format!("{before}revision = {revision} {why}\n"))
+                // If the table has no header, the key has the prefix `cluster.`, which the new key needs too.
+                let prefix =
+                    self.text.get(self.line_start(key.span().start)..key.span().start).unwrap_or_default();
+                let next_line = self.line_end(name.span().end);
+                let comment = "# A host that has missed a change has a lower one, and cannot join.";
+                (next_line..next_line, format!("{prefix}revision = {revision} {comment}\n"))
             }
             (None, None) => return,
         };
@@ -204,154 +226,179 @@ impl<'a> ConfigEditor<'a> {
     /// The new text.
     #[must_use]
     pub fn edited_text(&self) -> String {
-        self.changed(0..self.text.len())
+        self.apply_changes(0..self.text.len())
     }
 
-    /// The changed lines: those that go with a `-`, the new ones with a `+`.
+    /// Returns the changed lines, with `-` before each old line and `+` before each new one.
     #[must_use]
     pub fn diff(&self) -> String {
-        let mut places: Vec<Range<usize>> = Vec::new();
-        let mut ranges: Vec<&Range<usize>> = self.changes.iter().map(|(range, _)| range).collect();
-        ranges.sort_by_key(|range| range.start);
-        for range in ranges {
-            let lines = self.line_start(range.start)..self.line_end(range.end);
-            match places.last_mut() {
-                Some(last) if lines.start < last.end => last.end = last.end.max(lines.end),
-                Some(_) | None => places.push(lines),
+        let mut diff = String::new();
+        for hunk in self.hunks() {
+            let edited = self.apply_changes(hunk.clone());
+            let mut old_lines: Vec<&str> = self.text.get(hunk).unwrap_or_default().lines().collect();
+            let mut new_lines: Vec<&str> = edited.lines().collect();
+            while !old_lines.is_empty() && old_lines.last() == new_lines.last() {
+                old_lines.pop();
+                new_lines.pop();
+            }
+            let common_prefix = old_lines.iter().zip(&new_lines).take_while(|(old, new)| old == new).count();
+
+            for (sign, lines) in [('-', old_lines), ('+', new_lines)] {
+                for line in lines.iter().skip(common_prefix) {
+                    diff += format!("{sign} {line}").trim_end();
+                    diff += "\n";
+                }
             }
         }
-        let mut shown = String::new();
-        for place in places {
-            let new = self.changed(place.clone());
-            let (mut old, mut new): (Vec<&str>, Vec<&str>) =
-                (self.text.get(place).unwrap_or_default().lines().collect(), new.lines().collect());
-            while old.last().is_some() && old.last() == new.last() {
-                old.pop();
-                new.pop();
-            }
-            let same = old.iter().zip(&new).take_while(|(old, new)| old == new).count();
-            let signed = |sign: char, lines: &[&str]| {
-                lines
-                    .iter()
-                    .skip(same)
-                    .map(|line| format!("{sign} {line}").trim_end().to_owned() + "\n")
-                    .collect::<String>()
-            };
-            shown += &(signed('-', &old) + &signed('+', &new));
-        }
-        shown
+        diff
     }
 
-    /// This part of the text with its changes.
-    fn changed(&self, part: Range<usize>) -> String {
+    /// Returns the byte ranges of the lines that have changes, sorted and without overlaps.
+    fn hunks(&self) -> Vec<Range<usize>> {
+        let mut spans: Vec<&Range<usize>> = self.changes.iter().map(|(span, _)| span).collect();
+        spans.sort_by_key(|span| span.start);
+        let mut hunks: Vec<Range<usize>> = Vec::new();
+        for span in spans {
+            let lines = self.line_start(span.start)..self.line_end(span.end);
+            match hunks.last_mut() {
+                Some(last) if lines.start < last.end => last.end = last.end.max(lines.end),
+                Some(_) | None => hunks.push(lines),
+            }
+        }
+        hunks
+    }
+
+    /// Returns the text of `region` with the changes inside it applied.
+    fn apply_changes(&self, region: Range<usize>) -> String {
         let mut changes: Vec<_> = self
             .changes
             .iter()
-            .filter(|(range, _)| part.start <= range.start && range.end <= part.end)
+            .filter(|(span, _)| region.start <= span.start && span.end <= region.end)
             .collect();
-        changes.sort_by_key(|(range, _)| range.start);
-        let (mut text, mut at) = (String::new(), part.start);
-        for (range, new) in changes {
-            text += self.text.get(at..range.start).unwrap_or_default();
-            text += &if self.text.contains("\r\n") { new.replace('\n', "\r\n") } else { new.clone() };
-            // Two tables that go may both take the blank line between them.
-            at = at.max(range.end);
+        changes.sort_by_key(|(span, _)| span.start);
+        let mut text = String::new();
+        let mut position = region.start;
+        for (span, replacement) in changes {
+            text += self.text.get(position..span.start).unwrap_or_default();
+            text += &if self.text.contains("\r\n") {
+                replacement.replace('\n', "\r\n")
+            } else {
+                replacement.clone()
+            };
+            // Deletions can overlap: two removed tables may both include the blank line between them.
+            position = position.max(span.end);
         }
-        text + self.text.get(at..part.end).unwrap_or_default()
+        text + self.text.get(position..region.end).unwrap_or_default()
     }
 
     fn tables(&self, kind: &str) -> &[TomlValue<'a>] {
         list_items(self.root.get(kind))
     }
 
+    fn used_ids(&self, kind: &str) -> Vec<u8> {
+        let id_of = |table: &TomlValue<'_>| field(table, "id")?.get_ref().as_integer()?.as_str().parse().ok();
+        self.tables(kind).iter().filter_map(id_of).collect()
+    }
+
     fn table_named(&self, kind: &str, name: &str) -> Option<&TomlValue<'a>> {
-        self.tables(kind)
-            .iter()
-            .find(|table| field(table, "name").and_then(|its| its.get_ref().as_str()) == Some(name))
+        self.tables(kind).iter().find(|table| text_of(field(table, "name")) == Some(name))
     }
 
     fn is_inline(&self, table: &TomlValue<'_>) -> bool {
         self.text.get(table.span()).is_some_and(|text| text.starts_with('{'))
     }
 
-    fn line_start(&self, at: usize) -> usize {
-        self.text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |newline| newline + 1)
+    fn line_start(&self, offset: usize) -> usize {
+        self.text.get(..offset).and_then(|before| before.rfind('\n')).map_or(0, |newline| newline + 1)
     }
 
-    /// After the newline.
-    fn line_end(&self, at: usize) -> usize {
+    /// Returns the offset just after the next newline, or the end of the text.
+    fn line_end(&self, offset: usize) -> usize {
         self.text
-            .get(at..)
+            .get(offset..)
             .and_then(|rest| rest.find('\n'))
-            .map_or(self.text.len(), |newline| at + newline + 1)
+            .map_or(self.text.len(), |newline| offset + newline + 1)
     }
 
     fn insert_below(&mut self, end: usize, tables: &str) {
-        let at = self.line_end(end);
+        let offset = self.line_end(end);
         let gap =
-            if self.text.get(..at).is_some_and(|before| before.ends_with('\n')) { "\n" } else { "\n\n" };
-        self.changes.push((at..at, format!("{gap}{}\n", tables.trim_end())));
+            if self.text.get(..offset).is_some_and(|before| before.ends_with('\n')) { "\n" } else { "\n\n" };
+        self.changes.push((offset..offset, format!("{gap}{}\n", tables.trim_end())));
     }
 
-    /// The items of a list that go, each with its place. The items may be tables with headers.
-    fn places<'v>(
+    /// Returns the items of `list` that `should_remove` selects, each with its byte range. The items may be
+    /// tables with headers.
+    fn items_to_remove<'v>(
         &self,
         list: &'v [TomlValue<'a>],
-        goes: impl Fn(&TomlValue<'_>) -> bool,
+        should_remove: impl Fn(&TomlValue<'_>) -> bool,
     ) -> Vec<(&'v TomlValue<'a>, Range<usize>)> {
-        let last_kept = list.iter().rposition(|item| !goes(item));
-        let place = |(index, item): (usize, &'v TomlValue<'a>)| match self.has_header(item) {
-            true => (item, self.whole(list, item)),
-            false => (item, self.item(list, index, last_kept > Some(index))),
-        };
-        list.iter().enumerate().filter(|(_, item)| goes(item)).map(place).collect()
+        let last_kept = list.iter().rposition(|item| !should_remove(item));
+        let mut removed = Vec::new();
+        for (index, item) in list.iter().enumerate().filter(|(_, item)| should_remove(item)) {
+            let span = if self.has_header(item) {
+                self.table_lines(list, item)
+            } else {
+                self.list_item_span(list, index, last_kept)
+            };
+            removed.push((item, span));
+        }
+        removed
     }
 
-    /// The text to delete for these items of a list.
+    /// Returns the byte ranges to delete in order to remove the selected items from `list`.
     fn item_removal_spans(
         &self,
         list: &[TomlValue<'a>],
-        goes: impl Fn(&TomlValue<'_>) -> bool,
+        should_remove: impl Fn(&TomlValue<'_>) -> bool,
     ) -> Vec<Range<usize>> {
-        let with_gap = |(item, place)| if self.has_header(item) { self.without_gap(place) } else { place };
-        self.places(list, goes).into_iter().map(with_gap).collect()
+        let span_to_delete =
+            |(item, span)| if self.has_header(item) { self.include_blank_line(span) } else { span };
+        self.items_to_remove(list, should_remove).into_iter().map(span_to_delete).collect()
     }
 
     fn has_header(&self, item: &TomlValue<'_>) -> bool {
         item.get_ref().as_table().is_some() && !self.is_inline(item)
     }
 
-    /// The text to delete for one setting of a table.
+    /// Returns the byte range to delete in order to remove `key` from `table`.
     fn setting_removal_span(&self, table: &TomlValue<'_>, key: &str) -> Option<Range<usize>> {
         let (key, value) = table.get_ref().as_table()?.get_key_value(key)?;
-        let (start, end) = (key.span().start, value.span().end);
-        let (before, after) =
-            (self.text.get(..start).unwrap_or_default(), self.text.get(end..).unwrap_or_default());
+        let start = key.span().start;
+        let end = value.span().end;
+        if !self.is_inline(table) {
+            return Some(self.line_start(start)..self.line_end(end));
+        }
+
+        // Delete the comma after the setting or, if there is none, the comma before it.
+        let before = self.text.get(..start).unwrap_or_default();
+        let after = self.text.get(end..).unwrap_or_default();
         Some(match after.trim_start().strip_prefix(',') {
-            _ if !self.is_inline(table) => self.line_start(start)..self.line_end(end),
             Some(rest) => start..self.text.len() - rest.trim_start().len(),
             None => before.trim_end().trim_end_matches(',').len()..end,
         })
     }
 
-    /// The lines of a table, with the comment directly above it. Above the first of several tables, of which no other has a comment, the
-    /// comment is about all of them, and stays.
-    fn whole(&self, tables: &[TomlValue<'_>], table: &TomlValue<'_>) -> Range<usize> {
-        let (header, commented) = (self.line_start(table.span().start), self.comment(table));
+    /// Returns the lines of `table`, including the comment directly above it. If only the first of several
+    /// `tables` has a comment, that comment is taken to be about all of them, and is left out.
+    fn table_lines(&self, tables: &[TomlValue<'_>], table: &TomlValue<'_>) -> Range<usize> {
+        let header_start = self.line_start(table.span().start);
         let mut others = tables.iter().filter(|other| other.span() != table.span()).peekable();
-        let is_first = others.peek().is_some_and(|other| other.span().start > header);
-        let is_heading =
-            is_first && others.all(|other| self.comment(other) == self.line_start(other.span().start));
-        (if is_heading { header } else { commented })..self.line_end(table_end(table))
+        let is_first = others.peek().is_some_and(|other| other.span().start > header_start);
+        let is_comment_shared =
+            is_first && others.all(|other| self.comment_start(other) == self.line_start(other.span().start));
+        let start = if is_comment_shared { header_start } else { self.comment_start(table) };
+        start..self.line_end(table_end(table))
     }
 
-    /// Where the comment directly above a table begins.
-    fn comment(&self, table: &TomlValue<'_>) -> usize {
+    /// Returns the start of the comment directly above `table`, or of its header if it has no comment.
+    fn comment_start(&self, table: &TomlValue<'_>) -> usize {
         let mut start = self.line_start(table.span().start);
         while start > 0 {
             let above = self.line_start(start - 1);
             let line = self.text.get(above..start).unwrap_or_default().trim_start();
-            if !line.starts_with('#') || line.starts_with(RETIRED) {
+            if !line.starts_with('#') || line.starts_with(RETIRED_ID_COMMENT) {
                 break;
             }
             start = above;
@@ -359,8 +406,8 @@ impl<'a> ConfigEditor<'a> {
         start
     }
 
-    /// The lines with one of the blank lines around them.
-    fn without_gap(&self, lines: Range<usize>) -> Range<usize> {
+    /// Extends `lines` by the blank line below them or, failing that, by the one above them.
+    fn include_blank_line(&self, lines: Range<usize>) -> Range<usize> {
         let is_blank = |start: usize, end: usize| {
             start < end && self.text.get(start..end).is_some_and(|line| line.trim().is_empty())
         };
@@ -375,8 +422,14 @@ impl<'a> ConfigEditor<'a> {
         }
     }
 
-    /// One item of a list with its comma, and with its line if it has one for itself. `is_followed`: a later item stays.
-    fn item(&self, items: &[TomlValue<'_>], index: usize, is_followed: bool) -> Range<usize> {
+    /// Returns the byte range of one item of a list with its comma, or its whole line if the item is alone on
+    /// it. `last_kept` is the index of the last item that stays in the list.
+    fn list_item_span(
+        &self,
+        items: &[TomlValue<'_>],
+        index: usize,
+        last_kept: Option<usize>,
+    ) -> Range<usize> {
         let span = |index: usize| items.get(index).map(Spanned::span);
         let Some(item) = span(index) else { return 0..0 };
         let lines = self.line_start(item.start)..self.line_end(item.end);
@@ -386,16 +439,20 @@ impl<'a> ConfigEditor<'a> {
         if before.is_empty() && (after.is_empty() || after.starts_with('#')) {
             return lines;
         }
-        let previous = index.checked_sub(1).and_then(span);
-        match (span(index + 1).filter(|_| is_followed), previous) {
-            (Some(next), _) => item.start..next.start,
-            (None, Some(previous)) => previous.end..item.end,
-            (None, None) => item,
+        if last_kept > Some(index)
+            && let Some(next) = span(index + 1)
+        {
+            item.start..next.start
+        } else if let Some(previous) = index.checked_sub(1).and_then(span) {
+            previous.end..item.end
+        } else {
+            item
         }
     }
 
-    /// The changes that add an item at the end of a list, in a line of its own if the last item has one.
-    fn with_item(&self, list: &TomlValue<'_>, item: &str) -> Vec<(Range<usize>, String)> {
+    /// Returns the changes that append `item` to `list`. The item gets a line of its own if the last item has
+    /// one.
+    fn changes_to_append(&self, list: &TomlValue<'_>, item: &str) -> Vec<(Range<usize>, String)> {
         let last = list.get_ref().as_array().and_then(|items| items.iter().last()).map(Spanned::span);
         let Some(last) = last else {
             let open = list.span().start + 1;
@@ -426,13 +483,13 @@ fn text_of<'v>(value: Option<&'v TomlValue<'_>>) -> Option<&'v str> {
     value?.get_ref().as_str()
 }
 
-/// Whether this is the text, or a table with it.
+/// Whether `value` is the string `text`, or a table with that string as one of its values.
 fn has_text(value: &TomlValue<'_>, text: &str) -> bool {
-    let is_it = |value: &TomlValue<'_>| value.get_ref().as_str() == Some(text);
-    is_it(value) || value.get_ref().as_table().is_some_and(|table| table.values().any(is_it))
+    let equals_text = |value: &TomlValue<'_>| value.get_ref().as_str() == Some(text);
+    equals_text(value) || value.get_ref().as_table().is_some_and(|table| table.values().any(equals_text))
 }
 
-/// The place after the last setting of a table, which has only its header as its span.
+/// Returns the offset after the last setting of a table. The parser's span of a table covers only its header.
 fn table_end(value: &TomlValue<'_>) -> usize {
     let inner = match value.get_ref() {
         DeValue::Table(table) => table.values().map(table_end).max(),
