@@ -1,13 +1,16 @@
-//! SAFE-6: the part of a file with settings that may leave the host. Nothing guesses what a secret looks like: a text stays only if its setting
-//! is known to be harmless.
+//! Redacts a configuration file, so that it can leave the host in a support bundle or a recording (SAFE-6).
+//!
+//! Users sometimes write secrets into command arguments, URLs or comments. Instead of guessing what a secret
+//! looks like, this module keeps a string only if its setting is on a list of harmless ones, and redacts
+//! every comment.
 
 use std::ops::Range;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// The settings whose texts are names, paths, addresses, times, sizes or choices.
-const HARMLESS: &str = "address addresses affinity after_off after_power_failure agent alias announce anti_affinity at auth auth_protocol \
+/// The settings whose strings are names, paths, addresses, times, sizes or choices.
+const HARMLESS_SETTINGS: &str = "address addresses affinity after_off after_power_failure agent alias announce anti_affinity at auth auth_protocol \
     backend backup bandwidth beside boot_timeout boot_wait broker broker_round_trip budget_window ca cause certificate client clients_on cluster \
     cold_off_wait container credential days deadline device disks docker domain drain drbd drift engine events every except exclude failback failback_days \
     failback_hours fence_delay fences file folder format from full_every grace guid heartbeat hosts hours identity initiator interface iqn job join_timeout \
@@ -17,12 +20,12 @@ const HARMLESS: &str = "address addresses affinity after_off after_power_failure
     rejoin_hold repeat replication replication_address repository resource restart_hold restore runtime serial server server_address site slow \
     smtp socket spool ssh start_after start_timeout stop_timeout storage storage_timeout suspect system systemd target tcp timeout tls_name to two_operators \
     undrain unit ups uri user username uuid within workload xml";
-/// Of these, only the server is harmless.
-const URLS: [&str; 4] = ["url", "http", "proxy", "web_url"];
-/// A user chooses the names in these tables.
-const FREE_TABLES: [&str; 3] = ["options", "headers", "secrets"];
+/// The settings that are URLs, of which only the scheme and the server are harmless.
+const URL_SETTINGS: [&str; 4] = ["url", "http", "proxy", "web_url"];
+/// The tables whose keys the user chooses, so that a key says nothing about its value.
+const FREE_FORM_TABLES: [&str; 3] = ["options", "headers", "secrets"];
 
-/// A file, and the places in it that are not known to be harmless.
+/// The text of a file, with the byte ranges that have to be redacted.
 #[derive(Debug)]
 pub struct RedactedConfig<'a> {
     text: &'a str,
@@ -31,54 +34,78 @@ pub struct RedactedConfig<'a> {
 }
 
 impl<'a> RedactedConfig<'a> {
-    /// `None`: the text is not TOML.
+    /// Returns `None` if the text is not valid TOML.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
-        let (mut found, mut quoted) = (Self { text, values: Vec::new(), comments: Vec::new() }, Vec::new());
-        found.take_table(DeTable::parse(text).ok()?.get_ref(), false, &mut quoted);
-        quoted.sort_by_key(|place| place.start);
-        let mut from = 0;
-        for place in quoted.into_iter().chain(std::iter::once(text.len()..text.len())) {
-            for line in text.get(from..place.start).unwrap_or_default().split_inclusive('\n') {
-                found.comments.extend(line.find('#').map(|at| from + at + 1..from + line.trim_end().len()));
-                from += line.len();
-            }
-            from = from.max(place.end);
-        }
-        Some(found)
+        let mut config = Self { text, values: Vec::new(), comments: Vec::new() };
+        let mut literals = Vec::new();
+        config.visit_table(DeTable::parse(text).ok()?.get_ref(), false, &mut literals);
+        config.find_comments(literals);
+        Some(config)
     }
 
-    fn take_table(&mut self, table: &DeTable<'_>, is_free: bool, quoted: &mut Vec<Range<usize>>) {
+    /// Records the comments. `literals` are the ranges of keys and strings, within which `#` is an ordinary
+    /// character.
+    fn find_comments(&mut self, mut literals: Vec<Range<usize>>) {
+        literals.sort_by_key(|span| span.start);
+        literals.push(self.text.len()..self.text.len());
+        let mut position = 0;
+        for literal in literals {
+            for line in self.text.get(position..literal.start).unwrap_or_default().split_inclusive('\n') {
+                if let Some(hash) = line.find('#') {
+                    self.comments.push(position + hash + 1..position + line.trim_end().len());
+                }
+                position += line.len();
+            }
+            position = position.max(literal.end);
+        }
+    }
+
+    fn visit_table(
+        &mut self,
+        table: &DeTable<'_>,
+        has_user_chosen_keys: bool,
+        literals: &mut Vec<Range<usize>>,
+    ) {
         for (name, value) in table {
-            quoted.push(name.span());
-            let is_place = ["file", "credential"].contains(&name.get_ref().as_ref());
-            // As a step of a plan, these name a workload. As a list, they are a command.
+            literals.push(name.span());
+            let is_secret_location = ["file", "credential"].contains(&name.get_ref().as_ref());
+            // In a step of a plan, `start` and `stop` name a workload. In a part, they are commands.
             let is_step = ["start", "stop"].contains(&name.get_ref().as_ref())
                 && value.get_ref().as_str().is_some_and(|text| !text.contains(' '));
             let name = if is_step { "workload" } else { name.get_ref() };
-            self.take(if is_free && !is_place { "" } else { name }, value, quoted);
+            // A user-chosen key is treated like an unknown setting, whose value is redacted.
+            self.visit_value(
+                if has_user_chosen_keys && !is_secret_location { "" } else { name },
+                value,
+                literals,
+            );
         }
     }
 
-    fn take(&mut self, name: &str, value: &Spanned<DeValue<'_>>, quoted: &mut Vec<Range<usize>>) {
+    fn visit_value(&mut self, name: &str, value: &Spanned<DeValue<'_>>, literals: &mut Vec<Range<usize>>) {
         let is_path = |text: &str| text.starts_with('/') && !text.contains([' ', '=']);
         match value.get_ref() {
-            DeValue::Table(table) => self.take_table(table, FREE_TABLES.contains(&name), quoted),
+            DeValue::Table(table) => self.visit_table(table, FREE_FORM_TABLES.contains(&name), literals),
             DeValue::Array(list) => {
-                for (at, item) in list.iter().enumerate() {
-                    // The program of a command.
-                    let is_program = at == 0 && item.get_ref().as_str().is_some_and(is_path);
-                    self.take(if is_program { "path" } else { name }, item, quoted);
+                for (index, item) in list.iter().enumerate() {
+                    // The first word of a command is a path, and only its arguments are redacted.
+                    let is_program = index == 0 && item.get_ref().as_str().is_some_and(is_path);
+                    self.visit_value(if is_program { "path" } else { name }, item, literals);
                 }
             }
             DeValue::String(text) => {
-                let place = value.span();
-                quoted.push(place.clone());
-                let written = self.text.get(place.clone()).unwrap_or_default();
-                let marks = if written.starts_with("\"\"\"") || written.starts_with("'''") { 3 } else { 1 };
-                let inner = written.get(marks..written.len() - marks).unwrap_or_default();
-                self.values.push(place.start + marks + harmless_bytes(name, text, inner)..place.end - marks);
-                self.values.pop_if(|place| place.start == place.end);
+                let span = value.span();
+                literals.push(span.clone());
+                let written = self.text.get(span.clone()).unwrap_or_default();
+                let quote_len =
+                    if written.starts_with("\"\"\"") || written.starts_with("'''") { 3 } else { 1 };
+                let inner = written.get(quote_len..written.len() - quote_len).unwrap_or_default();
+                let redacted =
+                    span.start + quote_len + harmless_prefix_len(name, text, inner)..span.end - quote_len;
+                if redacted.start != redacted.end {
+                    self.values.push(redacted);
+                }
             }
             DeValue::Integer(_) | DeValue::Float(_) if name.is_empty() || crate::is_secret_name(name) => {
                 self.values.push(value.span())
@@ -87,53 +114,60 @@ impl<'a> RedactedConfig<'a> {
         }
     }
 
-    /// The texts of the settings that are withheld, each with whether it is the path of a URL.
+    /// Returns each redacted value, and whether it is the path of a URL.
     pub fn redacted_values(&self) -> impl Iterator<Item = (&'a str, bool)> {
-        self.values.iter().filter_map(|place| {
-            Some((self.text.get(place.clone())?, self.text.get(..place.start)?.ends_with('/')))
+        self.values.iter().filter_map(|span| {
+            Some((self.text.get(span.clone())?, self.text.get(..span.start)?.ends_with('/')))
         })
     }
 
-    /// The file for people.
+    /// Returns the text with a placeholder for each redacted range.
     #[must_use]
     pub fn display_text(&self) -> String {
-        self.replaced(|_| "[withheld]".to_owned())
+        self.replace_redacted(|_| "[withheld]".to_owned())
     }
 
-    /// The file with as many bytes as before, for a recording. Digits are valid in a URL and in a template.
+    /// Returns the text with each redacted byte replaced by a digit, for a recording. Digits keep URLs and
+    /// templates valid, and all offsets stay the same.
     #[must_use]
     pub fn blanked_text(&self) -> String {
-        self.replaced(|bytes| "1".repeat(bytes))
+        self.replace_redacted(|bytes| "1".repeat(bytes))
     }
 
-    fn replaced(&self, filling: impl Fn(usize) -> String) -> String {
-        let mut places: Vec<&Range<usize>> =
-            self.values.iter().chain(&self.comments).filter(|place| !place.is_empty()).collect();
-        places.sort_by_key(|place| place.start);
-        let (mut text, mut from) = (String::new(), 0);
-        for place in places {
-            text += self.text.get(from..place.start).unwrap_or_default();
-            text += &filling(place.len());
-            from = place.end;
+    fn replace_redacted(&self, replacement: impl Fn(usize) -> String) -> String {
+        let mut spans: Vec<&Range<usize>> =
+            self.values.iter().chain(&self.comments).filter(|span| !span.is_empty()).collect();
+        spans.sort_by_key(|span| span.start);
+        let mut text = String::new();
+        let mut position = 0;
+        for span in spans {
+            text += self.text.get(position..span.start).unwrap_or_default();
+            text += &replacement(span.len());
+            position = span.end;
         }
-        text + self.text.get(from..).unwrap_or_default()
+        text + self.text.get(position..).unwrap_or_default()
     }
 }
 
-/// How much of a setting's `text` may be shown. `written` is that text as the file has it.
-fn harmless_bytes(name: &str, text: &str, written: &str) -> usize {
-    // A login in a URL, or the settings of a connection.
+/// Returns the length of the prefix of a string that may be shown. `text` is the value of the setting `name`,
+/// and `written` is its source text, in which escapes are not resolved.
+fn harmless_prefix_len(name: &str, text: &str, written: &str) -> usize {
+    // These are signs of a login in a URL, a query, or a connection string.
     let login = text.split_once("//").and_then(|(_, rest)| rest.split_once('@'));
-    let has_more = text.contains(['=', '?'])
+    let may_have_credentials = text.contains(['=', '?'])
         || login.is_some_and(|(login, _)| login.contains(':') || !text.contains("ssh://"));
-    if URLS.contains(&name) && !text.contains('@') && text == written {
-        let server = text.find("://").map_or(0, |at| at + 3);
+    if URL_SETTINGS.contains(&name) && !text.contains('@') && text == written {
+        let server = text.find("://").map_or(0, |offset| offset + 3);
         return text
             .get(server..)
             .and_then(|rest| rest.find(['/', '?']))
-            .map_or(text.len(), |at| server + at + 1);
+            .map_or(text.len(), |offset| server + offset + 1);
     }
-    if HARMLESS.split(' ').any(|known| known == name) && !has_more { written.len() } else { 0 }
+    if HARMLESS_SETTINGS.split(' ').any(|known| known == name) && !may_have_credentials {
+        written.len()
+    } else {
+        0
+    }
 }
 
 #[cfg(test)]
@@ -167,8 +201,8 @@ mod tests {
             ),
             ("a_later_setting = 'geheim'", "a_later_setting = '[withheld]'"),
         ] {
-            let found = RedactedConfig::parse(line).unwrap();
-            assert_eq!((found.display_text().as_str(), found.blanked_text().len()), (shown, line.len()));
+            let config = RedactedConfig::parse(line).unwrap();
+            assert_eq!((config.display_text().as_str(), config.blanked_text().len()), (shown, line.len()));
         }
         assert!(RedactedConfig::parse("password = geheim").is_none());
     }

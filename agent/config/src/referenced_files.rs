@@ -1,4 +1,4 @@
-//! The files that a configuration names: its secrets, and the certificates and keys by which servers are known.
+//! Lists the files that a configuration refers to: secrets, CA certificates and SSH host keys.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,8 @@ pub const SECRET_MODE: u32 = 0o600;
 /// The mode of the other files.
 pub const PUBLIC_MODE: u32 = 0o644;
 
-/// Every secret of a configuration: whose it is, where it lies, and whether it is a key of the cluster or the witness.
+/// Returns every secret of the configuration: its description, its location, and whether it is a key of the
+/// cluster or the witness.
 pub fn all_secrets(cluster: &Cluster) -> Vec<(String, &SecretRef, bool)> {
     let mut secrets = Vec::new();
     for key in &cluster.keys {
@@ -31,45 +32,47 @@ pub fn all_secrets(cluster: &Cluster) -> Vec<(String, &SecretRef, bool)> {
     if let Some(login) = cluster.telemetry.as_ref().and_then(|telemetry| telemetry.login.as_ref()) {
         secrets.push(("telemetry broker's password".to_owned(), &login.password, false));
     }
-    for (whose, tls) in broker_certificates(cluster) {
+    for (table, tls) in broker_certificates(cluster) {
         if let Some((_, key)) = tls.client_identity() {
-            secrets.push((format!("{whose} broker's client key"), key, false));
+            secrets.push((format!("{table} broker's client key"), key, false));
         }
     }
     for Backup { name, repositories, .. } in cluster.backup_tables() {
         for repository in repositories {
-            let named = [("password", &repository.password), ("environment", &repository.environment_file)];
-            for (what, secret) in named {
-                secrets.extend(
-                    secret.iter().map(|secret| (format!("{what} of backup `{name}`"), secret, false)),
-                );
+            let settings =
+                [("password", &repository.password), ("environment", &repository.environment_file)];
+            for (setting, secret) in settings {
+                if let Some(secret) = secret {
+                    secrets.push((format!("{setting} of backup `{name}`"), secret, false));
+                }
             }
         }
     }
     for channel in &cluster.notify_channels {
-        for (what, secret) in channel.secrets() {
-            secrets.push((format!("{what} of channel `{}`", channel.name), secret, false));
+        for (setting, secret) in channel.secrets() {
+            secrets.push((format!("{setting} of channel `{}`", channel.name), secret, false));
         }
     }
     for device in &cluster.devices {
-        for (what, secret) in device.kind.secrets() {
-            secrets.push((format!("{what} of device `{}`", device.name), secret, false));
+        for (setting, secret) in device.kind.secrets() {
+            secrets.push((format!("{setting} of device `{}`", device.name), secret, false));
         }
     }
     secrets
 }
 
-/// How each broker that is reached by TLS is known.
+/// Returns the TLS settings of each broker that uses TLS, with the name of its table.
 pub fn broker_certificates(cluster: &Cluster) -> impl Iterator<Item = (&'static str, &BrokerTls)> {
     let witness = cluster.witness.as_ref().map(|witness| ("witness", &witness.broker));
     let telemetry = cluster.telemetry.as_ref().map(|telemetry| ("telemetry", &telemetry.broker));
     [witness, telemetry]
         .into_iter()
         .flatten()
-        .filter_map(|(whose, broker)| Some((whose, broker.tls.as_ref()?)))
+        .filter_map(|(table, broker)| Some((table, broker.tls.as_ref()?)))
 }
 
-/// The files that all hosts need beside their configuration, each with its mode and once. Each host has its own certificate for a broker.
+/// Returns the files that every host needs besides the configuration, each once and with its mode. Client
+/// certificates for brokers and their keys are left out, because each host has its own.
 pub fn required_files(cluster: &Cluster) -> Vec<(PathBuf, u32)> {
     let mut files: Vec<(PathBuf, u32)> = Vec::new();
     let mut add = |path: &Path, mode| {
@@ -77,11 +80,11 @@ pub fn required_files(cluster: &Cluster) -> Vec<(PathBuf, u32)> {
             files.push((path.to_owned(), mode));
         }
     };
-    let own: Vec<&SecretRef> =
+    let client_keys: Vec<&SecretRef> =
         broker_certificates(cluster).filter_map(|(_, tls)| Some(tls.client_identity()?.1)).collect();
     for (_, secret, _) in all_secrets(cluster) {
         if let SecretRef::File(path) = secret
-            && !own.contains(&secret)
+            && !client_keys.contains(&secret)
         {
             add(path, SECRET_MODE);
         }
@@ -89,7 +92,9 @@ pub fn required_files(cluster: &Cluster) -> Vec<(PathBuf, u32)> {
     for (_, tls) in broker_certificates(cluster) {
         add(&tls.ca, PUBLIC_MODE);
     }
-    cluster.notify_channels.iter().filter_map(NotifyChannel::ca).for_each(|ca| add(ca, PUBLIC_MODE));
+    for ca in cluster.notify_channels.iter().filter_map(NotifyChannel::ca) {
+        add(ca, PUBLIC_MODE);
+    }
     for kind in cluster.devices.iter().map(|device| &device.kind) {
         if let Some(ssh) = kind.ssh() {
             add(&ssh.known_hosts, PUBLIC_MODE);
@@ -108,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_names_its_files() {
+    fn required_files_lists_secrets_and_certificates() {
         let text = r#"
 [cluster]
 name = "x"
@@ -152,11 +157,15 @@ known_hosts = "/known"
 addresses = ["10.0.0.1"]
 "#;
         let cluster = Cluster::parse(text, "x").unwrap_or_else(|error| panic!("{error}"));
-        let named = required_files(&cluster);
-        let of = |mode| -> Vec<&str> {
-            named.iter().filter(|(_, its)| *its == mode).filter_map(|(path, _)| path.to_str()).collect()
+        let files = required_files(&cluster);
+        let with_mode = |mode| -> Vec<&str> {
+            files
+                .iter()
+                .filter(|(_, file_mode)| *file_mode == mode)
+                .filter_map(|(path, _)| path.to_str())
+                .collect()
         };
-        assert_eq!(of(SECRET_MODE), ["/k", "/w", "/w.pass", "/b.pass", "/b.env", "/a.pass", "/id"]);
-        assert_eq!(of(PUBLIC_MODE), ["/ca", "/bmc-ca", "/known"]);
+        assert_eq!(with_mode(SECRET_MODE), ["/k", "/w", "/w.pass", "/b.pass", "/b.env", "/a.pass", "/id"]);
+        assert_eq!(with_mode(PUBLIC_MODE), ["/ca", "/bmc-ca", "/known"]);
     }
 }

@@ -1,4 +1,5 @@
-//! Secrets and keys: where they lie, never what they are (SAFE-6).
+//! References to secrets and keys. The configuration says where a secret is stored, and never contains the
+//! secret itself (SAFE-6).
 
 use core::fmt;
 use core::ops::Range;
@@ -11,13 +12,13 @@ use crate::config_reader::{ConfigReader, SeenValues, SpannedNumber, SpannedText}
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-/// The most keys of one rotation: the old one, the new one, and room for a mistake.
+/// A rotation needs the old key and the new one. The limit leaves room for a mistake.
 const KEYS_MAX: usize = 4;
 
-/// Where a secret lies; the secret itself is never in the configuration (SAFE-6).
+/// Where a secret is stored. The secret itself is never in the configuration (SAFE-6).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecretRef {
-    /// An absolute path to a file of root's with mode 0600 or less.
+    /// The absolute path of a file that belongs to root and has mode 0600 or stricter.
     File(PathBuf),
     /// The name of a systemd credential, in `$CREDENTIALS_DIRECTORY`.
     SystemdCredential(String),
@@ -32,13 +33,13 @@ impl fmt::Display for SecretRef {
     }
 }
 
-/// One key of a rotation: its id on the wire and where it lies.
+/// A reference to an encryption key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyRef {
-    /// The id that sealed packets name.
+    /// The id by which an encrypted packet names its key.
     pub id: u8,
-    /// Where the key lies.
+    /// Where the key is stored.
     pub secret: SecretRef,
 }
 
@@ -57,7 +58,7 @@ pub(crate) struct RawSecret {
     credential: Option<SpannedText>,
 }
 
-/// The setting `keys` of a table.
+/// Describes the setting `keys`, which `[cluster]` and `[witness]` both have.
 pub(crate) const fn keys_setting(example: &'static str) -> Setting {
     Setting::required("keys", "list of keys", example).with_description(
         "keys for the encrypted messages. The first key encrypts, and all keys decrypt. To change the key, add the new key at the end on every host, then move the new key to the first place",
@@ -98,7 +99,7 @@ impl ConfigReader<'_> {
                 let help = "write the secret into a file that belongs to root and has mode 0600, and write the whole path of this file, beginning with a slash";
                 self.error(file.span(), "`file` is not an absolute path", help).without_excerpt()
             }),
-            // The name becomes part of a path: a label has no slash.
+            // The name becomes part of a path, so it must not contain a slash.
             (None, Some(name)) => self.read_safe_name(name, "credential").map(SecretRef::SystemdCredential).map_err(|_| {
                 let help = "write the name of a systemd credential: 1 to 64 letters, digits, dots, underscores and hyphens";
                 self.error(name.span(), "`credential` is not a valid name", help).without_excerpt()

@@ -1,11 +1,14 @@
-//! SAFE-6: recognises secrets that a user has written where a secret does not belong, so that no message repeats them.
+//! Recognises secrets that a user has written into the configuration by mistake, so that no error message
+//! repeats them (SAFE-6).
 
-/// Parts of the names of settings and options that hold a secret.
+use std::ops::Range;
+
+/// Substrings of the names of settings and options that hold a secret.
 const SECRET_WORDS: [&str; 6] = ["passw", "kg", "key", "secret", "token", "community"];
-/// The ends of names that say where a secret is stored, or which program prints it.
-const HARMLESS_ENDS: [&str; 3] = ["_script", "_file", "_path"];
-/// Further words beside which a line may have a secret: in the headers, variables and options of programs.
-const WORDS_OF_LINES: [&str; 8] =
+/// Suffixes of names that only say where a secret is stored, or which program prints it.
+const HARMLESS_SUFFIXES: [&str; 3] = ["_script", "_file", "_path"];
+/// Further words that suggest a secret on their line, such as HTTP headers and environment variables.
+const SECRET_CONTEXT_WORDS: [&str; 8] =
     ["authorization", "bearer", "cookie", "headers", "passphrase", "pass=", "pwd", "credential="];
 
 /// Whether an option of this name holds a secret.
@@ -13,80 +16,101 @@ const WORDS_OF_LINES: [&str; 8] =
 pub fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_secret = SECRET_WORDS.iter().any(|word| name.contains(word));
-    is_secret && !HARMLESS_ENDS.iter().any(|end| name.ends_with(end))
+    is_secret && !HARMLESS_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Whether an option of a resource agent holds a secret. A path names the place of a secret, or no secret at all.
+/// Whether an option of a resource agent holds a secret. A value that is a path is not one, although it may
+/// point to one.
 #[must_use]
 pub fn is_secret_option(name: &str, value: &str) -> bool {
-    let names =
-        is_secret_name(name) || ["pass", "pwd"].iter().any(|end| name.to_ascii_lowercase().ends_with(end));
+    let has_secret_name = is_secret_name(name)
+        || ["pass", "pwd"].iter().any(|suffix| name.to_ascii_lowercase().ends_with(suffix));
     let is_harmless = value.is_empty()
         || value.starts_with('/')
         || ["true", "false", "yes", "no", "0", "1"].contains(&value);
-    (names && !is_harmless) || login(value).is_some() || (value.contains("passw") && value.contains('='))
+    (has_secret_name && !is_harmless)
+        || url_login_span(value).is_some()
+        || (value.contains("passw") && value.contains('='))
 }
 
-/// The place of the user name and password in a URL.
-fn login(text: &str) -> Option<(usize, usize)> {
+/// Returns the byte range of the user name and password in a URL.
+fn url_login_span(text: &str) -> Option<Range<usize>> {
     let start = text.find("://")? + 3;
     let authority = text.get(start..)?.split(['/', '"', '\'', ' ']).next()?;
     let end = start + authority.rfind('@')?;
-    let user = text.get(start..end)?;
-    // `ssh` has a user name alone, which is not secret.
-    (user.contains(':') || !text.get(..start)?.ends_with("ssh://")).then_some((start, end))
+    // An SSH URL normally has a user name without a password, which is not secret.
+    let is_ssh_user = !text.get(start..end)?.contains(':') && text.get(..start)?.ends_with("ssh://");
+    if is_ssh_user { None } else { Some(start..end) }
 }
 
-/// The text without the user name and password of a URL, and without what follows `PASSWORD=` or `--password`.
+/// Hides the login of a URL, and everything after a word such as `PASSWORD=` or `--password`.
 pub(crate) fn without_secrets(text: &str) -> String {
-    let parts = login(text).and_then(|(start, end)| Some((text.get(..start)?, text.get(end..)?)));
-    let shown = parts.map_or_else(|| text.to_owned(), |(before, after)| format!("{before}...{after}"));
-    let mut from = 0;
+    let shown = if let Some(span) = url_login_span(text)
+        && let Some(before) = text.get(..span.start)
+        && let Some(after) = text.get(span.end..)
+    {
+        format!("{before}...{after}")
+    } else {
+        text.to_owned()
+    };
+
+    let mut word_end = 0;
     for word in shown.split_inclusive([' ', '=']) {
-        from += word.len();
-        let names = is_secret_name(word) && (word.ends_with('=') || word.starts_with('-'));
-        if let Some(before) = shown.get(..from).filter(|before| names && before.len() < shown.len()) {
+        word_end += word.len();
+        let introduces_secret = is_secret_name(word) && (word.ends_with('=') || word.starts_with('-'));
+        if introduces_secret
+            && word_end < shown.len()
+            && let Some(before) = shown.get(..word_end)
+        {
             return format!("{before}...");
         }
     }
     shown
 }
 
-/// Whether a line of a file may hold a secret. Paths do not count, and neither does a setting without a text of its own.
+/// Whether a line of a file may hold a secret. Paths do not count, and neither does the name of a secret
+/// setting without a value.
 pub(crate) fn may_hold_secret(line: &str) -> bool {
-    if login(line).is_some() {
+    if url_login_span(line).is_some() {
         return true;
     }
-    let mut rest = String::new();
-    let (mut texts, mut options) = (0, false);
-    for (at, part) in line.split(['"', '\'']).enumerate() {
-        let is_text = at % 2 == 1;
-        if is_text && part.starts_with('/') && !part.contains(['=', ' ']) {
+    let mut without_paths = String::new();
+    let mut has_string = false;
+    let mut has_option = false;
+    for (index, segment) in line.split(['"', '\'']).enumerate() {
+        let is_quoted = index % 2 == 1;
+        if is_quoted && segment.starts_with('/') && !segment.contains(['=', ' ']) {
             continue;
         }
-        texts += usize::from(is_text);
-        options |= is_text && part.starts_with('-');
-        rest.push_str(part);
-        rest.push(' ');
+        has_string |= is_quoted;
+        has_option |= is_quoted && segment.starts_with('-');
+        without_paths.push_str(segment);
+        without_paths.push(' ');
     }
-    let rest = rest.to_ascii_lowercase();
-    let has = |words: &[&str]| words.iter().any(|word| rest.contains(word));
-    options || (has(&SECRET_WORDS) && (texts > 0 || has_bare_value(&rest))) || has(&WORDS_OF_LINES)
+    let without_paths = without_paths.to_ascii_lowercase();
+    let mentions = |words: &[&str]| words.iter().any(|word| without_paths.contains(word));
+    has_option
+        || (mentions(&SECRET_WORDS) && (has_string || has_bare_value(&without_paths)))
+        || mentions(&SECRET_CONTEXT_WORDS)
 }
 
-/// Whether a line has a value without quotation marks, such as `password = geheim`. The id of a key is not a secret.
+/// Whether a line has a value without quotation marks, such as `password = geheim`. The id of a key is not a
+/// secret.
 fn has_bare_value(line: &str) -> bool {
-    let is_end = |char: char| !char.is_alphanumeric() && !"_-.".contains(char);
-    let parts: Vec<Vec<&str>> =
-        line.split('=').map(|part| part.split(is_end).filter(|word| !word.is_empty()).collect()).collect();
-    let last = parts.len().saturating_sub(1);
-    let mut is_id = false;
-    parts.iter().enumerate().any(|(at, words)| {
-        // Before each `=` stands the name of a setting. Without any `=`, the name comes first.
-        let names = usize::from(at < last || last == 0);
-        let values = words.len().saturating_sub(names + usize::from(is_id));
-        is_id = words.last() == Some(&"id");
-        values > 0
+    let is_separator = |char: char| !char.is_alphanumeric() && !"_-.".contains(char);
+    let segments: Vec<Vec<&str>> = line
+        .split('=')
+        .map(|segment| segment.split(is_separator).filter(|word| !word.is_empty()).collect())
+        .collect();
+    let last = segments.len().saturating_sub(1);
+    let mut follows_id = false;
+    segments.iter().enumerate().any(|(index, words)| {
+        // The word before each `=` is the name of a setting. In a line without `=`, one word is taken to be
+        // the name.
+        let name_count = usize::from(index < last || last == 0);
+        let value_count = words.len().saturating_sub(name_count + usize::from(follows_id));
+        follows_id = words.last() == Some(&"id");
+        value_count > 0
     })
 }
 
@@ -95,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_with_a_secret_is_told_from_others() {
+    fn only_lines_with_secrets_are_flagged() {
         for line in [
             "password = \"geheim\"",
             "password = geheim",
@@ -133,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn an_option_of_a_resource_agent_holds_a_secret_or_names_its_place() {
+    fn secret_options_are_flagged_but_paths_and_flags_are_not() {
         for (name, value) in [
             ("test_passwd", "geheim"),
             ("test_pass", "geheim"),
