@@ -1,8 +1,11 @@
-//! `[[backup]]`: what is saved, how often, and how it is proven. `tool` has the programs that save it, `repository` the places, and `guests` the table for all
-//! virtual machines.
+//! Reads the `[[backup]]` tables, which say what is backed up, how often, and how restores are tested.
+//!
+//! [`tool`] has the settings of each backup program, and [`repository`] those of the places that store
+//! backups. [`guests`] expands the table with `guests = true` into one backup per virtual machine.
 
 mod guests;
 mod repository;
+mod scrub;
 mod tool;
 
 use std::path::PathBuf;
@@ -13,7 +16,6 @@ use toml::Spanned;
 
 use crate::config_reader::{ConfigReader, SeenValues, SpannedNumber, SpannedText};
 use crate::error::ConfigError;
-use crate::part::PartKind;
 use crate::probe::Job;
 use crate::schedule::{RawTimes, Schedule};
 use crate::setting::{Setting, SettingsTable};
@@ -21,23 +23,26 @@ use crate::workload::Workload;
 pub use guests::AllGuestsBackup;
 use repository::RawRepository;
 pub use repository::Repository;
+use scrub::RawScrub;
+pub use scrub::{Scrub, ScrubTool};
 pub use tool::{BackupCommand, BackupTool};
 use tool::{RawBackupCommand, RawPgBackRest, RawRestic, RawVirtNbdBackup};
 
-/// The most tables (SAFE-12): each has its probes on every host.
+/// SAFE-12: the number of tables is limited, because each one adds probes on every host.
 pub(crate) const BACKUPS_MAX: usize = 64;
 /// A shorter interval would keep a host busy with looking for changed files.
-const EVERY_MIN: Duration = Duration::secs(60);
-const EVERY_MAX: Duration = Duration::secs(31 * 24 * 3600);
+const MIN_INTERVAL: Duration = Duration::secs(60);
+const MAX_INTERVAL: Duration = Duration::secs(31 * 24 * 3600);
 const DAY: Duration = Duration::secs(24 * 3600);
 const WEEK: Duration = Duration::secs(7 * 24 * 3600);
 /// Windows may install updates while it boots.
-const BOOT: Duration = Duration::secs(300);
+const DEFAULT_BOOT_TIMEOUT: Duration = Duration::secs(300);
 const GIB: u64 = 1 << 30;
-/// Not in Palisade's own folder, which only root may enter: PostgreSQL and QEMU read a restored copy as other users.
-const SCRATCH: &str = "/var/lib/palisade-scratch";
+/// The default directory for restore tests. PostgreSQL and QEMU read the restored data as other users, so it
+/// is outside Palisade's own directory, which only root may enter.
+const DEFAULT_SCRATCH_DIR: &str = "/var/lib/palisade-scratch";
 
-/// The job that removes what an interrupted job or restore has left.
+/// The job that removes the files that an interrupted job or restore has left behind.
 pub const CLEAN_UP_JOB: &str = "clean-up";
 
 /// The job that checks whether this host could make and restore the backups of its workloads.
@@ -115,13 +120,14 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backup {
-    /// Its name in messages and commands.
+    /// The backup's name in messages and commands.
     pub name: String,
-    /// The workload whose data is saved. `None`: each host saves its configuration, keys and journal, or this is a [`AllGuestsBackup`].
+    /// The workload whose data is saved. `None` if the backup saves each host's configuration, keys and audit
+    /// log, or is the template in an [`AllGuestsBackup`].
     pub workload: Option<WorkloadId>,
-    /// The program that saves it.
+    /// The program that makes the backup.
     pub tool: BackupTool,
-    /// One or two, in the order in which a restore tries them.
+    /// One or two repositories, in the order in which a restore tries them.
     pub repositories: Vec<Repository>,
     /// Patterns of the files that restic leaves out.
     pub exclude: Vec<String>,
@@ -131,19 +137,19 @@ pub struct Backup {
     pub process_count: Option<u32>,
     /// The program that runs before each backup.
     pub pre_command: Option<Vec<String>>,
-    /// The program that runs after each backup, however that has ended.
+    /// The program that runs after each backup, whether or not the backup has succeeded.
     pub post_command: Option<Vec<String>>,
-    /// When it runs.
+    /// When the backup runs.
     pub schedule: Schedule,
-    /// A run that takes longer is ended.
+    /// The time after which a job of this backup is aborted.
     pub timeout: Duration,
-    /// Which backups are kept; `None`: all.
+    /// Which backups are kept. With `None`, all are.
     pub retention: Option<Retention>,
-    /// How it is proven by restoring; `None`: never.
+    /// The regular restore test, unless it is disabled.
     pub restore_test: Option<RestoreTest>,
     /// Whether the repositories are read regularly.
     pub verify: bool,
-    /// How the live data is checked; `None`: never.
+    /// The regular check of the live data, if one is configured.
     pub scrub: Option<Scrub>,
 }
 
@@ -152,7 +158,7 @@ pub struct Backup {
 pub enum BackupTask {
     /// Makes the backup.
     Save,
-    /// Restores it into a scratch folder.
+    /// Restores the backup into a scratch directory.
     RestoreTest,
     /// Reads a part of the repository.
     VerifyRepository,
@@ -163,34 +169,34 @@ pub enum BackupTask {
 }
 
 impl BackupTask {
-    /// The name of this job of the named backup.
+    /// Returns the name of the job that does this task for the backup named `backup`.
     #[must_use]
     pub fn job_name(self, backup: &str) -> String {
-        let verb = match self {
+        let prefix = match self {
             Self::Save => "backup",
             Self::RestoreTest => "prove",
             Self::VerifyRepository => "verify",
             Self::WatchWalArchive => "archive",
             Self::Scrub => "scrub",
         };
-        format!("{verb}-{backup}")
+        format!("{prefix}-{backup}")
     }
 }
 
 impl Backup {
-    /// The jobs that this backup has.
+    /// Returns the tasks that are enabled for this backup.
     pub fn tasks(&self) -> impl Iterator<Item = BackupTask> + use<> {
-        let all = [
+        let tasks = [
             (BackupTask::Save, true),
             (BackupTask::RestoreTest, self.restore_test.is_some()),
             (BackupTask::VerifyRepository, self.verify),
             (BackupTask::WatchWalArchive, self.archives_wal()),
             (BackupTask::Scrub, self.scrub.is_some()),
         ];
-        all.into_iter().filter_map(|(task, is_wanted)| is_wanted.then_some(task))
+        tasks.into_iter().filter(|(_, is_enabled)| *is_enabled).map(|(task, _)| task)
     }
 
-    /// Whether it comes from the table with `guests = true`.
+    /// Whether this backup was generated from the table with `guests = true`.
     #[must_use]
     pub fn is_guest_backup(&self) -> bool {
         self.repositories.iter().any(|repository| repository.folder.is_some())
@@ -203,66 +209,52 @@ impl Backup {
     }
 }
 
-/// The probes for the jobs of these backups. The guests share theirs, so that a lost server raises one alarm, and not one for each guest.
-pub(crate) fn job_probes(backups: &[Backup], table: Option<&AllGuestsBackup>) -> Vec<Job> {
-    let (guests, others): (Vec<&Backup>, Vec<_>) =
+/// Returns the probes that monitor the jobs of `backups`. The backups of guests share one probe per task, so
+/// that an unreachable server raises one alarm instead of one per guest.
+pub(crate) fn job_probes(backups: &[Backup], all_guests: Option<&AllGuestsBackup>) -> Vec<Job> {
+    let (guest_backups, other_backups): (Vec<&Backup>, Vec<_>) =
         backups.iter().partition(|backup| backup.is_guest_backup());
-    let own = others.iter().flat_map(|backup| backup.tasks().map(|task| task.job_name(&backup.name)));
-    let of_host = backups.first().into_iter().flat_map(|_| [BACKUP_READINESS_JOB, CLEAN_UP_JOB]);
-    let mut probes: Vec<Job> = own.chain(of_host.map(str::to_owned)).map(Job::named).collect();
-    if let Some(AllGuestsBackup { settings, .. }) = table
-        && !guests.is_empty()
+
+    let mut probes = Vec::new();
+    for backup in other_backups {
+        probes.extend(backup.tasks().map(|task| Job::named(task.job_name(&backup.name))));
+    }
+    if !backups.is_empty() {
+        probes.push(Job::named(BACKUP_READINESS_JOB.to_owned()));
+        probes.push(Job::named(CLEAN_UP_JOB.to_owned()));
+    }
+    if let Some(AllGuestsBackup { settings, .. }) = all_guests
+        && !guest_backups.is_empty()
     {
         probes.extend(settings.tasks().map(|task| Job {
             name: task.job_name(&settings.name),
-            guest_jobs: guests.iter().map(|guest| task.job_name(&guest.name)).collect(),
+            guest_jobs: guest_backups.iter().map(|backup| task.job_name(&backup.name)).collect(),
         }));
     }
     probes
 }
 
-/// How a backup is proven by restoring it.
+/// The settings of a restore test, which checks a backup by restoring it into a scratch directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreTest {
-    /// When it runs.
+    /// When the test runs.
     pub schedule: Schedule,
-    /// The program that asks the restored copy.
+    /// The program that checks the restored data.
     pub check_command: Option<Vec<String>>,
-    /// Without that program, a restored virtual machine has so long to show a sign of life.
+    /// How long a restored virtual machine may take to show a sign of life, if there is no `check_command`.
     pub boot_timeout: Duration,
     /// The most bytes that the restored copy may take.
     pub max_bytes: u64,
-    /// Where it is restored.
+    /// The directory into which the backup is restored.
     pub folder: PathBuf,
 }
 
-/// How the live data is checked for corruption.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Scrub {
-    /// When it runs.
-    pub schedule: Schedule,
-    /// By which program.
-    pub tool: ScrubTool,
-}
-
-/// The programs that check live data.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ScrubTool {
-    /// `pg_amcheck`, on each copy of this cluster.
-    Postgres(crate::part::Postgres),
-    /// `drbdadm verify` of this resource.
-    Drbd(String),
-    /// The administrator's own program.
-    Program(Vec<String>),
-}
-
-/// How many backups are kept; zero: none for that reason.
+/// The retention policy: how many backups each rule keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Retention {
-    /// By the name of the setting, which is also restic's.
+    /// The name of each rule, as in the file and in restic, with its count. A rule with zero keeps nothing.
     pub counts: [(&'static str, u32); 6],
 }
 
@@ -290,16 +282,16 @@ pub(crate) struct RawBackup {
     at: Option<Spanned<RawTimes>>,
     days: Option<Spanned<Vec<SpannedText>>>,
     timeout: Option<SpannedText>,
-    keep: Option<Spanned<RawKeep>>,
+    keep: Option<Spanned<RawRetention>>,
     #[serde(default)]
-    prove: RawProve,
+    prove: RawRestoreTest,
     verify: Option<bool>,
     scrub: Option<Spanned<RawScrub>>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-struct RawProve {
+struct RawRestoreTest {
     every: Option<SpannedText>,
     at: Option<Spanned<RawTimes>>,
     days: Option<Spanned<Vec<SpannedText>>>,
@@ -311,16 +303,7 @@ struct RawProve {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-struct RawScrub {
-    every: Option<SpannedText>,
-    at: Option<Spanned<RawTimes>>,
-    days: Option<Spanned<Vec<SpannedText>>>,
-    program: Option<Spanned<Vec<SpannedText>>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table")]
-struct RawKeep {
+struct RawRetention {
     last: Option<SpannedNumber>,
     hourly: Option<SpannedNumber>,
     daily: Option<SpannedNumber>,
@@ -330,107 +313,74 @@ struct RawKeep {
 }
 
 impl ConfigReader<'_> {
-    /// All backups, and the table from which those of the guests come.
+    /// Returns all backups, including those generated for guests, and the table with `guests = true`.
     pub(crate) fn read_backups(
         &self,
         raw: &[Spanned<RawBackup>],
         workloads: &[Workload],
     ) -> Result<(Vec<Backup>, Option<AllGuestsBackup>), ConfigError> {
-        if let Some(one) = raw.get(BACKUPS_MAX) {
-            let what = format!("the file has more than {BACKUPS_MAX} tables [[backup]]");
+        if let Some(excess) = raw.get(BACKUPS_MAX) {
+            let message = format!("the file has more than {BACKUPS_MAX} tables [[backup]]");
             let help = "save all virtual machines with one table that has `guests = true`, and several paths of a workload with one table";
-            return Err(self.error(one.span(), what, help));
+            return Err(self.error(excess.span(), message, help));
         }
-        let (mut names, mut chains, mut for_guests) =
-            (SeenValues::new(), SeenValues::new(), SeenValues::new());
-        let (mut backups, mut table) = (Vec::new(), None);
+
+        let mut seen_names = SeenValues::new();
+        let mut seen_exclusive_tools = SeenValues::new();
+        let mut seen_guest_tables = SeenValues::new();
+        let mut backups = Vec::new();
+        let mut all_guests = None;
         for raw in raw.iter().map(Spanned::get_ref) {
             let name = self.read_safe_name(&raw.name, "backup")?;
+            let subject = format!("backup `{name}`");
             self.check_unique(
-                &mut names,
+                &mut seen_names,
                 name.clone(),
                 raw.name.span(),
-                &format!("backup `{name}`"),
+                &subject,
                 "write another name",
             )?;
-            let backup = self.backup(name, raw, workloads)?;
+            let backup = self.read_backup(name, raw, workloads)?;
+
             let help = "remove one of the two backups. To save the data in two places, add `second` to the other one";
-            // PostgreSQL has one archive, and a virtual machine one chain of checkpoints.
+            // PostgreSQL has only one WAL archive, and a virtual machine only one chain of checkpoints.
             if matches!(backup.tool, BackupTool::PgBackRest { .. } | BackupTool::VirtNbdBackup { .. }) {
                 let tool = backup.tool.name();
+                let subject = format!("`{tool}` for this workload");
                 self.check_unique(
-                    &mut chains,
+                    &mut seen_exclusive_tools,
                     (backup.workload, tool),
                     raw.name.span(),
-                    &format!("`{tool}` for this workload"),
+                    &subject,
                     help,
                 )?;
             }
             if raw.guests {
-                self.check_unique(&mut for_guests, (), raw.name.span(), "`guests = true`", help)?;
-                table = Some(AllGuestsBackup::new(backup, raw));
+                self.check_unique(&mut seen_guest_tables, (), raw.name.span(), "`guests = true`", help)?;
+                all_guests = Some(AllGuestsBackup::new(backup, raw));
             } else {
                 backups.push(backup);
             }
         }
-        if let Some(table) = &table {
-            backups.extend(self.expand_guest_backups(table, workloads, &backups, &names)?);
+
+        if let Some(all_guests) = &all_guests {
+            backups.extend(self.expand_guest_backups(all_guests, workloads, &backups, &seen_names)?);
         }
-        Ok((backups, table))
+        Ok((backups, all_guests))
     }
 
-    fn backup(&self, name: String, raw: &RawBackup, workloads: &[Workload]) -> Result<Backup, ConfigError> {
-        let workload = match (&raw.workload, raw.guests, raw.cluster) {
-            (Some(workload), false, false) => {
-                Some(self.resolve_name(workload, "workload", workloads, |one| &one.name)?)
-            }
-            (None, true, false) | (None, false, true) => None,
-            _ => {
-                let what = format!(
-                    "backup `{name}` needs exactly one of `workload`, `guests = true` and `cluster = true`"
-                );
-                let help = "write `workload` with the name of a workload to save its data, `guests = true` to save all virtual machines, or `cluster = true` to save the hosts' configuration";
-                return Err(self.error(raw.name.span(), what, help));
-            }
-        };
-        if let Some(except) = &raw.except
-            && !raw.guests
-        {
-            let what = format!("backup `{name}` has `except` without `guests = true`");
-            return Err(self.error(
-                except.span(),
-                what,
-                "remove `except`. To leave files out, write `exclude`",
-            ));
-        }
-        let (tool, first) = self.read_backup_tool(&name, raw, workload)?;
-        let repositories = self.read_repositories(&name, &tool, &first, raw.second.as_ref())?;
-        let (deletes, verifies) = match &tool {
-            BackupTool::Command(command) => (command.delete.is_some(), command.verify.is_some()),
-            BackupTool::Restic { .. }
-            | BackupTool::ResticGuest { .. }
-            | BackupTool::PgBackRest { .. }
-            | BackupTool::VirtNbdBackup { .. } => (true, true),
-        };
-        if let Some(keep) = raw.keep.as_ref().filter(|_| !deletes) {
-            let what = format!("backup `{name}` has `keep`, but no program that deletes a backup");
-            return Err(self.error(keep.span(), what, "add `delete` to `command`, or remove `keep`"));
-        }
-        let is_restic = matches!(tool, BackupTool::Restic { .. } | BackupTool::ResticGuest { .. });
-        let has_processes = is_restic || matches!(tool, BackupTool::PgBackRest { .. });
-        for (setting, unused) in [
-            ("bandwidth", raw.bandwidth.as_ref().filter(|_| !is_restic).map(Spanned::span)),
-            ("processes", raw.processes.as_ref().filter(|_| !has_processes).map(Spanned::span)),
-        ] {
-            if let Some(span) = unused {
-                let what = format!("a backup with `{}` cannot have `{setting}`", tool.name());
-                return Err(self.error(
-                    span,
-                    what,
-                    format!("remove `{setting}`, because this tool has no such option"),
-                ));
-            }
-        }
+    fn read_backup(
+        &self,
+        name: String,
+        raw: &RawBackup,
+        workloads: &[Workload],
+    ) -> Result<Backup, ConfigError> {
+        let workload = self.read_backed_up_workload(&name, raw, workloads)?;
+        let (tool, first_repository) = self.read_backup_tool(&name, raw, workload)?;
+        let repositories = self.read_repositories(&name, &tool, &first_repository, raw.second.as_ref())?;
+        self.check_tool_supports_settings(&name, raw, &tool)?;
+        let can_verify = !matches!(&tool, BackupTool::Command(command) if command.verify.is_none());
+
         Ok(Backup {
             bandwidth_limit: raw
                 .bandwidth
@@ -444,122 +394,165 @@ impl ConfigReader<'_> {
                 .transpose()?,
             workload: workload.map(|workload| workload.id),
             repositories,
-            exclude: raw
-                .exclude
-                .as_ref()
-                .map_or(Ok(Vec::new()), |list| self.read_exclude_patterns(list, &tool))?,
+            exclude: match &raw.exclude {
+                Some(patterns) => self.read_exclude_patterns(patterns, &tool)?,
+                None => Vec::new(),
+            },
             pre_command: raw.before.as_ref().map(|words| self.read_command(words)).transpose()?,
             post_command: raw.after.as_ref().map(|words| self.read_command(words)).transpose()?,
             schedule: self.read_schedule(
-                self.every(raw.every.as_ref(), DAY)?,
+                self.read_job_interval(raw.every.as_ref(), DAY)?,
                 raw.at.as_ref(),
                 raw.days.as_ref(),
                 DAY,
             )?,
             // A first backup may take days.
             timeout: self.read_long_duration_or(raw.timeout.as_ref(), DAY)?,
-            retention: raw.keep.as_ref().map(|keep| self.keep(keep)).transpose()?,
-            restore_test: self.prove(&raw.prove, &tool)?,
-            verify: verifies && raw.verify.unwrap_or(true),
-            scrub: raw.scrub.as_ref().map(|scrub| self.scrub(scrub, workload)).transpose()?,
+            retention: raw.keep.as_ref().map(|keep| self.read_retention(keep)).transpose()?,
+            restore_test: self.read_restore_test(&raw.prove, &tool)?,
+            verify: can_verify && raw.verify.unwrap_or(true),
+            scrub: raw.scrub.as_ref().map(|scrub| self.read_scrub(scrub, workload)).transpose()?,
             name,
             tool,
         })
     }
 
-    fn prove(&self, raw: &RawProve, tool: &BackupTool) -> Result<Option<RestoreTest>, ConfigError> {
+    /// Checks the settings that select what is backed up. Returns `None` for `guests` and `cluster`.
+    fn read_backed_up_workload<'w>(
+        &self,
+        name: &str,
+        raw: &RawBackup,
+        workloads: &'w [Workload],
+    ) -> Result<Option<&'w Workload>, ConfigError> {
+        let workload = match (&raw.workload, raw.guests, raw.cluster) {
+            (Some(text), false, false) => {
+                Some(self.resolve_name(text, "workload", workloads, |workload| &workload.name)?)
+            }
+            (None, true, false) | (None, false, true) => None,
+            _ => {
+                let message = format!(
+                    "backup `{name}` needs exactly one of `workload`, `guests = true` and `cluster = true`"
+                );
+                let help = "write `workload` with the name of a workload to save its data, `guests = true` to save all virtual machines, or `cluster = true` to save the hosts' configuration";
+                return Err(self.error(raw.name.span(), message, help));
+            }
+        };
+        if let Some(except) = &raw.except
+            && !raw.guests
+        {
+            let message = format!("backup `{name}` has `except` without `guests = true`");
+            let help = "remove `except`. To leave files out, write `exclude`";
+            return Err(self.error(except.span(), message, help));
+        }
+        Ok(workload)
+    }
+
+    fn check_tool_supports_settings(
+        &self,
+        name: &str,
+        raw: &RawBackup,
+        tool: &BackupTool,
+    ) -> Result<(), ConfigError> {
+        let can_delete = match tool {
+            BackupTool::Command(command) => command.delete.is_some(),
+            BackupTool::Restic { .. }
+            | BackupTool::ResticGuest { .. }
+            | BackupTool::PgBackRest { .. }
+            | BackupTool::VirtNbdBackup { .. } => true,
+        };
+        if let Some(keep) = &raw.keep
+            && !can_delete
+        {
+            let message = format!("backup `{name}` has `keep`, but no program that deletes a backup");
+            return Err(self.error(keep.span(), message, "add `delete` to `command`, or remove `keep`"));
+        }
+
+        let is_restic = matches!(tool, BackupTool::Restic { .. } | BackupTool::ResticGuest { .. });
+        let supports_processes = is_restic || matches!(tool, BackupTool::PgBackRest { .. });
+        for (setting, span, is_supported) in [
+            ("bandwidth", raw.bandwidth.as_ref().map(Spanned::span), is_restic),
+            ("processes", raw.processes.as_ref().map(Spanned::span), supports_processes),
+        ] {
+            if let Some(span) = span
+                && !is_supported
+            {
+                let message = format!("a backup with `{}` cannot have `{setting}`", tool.name());
+                let help = format!("remove `{setting}`, because this tool has no such option");
+                return Err(self.error(span, message, help));
+            }
+        }
+        Ok(())
+    }
+
+    fn read_restore_test(
+        &self,
+        raw: &RawRestoreTest,
+        tool: &BackupTool,
+    ) -> Result<Option<RestoreTest>, ConfigError> {
         if raw.every.as_ref().is_some_and(|every| every.get_ref().eq_ignore_ascii_case("never")) {
             return Ok(None);
         }
-        let folder =
-            raw.folder.as_ref().map_or(Ok(SCRATCH.into()), |folder| self.read_absolute_path(folder))?;
-        if let Some(written) = &raw.folder
+        let folder = match &raw.folder {
+            Some(text) => self.read_absolute_path(text)?,
+            None => PathBuf::from(DEFAULT_SCRATCH_DIR),
+        };
+        if let Some(text) = &raw.folder
             && let Some(path) = tool.paths().iter().find(|path| folder.starts_with(path))
         {
-            let what = format!(
+            let message = format!(
                 "the folder for restore tests is inside of `{}`, which the backup saves",
                 path.display()
             );
-            return Err(self.error(written.span(), what, "write a folder apart from the live data"));
+            return Err(self.error(text.span(), message, "write a folder apart from the live data"));
         }
         Ok(Some(RestoreTest {
             schedule: self.read_schedule(
-                self.every(raw.every.as_ref(), WEEK)?,
+                self.read_job_interval(raw.every.as_ref(), WEEK)?,
                 raw.at.as_ref(),
                 raw.days.as_ref(),
                 WEEK,
             )?,
             check_command: raw.check.as_ref().map(|words| self.read_command(words)).transpose()?,
-            boot_timeout: raw
-                .boot_timeout
-                .as_ref()
-                .map_or(Ok(BOOT), |time| self.read_duration_within(time, Duration::secs(1)..=DAY, BOOT))?,
-            max_bytes: raw
-                .space
-                .as_ref()
-                .map_or(Ok(20 * GIB), |space| self.read_size(space, 1 << 20..=GIB << 20))?,
+            boot_timeout: match &raw.boot_timeout {
+                Some(text) => {
+                    self.read_duration_within(text, Duration::secs(1)..=DAY, DEFAULT_BOOT_TIMEOUT)?
+                }
+                None => DEFAULT_BOOT_TIMEOUT,
+            },
+            max_bytes: match &raw.space {
+                Some(text) => self.read_size(text, 1 << 20..=GIB << 20)?,
+                None => 20 * GIB,
+            },
             folder,
         }))
     }
 
-    fn scrub(&self, raw: &Spanned<RawScrub>, workload: Option<&Workload>) -> Result<Scrub, ConfigError> {
-        let of_part = workload.into_iter().flat_map(|workload| &workload.parts).find_map(|part| {
-            if let PartKind::Postgres(database) = &part.kind {
-                return Some(ScrubTool::Postgres(database.clone()));
-            }
-            if let PartKind::Drbd(drbd) = &part.kind {
-                Some(ScrubTool::Drbd(drbd.resource.clone()))
-            } else {
-                None
-            }
-        });
-        let own = raw.get_ref().program.as_ref().map(|words| self.read_command(words)).transpose()?;
-        let by = own.map(ScrubTool::Program).or(of_part).ok_or_else(|| {
-            let what =
-                "`scrub` has no `program`, and the backup has no workload with a part `postgres` or `drbd`";
-            self.error(
-                raw.span(),
-                what,
-                "add a program that checks the data, such as program = [\"/usr/local/sbin/scrub-tank\"]",
-            )
-        })?;
-        let RawScrub { every, at, days, .. } = raw.get_ref();
-        Ok(Scrub {
-            schedule: self.read_schedule(
-                self.every(every.as_ref(), WEEK)?,
-                at.as_ref(),
-                days.as_ref(),
-                WEEK,
-            )?,
-            tool: by,
-        })
-    }
-
-    fn every(
+    /// Reads the setting `every`. `typical` only serves as an example in error messages.
+    fn read_job_interval(
         &self,
         text: Option<&SpannedText>,
-        usual: Duration,
+        typical: Duration,
     ) -> Result<Option<Spanned<Duration>>, ConfigError> {
-        text.map(|text| Ok(Spanned::new(text.span(), self.read_long_duration_or(Some(text), usual)?)))
-            .transpose()
+        let Some(text) = text else { return Ok(None) };
+        let interval = self.read_long_duration_or(Some(text), typical)?;
+        Ok(Some(Spanned::new(text.span(), interval)))
     }
 
-    /// A time of up to a month.
+    /// Reads a duration between a minute and a month.
     fn read_long_duration_or(
         &self,
         text: Option<&SpannedText>,
-        usual: Duration,
+        default: Duration,
     ) -> Result<Duration, ConfigError> {
-        text.map_or(Ok(usual), |text| self.read_duration_within(text, EVERY_MIN..=EVERY_MAX, usual))
+        text.map_or(Ok(default), |text| self.read_duration_within(text, MIN_INTERVAL..=MAX_INTERVAL, default))
     }
 
-    fn keep(&self, raw: &Spanned<RawKeep>) -> Result<Retention, ConfigError> {
-        let RawKeep { last, hourly, daily, weekly, monthly, yearly } = raw.get_ref();
+    fn read_retention(&self, raw: &Spanned<RawRetention>) -> Result<Retention, ConfigError> {
+        let RawRetention { last, hourly, daily, weekly, monthly, yearly } = raw.get_ref();
         let mut counts =
             [("last", 0), ("hourly", 0), ("daily", 0), ("weekly", 0), ("monthly", 0), ("yearly", 0)];
-        for ((name, count), written) in counts.iter_mut().zip([last, hourly, daily, weekly, monthly, yearly])
-        {
-            if let Some(number) = written {
+        for ((name, count), number) in counts.iter_mut().zip([last, hourly, daily, weekly, monthly, yearly]) {
+            if let Some(number) = number {
                 *count = self.read_number(number, 0..=10_000, name)?;
             }
         }
