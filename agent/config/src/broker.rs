@@ -1,4 +1,4 @@
-//! MQTT brokers, and how hosts log in to them.
+//! The address, TLS settings and login of an MQTT broker, which `[witness]` and `[telemetry]` both have.
 
 use core::fmt;
 use std::path::{Path, PathBuf};
@@ -14,11 +14,11 @@ use crate::setting::Setting;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Broker {
-    /// Name or address.
+    /// The broker's host name or IP address.
     pub host: String,
     /// TCP port, by default 1883, or 8883 with TLS.
     pub port: u16,
-    /// How it is known, and how it knows this host; `None`: in clear.
+    /// The TLS settings. With `None`, the connection is not encrypted.
     pub tls: Option<BrokerTls>,
 }
 
@@ -33,17 +33,17 @@ impl fmt::Display for Broker {
     }
 }
 
-/// TLS with a broker.
+/// The certificates for a TLS connection to a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerTls {
-    /// The certificates of whoever may have signed the broker's, in PEM form. Nobody else is believed.
+    /// A PEM file with the CAs that may have signed the broker's certificate. No other CA is trusted.
     pub ca: PathBuf,
     pub(crate) client_cert_and_key: Option<(PathBuf, SecretRef)>,
 }
 
 impl BrokerTls {
-    /// This host's certificate with those that lead to its CA, in PEM form, and where its private key lies.
+    /// Returns the PEM file with this host's certificate chain, and the location of its private key.
     #[must_use]
     pub fn client_identity(&self) -> Option<(&Path, &SecretRef)> {
         self.client_cert_and_key.as_ref().map(|(certificate, key)| (certificate.as_path(), key))
@@ -56,7 +56,7 @@ impl BrokerTls {
 pub struct Login {
     /// The user's name.
     pub username: String,
-    /// Where the password lies.
+    /// Where the password is stored.
     pub password: SecretRef,
 }
 
@@ -79,22 +79,22 @@ pub(crate) const PASSWORD: Setting =
 impl ConfigReader<'_> {
     pub(crate) fn read_broker(&self, text: &SpannedText, tls: &RawTls<'_>) -> Result<Broker, ConfigError> {
         if text.get_ref().contains('@') {
-            // SAFE-6
-            let what = "the address of a broker cannot contain a user name or a password";
+            // SAFE-6: the error must not quote the line, which may contain a password.
+            let message = "the address of a broker cannot contain a user name or a password";
             let help = "write username = \"NAME\" and password = { file = \"/path\" } in lines of their own. Also change the password, because others may have read it";
-            return Err(self.error(text.span(), what, help).without_excerpt());
+            return Err(self.error(text.span(), message, help).without_excerpt());
         }
-        let Some((secure, host, port)) = broker(text.get_ref()) else {
-            let what = format!("`{}` is not a valid broker address", printable(text.get_ref()));
+        let Some(BrokerUrl { uses_tls, host, port }) = parse_broker_url(text.get_ref()) else {
+            let message = format!("`{}` is not a valid broker address", printable(text.get_ref()));
             let help = "write \"mqtt://HOST\" or \"mqtt://HOST:PORT\", or with TLS \"mqtts://HOST\"";
-            return Err(self.error(text.span(), what, help));
+            return Err(self.error(text.span(), message, help));
         };
-        let tls = self.broker_tls(text, secure, tls)?;
+        let tls = self.read_broker_tls(text, uses_tls, tls)?;
         if tls.is_some() && host.contains(':') {
-            let what = "a broker with TLS needs a name, not an IPv6 address";
+            let message = "a broker with TLS needs a name, not an IPv6 address";
             return Err(self.error(
                 text.span(),
-                what,
+                message,
                 "write the host name that the broker's certificate contains",
             ));
         }
@@ -122,30 +122,30 @@ impl ConfigReader<'_> {
         }
     }
 
-    /// Never half of it: what asks for TLS without saying who is believed is refused, and so is the opposite.
-    fn broker_tls(
+    /// Rejects an incomplete setup: `mqtts://` without a CA, or TLS settings together with `mqtt://`.
+    fn read_broker_tls(
         &self,
         broker: &SpannedText,
-        secure: bool,
+        uses_tls: bool,
         raw: &RawTls<'_>,
     ) -> Result<Option<BrokerTls>, ConfigError> {
-        let stray = raw.ca.or(raw.certificate).map(Spanned::span);
-        if let (false, Some(span)) = (secure, stray.or(raw.key.map(Spanned::span))) {
+        let tls_setting_span = raw.ca.or(raw.certificate).map(Spanned::span).or(raw.key.map(Spanned::span));
+        if let Some(span) = tls_setting_span
+            && !uses_tls
+        {
+            let message =
+                "`ca`, `certificate` and `key` cannot be used with a broker address that begins with mqtt://";
             let help = "write broker = \"mqtts://HOST\", or remove `ca`, `certificate` and `key`";
-            return Err(self.error(
-                span,
-                "`ca`, `certificate` and `key` cannot be used with a broker address that begins with mqtt://",
-                help,
-            ));
+            return Err(self.error(span, message, help));
         }
         let Some(ca) = raw.ca else {
-            if !secure {
+            if !uses_tls {
                 return Ok(None);
             }
             let help = "add ca = \"/path\", the PEM file of the CA that signed the broker's certificate";
             return Err(self.error(broker.span(), "a broker with TLS needs `ca`", help));
         };
-        let client = match (raw.certificate, raw.key) {
+        let client_cert_and_key = match (raw.certificate, raw.key) {
             (None, None) => None,
             (Some(certificate), Some(key)) => {
                 Some((self.read_absolute_path(certificate)?, self.read_secret(key)?))
@@ -159,7 +159,7 @@ impl ConfigReader<'_> {
                 return Err(self.error(key.span(), "`key` needs a `certificate`", help));
             }
         };
-        Ok(Some(BrokerTls { ca: self.read_absolute_path(ca)?, client_cert_and_key: client }))
+        Ok(Some(BrokerTls { ca: self.read_absolute_path(ca)?, client_cert_and_key }))
     }
 }
 
@@ -170,23 +170,40 @@ pub(crate) struct RawTls<'a> {
     pub(crate) key: Option<&'a Spanned<RawSecret>>,
 }
 
-/// `mqtt://HOST[:PORT]`, an IPv6 address in brackets; whether it is `mqtts`, the host and the port.
-fn broker(text: &str) -> Option<(bool, &str, u16)> {
+/// The components of a broker's URL.
+struct BrokerUrl<'a> {
+    uses_tls: bool,
+    host: &'a str,
+    port: u16,
+}
+
+/// Parses `mqtt://HOST[:PORT]` or `mqtts://HOST[:PORT]`. An IPv6 address must be in brackets.
+fn parse_broker_url(text: &str) -> Option<BrokerUrl<'_>> {
     const MQTT_PORT: u16 = 1883;
     const MQTTS_PORT: u16 = 8883;
-    let (secure, usual, rest) = match text.strip_prefix("mqtts://") {
+    let (uses_tls, default_port, authority) = match text.strip_prefix("mqtts://") {
         Some(rest) => (true, MQTTS_PORT, rest),
         None => (false, MQTT_PORT, text.strip_prefix("mqtt://")?),
     };
-    let rest = rest.strip_suffix('/').unwrap_or(rest);
-    let (host, port) = match rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((host, port)) => {
-            host.parse::<core::net::Ipv6Addr>().ok()?;
-            (host, if port.is_empty() { None } else { Some(port.strip_prefix(':')?) })
-        }
-        None => rest.split_once(':').map_or((rest, None), |(host, port)| (host, Some(port))),
+    let authority = authority.strip_suffix('/').unwrap_or(authority);
+
+    let bracketed = authority.strip_prefix('[').and_then(|rest| rest.split_once(']'));
+    let (host, port) = if let Some((host, rest)) = bracketed {
+        host.parse::<core::net::Ipv6Addr>().ok()?;
+        (host, if rest.is_empty() { None } else { Some(rest.strip_prefix(':')?) })
+    } else if let Some((host, port)) = authority.split_once(':') {
+        (host, Some(port))
+    } else {
+        (authority, None)
     };
-    let port = port.map_or(Some(usual), |port| port.parse().ok().filter(|port| *port != 0))?;
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-:_".contains(&byte);
-    (!host.is_empty() && host.bytes().all(plain)).then_some((secure, host, port))
+    let port = match port {
+        Some(port) => port.parse().ok()?,
+        None => default_port,
+    };
+
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-:_".contains(&byte);
+    if port == 0 || host.is_empty() || !host.bytes().all(is_allowed) {
+        return None;
+    }
+    Some(BrokerUrl { uses_tls, host, port })
 }

@@ -1,10 +1,10 @@
-//! How checked values are written for the digest of the configuration.
+//! An unambiguous encoding of settings for the configuration digest.
 
 use std::net::IpAddr;
 
 use sha2::{Digest, Sha256};
 
-/// Every value with its length before it, so that no two configurations write the same bytes.
+/// Hashes values with a length prefix, so that two different configurations never produce the same bytes.
 pub(crate) struct CanonicalHasher(pub(crate) Sha256);
 
 impl CanonicalHasher {
@@ -20,12 +20,15 @@ impl CanonicalHasher {
     pub(crate) fn write_list<T>(
         &mut self,
         items: impl ExactSizeIterator<Item = T>,
-        mut item: impl FnMut(&mut Self, T),
+        mut write_item: impl FnMut(&mut Self, T),
     ) {
         self.write_number(items.len() as u64);
-        items.for_each(|value| item(self, value));
+        for item in items {
+            write_item(self, item);
+        }
     }
 
+    /// Writes a set of names, whose order does not matter.
     pub(crate) fn write_names(&mut self, names: &[String]) {
         let mut sorted: Vec<&str> = names.iter().map(String::as_str).collect();
         sorted.sort_unstable();
@@ -36,6 +39,7 @@ impl CanonicalHasher {
         self.write_list(addresses.iter(), |canonical, address| canonical.write_text(&address.to_string()));
     }
 
+    /// Writes a value of fixed size, without a length prefix.
     pub(crate) fn write_bytes(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }

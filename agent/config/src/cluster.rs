@@ -1,4 +1,4 @@
-//! The whole configuration, and its table `[cluster]`.
+//! [`Cluster`], the validated configuration that all other crates work with, and the table `[cluster]`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ use crate::workload::Workload;
 
 /// The longest name of a cluster.
 const CLUSTER_NAME_MAX: usize = 32;
-/// Many UPS report a low battery two minutes before it is empty.
+/// Many UPS devices report a low battery two minutes before it is empty.
 pub(crate) const DEFAULT_POWER_DOWN_TIMEOUT: Duration = Duration::secs(120);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -71,7 +71,7 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         ],
     );
 
-/// A whole, checked configuration: the same on each host of the cluster.
+/// A complete, validated configuration. Every host of the cluster has the same one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cluster {
@@ -79,45 +79,49 @@ pub struct Cluster {
     pub name: String,
     /// Which set of timing defaults the file asked for.
     pub profile: TimingProfile,
-    /// The treatment of workloads on a host that loses its quorum (SAFE-3).
+    /// What happens to the workloads of a host that loses quorum (SAFE-3).
     pub on_quorum_loss: OnQuorumLoss,
     /// Whether `on_quorum_loss` is `stop` by default, and would be `keep` without the watchdog.
     pub stop_implied_by_watchdog: bool,
-    /// Whether the hosts are joined by a cable without a switch: its link goes down with the other host.
+    /// Whether the hosts are connected by a cable without a switch, so that the link goes down when the other
+    /// host does.
     pub has_direct_cable: bool,
     /// Whether a host accepts a configuration from the agents of the other hosts.
     pub allows_agent_push: bool,
     /// How long the workloads may take to stop when a UPS runs out.
     pub power_down_timeout: Duration,
-    /// The URL of the page, for notifications.
+    /// The URL of the web UI, to which notifications link.
     pub web_url: Option<String>,
-    /// It rises with each change that a host has missed, and is part of the digest.
+    /// Incremented by each change that a host has missed. The digest includes it, so that host cannot join
+    /// until it has caught up.
     pub revision: u32,
-    /// The cluster keys, never empty: the first seals, all open.
+    /// The cluster keys, at least one. The first key encrypts, and all of them decrypt.
     pub keys: Vec<KeyRef>,
     /// All time-outs of the protocol, checked against one another (SAFE-10).
     pub timing: Timing,
-    /// Whether `grace` is short only because each host has two links, although the file does not say that they are independent.
+    /// Whether `grace` is short only because each host has two links, although the file does not say that
+    /// they are independent.
     pub assumes_independent_links: bool,
-    /// The hardware watchdog of each host, where there is one; never together with [`OnQuorumLoss::Keep`].
+    /// The hardware watchdog of each host, if one is configured. Never set together with
+    /// [`OnQuorumLoss::Keep`].
     pub watchdog: Option<WatchdogSettings>,
-    /// The witness, where there is one.
+    /// The witness, if one is configured.
     pub witness: Option<WitnessSettings>,
     /// Where telemetry goes, if anywhere.
     pub telemetry: Option<Telemetry>,
-    /// Where each host answers monitoring over TCP, for reading alone; nowhere unless it is said.
+    /// The TCP address on which each agent serves metrics, if one is configured.
     pub metrics_address: Option<SocketAddr>,
     /// Limits on fencing (SAFE-8) and what follows a fence.
     pub fencing: FencingSettings,
-    /// The hosts by rising id: 2 to 32 of them.
+    /// The 1 to 32 hosts, sorted by id.
     pub hosts: Vec<Host>,
-    /// None or two, by their names.
+    /// Either no sites or two, sorted by name.
     pub sites: Vec<Site>,
     /// Every fence device, in the order of the file.
     pub devices: Vec<Device>,
     /// The storages that workloads may name.
     pub storages: Vec<Storage>,
-    /// The workloads by rising id.
+    /// The workloads, sorted by id.
     pub workloads: Vec<Workload>,
     /// The backups in the order of the file, and then those of `guest_backup`.
     pub backups: Vec<Backup>,
@@ -131,23 +135,25 @@ pub struct Cluster {
     pub plans: Vec<Plan>,
     /// How hosts are updated.
     pub update: UpdateSettings,
-    /// How old secrets may become.
+    /// The ages at which keys and passwords raise an alarm.
     pub reminders: SecretAgeReminders,
-    /// Whose signature counts under a statement that a host is dead; when there is one, nobody else's word does.
+    /// The people who can sign commands. If there are any, a confirmation that a host is off must be signed
+    /// by one of them.
     pub operators: Vec<Operator>,
-    /// Whether remote orders are taken, and how.
+    /// The settings for signed commands. With `None`, they are not accepted.
     pub signed_orders: Option<SignedOrderSettings>,
     pub(crate) health: HealthSettings,
-    /// How each host checks its own parts.
+    /// How each host checks its own hardware.
     pub host_checks: HostCheckSettings,
-    /// The probes of the file, then those that every host has.
+    /// The probes in the file, followed by the default probes of every host.
     pub probes: Vec<Probe>,
-    /// Everything of the kind, in the order of the file.
+    /// The unsafe or misleading settings that are tolerated only because an earlier release accepted them.
     pub hazards: Vec<ConfigHazard>,
 }
 
 impl Cluster {
-    /// No cluster: what an engine has that was read from a snapshot, until it is given its configuration.
+    /// Returns an empty placeholder. An engine that was read from a snapshot has this until it is given its
+    /// configuration.
     #[must_use]
     pub fn none() -> Arc<Self> {
         Arc::new(Self {
@@ -199,10 +205,10 @@ impl Cluster {
         })
     }
 
-    /// Whether an agent may go on with this configuration where `old` was in force, without having left.
+    /// Checks that a running agent can switch from `old` to this configuration without leaving the cluster.
     ///
     /// # Errors
-    /// The reason why a reload cannot replace `old` with this configuration.
+    /// The reason why a reload is not possible.
     pub fn check_reload_from(&self, old: &Self) -> Result<(), String> {
         if self.name != old.name {
             return Err(format!("the cluster's name changed from {} to {}", old.name, self.name));
@@ -213,16 +219,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether `[watchdog]` is all that differs, with the settings whose defaults follow from it.
+    /// Whether `other` differs in `[watchdog]`, and otherwise only in settings whose defaults depend on it.
     #[must_use]
     pub fn differs_only_in_watchdog(&self, other: &Self) -> bool {
-        let mut rest = other.clone();
-        rest.watchdog.clone_from(&self.watchdog);
-        rest.on_quorum_loss = self.on_quorum_loss;
-        rest.stop_implied_by_watchdog = self.stop_implied_by_watchdog;
-        rest.timing.quorum_loss_grace = self.timing.quorum_loss_grace;
-        rest.assumes_independent_links = self.assumes_independent_links;
-        self.watchdog != other.watchdog && *self == rest
+        let mut aligned = other.clone();
+        aligned.watchdog.clone_from(&self.watchdog);
+        aligned.on_quorum_loss = self.on_quorum_loss;
+        aligned.stop_implied_by_watchdog = self.stop_implied_by_watchdog;
+        aligned.timing.quorum_loss_grace = self.timing.quorum_loss_grace;
+        aligned.assumes_independent_links = self.assumes_independent_links;
+        self.watchdog != other.watchdog && *self == aligned
     }
 
     /// The host with this id.
@@ -237,18 +243,19 @@ impl Cluster {
         self.hosts.iter().find(|host| host.name == name)
     }
 
-    /// The host that is this machine.
+    /// The host with this machine UUID.
     #[must_use]
     pub fn host_of_machine(&self, machine: MachineId) -> Option<&Host> {
         self.hosts.iter().find(|host| host.machine_id == machine)
     }
 
-    /// The devices that fence one host, in the order of the file; [`Device::level`] orders them for a fence.
+    /// The devices that fence `host`, in the order of the file. A fence uses them in the order of
+    /// [`Device::level`].
     pub fn devices_of(&self, host: HostId) -> impl Iterator<Item = &Device> {
         self.devices.iter().filter(move |device| device.target_host == host)
     }
 
-    /// The probe with this short name.
+    /// The probe with this id.
     #[must_use]
     pub fn probe(&self, id: ProbeId) -> Option<&Probe> {
         self.probes.iter().find(|probe| probe.id == id)
@@ -257,12 +264,16 @@ impl Cluster {
     /// The workload with this id.
     #[must_use]
     pub fn workload(&self, id: WorkloadId) -> Option<&Workload> {
-        // The engine asks this many times in each turn, and most files number their workloads from 1 without a gap.
-        let guess =
-            self.workloads.get(usize::from(id.0).wrapping_sub(1)).filter(|workload| workload.id == id);
-        guess.or_else(|| {
-            self.workloads.get(self.workloads.binary_search_by_key(&id, |workload| workload.id).ok()?)
-        })
+        // The engine calls this very often. Most files number their workloads from 1 without gaps, so try
+        // that index first.
+        let likely_index = usize::from(id.0).wrapping_sub(1);
+        if let Some(workload) = self.workloads.get(likely_index)
+            && workload.id == id
+        {
+            return Some(workload);
+        }
+        let index = self.workloads.binary_search_by_key(&id, |workload| workload.id).ok()?;
+        self.workloads.get(index)
     }
 
     /// The workload with this name.
@@ -272,34 +283,34 @@ impl Cluster {
     }
 }
 
-/// The treatment of workloads on a host that has lost its quorum (SAFE-3).
+/// What happens to the workloads of a host that has lost quorum (SAFE-3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnQuorumLoss {
     /// Kill the workloads within `grace`.
     #[default]
     Stop,
-    /// Let them run; arms no watchdog and never yields a watchdog proof.
+    /// Keep the workloads running. No watchdog is armed, so none can prove that the host is off.
     Keep,
 }
 
 impl Cluster {
-    /// Whether clients no longer reach a host once its network is cut, whichever level of its devices has proven that.
+    /// Whether network isolation cuts `host` off from clients too, whichever level of its devices does the
+    /// isolating.
     #[must_use]
     pub fn isolation_blocks_clients(&self, host: HostId) -> bool {
-        let devices = || self.devices_of(host).filter(|device| device.effect == FenceEffect::Network);
-        let keeps = |level| devices().any(|device| device.level == level && device.kind.blocks_clients());
-        devices().all(|device| keeps(device.level))
+        let network_devices = || self.devices_of(host).filter(|device| device.effect == FenceEffect::Network);
+        let level_blocks_clients =
+            |level| network_devices().any(|device| device.level == level && device.kind.blocks_clients());
+        network_devices().all(|device| level_blocks_clients(device.level))
     }
-}
 
-impl Cluster {
-    /// Why a fence device must not be used, if it must not.
+    /// Returns the hazard that forbids using this fence device, if there is one.
     #[must_use]
     pub fn device_hazard(&self, id: DeviceId) -> Option<&ConfigHazard> {
         self.hazards.iter().find(|hazard| hazard.blocked_device == Some(id))
     }
 
-    /// Why a workload must not be started, if it must not.
+    /// Returns the hazard that forbids starting this workload, if there is one.
     #[must_use]
     pub fn workload_hazard(&self, id: WorkloadId) -> Option<&ConfigHazard> {
         self.hazards.iter().find(|hazard| hazard.blocked_workloads.contains(&id))
@@ -325,11 +336,11 @@ pub(crate) struct RawCluster {
 impl ConfigReader<'_> {
     pub(crate) fn read_cluster_name(&self, raw: &RawCluster) -> Result<String, ConfigError> {
         let name = raw.name.get_ref();
-        let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        if (1..=CLUSTER_NAME_MAX).contains(&name.len()) && name.bytes().all(allowed) {
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        if (1..=CLUSTER_NAME_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
             return Ok(name.clone());
         }
-        let what = format!("`{}` is not a valid cluster name", printable(name));
-        Err(self.error(raw.name.span(), what, "use 1 to 32 lower-case letters, digits and hyphens"))
+        let message = format!("`{}` is not a valid cluster name", printable(name));
+        Err(self.error(raw.name.span(), message, "use 1 to 32 lower-case letters, digits and hyphens"))
     }
 }

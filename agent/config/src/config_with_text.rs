@@ -1,4 +1,7 @@
-//! A configuration that still has its text, so that a recording can carry it; and the same one with other times.
+//! A validated configuration together with its source text.
+//!
+//! A recording of the engine stores the configuration as text. A replay parses it again, and can override
+//! settings of `[timing]` to show what would have happened with other values.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -13,10 +16,10 @@ use crate::error::ConfigError;
 use crate::timing::Timing;
 
 /// The name of a recorded configuration in messages.
-const RECORDED: &str = "the recorded configuration";
+const RECORDED_CONFIG_NAME: &str = "the recorded configuration";
 
-/// A checked configuration together with the text that says it. Serialised it is the text alone, and it is checked again when
-/// it is read back.
+/// A validated configuration and its source text. Only the text is serialised, and deserialising validates it
+/// again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct ConfigWithText {
@@ -25,10 +28,10 @@ pub struct ConfigWithText {
 }
 
 impl ConfigWithText {
-    /// Checks `text` as [`Cluster::parse`] does, and keeps it.
+    /// Validates `text` and keeps it.
     ///
     /// # Errors
-    /// Those of [`Cluster::parse`].
+    /// See [`Cluster::parse`].
     pub fn parse(text: &str, name: &str) -> Result<Self, ConfigError> {
         Ok(Self { cluster: Arc::new(Cluster::parse(text, name)?), text: text.into() })
     }
@@ -39,13 +42,14 @@ impl ConfigWithText {
         &self.cluster
     }
 
-    /// The file's text. It names secrets by where they lie and holds none (SAFE-6).
+    /// The source text, which contains the locations of secrets but no secret itself (SAFE-6).
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// The text with `mode = "enforce"` in the place of another mode of `[fencing]`; every other letter stays.
+    /// Returns the text with `mode` of `[fencing]` changed to `"enforce"`, if that setting is present.
+    /// Nothing else changes.
     #[must_use]
     pub fn text_with_enforce_mode(&self) -> String {
         #[derive(Default, Deserialize)]
@@ -57,9 +61,14 @@ impl ConfigWithText {
             #[serde(default)]
             fencing: Fencing,
         }
-        let mode = toml::from_str::<File>(&self.text).ok().and_then(|file| Some(file.fencing.mode?.span()));
-        let parts = mode.and_then(|place| Some((self.text.get(..place.start)?, self.text.get(place.end..)?)));
-        parts.map_or_else(|| self.text.to_string(), |(before, after)| format!("{before}\"enforce\"{after}"))
+        if let Ok(file) = toml::from_str::<File>(&self.text)
+            && let Some(mode) = file.fencing.mode
+            && let Some(before) = self.text.get(..mode.span().start)
+            && let Some(after) = self.text.get(mode.span().end..)
+        {
+            return format!("{before}\"enforce\"{after}");
+        }
+        self.text.to_string()
     }
 
     /// This configuration with the probes that each host had before version 0.5.0.
@@ -69,19 +78,19 @@ impl ConfigWithText {
         self
     }
 
-    /// This configuration with other times. Its text stays.
+    /// Returns this configuration with `overrides` applied. The text is not changed.
     ///
     /// # Errors
-    /// The times contradict one another (SAFE-10).
+    /// The resulting time-outs contradict one another (SAFE-10).
     pub fn with_overrides(&self, overrides: &[TimingOverride]) -> Result<Self, ConfigError> {
-        let cluster = Cluster::parse_with(&self.text, RECORDED, overrides)?;
+        let cluster = Cluster::parse_with(&self.text, RECORDED_CONFIG_NAME, overrides)?;
         Ok(Self { text: Arc::clone(&self.text), cluster: Arc::new(cluster) })
     }
 }
 
 impl From<ConfigWithText> for String {
-    fn from(written: ConfigWithText) -> Self {
-        Self::from(&*written.text)
+    fn from(config: ConfigWithText) -> Self {
+        Self::from(&*config.text)
     }
 }
 
@@ -89,14 +98,15 @@ impl TryFrom<String> for ConfigWithText {
     type Error = ConfigError;
 
     fn try_from(text: String) -> Result<Self, ConfigError> {
-        Self::parse(&text, RECORDED)
+        Self::parse(&text, RECORDED_CONFIG_NAME)
     }
 }
 
-type Field = fn(&mut Timing) -> &mut Duration;
+type TimingField = fn(&mut Timing) -> &mut Duration;
 
-/// The settings of `[timing]` that can be replaced. Not `lease` and `drift`: the peers' recorded words promise theirs.
-const SETTABLE: [(&str, Field); 10] = [
+/// The settings of `[timing]` that can be overridden. `lease` and `drift` cannot, because the recorded
+/// heartbeats of the peers depend on them.
+const OVERRIDABLE_SETTINGS: [(&str, TimingField); 10] = [
     ("heartbeat", |timing| &mut timing.heartbeat_interval),
     ("suspect", |timing| &mut timing.suspect_after),
     ("grace", |timing| &mut timing.quorum_loss_grace),
@@ -109,21 +119,21 @@ const SETTABLE: [(&str, Field); 10] = [
     ("broker_round_trip", |timing| &mut timing.broker_round_trip),
 ];
 
-/// Another value for one setting of `[timing]`, as `suspect=2s`.
+/// An override of one setting of `[timing]`, such as `suspect=2s`.
 #[derive(Clone, Copy)]
 pub struct TimingOverride {
     key: &'static str,
-    field: Field,
+    field: TimingField,
     value: Duration,
 }
 
 impl TimingOverride {
-    /// Reads `KEY=VALUE`; the key as it stands in `[timing]`, the value as it would stand there, without quotes.
+    /// Parses `KEY=VALUE`. Both are written as in `[timing]`, but the value needs no quotes.
     ///
     /// # Errors
-    /// In one message: what is wrong, and what can be written.
+    /// A message that says what is wrong and what can be written instead.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let keys = || SETTABLE.map(|(key, _)| key).join(", ");
+        let overridable_keys = || OVERRIDABLE_SETTINGS.map(|(key, _)| key).join(", ");
         let Some((key, value)) = text.split_once('=') else {
             return Err(format!("`{text}` is not a valid setting: write KEY=VALUE, such as suspect=2s"));
         };
@@ -131,29 +141,24 @@ impl TimingOverride {
         if matches!(key, "lease" | "drift") {
             return Err(format!(
                 "`{key}` cannot be changed, because the recorded heartbeats depend on it. These settings can be changed: {}",
-                keys()
+                overridable_keys()
             ));
         }
-        let Some((key, field)) = SETTABLE.iter().find(|(name, _)| *name == key) else {
+        let Some((key, field)) = OVERRIDABLE_SETTINGS.iter().find(|(name, _)| *name == key) else {
             return Err(format!(
                 "`{key}` is not a setting of [timing]. These settings can be changed: {}",
-                keys()
+                overridable_keys()
             ));
         };
         let value = value.trim().trim_matches('"');
-        let written = toml::Spanned::new(0..value.len(), value.to_owned());
-        let value = ConfigReader {
-            text: value,
-            file_name: key,
-            sibling_settings: &[],
-            deferred_errors: &RefCell::default(),
-        }
-        .read_duration(&written)
-        .map_err(|error| error.to_string())?;
+        let deferred_errors = &RefCell::default();
+        let reader = ConfigReader { text: value, file_name: key, sibling_settings: &[], deferred_errors };
+        let spanned = toml::Spanned::new(0..value.len(), value.to_owned());
+        let value = reader.read_duration(&spanned).map_err(|error| error.to_string())?;
         Ok(Self { key, field: *field, value })
     }
 
-    /// Its name in a contradiction.
+    /// The name of the setting in a [`crate::TimingContradiction`].
     pub(super) fn setting_name(&self) -> String {
         format!("timing.{}", self.key)
     }

@@ -1,8 +1,8 @@
 //! The settings of fence devices.
 //!
-//! Each kind of device has a file with its settings, their checks and the hints for users. Only the checks create the settings, so the
-//! drivers in `fencing/devices` use them as they are. A new kind needs this file, its driver, and three lines: a `mod` line for each of the
-//! two, and a line in `kinds!`.
+//! Each kind of device has a module with its settings, their validation and the hints for users. Settings can
+//! only be constructed by that validation, so the drivers in `fencing/devices` need not check them again. To
+//! add a kind, write its module and its driver, and list it in `kinds!` below.
 
 mod agent;
 mod conflict;
@@ -48,64 +48,74 @@ use crate::canonical::CanonicalHasher;
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-/// A power supply bridges a short loss of the mains. `fence_tasmota` waits this long, and so does an APC PDU when it reboots an outlet.
+/// A power supply can bridge a short loss of mains power, so an outlet must stay off for a while.
+/// `fence_tasmota` waits this long, and so does an APC PDU when it reboots an outlet.
 const OUTLET_MIN_OFF_TIME: Duration = Duration::secs(5);
 
 /// One device that can fence one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Device {
-    /// Its name in messages and commands.
+    /// The device's name in messages and commands.
     pub name: String,
-    /// The host whose power (or paths) it cuts.
+    /// The host whose power, storage or network the device cuts.
     pub target_host: HostId,
-    /// Devices of one level run together; lower levels first.
+    /// Devices of the same level are used together. Lower levels are tried first.
     pub level: u8,
     /// How long the answer to one command may take.
     pub answer_timeout: Duration,
-    /// How long a reading may take while the device keeps its connection open. Zero for kinds that cannot tell a slow device from a dead one.
+    /// How long a reading may take while the device keeps its connection open. Zero for kinds that cannot
+    /// tell a slow device from a dead one.
     pub slow_reading_timeout: Duration,
     /// How long the device may take to power its host off. Zero for a device that isolates.
     pub power_timeout: Duration,
-    /// How long the device must report `off` before the host counts as off. Zero unless the device cuts the mains.
+    /// How long the device must report `off` before the host counts as off. Zero unless the device cuts the
+    /// mains.
     pub min_off_time: Duration,
     /// The most tries of one command within an order, the first included.
     pub max_tries: u32,
-    /// The thing that it takes from the host, and whose loss its reading proves. All devices of a level have the same effect.
+    /// What the device cuts the host off from. All devices of a level have the same effect.
     pub effect: FenceEffect,
-    /// Whether its level begins together with the power's, instead of when a level before it has failed.
+    /// Whether this device's level starts together with the power-off, instead of after an earlier level has
+    /// failed.
     pub races_with_power: bool,
-    /// The storages that the host cannot reach any more once this device reads off; only of one that takes storage.
+    /// The storages that the host can no longer reach once this device reads off. Empty unless the effect is
+    /// [`FenceEffect::Storage`].
     pub blocked_storages: Vec<String>,
     /// The kind of device, with its address and its login.
     pub kind: DeviceKind,
 }
 
 impl Device {
-    /// Whether the fence of a host has come to its isolation: at once in a race, or where its level comes first; else once every level of power
-    /// before it has failed. `devices` are those of the host, and `failed_power_level` is the last level of power that has failed.
+    /// Whether the fence of a host should now isolate it. Isolation starts at once if it races with the
+    /// power-off or has the lowest level, and otherwise after the power levels before it have failed.
+    ///
+    /// `devices` are those of the host. `failed_power_level` is the last power level that has failed.
     #[must_use]
-    pub fn is_isolation_due(devices: &[&Self], power_failed: Option<u8>) -> bool {
+    pub fn is_isolation_due(devices: &[&Self], failed_power_level: Option<u8>) -> bool {
         let (power, isolating): (Vec<&Self>, Vec<&Self>) =
             devices.iter().partition(|device| device.effect == FenceEffect::Power);
-        let Some(first) = isolating.iter().map(|device| device.level).min() else { return false };
-        let is_due = match power.iter().map(|device| device.level).filter(|level| *level < first).max() {
-            Some(last) => power_failed >= Some(last),
-            None => !power.is_empty() || power_failed.is_some(),
+        let Some(isolation_level) = isolating.iter().map(|device| device.level).min() else { return false };
+        let preceding_power_level =
+            power.iter().map(|device| device.level).filter(|level| *level < isolation_level).max();
+        let is_due = match preceding_power_level {
+            Some(level) => failed_power_level >= Some(level),
+            None => !power.is_empty() || failed_power_level.is_some(),
         };
         is_due || isolating.iter().any(|device| device.races_with_power)
     }
 
-    /// This device in the plan of a fence. `read_on`: it has reported `on` when it was last asked.
+    /// Returns this device's entry in the plan of a fence. `last_read_on` says whether its latest reading was
+    /// `on`.
     #[must_use]
-    pub fn to_planned(&self, id: DeviceId, read_on: bool) -> PlannedDevice {
-        let &Self { answer_timeout: deadline, max_tries: retries, power_timeout, min_off_time, .. } = self;
-        let doubted = self.effect == FenceEffect::Power && !read_on;
+    pub fn to_planned(&self, id: DeviceId, last_read_on: bool) -> PlannedDevice {
+        let &Self { answer_timeout, max_tries, power_timeout, min_off_time, .. } = self;
+        let needs_second_reading = self.effect == FenceEffect::Power && !last_read_on;
         PlannedDevice {
             id,
-            answer_timeout: deadline,
-            max_tries: retries,
-            needs_second_reading: doubted,
+            answer_timeout,
+            max_tries,
+            needs_second_reading,
             power_timeout,
             verifies_own_commands: self.kind.verifies_own_commands(),
             read_off_before_fence: false,
@@ -116,29 +126,32 @@ impl Device {
 
     /// The value of [`Self::slow_reading_timeout`] for this device among all `devices`.
     pub(crate) fn slow_reading_timeout_among(&self, devices: &[Self]) -> Duration {
-        let Some(longest) = self.kind.slowest_reading() else { return Duration(0) };
-        let waits_for_this = |other: &Self| {
+        let Some(slowest_reading) = self.kind.slowest_reading() else { return Duration(0) };
+        let is_fallback = |other: &Self| {
             other.target_host == self.target_host && other.level > self.level && !other.races_with_power
         };
-        if devices.iter().any(waits_for_this) {
-            // SAFE-10: with the order that has failed before it, the reading holds up the next level for no more than deadline x retries.
+        if devices.iter().any(is_fallback) {
+            // SAFE-10: together with the failed command before it, this reading must not delay the next level
+            // by more than `deadline * retries`.
             return self.answer_timeout.times(u64::from(self.max_tries.saturating_sub(1).max(1)));
         }
-        longest.max(self.answer_timeout)
+        slowest_reading.max(self.answer_timeout)
     }
 
-    /// The value of `power_timeout` unless it is written.
-    pub(crate) fn default_power_timeout(kind: &DeviceKind, deadline: Duration) -> Duration {
-        if kind.effect() == FenceEffect::Power { kind.power_timeout().max(deadline) } else { Duration(0) }
+    pub(crate) fn default_power_timeout(kind: &DeviceKind, answer_timeout: Duration) -> Duration {
+        if kind.effect() == FenceEffect::Power {
+            kind.power_timeout().max(answer_timeout)
+        } else {
+            Duration(0)
+        }
     }
 
-    /// The value of `min_off_time` unless it is written.
     pub(crate) fn default_min_off_time(kind: &DeviceKind) -> Duration {
         if kind.cuts_mains() { OUTLET_MIN_OFF_TIME } else { Duration(0) }
     }
 }
 
-/// A kind as the reader of the file needs it.
+/// An entry of [`KINDS`]: the name, defaults and parser of one kind of device.
 pub(crate) struct DeviceKindEntry {
     pub(crate) name: &'static str,
     pub(crate) settings: &'static [Setting],
@@ -147,6 +160,7 @@ pub(crate) struct DeviceKindEntry {
     read: fn(ValueDeserializer<'_>, &CheckContext<'_>) -> Result<DeviceKind, ConfigError>,
 }
 
+// The first argument is a `$` token, which the nested macro needs for its own variables.
 macro_rules! kinds {
     ($dollar:tt $( $(#[$doc:meta])* $kind:ident, )+) => {
         /// The kinds of device that can be configured.
@@ -192,11 +206,12 @@ macro_rules! kinds {
                 settings: $kind::SETTINGS,
                 default_answer_timeout: $kind::DEADLINE,
                 default_max_tries: $kind::RETRIES,
-                read: |own, at| $kind::read(own, at).map(DeviceKind::$kind),
+                read: |settings, context| $kind::read(settings, context).map(DeviceKind::$kind),
             }, )+
         ];
 
-        /// Does the same with the settings of a device, whatever its kind is: `with_settings!(device.kind(), settings => ...)`.
+        /// Evaluates an expression with the settings of a device, whatever its kind:
+        /// `with_settings!(&device.kind, settings => ...)`.
         #[macro_export]
         macro_rules! with_settings {
             ($dollar of:expr, $dollar settings:ident => $dollar then:expr) => {
@@ -217,16 +232,16 @@ kinds! { $
     Switch,
     /// A load balancer in front of the host.
     HaProxy,
-    /// Whatever a fence agent of ClusterLabs can switch.
+    /// Any device that a ClusterLabs fence agent can switch.
     FenceAgent,
     /// A power socket on the network, switched over HTTP.
     Plug,
     /// SCSI-3 persistent reservations on shared logical units, or those of NVMe on namespaces.
     Scsi,
-    /// The network of the host, cut by nftables on another host, or on every other host of the cluster.
+    /// nftables rules that block the host, on one other host or on all other hosts of the cluster.
     Nft,
-    /// The network of the host, cut by the routes of another host.
+    /// Routes on another host that block the host's traffic.
     Route,
-    /// Its LUNs, taken away at the iSCSI target that serves them.
+    /// An iSCSI target that revokes the host's access to its LUNs.
     Lun,
 }

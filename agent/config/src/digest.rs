@@ -1,8 +1,12 @@
-//! The digest of the part of the configuration on which safety rests. Heartbeats carry it.
+//! The configuration digest: a hash of the settings on which all hosts must agree for the cluster to be safe.
+//! Heartbeats carry it, so that hosts with different settings do not form a cluster.
 //!
-//! It covers hosts, timings, watchdog, devices, workloads' storage and addresses, and the proofs that suffice for workloads, from the
-//! checked values: comments, order and ways of writing do not change it. It never covers a secret or where one lies: hosts may keep theirs
-//! in different places.
+//! The digest covers hosts, timing, the watchdog, fence devices, and the storage, addresses and accepted
+//! isolation of workloads. Because it is computed from validated values, comments, order and spelling do not
+//! affect it. Secrets and their locations are left out, since hosts may store them in different places.
+//!
+//! Features that were added after the first release each have a section that is omitted if the feature is
+//! unused. Hosts that run different versions therefore compute the same digest for the same file.
 
 use std::net::IpAddr;
 
@@ -16,11 +20,11 @@ use crate::health::{FailurePolicy, HealthSettings};
 use crate::probe::{Probe, digest};
 use crate::workload::Workload;
 
-/// The version of the encoding below; a change of it makes every digest differ.
+/// The version of the encoding. Changing it changes every digest.
 const VERSION: u8 = 1;
 
 impl Cluster {
-    /// Eight bytes that differ when the safety part differs.
+    /// Returns the digest of the settings that matter for safety.
     #[must_use]
     pub fn digest(&self) -> [u8; 8] {
         let mut canonical = CanonicalHasher(Sha256::new());
@@ -34,31 +38,37 @@ impl Cluster {
         self.timing.write_digest(&mut canonical);
         canonical.write_number(u64::from(self.witness.is_some()));
         canonical.write_number(u64::from(self.watchdog.is_some()));
-        self.watchdog.iter().for_each(|watchdog| watchdog.write_digest(&mut canonical));
+        if let Some(watchdog) = &self.watchdog {
+            watchdog.write_digest(&mut canonical);
+        }
         let mut devices: Vec<&Device> = self.devices.iter().collect();
         devices.sort_by(|a, b| a.name.cmp(&b.name));
-        canonical.write_list(devices.iter().copied(), CanonicalHasher::device);
+        canonical.write_list(devices.iter().copied(), CanonicalHasher::write_device);
         canonical.write_list(self.workloads.iter(), |canonical, workload| {
             workload.write_digest(&self.storages, canonical)
         });
-        canonical.isolation(self, &devices);
-        canonical.health(self);
-        canonical.clients(self);
-        canonical.copies(self);
+
+        canonical.write_isolation(self, &devices);
+        canonical.write_probes(self);
+        canonical.write_client_addresses(self);
+        canonical.write_replication(self);
         canonical.write_sites(self);
         if self.revision > 0 {
             canonical.write_text("revision");
             canonical.write_number(u64::from(self.revision));
         }
+
         let mut digest = [0; 8];
-        digest.iter_mut().zip(canonical.0.finalize()).for_each(|(byte, hashed)| *byte = hashed);
+        for (byte, hash_byte) in digest.iter_mut().zip(canonical.0.finalize()) {
+            *byte = hash_byte;
+        }
         digest
     }
 }
 
 impl CanonicalHasher {
-    /// Adds storage and network fencing. Without them it adds nothing, so that hosts of a version without them agree.
-    fn isolation(&mut self, cluster: &Cluster, devices: &[&Device]) {
+    /// Writes the section about storage and network fencing.
+    fn write_isolation(&mut self, cluster: &Cluster, devices: &[&Device]) {
         let isolating: Vec<&&Device> =
             devices.iter().filter(|device| device.effect != FenceEffect::Power).collect();
         if isolating.is_empty() {
@@ -79,9 +89,9 @@ impl CanonicalHasher {
         });
     }
 
-    /// The probes that lead to something, where the file says anything of them: whoever counts the others' failures has to know that
-    /// they look at the same. Nothing without them, as above.
-    fn health(&mut self, cluster: &Cluster) {
+    /// Writes the probes whose failure has consequences, unless the file leaves all of them at their
+    /// defaults. A host can only compare its own failures with those of its peers if all run the same probes.
+    fn write_probes(&mut self, cluster: &Cluster) {
         let policy = |probe: &Probe| probe.digest_policy.unwrap_or(probe.on_failure);
         let mut probes: Vec<&Probe> = cluster
             .probes
@@ -95,7 +105,7 @@ impl CanonicalHasher {
         self.write_text("health");
         self.write_list(probes.iter().copied(), |canonical, probe| {
             canonical.write_text(&probe.name);
-            // The kind of probe, with every setting: its own words are unambiguous.
+            // `digest_text` includes every setting of the kind, and is unambiguous.
             let slow = digest::format_option(probe.slow_threshold.map(digest::format_duration));
             canonical.write_text(&format!("{} {slow}", probe.kind.digest_text()));
             canonical.write_number(u64::from(policy(probe) == FailurePolicy::SelfFence));
@@ -107,15 +117,17 @@ impl CanonicalHasher {
             ] {
                 canonical.write_number(number);
             }
-            let mut on: Vec<u8> = probe.hosts.iter().map(|host| host.number()).collect();
-            on.sort_unstable();
-            canonical.write_list(on.into_iter(), |canonical, host| canonical.write_number(u64::from(host)));
+            let mut host_ids: Vec<u8> = probe.hosts.iter().map(|host| host.number()).collect();
+            host_ids.sort_unstable();
+            canonical
+                .write_list(host_ids.into_iter(), |canonical, host| canonical.write_number(u64::from(host)));
         });
-        let caused = probes.iter().filter_map(|probe| Some((*probe, probe.common_cause.as_ref()?)));
-        let caused: Vec<(&Probe, &String)> = caused.collect();
-        if !caused.is_empty() {
+
+        let with_cause: Vec<(&Probe, &String)> =
+            probes.iter().filter_map(|probe| Some((*probe, probe.common_cause.as_ref()?))).collect();
+        if !with_cause.is_empty() {
             self.write_text("causes");
-            self.write_list(caused.into_iter(), |canonical, (probe, cause)| {
+            self.write_list(with_cause.into_iter(), |canonical, (probe, cause)| {
                 canonical.write_text(&probe.name);
                 canonical.write_text(cause);
                 canonical.write_number(u64::from(policy(probe) == FailurePolicy::Report));
@@ -123,15 +135,16 @@ impl CanonicalHasher {
         }
     }
 
-    /// By which addresses clients reach workloads: two hosts that disagree about it could take one for two workloads. Nothing without them, as
-    /// above.
-    fn clients(&mut self, cluster: &Cluster) {
-        let with_some: Vec<&Workload> = cluster.workloads.iter().filter(|one| one.has_address()).collect();
-        if with_some.is_empty() {
+    /// Writes the virtual IPs of workloads. Hosts that disagreed about them could give one address to two
+    /// workloads.
+    fn write_client_addresses(&mut self, cluster: &Cluster) {
+        let with_address: Vec<&Workload> =
+            cluster.workloads.iter().filter(|workload| workload.has_address()).collect();
+        if with_address.is_empty() {
             return;
         }
         self.write_text("clients");
-        self.write_list(with_some.into_iter(), |canonical, workload| {
+        self.write_list(with_address.into_iter(), |canonical, workload| {
             canonical.write_number(u64::from(workload.id.0));
             let mut addresses: Vec<IpAddr> = workload.addresses_at_all_sites().map(|(ip, _)| ip).collect();
             addresses.sort_unstable();
@@ -139,41 +152,42 @@ impl CanonicalHasher {
         });
     }
 
-    /// The workloads whose data is copied: hosts that disagree about it could lose writes. Nothing without them, as above.
-    fn copies(&mut self, cluster: &Cluster) {
-        let copied: Vec<&Workload> = cluster.workloads.iter().filter(|one| one.is_replicated()).collect();
-        if !copied.is_empty() {
+    /// Writes the workloads with replicated data. Hosts that disagreed about them could lose writes.
+    fn write_replication(&mut self, cluster: &Cluster) {
+        let replicated: Vec<&Workload> =
+            cluster.workloads.iter().filter(|workload| workload.is_replicated()).collect();
+        if !replicated.is_empty() {
             self.write_text("copies");
-            self.write_list(copied.into_iter(), |canonical, workload| {
+            self.write_list(replicated.into_iter(), |canonical, workload| {
                 canonical.write_number(u64::from(workload.id.0));
                 canonical.write_number(workload.max_data_loss.0);
             });
         }
     }
 
-    fn device(&mut self, device: &Device) {
-        // The effects other than the loss of power follow in a section of their own.
+    fn write_device(&mut self, device: &Device) {
+        // The ignored fields are either derived from others, or written by `write_isolation`.
         let Device {
             name,
-            target_host: fences,
+            target_host,
             level,
-            answer_timeout: deadline,
+            answer_timeout,
             slow_reading_timeout: _,
             power_timeout,
             min_off_time,
-            max_tries: retries,
+            max_tries,
             effect: _,
             races_with_power: _,
             blocked_storages: _,
             kind,
         } = device;
         self.write_text(name);
-        self.write_number(u64::from(fences.number()));
+        self.write_number(u64::from(target_host.number()));
         self.write_number(u64::from(*level));
-        self.write_number(deadline.0);
-        self.write_number(u64::from(*retries));
+        self.write_number(answer_timeout.0);
+        self.write_number(u64::from(*max_tries));
         kind.digest(self);
-        if *power_timeout != Device::default_power_timeout(kind, *deadline) {
+        if *power_timeout != Device::default_power_timeout(kind, *answer_timeout) {
             self.write_text("power_timeout");
             self.write_number(power_timeout.0);
         }

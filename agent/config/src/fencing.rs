@@ -1,4 +1,4 @@
-//! `[fencing]`: limits of automatic fencing, and what follows a fence.
+//! Reads `[fencing]`, which limits automatic fencing and says what happens to a host after a fence.
 
 use palisade_proto::Duration;
 use serde::Deserialize;
@@ -7,7 +7,8 @@ use crate::config_reader::{ConfigReader, SpannedNumber, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::{Setting, SettingsTable};
 
-/// Longer than a change of paths, the restart of a switch and the lease of NFS 4, which all pass without help.
+/// Longer than a multipath failover, the restart of a switch and the lease of NFS 4, all of which end without
+/// intervention.
 const DEFAULT_STORAGE_TIMEOUT: Duration = Duration::secs(180);
 /// The other hosts need this long to notice that they have lost the storage too.
 const MIN_STORAGE_TIMEOUT: Duration = Duration::secs(20);
@@ -42,16 +43,17 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FencingSettings {
-    /// The most automatic fences within [`Self::budget_window`] (SAFE-8); at least 1, half of the hosts by default.
+    /// The most automatic fences within [`Self::budget_window`] (SAFE-8); at least 1, half of the hosts by
+    /// default.
     pub budget: u32,
     /// The window in which the budget counts.
     pub budget_window: Duration,
-    /// The treatment of the power once the host is proven off.
+    /// Whether a host is powered on again after it is confirmed off.
     pub after_off: PowerAfterFence,
-    /// Whether fences are ordered, or only recorded.
+    /// Whether fences are carried out, or only recorded.
     pub mode: FencingMode,
-    /// So many fences of one host within [`Self::quarantine_window`] keep it out until an operator lets it return (SAFE-8);
-    /// zero: none does.
+    /// After this many fences within [`Self::quarantine_window`], a host stays out until an operator lets it
+    /// return (SAFE-8). Zero disables the quarantine.
     pub quarantine_after: u32,
     /// The window in which the fences of one host count.
     pub quarantine_window: Duration,
@@ -59,27 +61,28 @@ pub struct FencingSettings {
     pub powers_on_after_outage: bool,
     /// Whether the devices that switch the power of a host can be reached only from its own site.
     pub power_devices_site_local: bool,
-    /// How long a guest may be without its disks before it fails over. `None`: it never fails over for this reason.
+    /// How long a guest may be without its disks before it fails over. With `None`, it never fails over for
+    /// this reason.
     pub storage_timeout: Option<Duration>,
 }
 
-/// Whether fences are ordered.
+/// Whether fences are carried out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FencingMode {
-    /// They are.
+    /// Fences are carried out.
     #[default]
     Enforce,
-    /// They are decided and recorded; nothing is sent that switches anything.
+    /// Fences are decided and recorded, but no device is switched.
     Shadow,
 }
 
-/// The treatment of a fenced host's power.
+/// What happens to the power of a fenced host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PowerAfterFence {
-    /// Give it back, so that the host can return; never to one that has left.
+    /// Power the host on again so that it can rejoin, unless it has left the cluster.
     #[default]
     On,
-    /// Leave it off.
+    /// Leave the host off.
     Off,
 }
 
@@ -101,12 +104,12 @@ impl ConfigReader<'_> {
     pub(crate) fn read_fencing(
         &self,
         raw: &RawFencing,
-        hosts: usize,
+        host_count: usize,
     ) -> Result<FencingSettings, ConfigError> {
         // SAFE-8: by default at most floor(n/2) fences in 10 minutes.
         let budget = match &raw.budget {
             Some(budget) => self.read_number(budget, 1..=31, "fencing.budget")?,
-            None => u32::try_from(hosts / 2).unwrap_or(1).max(1),
+            None => u32::try_from(host_count / 2).unwrap_or(1).max(1),
         };
         let after_off = match &raw.after_off {
             Some(text) => self.read_choice(
@@ -130,11 +133,11 @@ impl ConfigReader<'_> {
         };
         let quarantine_window =
             self.read_duration_or(raw.quarantine_window.as_ref(), Duration::secs(3600))?;
-        let ends_power_failure = match &raw.after_power_failure {
+        let powers_on_after_outage = match &raw.after_power_failure {
             Some(text) => self.read_choice(text, "`after_power_failure`", &[("on", true), ("off", false)])?,
             None => false,
         };
-        let power_from_own_site = match &raw.power_from {
+        let power_devices_site_local = match &raw.power_from {
             Some(text) => self.read_choice(text, "`power_from`", &[("cluster", false), ("site", true)])?,
             None => false,
         };
@@ -145,8 +148,8 @@ impl ConfigReader<'_> {
             mode,
             quarantine_after,
             quarantine_window,
-            powers_on_after_outage: ends_power_failure,
-            power_devices_site_local: power_from_own_site,
+            powers_on_after_outage,
+            power_devices_site_local,
             storage_timeout: self.read_storage_timeout(raw.storage_timeout.as_ref())?,
         })
     }

@@ -1,4 +1,7 @@
-//! `[health]`: the levels of probes, and what a failure leads to.
+//! Reads `[health]`: the defaults for probes, and the settings for each host's hardware checks.
+//!
+//! Every probe belongs to one of four levels. The level decides how often the probe runs and what follows a
+//! failure, unless the probe sets that itself.
 
 use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
@@ -38,38 +41,37 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     ],
 );
 
-/// The shortest interval.
-const EVERY_MIN: Duration = Duration::ms(100);
+const MIN_PROBE_INTERVAL: Duration = Duration::ms(100);
 
-/// Which of the four questions a probe belongs to.
+/// The kind of question that a probe answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProbeLevel {
-    /// Liveness: are the processes there.
+    /// Are the processes running?
     #[serde(rename = "l1")]
     Liveness,
-    /// Readiness: can the host serve.
+    /// Can the host serve workloads?
     #[serde(rename = "l2")]
     Readiness,
-    /// Capacity: is there room.
+    /// Do memory and disks have room?
     #[serde(rename = "l3")]
     Capacity,
-    /// The cluster as a whole.
+    /// Is the cluster as a whole healthy?
     #[serde(rename = "l4")]
     Cluster,
 }
 
 impl ProbeLevel {
-    /// All of them, in their order.
+    /// All levels, in ascending order.
     pub const ALL: [Self; 4] = [Self::Liveness, Self::Readiness, Self::Capacity, Self::Cluster];
 
-    /// `l1` to `l4`, as topics and files call it.
+    /// The level's name in topics and files, from `l1` to `l4`.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.select(["l1", "l2", "l3", "l4"])
     }
 
-    /// The setting of `[health]` for this level.
+    /// Picks this level's entry from an array with one entry per level.
     pub(crate) fn select<T>(self, [l1, l2, l3, l4]: [T; 4]) -> T {
         match self {
             Self::Liveness => l1,
@@ -84,16 +86,17 @@ impl ProbeLevel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailurePolicy {
-    /// Nothing more.
+    /// Only raise the alarm.
     Report,
-    /// The host gives its workloads to others that may run them, and takes none; what cannot be stopped, it fences itself for.
+    /// The host moves its workloads to other hosts that may run them, and accepts no new ones. If a workload
+    /// cannot be stopped, the host fences itself.
     Drain,
     /// The host reboots at once, without a shutdown, if other hosts may run its workloads.
     #[serde(rename = "fence")]
     SelfFence,
 }
 
-/// The levels' defaults.
+/// The defaults for probes. The arrays have one entry per [`ProbeLevel`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HealthSettings {
     pub(crate) failure_threshold: u32,
@@ -118,7 +121,7 @@ impl Default for HealthSettings {
     }
 }
 
-/// The settings of the checks that each host runs on its own parts. Hosts need not agree on them.
+/// The settings of the checks that each host runs on its own hardware. Hosts need not agree on them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostCheckSettings {
@@ -130,9 +133,9 @@ pub struct HostCheckSettings {
     pub capacity_interval: Duration,
     /// The interval of the other checks.
     pub interval: Duration,
-    /// So many readings in a row confirm a finding.
+    /// How many bad readings in a row confirm a problem.
     pub failure_threshold: u32,
-    /// So many end it.
+    /// How many good readings in a row clear it.
     pub recovery_threshold: u32,
 }
 
@@ -162,10 +165,10 @@ impl ConfigReader<'_> {
         if let Some(back) = &raw.back {
             health.recovery_threshold = self.read_number(back, 1..=100, "health.back")?;
         }
-        let every = [&raw.l1, &raw.l2, &raw.l3, &raw.l4];
-        for (text, every) in every.into_iter().zip(&mut health.intervals) {
+        let intervals = [&raw.l1, &raw.l2, &raw.l3, &raw.l4];
+        for (text, interval) in intervals.into_iter().zip(&mut health.intervals) {
             if let Some(text) = text {
-                *every = self.read_interval(text)?;
+                *interval = self.read_interval(text)?;
             }
         }
         let on_failure = [&raw.on_l1, &raw.on_l2, &raw.on_l3, &raw.on_l4];
@@ -182,11 +185,14 @@ impl ConfigReader<'_> {
         raw: &RawHealth,
         health: &HealthSettings,
     ) -> Result<HostCheckSettings, ConfigError> {
-        let drains = raw.on_failing_hardware.as_ref().map_or(Ok(false), |text| {
-            self.read_choice(text, "`on_failing_hardware`", &[("report", false), ("drain", true)])
-        })?;
+        let drains_failing_host = match &raw.on_failing_hardware {
+            Some(text) => {
+                self.read_choice(text, "`on_failing_hardware`", &[("report", false), ("drain", true)])?
+            }
+            None => false,
+        };
         Ok(HostCheckSettings {
-            drains_failing_host: drains,
+            drains_failing_host,
             uses_remote_bmc: raw.remote_bmc.unwrap_or(true),
             capacity_interval: ProbeLevel::Capacity.select(health.intervals),
             interval: ProbeLevel::Readiness.select(health.intervals),
@@ -196,12 +202,12 @@ impl ConfigReader<'_> {
     }
 
     pub(crate) fn read_interval(&self, text: &SpannedText) -> Result<Duration, ConfigError> {
-        let every = self.read_duration(text)?;
-        if every < EVERY_MIN {
-            let what = format!("{every} is too short an interval for a probe");
-            return Err(self.error(text.span(), what, format!("write at least \"{EVERY_MIN}\"")));
+        let interval = self.read_duration(text)?;
+        if interval < MIN_PROBE_INTERVAL {
+            let message = format!("{interval} is too short an interval for a probe");
+            return Err(self.error(text.span(), message, format!("write at least \"{MIN_PROBE_INTERVAL}\"")));
         }
-        Ok(every)
+        Ok(interval)
     }
 
     pub(crate) fn read_failure_policy(&self, text: &SpannedText) -> Result<FailurePolicy, ConfigError> {

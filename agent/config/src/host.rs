@@ -1,4 +1,4 @@
-//! `[[host]]`: the hosts of the cluster.
+//! Reads the `[[host]]` tables, which list the hosts of the cluster.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,7 +16,7 @@ use crate::setting::{Setting, SettingsTable};
 pub(crate) const LINKS_MAX: usize = 4;
 /// The least memory that is worth counting.
 const MEMORY_MIN: u64 = 1024 * 1024;
-/// The most that a host may have: 64 TiB, beyond any board.
+/// 64 TiB, which is more than any server has.
 const MEMORY_MAX: u64 = 64 << 40;
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -44,19 +44,19 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Host {
-    /// Explicit and permanent; never a position in the file.
+    /// The host's permanent id, which is written in the file and does not depend on the order of the tables.
     pub id: HostId,
-    /// Its name in messages and commands: `[A-Za-z0-9._-]{1,64}`.
+    /// The host's name in messages and commands: `[A-Za-z0-9._-]{1,64}`.
     pub name: String,
-    /// The DMI product UUID: how a host knows which one it is, and how peers know it for the same machine.
+    /// The DMI product UUID, by which a host finds its own entry and its peers recognise the machine.
     pub machine_id: MachineId,
-    /// The UDP addresses it listens on, never empty.
+    /// The addresses on which the agent listens, at least one.
     pub link_addresses: Vec<SocketAddr>,
-    /// Its address for live migrations and for copies of guests' disks.
+    /// The address for live migrations and for replicating the disks of guests.
     pub replication_address: Option<IpAddr>,
     /// The memory for workloads, in bytes. `None`: it is not counted.
     pub workload_memory_bytes: Option<u64>,
-    /// The name of its site, if the cluster has sites.
+    /// The name of the host's site, if the cluster has sites.
     pub site: Option<String>,
 }
 
@@ -83,6 +83,15 @@ pub(crate) struct RawHost {
     pub(crate) site: Option<SpannedText>,
 }
 
+/// The values of earlier hosts that no later host may use again.
+#[derive(Default)]
+struct SeenHostValues {
+    ids: SeenValues<u8>,
+    names: SeenValues<String>,
+    machine_ids: SeenValues<MachineId>,
+    links: SeenValues<SocketAddr>,
+}
+
 impl ConfigReader<'_> {
     pub(crate) fn read_hosts(&self, raw: &[Spanned<RawHost>]) -> Result<Vec<Host>, ConfigError> {
         if let Some(host) = raw.get(MAX_HOSTS) {
@@ -93,86 +102,81 @@ impl ConfigReader<'_> {
             return Err(self
                 .error_without_span("the file has no [[host]]".to_owned(), "add a [[host]] for each host"));
         }
-        let (mut ids, mut names, mut machines, mut links) =
-            (SeenValues::new(), SeenValues::new(), SeenValues::new(), SeenValues::new());
+
+        let mut seen = SeenHostValues::default();
         let mut hosts = Vec::with_capacity(raw.len());
-        for raw in raw.iter().map(Spanned::get_ref) {
-            let id: u8 = self.read_number(&raw.id, 0..=31, "host id")?;
-            let help = "write another id for the newer host, since the older one must keep its id";
-            self.check_unique(&mut ids, id, raw.id.span(), &format!("host id {id}"), help)?;
-            let name = self.read_safe_name(&raw.name, "host")?;
-            let help = "write another name";
-            self.check_unique(
-                &mut names,
-                name.clone(),
-                raw.name.span(),
-                &format!("host name `{name}`"),
-                help,
-            )?;
-            let machine = self.machine(&raw.machine)?;
-            let help = "for each host, write the UUID that `cat /sys/class/dmi/id/product_uuid` prints on that host. Two hosts with the same UUID cannot be in one cluster";
-            self.check_unique(
-                &mut machines,
-                machine,
-                raw.machine.span(),
-                &format!("machine UUID {machine}"),
-                help,
-            )?;
-            let span = raw.links.span();
-            if !(1..=LINKS_MAX).contains(&raw.links.get_ref().len()) {
-                let what = format!("host `{name}` has {} links", raw.links.get_ref().len());
-                return Err(self.error(
-                    span,
-                    what,
-                    format!("write 1 to {LINKS_MAX} UDP addresses of the host"),
-                ));
-            }
-            let mut own = Vec::new();
-            for link in raw.links.get_ref() {
-                let address = self.read_address(link, "link address")?;
-                let help = "write another address or port";
-                self.check_unique(&mut links, address, link.span(), &format!("link {address}"), help)?;
-                own.push(address);
-            }
-            let Some(id) = HostId::new(id) else {
-                return Err(self.error(
-                    raw.id.span(),
-                    "host id is out of range",
-                    "write a number from 0 to 31",
-                ));
-            };
-            let memory = self.read_memory_size(raw.memory.as_ref())?;
-            let site = raw.site.as_ref().map(|site| self.read_safe_name(site, "site")).transpose()?;
-            let replication_address =
-                raw.replication_address.as_ref().map(|text| self.replication_address(text)).transpose()?;
-            hosts.push(Host {
-                id,
-                name,
-                machine_id: machine,
-                link_addresses: own,
-                replication_address,
-                workload_memory_bytes: memory,
-                site,
-            });
+        for raw in raw {
+            hosts.push(self.read_host(raw.get_ref(), &mut seen)?);
         }
-        self.doubt_local_links(raw, &hosts);
+        self.check_loopback_links(raw, &hosts);
         hosts.sort_by_key(|host| host.id);
         Ok(hosts)
     }
 
-    /// On each host, 127.0.0.1 is the host itself. Hosts that all have such links run on one machine, for a trial.
-    fn doubt_local_links(&self, raw: &[Spanned<RawHost>], hosts: &[Host]) {
-        let is_local = |link: &SocketAddr| link.ip().is_loopback();
-        if hosts.iter().all(|host| host.link_addresses.iter().any(is_local)) {
+    fn read_host(&self, raw: &RawHost, seen: &mut SeenHostValues) -> Result<Host, ConfigError> {
+        let id: u8 = self.read_number(&raw.id, 0..=31, "host id")?;
+        let help = "write another id for the newer host, since the older one must keep its id";
+        self.check_unique(&mut seen.ids, id, raw.id.span(), &format!("host id {id}"), help)?;
+
+        let name = self.read_safe_name(&raw.name, "host")?;
+        let subject = format!("host name `{name}`");
+        self.check_unique(&mut seen.names, name.clone(), raw.name.span(), &subject, "write another name")?;
+
+        let machine_id = self.read_machine_id(&raw.machine)?;
+        let subject = format!("machine UUID {machine_id}");
+        let help = "for each host, write the UUID that `cat /sys/class/dmi/id/product_uuid` prints on that host. Two hosts with the same UUID cannot be in one cluster";
+        self.check_unique(&mut seen.machine_ids, machine_id, raw.machine.span(), &subject, help)?;
+
+        let link_addresses = self.read_host_links(&name, &raw.links, &mut seen.links)?;
+        let Some(id) = HostId::new(id) else {
+            return Err(self.error(raw.id.span(), "host id is out of range", "write a number from 0 to 31"));
+        };
+        let workload_memory_bytes = self.read_memory_size(raw.memory.as_ref())?;
+        let site = raw.site.as_ref().map(|site| self.read_safe_name(site, "site")).transpose()?;
+        let replication_address =
+            raw.replication_address.as_ref().map(|text| self.read_replication_address(text)).transpose()?;
+        Ok(Host { id, name, machine_id, link_addresses, replication_address, workload_memory_bytes, site })
+    }
+
+    fn read_host_links(
+        &self,
+        name: &str,
+        raw: &Spanned<Vec<SpannedText>>,
+        seen: &mut SeenValues<SocketAddr>,
+    ) -> Result<Vec<SocketAddr>, ConfigError> {
+        if !(1..=LINKS_MAX).contains(&raw.get_ref().len()) {
+            let message = format!("host `{name}` has {} links", raw.get_ref().len());
+            let help = format!("write 1 to {LINKS_MAX} UDP addresses of the host");
+            return Err(self.error(raw.span(), message, help));
+        }
+        let mut addresses = Vec::new();
+        for link in raw.get_ref() {
+            let address = self.read_address(link, "link address")?;
+            let help = "write another address or port";
+            self.check_unique(seen, address, link.span(), &format!("link {address}"), help)?;
+            addresses.push(address);
+        }
+        Ok(addresses)
+    }
+
+    /// Reports loopback links, which no other host can reach. If every host has one, the hosts are a trial
+    /// cluster on a single machine, and that is allowed.
+    fn check_loopback_links(&self, raw: &[Spanned<RawHost>], hosts: &[Host]) {
+        let is_loopback_link = |link: &SocketAddr| link.ip().is_loopback();
+        if hosts.iter().all(|host| host.link_addresses.iter().any(is_loopback_link)) {
             return;
         }
         for (raw, host) in raw.iter().map(Spanned::get_ref).zip(hosts) {
-            for (text, link) in
-                raw.links.get_ref().iter().zip(&host.link_addresses).filter(|(_, link)| is_local(link))
+            for (text, link) in raw
+                .links
+                .get_ref()
+                .iter()
+                .zip(&host.link_addresses)
+                .filter(|(_, link)| is_loopback_link(link))
             {
-                let what = format!("the other hosts cannot reach host `{}` at {link}", host.name);
+                let message = format!("the other hosts cannot reach host `{}` at {link}", host.name);
                 let help = "write the address that the host has in the network of the cluster, which `ip address` shows on the host";
-                self.defer_error(self.error(text.span(), what, help));
+                self.defer_error(self.error(text.span(), message, help));
             }
         }
     }
@@ -182,20 +186,23 @@ impl ConfigReader<'_> {
         text.map(|text| self.read_size(text, MEMORY_MIN..=MEMORY_MAX)).transpose()
     }
 
-    fn replication_address(&self, text: &SpannedText) -> Result<IpAddr, ConfigError> {
-        let address =
-            text.get_ref().parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified() && !ip.is_multicast());
-        address.ok_or_else(|| {
-            let what = format!("`{}` is not a valid IP address of a host", printable(text.get_ref()));
-            self.error(text.span(), what, "write an address without a port or a prefix, such as \"10.1.0.1\"")
-        })
+    fn read_replication_address(&self, text: &SpannedText) -> Result<IpAddr, ConfigError> {
+        if let Ok(address) = text.get_ref().parse::<IpAddr>()
+            && !address.is_unspecified()
+            && !address.is_multicast()
+        {
+            return Ok(address);
+        }
+        let message = format!("`{}` is not a valid IP address of a host", printable(text.get_ref()));
+        let help = "write an address without a port or a prefix, such as \"10.1.0.1\"";
+        Err(self.error(text.span(), message, help))
     }
 
-    fn machine(&self, text: &SpannedText) -> Result<MachineId, ConfigError> {
+    fn read_machine_id(&self, text: &SpannedText) -> Result<MachineId, ConfigError> {
         MachineId::parse(text.get_ref()).ok_or_else(|| {
-            let what = format!("`{}` is not a valid machine UUID", printable(text.get_ref()));
+            let message = format!("`{}` is not a valid machine UUID", printable(text.get_ref()));
             let help = "write the output of `cat /sys/class/dmi/id/product_uuid` on the host. If the mainboard has no UUID of its own (all zeros, all ones, 03000200-...), write the output of `cat /etc/machine-id` instead";
-            self.error(text.span(), what, help)
+            self.error(text.span(), message, help)
         })
     }
 }

@@ -1,26 +1,27 @@
-//! The state of a job of `palisade-jobs` on one host, as its probe grades it, and as `palisade status --json` and telemetry show it.
+//! The status of one job of `palisade-jobs` on one host. The job's probe grades this status, and
+//! `palisade status --json` and telemetry publish it.
 
 use serde::{Deserialize, Serialize};
 
-/// A run hangs if its progress has not changed for so many ms. A server that restarts is back sooner.
+/// A run counts as stalled after this long without progress. A server that merely restarts is back sooner.
 const STALLED_MS: u64 = 15 * 60_000;
 
-/// A job on one host.
+/// The status of a job on one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobStatus {
-    /// Its name, such as `backup-shop`.
+    /// The job's name, such as `backup-shop`.
     pub name: String,
-    /// The workload that it looks after.
+    /// The workload that the job belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<String>,
-    /// How often it should run.
+    /// How often the job should run.
     #[serde(rename = "every_ms")]
     pub interval_ms: u64,
-    /// Why this host does not run it at present.
+    /// Why this host does not run the job at present.
     #[serde(rename = "not_here")]
     pub not_run_here_reason: Option<String>,
-    /// Absent while no run is under way.
+    /// The progress of the current run, if there is one.
     pub progress: Option<JobProgress>,
     /// How long ago the last successful run began.
     #[serde(rename = "succeeded_ms")]
@@ -33,42 +34,42 @@ pub struct JobStatus {
     pub cause: Option<JobFailureCause>,
     /// The result of the last run in words.
     pub result: Option<String>,
-    /// What the last successful proof by restoring has measured.
+    /// The measurements of the last restore test that passed.
     #[serde(rename = "proof")]
     pub last_restore_test: Option<PassedRestoreTest>,
 }
 
-/// How far a run is.
+/// The progress of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobProgress {
-    /// What it does now.
+    /// The current step.
     pub step: String,
-    /// So many bytes are done.
+    /// The number of bytes processed so far.
     pub done_bytes: u64,
-    /// Of so many; zero: not known.
+    /// The number of bytes to process, or zero if it is unknown.
     pub total_bytes: u64,
     /// For how long `done_bytes` has not changed. Absent in a step that counts no bytes.
     pub unchanged_ms: Option<u64>,
 }
 
-/// A backup that was restored and has answered.
+/// A restore test that has passed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PassedRestoreTest {
-    /// When the proof began, in ms since 1970.
+    /// When the test began, in milliseconds since the Unix epoch.
     #[serde(rename = "time_ms")]
     pub started_unix_ms: u64,
     /// The backup, as the tool names it.
     pub snapshot: String,
-    /// How old the restored data was: so much would have been lost.
+    /// The age of the restored data, which is how much a real restore would have lost.
     #[serde(rename = "loss_ms")]
     pub data_age_ms: u64,
-    /// From the begin of the restore to the answer of the copy.
+    /// The time from the start of the restore until the restored data passed its check.
     pub recovery_ms: u64,
 }
 
-/// The kinds of trouble that monitoring tells apart.
+/// The causes of failure that monitoring distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobFailureCause {
@@ -94,7 +95,7 @@ pub enum JobFailureCause {
 }
 
 impl JobStatus {
-    /// For how many ms the run has made no progress, if that is too long.
+    /// Returns how long the run has made no progress, if that is long enough to count as stalled.
     #[must_use]
     pub fn stalled_ms(&self) -> Option<u64> {
         self.progress.as_ref()?.unchanged_ms.filter(|ms| *ms >= STALLED_MS)

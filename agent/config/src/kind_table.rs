@@ -1,4 +1,7 @@
-//! `[[device]]` and `[[probe]]`: tables whose `kind` decides which settings they have, beside those of every kind.
+//! Splits `[[device]]` and `[[probe]]` tables, whose valid settings depend on their `kind`.
+//!
+//! The settings that all kinds share are deserialised at once. The others stay as TOML until the kind is
+//! known.
 
 use core::ops::Range;
 
@@ -10,21 +13,22 @@ use crate::config_reader::ConfigReader;
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-/// One of them as it is written.
+/// An unvalidated table whose common settings have the type `C`.
 pub(crate) struct RawTableWithKind<'t, C> {
     /// The settings that every kind has.
     pub(crate) common: C,
-    /// The rest.
+    /// The settings that are specific to the kind.
     pub(crate) kind_settings: Spanned<DeTable<'t>>,
 }
 
 impl<'t, C: DeserializeOwned> RawTableWithKind<'t, C> {
-    /// Takes all of one name out of a file. What is not a list of tables stays there, and is refused with the rest.
+    /// Removes all `[[name]]` tables from `document`, and splits each. A value that is not a list of tables
+    /// is left in place, and is rejected when the rest of the document is deserialised.
     pub(crate) fn take_all_from_document(
         document: &mut DeTable<'t>,
         name: &str,
-        settings: &[Setting],
-        source: ConfigReader<'_>,
+        common_settings: &[Setting],
+        reader: ConfigReader<'_>,
     ) -> Result<Vec<Self>, ConfigError> {
         let is_table = |value: &Spanned<DeValue<'t>>| matches!(value.get_ref(), DeValue::Table(_));
         let tables = match document.get(name).map(Spanned::get_ref) {
@@ -32,31 +36,34 @@ impl<'t, C: DeserializeOwned> RawTableWithKind<'t, C> {
             _ => return Ok(Vec::new()),
         };
         document.remove(name);
-        tables.into_iter().filter_map(|table| Self::from_value(table, settings, source).transpose()).collect()
+        tables
+            .into_iter()
+            .filter_map(|table| Self::from_value(table, common_settings, reader).transpose())
+            .collect()
     }
 
-    /// One of them; `None`: it is not a table.
+    /// Splits one table. Returns `None` if `value` is not a table.
     pub(crate) fn from_value(
         value: Spanned<DeValue<'t>>,
-        settings: &[Setting],
-        source: ConfigReader<'_>,
+        common_settings: &[Setting],
+        reader: ConfigReader<'_>,
     ) -> Result<Option<Self>, ConfigError> {
         let span = value.span();
-        let DeValue::Table(mut own) = value.into_inner() else { return Ok(None) };
+        let DeValue::Table(mut kind_settings) = value.into_inner() else { return Ok(None) };
         let mut common = DeTable::new();
-        for setting in settings {
-            if let Some((key, value)) = own.remove_entry(setting.name) {
+        for setting in common_settings {
+            if let Some((key, value)) = kind_settings.remove_entry(setting.name) {
                 common.insert(key, value);
             }
         }
         let common = ValueDeserializer::from(Spanned::new(span.clone(), DeValue::Table(common)));
-        let common = C::deserialize(common).map_err(|error| source.toml_error(&error))?;
-        Ok(Some(Self { common, kind_settings: Spanned::new(span, own) }))
+        let common = C::deserialize(common).map_err(|error| reader.toml_error(&error))?;
+        Ok(Some(Self { common, kind_settings: Spanned::new(span, kind_settings) }))
     }
 }
 
 impl<C> RawTableWithKind<'_, C> {
-    /// Where one of its own settings stands.
+    /// Returns the byte range of the value of a kind-specific setting.
     pub(crate) fn setting_span(&self, setting: &str) -> Option<Range<usize>> {
         self.kind_settings.get_ref().get(setting).map(Spanned::span)
     }

@@ -1,16 +1,17 @@
-//! The identity of a machine.
+//! The UUID that identifies the machine behind a host, and helpers for UUIDs.
 
 use core::fmt;
 
 use palisade_ladder::DeviceIdentity;
 
-/// A machine's DMI product UUID; never one that many boards ship with ([`DeviceIdentity::is_blank`]).
+/// A machine's DMI product UUID. Never one of the placeholders that many mainboards ship with
+/// ([`DeviceIdentity::is_blank`]).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MachineId([u8; 16]);
 
 impl MachineId {
-    /// Reads `4c4c4544-0051-3510-8052-b4c04f4d3132`, upper or lower case, as `/sys/class/dmi/id/product_uuid` prints it, or without
-    /// hyphens, as `/etc/machine-id` has it. `None` if it is not a UUID or a blank one.
+    /// Parses a UUID in upper or lower case, with hyphens as in `/sys/class/dmi/id/product_uuid`, or without
+    /// them as in `/etc/machine-id`. Returns `None` for an invalid UUID or a placeholder.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let groups: Vec<&str> = text.trim().split('-').collect();
@@ -19,7 +20,7 @@ impl MachineId {
             return None;
         }
         let bytes = parse_hex(&groups.concat())?;
-        (!is_blank_uuid(&bytes)).then_some(Self(bytes))
+        if is_blank_uuid(&bytes) { None } else { Some(Self(bytes)) }
     }
 
     /// The sixteen bytes in the order of the text.
@@ -47,17 +48,17 @@ impl fmt::Debug for MachineId {
     }
 }
 
-/// Thirty-two hexadecimal digits as sixteen bytes.
+/// Decodes 32 hexadecimal digits.
 pub(crate) fn parse_hex(text: &str) -> Option<[u8; 16]> {
     hex::FromHex::from_hex(text).ok()
 }
 
-/// A name that names nobody.
+/// Whether the UUID is a vendor's placeholder, which identifies no machine.
 pub(crate) fn is_blank_uuid(bytes: &[u8; 16]) -> bool {
     DeviceIdentity(hex_digits(*bytes)).is_blank()
 }
 
-/// Sixteen bytes as thirty-two lower-case hexadecimal digits.
+/// Encodes a UUID as 32 lower-case hexadecimal digits.
 pub(crate) fn hex_digits(bytes: [u8; 16]) -> String {
     hex::encode(bytes)
 }

@@ -1,4 +1,4 @@
-//! `[metrics]`: where each agent answers monitoring over TCP.
+//! Reads `[metrics]`, which sets the address on which each agent serves metrics for Prometheus.
 
 use std::net::SocketAddr;
 
@@ -22,17 +22,15 @@ pub(crate) struct RawMetrics {
 }
 
 impl ConfigReader<'_> {
-    /// The file is the same on every host: here `0.0.0.0` and `[::]` make sense.
+    /// Unlike [`Self::read_address`], this accepts `0.0.0.0` and `[::]`, because all hosts share the file.
     pub(crate) fn read_listen_address(&self, text: &SpannedText) -> Result<SocketAddr, ConfigError> {
-        let address = text.get_ref().parse().ok();
-        address.filter(|address: &SocketAddr| address.port() != 0).ok_or_else(|| {
-            let help =
-                "write an address with its port, such as \"0.0.0.0:9753\" for all networks of the host";
-            self.error(
-                text.span(),
-                format!("`{}` is not a valid address to listen on", printable(text.get_ref())),
-                help,
-            )
-        })
+        if let Ok(address) = text.get_ref().parse::<SocketAddr>()
+            && address.port() != 0
+        {
+            return Ok(address);
+        }
+        let message = format!("`{}` is not a valid address to listen on", printable(text.get_ref()));
+        let help = "write an address with its port, such as \"0.0.0.0:9753\" for all networks of the host";
+        Err(self.error(text.span(), message, help))
     }
 }

@@ -1,4 +1,5 @@
-//! `[[notify]]`: whom `palisade-jobs` tells about incidents, and how.
+//! Reads the `[[notify]]` tables. Each is a channel through which `palisade-jobs` reports incidents: mail, a
+//! webhook, a program, or the pings for a dead man's switch.
 
 mod mail;
 mod webhook;
@@ -19,10 +20,10 @@ pub use mail::{Mail, SmtpRelay};
 use webhook::RawWebhook;
 pub use webhook::{MaybeSecret, TemplatePiece, Webhook, WebhookFormat, is_webhook_url};
 
-/// The most channels of a cluster (SAFE-12): the hosts keep what each one has answered.
+/// SAFE-12: the number of channels is limited, because the hosts store the last response of each.
 const CHANNELS_MAX: usize = 8;
-const REPEAT: Duration = Duration::secs(15 * 60);
-const PING_EVERY: Duration = Duration::secs(60);
+const DEFAULT_REPEAT_INTERVAL: Duration = Duration::secs(15 * 60);
+const DEFAULT_PING_INTERVAL: Duration = Duration::secs(60);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[notify]]",
@@ -59,17 +60,17 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     ],
 );
 
-/// One way to reach people.
+/// A channel for notifications.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NotifyChannel {
-    /// Its name in messages and commands.
+    /// The channel's name in messages and commands.
     pub name: String,
     /// How a message is sent.
     pub transport: NotifyTransport,
-    /// The events that it gets; never empty.
+    /// The kinds of event that are sent to the channel, at least one.
     pub events: Vec<NotifyEvent>,
-    /// After how long an incident is sent again. `None`: never.
+    /// The interval at which an open incident is sent again. With `None`, it is sent only once.
     pub repeat_interval: Option<Duration>,
 }
 
@@ -78,22 +79,22 @@ pub struct NotifyChannel {
 pub enum NotifyTransport {
     /// By mail.
     Mail(Mail),
-    /// By a POST.
+    /// By an HTTP POST request.
     Webhook(Webhook),
-    /// No message is sent, but a regular GET while all is well.
+    /// A dead man's switch: instead of messages, a GET request is sent regularly while all is well.
     HealthPing(Webhook),
-    /// By this program.
+    /// By running this command.
     Command(Vec<String>),
 }
 
-/// The kinds of news. The worst comes first.
+/// The kinds of event, from the most to the least severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NotifyEvent {
     /// A workload is down, or a host has no quorum.
     #[serde(rename = "down")]
     WorkloadOrQuorumDown,
-    /// A host was lost and is proven dead.
+    /// A host was lost, and is confirmed off.
     #[serde(rename = "lost")]
     HostLost,
     /// Any other problem.
@@ -119,13 +120,13 @@ const EVENTS: [(&str, NotifyEvent); 5] = [
 ];
 
 impl NotifyChannel {
-    /// The name of the job that sends its messages.
+    /// The name of the job that sends this channel's messages.
     #[must_use]
     pub fn job_name(&self) -> String {
         format!("notify-{}", self.name)
     }
 
-    /// Its request, if it makes one.
+    /// The settings of the HTTP request, for a webhook or a ping.
     #[must_use]
     pub fn webhook(&self) -> Option<&Webhook> {
         if let NotifyTransport::Webhook(webhook) | NotifyTransport::HealthPing(webhook) = &self.transport {
@@ -139,14 +140,14 @@ impl NotifyChannel {
         if let NotifyTransport::Mail(mail) = &self.transport { mail.relay.as_ref() } else { None }
     }
 
-    /// Its secrets, each with its name.
+    /// Returns the secrets that this channel needs, each with its name.
     pub(crate) fn secrets(&self) -> Vec<(String, &SecretRef)> {
         let login = self.relay().and_then(|relay| relay.login.as_ref());
         let password = login.map(|login| ("password".to_owned(), &login.password));
         password.into_iter().chain(self.webhook().into_iter().flat_map(Webhook::secrets)).collect()
     }
 
-    /// The file of the certificates by which its server is known.
+    /// The file with the CA certificates for the channel's server.
     #[must_use]
     pub fn ca(&self) -> Option<&Path> {
         self.webhook().map(|webhook| &webhook.ca).or(self.relay().map(|relay| &relay.ca))?.as_deref()
@@ -180,69 +181,83 @@ impl ConfigReader<'_> {
         &self,
         raw: &[Spanned<RawChannel>],
     ) -> Result<Vec<NotifyChannel>, ConfigError> {
-        if let Some(one) = raw.get(CHANNELS_MAX) {
-            let what = format!("the file has more than {CHANNELS_MAX} channels for notifications");
-            return Err(self.error(one.span(), what, "write several recipients into one `mail`"));
+        if let Some(excess) = raw.get(CHANNELS_MAX) {
+            let message = format!("the file has more than {CHANNELS_MAX} channels for notifications");
+            return Err(self.error(excess.span(), message, "write several recipients into one `mail`"));
         }
         let mut names = SeenValues::new();
-        let channel = |raw: &RawChannel| {
-            let name = self.read_safe_name(&raw.name, "channel")?;
-            self.check_unique(
-                &mut names,
-                name.clone(),
-                raw.name.span(),
-                &format!("channel `{name}`"),
-                "write another name",
-            )?;
-            let events = match &raw.events {
-                Some(events) => self.read_choices(events, "event", &EVENTS)?,
-                None if raw.ping.is_some() => vec![NotifyEvent::WorkloadOrQuorumDown],
-                None => EVENTS.map(|(_, event)| event).to_vec(),
-            };
-            let repeat = match &raw.repeat {
-                text if raw.ping.is_some() => Some(self.read_duration_or(text.as_ref(), PING_EVERY)?),
-                Some(text) if text.get_ref().eq_ignore_ascii_case("never") => None,
-                text => Some(self.read_duration_or(text.as_ref(), REPEAT)?),
-            };
-            Ok(NotifyChannel { transport: self.sent_by(raw)?, name, events, repeat_interval: repeat })
-        };
-        raw.iter().map(Spanned::get_ref).map(channel).collect()
+        raw.iter().map(|raw| self.read_channel(raw.get_ref(), &mut names)).collect()
     }
 
-    fn sent_by(&self, raw: &RawChannel) -> Result<NotifyTransport, ConfigError> {
-        let (is_mail, is_relayed, is_webhook) =
-            (raw.mail.is_some(), raw.smtp.is_some(), raw.webhook.is_some());
+    fn read_channel(
+        &self,
+        raw: &RawChannel,
+        seen_names: &mut SeenValues<String>,
+    ) -> Result<NotifyChannel, ConfigError> {
+        let name = self.read_safe_name(&raw.name, "channel")?;
+        let subject = format!("channel `{name}`");
+        self.check_unique(seen_names, name.clone(), raw.name.span(), &subject, "write another name")?;
+
+        let is_ping = raw.ping.is_some();
+        let events = match &raw.events {
+            Some(events) => self.read_choices(events, "event", &EVENTS)?,
+            None if is_ping => vec![NotifyEvent::WorkloadOrQuorumDown],
+            None => EVENTS.map(|(_, event)| event).to_vec(),
+        };
+        let repeat = raw.repeat.as_ref();
+        let repeat_interval = if is_ping {
+            Some(self.read_duration_or(repeat, DEFAULT_PING_INTERVAL)?)
+        } else if repeat.is_some_and(|text| text.get_ref().eq_ignore_ascii_case("never")) {
+            None
+        } else {
+            Some(self.read_duration_or(repeat, DEFAULT_REPEAT_INTERVAL)?)
+        };
+
+        self.check_settings_fit_transport(raw)?;
+        Ok(NotifyChannel { transport: self.read_notify_transport(raw)?, name, events, repeat_interval })
+    }
+
+    /// Rejects settings that belong to another transport than the channel's.
+    fn check_settings_fit_transport(&self, raw: &RawChannel) -> Result<(), ConfigError> {
+        let is_mail = raw.mail.is_some();
+        let is_relayed = raw.smtp.is_some();
+        let is_webhook = raw.webhook.is_some();
         let is_request = is_webhook || raw.ping.is_some();
-        let text = |text: &Option<SpannedText>| text.as_ref().map(Spanned::span);
-        for (name, place, is_used, needs) in [
-            ("from", text(&raw.from), is_mail, "`mail`"),
-            ("smtp", text(&raw.smtp), is_mail, "`mail`"),
-            ("username", text(&raw.username), is_relayed, "`smtp`"),
+        let span_of = |text: &Option<SpannedText>| text.as_ref().map(Spanned::span);
+        for (name, span, is_used, needs) in [
+            ("from", span_of(&raw.from), is_mail, "`mail`"),
+            ("smtp", span_of(&raw.smtp), is_mail, "`mail`"),
+            ("username", span_of(&raw.username), is_relayed, "`smtp`"),
             ("password", raw.password.as_ref().map(Spanned::span), is_relayed, "`smtp`"),
-            ("format", text(&raw.format), is_webhook, "`webhook`"),
-            ("template", text(&raw.template), is_webhook, "`webhook`"),
+            ("format", span_of(&raw.format), is_webhook, "`webhook`"),
+            ("template", span_of(&raw.template), is_webhook, "`webhook`"),
             ("routing_key", raw.routing_key.as_ref().map(Spanned::span), is_webhook, "`webhook`"),
             ("headers", raw.headers.as_ref().map(Spanned::span), is_request, "`webhook` or `ping`"),
-            ("proxy", text(&raw.proxy), is_request, "`webhook` or `ping`"),
-            ("ca", text(&raw.ca), is_request || is_relayed, "`webhook`, `ping` or `smtp`"),
+            ("proxy", span_of(&raw.proxy), is_request, "`webhook` or `ping`"),
+            ("ca", span_of(&raw.ca), is_request || is_relayed, "`webhook`, `ping` or `smtp`"),
         ] {
-            if let Some(place) = place.filter(|_| !is_used) {
-                return Err(self
-                    .error(place, format!("`{name}` needs {needs}"), format!("remove `{name}`"))
-                    .without_excerpt());
+            if let Some(span) = span
+                && !is_used
+            {
+                let error = self.error(span, format!("`{name}` needs {needs}"), format!("remove `{name}`"));
+                return Err(error.without_excerpt());
             }
         }
+        Ok(())
+    }
+
+    fn read_notify_transport(&self, raw: &RawChannel) -> Result<NotifyTransport, ConfigError> {
         match (&raw.mail, &raw.webhook, &raw.ping, &raw.command) {
             (Some(to), None, None, None) => self.read_mail(to, raw).map(NotifyTransport::Mail),
             (None, Some(url), None, None) => self.read_webhook(url, raw).map(NotifyTransport::Webhook),
             (None, None, Some(url), None) => self.read_webhook(url, raw).map(NotifyTransport::HealthPing),
             (None, None, None, Some(words)) => self.read_command(words).map(NotifyTransport::Command),
             _ => {
-                let what = format!(
+                let message = format!(
                     "channel `{}` needs exactly one of `mail`, `webhook`, `command` and `ping`",
                     raw.name.get_ref()
                 );
-                Err(self.error(raw.name.span(), what, "write one [[notify]] for each way"))
+                Err(self.error(raw.name.span(), message, "write one [[notify]] for each way"))
             }
         }
     }
@@ -264,8 +279,8 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_in_a_channel_is_named_and_shows_no_secret() {
-        for (settings, told) in [
+    fn channel_errors_name_the_mistake_and_hide_secrets() {
+        for (settings, expected) in [
             ("mail = ['root']; smtp = 'smtp://relay'", "needs `from`"),
             ("mail = ['root']; from = 'a@b'; smtp = 'relay:25'", "smtp://"),
             ("mail = ['root']; from = 'a@b'; smtp = 'smtp://me:s3cret@relay'", "`username`"),
@@ -285,12 +300,12 @@ mod tests {
             ("ping = { url = 'https://h/y' }; repeat = 'never'", "never"),
         ] {
             let error = parse(settings).unwrap_err();
-            assert!(error.contains(told) && !error.contains("s3cret"), "{settings}: {error}");
+            assert!(error.contains(expected) && !error.contains("s3cret"), "{settings}: {error}");
         }
     }
 
     #[test]
-    fn push_copies_the_files_of_a_channel() {
+    fn required_files_include_those_of_a_channel() {
         for (settings, expected) in [
             (
                 "mail = ['root']; from = 'a@b'; smtp = 'SMTPS://relay/'; username = 'me'; password = { file = '/p' }; ca = '/c'",

@@ -1,4 +1,5 @@
-//! `[[operator]]`: the people whose signatures count.
+//! Reads the `[[operator]]` tables: the people who can sign commands and confirmations, with their public
+//! keys.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,8 +12,9 @@ use crate::setting::{Setting, SettingsTable};
 
 /// The most operators.
 pub(crate) const OPERATORS_MAX: usize = 64;
-/// The bytes before those of the key itself (RFC 8709, 4): both parts with their lengths.
-const PREFIX: &[u8] = b"\0\0\0\x0bssh-ed25519\0\0\0\x20";
+/// The start of an encoded key: the algorithm's name with its length, and the length of the key (RFC 8709,
+/// section 4).
+const ED25519_KEY_PREFIX: &[u8] = b"\0\0\0\x0bssh-ed25519\0\0\0\x20";
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[operator]]",
@@ -25,21 +27,22 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     ],
 );
 
-/// A person, and the key that is that person's signature.
+/// A person who can sign commands and confirmations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Operator {
-    /// The name in the configuration; it stands in the record.
+    /// The operator's name, which the audit log records.
     pub name: String,
     /// The Ed25519 public key (RFC 8032).
     pub public_key: [u8; 32],
 }
 
 impl Operator {
-    /// Whoever has the private part of this key, which is a line of a `.pub` file; `None` if it is no Ed25519 key of OpenSSH.
+    /// Creates an operator from the line of a `.pub` file. Returns `None` unless the line is an OpenSSH
+    /// Ed25519 key.
     #[must_use]
     pub fn from_public_key(name: &str, line: &str) -> Option<Self> {
-        Some(Self { name: name.to_owned(), public_key: public_key(line)? })
+        Some(Self { name: name.to_owned(), public_key: parse_public_key(line)? })
     }
 }
 
@@ -52,15 +55,16 @@ pub(crate) struct RawOperator {
 
 impl ConfigReader<'_> {
     pub(crate) fn read_operators(&self, raw: &[Spanned<RawOperator>]) -> Result<Vec<Operator>, ConfigError> {
-        if let Some(one) = raw.get(OPERATORS_MAX) {
-            let what = format!("the file has more than {OPERATORS_MAX} operators");
+        if let Some(excess) = raw.get(OPERATORS_MAX) {
+            let message = format!("the file has more than {OPERATORS_MAX} operators");
             return Err(self.error(
-                one.span(),
-                what,
+                excess.span(),
+                message,
                 "remove some operators: an operator is a person who can sign commands and confirmations",
             ));
         }
-        let (mut names, mut keys) = (SeenValues::new(), SeenValues::new());
+        let mut names = SeenValues::new();
+        let mut keys = SeenValues::new();
         let mut operators = Vec::with_capacity(raw.len());
         for raw in raw.iter().map(Spanned::get_ref) {
             let name = self.read_safe_name(&raw.name, "operator")?;
@@ -72,7 +76,7 @@ impl ConfigReader<'_> {
                 &format!("operator `{name}`"),
                 help,
             )?;
-            let key = public_key(raw.key.get_ref()).ok_or_else(|| {
+            let key = parse_public_key(raw.key.get_ref()).ok_or_else(|| {
                 let help = "copy the line from the .pub file that `ssh-keygen -t ed25519` has created";
                 self.error(raw.key.span(), "the key is not a valid Ed25519 public key of OpenSSH", help)
             })?;
@@ -84,11 +88,14 @@ impl ConfigReader<'_> {
     }
 }
 
-/// `ssh-ed25519 AAAA... comment`, as in a `.pub` file.
-fn public_key(line: &str) -> Option<[u8; 32]> {
+/// Parses the line of a `.pub` file: `ssh-ed25519 AAAA... comment`.
+fn parse_public_key(line: &str) -> Option<[u8; 32]> {
     let mut words = line.split_whitespace();
-    let blob = words.next().filter(|kind| *kind == "ssh-ed25519").and(words.next())?;
-    STANDARD.decode(blob).ok()?.strip_prefix(PREFIX)?.try_into().ok()
+    if words.next()? != "ssh-ed25519" {
+        return None;
+    }
+    let blob = words.next()?;
+    STANDARD.decode(blob).ok()?.strip_prefix(ED25519_KEY_PREFIX)?.try_into().ok()
 }
 
 #[cfg(test)]
@@ -99,10 +106,10 @@ mod tests {
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEbhDzOQfy0ZC42T0lRFxLcYUPqhEwjSQxMf9JperkpT anna@desk";
 
     #[test]
-    fn a_public_key_is_read_as_openssh_writes_it_and_no_other() {
-        let key = public_key(LINE).unwrap();
+    fn only_openssh_ed25519_keys_are_parsed() {
+        let key = parse_public_key(LINE).unwrap();
         assert_eq!((key[0], key[31]), (0x46, 0x53));
-        assert_eq!(public_key(LINE.trim_end_matches(" anna@desk")), Some(key));
+        assert_eq!(parse_public_key(LINE.trim_end_matches(" anna@desk")), Some(key));
         for other in [
             "",
             "ssh-ed25519",
@@ -111,7 +118,7 @@ mod tests {
             "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEbhDzOQfy0ZC42T0lRFxLcYUPqhEwjSQxMf",
             "AAAAC3NzaC1lZDI1NTE5AAAAIEbhDzOQfy0ZC42T0lRFxLcYUPqhEwjSQxMf9JperkpT",
         ] {
-            assert_eq!(public_key(other), None, "{other}");
+            assert_eq!(parse_public_key(other), None, "{other}");
         }
     }
 }

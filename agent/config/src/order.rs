@@ -1,4 +1,8 @@
-//! The orders of operators. `orders!` declares each order once: its names, how it is given, and the [`OrderRequest`] that the engine gets.
+//! The orders that operators can give, such as `fence` or `drain`.
+//!
+//! An order can arrive on the agent's socket, from the web UI, or signed through the broker. So that all of
+//! these agree, `orders!` declares each order once: its names, who may give it, and the [`OrderRequest`] that
+//! it becomes for the engine.
 
 mod request;
 
@@ -10,31 +14,32 @@ use serde::{Deserialize, Serialize};
 use crate::BackupTask;
 pub use request::{OrderRequest, ReplicaTask, VerifiedStatement};
 
-/// Everything about an order that does not change from one time to the next.
+/// The fixed properties of one kind of order.
 #[derive(Debug)]
 pub struct Declaration {
-    /// Its name in a signed order and in `two_operators`.
+    /// The order's name in a signed command and in `two_operators`.
     pub name: &'static str,
-    /// Its path on the agent's socket.
+    /// The order's HTTP path on the agent's socket.
     pub path: &'static str,
-    /// How the journal says it; `{}` is the host or the workload.
+    /// The text for the audit log, in which `{}` stands for the subject.
     pub journal_template: &'static str,
-    /// From how far away it can be given.
+    /// The most remote way in which the order can be given.
     pub access: OrderAccess,
-    /// Whether it lasts for a time that the operator names.
+    /// Whether the operator has to say how long the order lasts.
     pub has_duration: bool,
-    /// The warning before the order. `{}` is the host, whose name must then be typed.
+    /// The warning that is shown before the order is given. `{}` stands for the subject, whose name the
+    /// operator must then type.
     pub warning: Option<&'static str>,
     /// The subject of the order, and how the order becomes a request.
     pub subject: OrderSubject,
 }
 
-/// From how far away an order can be given. Each includes the ones before it.
+/// The ways to give an order, from local to remote. An order that allows one way also allows those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OrderAccess {
     /// By root on a host.
     Root,
-    /// With a token, on the page of a host.
+    /// With a token, in the web UI of a host.
     WebPage,
     /// With a signature, through the broker.
     Broker,
@@ -55,10 +60,10 @@ pub enum OrderSubject {
     ForJobsService(SubjectKind),
 }
 
-/// What the name in an order means.
+/// The kind of object that an order names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SubjectKind {
-    /// The order has no name.
+    /// The order names no object.
     Nothing,
     /// A host.
     Host,
@@ -73,7 +78,7 @@ pub enum SubjectKind {
 }
 
 impl Declaration {
-    /// What the name in this order means.
+    /// Returns the kind of object that this order names.
     #[must_use]
     pub fn subject_kind(&self) -> SubjectKind {
         match self.subject {
@@ -81,7 +86,7 @@ impl Declaration {
             OrderSubject::Workload(_) => SubjectKind::Workload,
             OrderSubject::Site(_) => SubjectKind::Site,
             OrderSubject::Cluster(_) => SubjectKind::Nothing,
-            OrderSubject::ForJobsService(names) => names,
+            OrderSubject::ForJobsService(subject_kind) => subject_kind,
         }
     }
 
@@ -92,21 +97,22 @@ impl Declaration {
     }
 }
 
-/// The rest of what an operator says.
+/// The arguments of an order, apart from its subject.
 #[derive(Debug)]
 pub struct OrderArguments {
-    /// The host that a workload moves to, or whose copy is meant.
+    /// The host that a workload moves to, or whose replica the order is about.
     pub target_host: Option<HostId>,
-    /// For how long; zero for an order that does not last.
+    /// How long the order lasts. Zero for an order without a duration.
     pub duration: Duration,
-    /// The operator's words.
+    /// The reason that the operator has given.
     pub reason: String,
     /// The local user, or the operators who signed.
     pub ordered_by: String,
 }
 
-/// The usual: an order that may arrive through the broker, has no duration, and needs no warning.
-const fn plain(about: OrderSubject) -> Declaration {
+/// The defaults for a declaration: the order may arrive through the broker, has no duration, and needs no
+/// warning.
+const fn defaults(subject: OrderSubject) -> Declaration {
     Declaration {
         name: "",
         path: "",
@@ -114,29 +120,32 @@ const fn plain(about: OrderSubject) -> Declaration {
         access: OrderAccess::Broker,
         has_duration: false,
         warning: None,
-        subject: about,
+        subject,
     }
 }
 
 macro_rules! orders {
-    ($( $(#[$doc:meta])* $verb:ident { $($declared:tt)+ } )+) => {
-        /// An order of an operator. Journals keep the names of the variants, and recordings their order: a new one comes last.
+    ($( $(#[$doc:meta])* $kind:ident { $($declared:tt)+ } )+) => {
+        /// The kind of an operator's order.
+        ///
+        /// The audit log stores the names of the variants, and recordings store their indexes, so add new
+        /// variants at the end.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "snake_case")]
         pub enum OrderKind {
-            $( $(#[$doc])* $verb, )+
+            $( $(#[$doc])* $kind, )+
         }
 
         impl OrderKind {
-            /// All of them.
-            pub const ALL: &[Self] = &[$( Self::$verb, )+];
+            /// All kinds of order.
+            pub const ALL: &[Self] = &[$( Self::$kind, )+];
         }
 
         impl Deref for OrderKind {
             type Target = Declaration;
 
             fn deref(&self) -> &Declaration {
-                match self { $( Self::$verb => const { &Declaration { $($declared)+ } }, )+ }
+                match self { $( Self::$kind => const { &Declaration { $($declared)+ } }, )+ }
             }
         }
     };
@@ -151,9 +160,9 @@ orders! {
         warning: Some(
             "This powers off host `{}` at once. Its workloads start elsewhere when it is confirmed off.",
         ),
-        ..plain(OrderSubject::Host(|host, OrderArguments { reason, ordered_by: by, .. }| OrderRequest::Fence { host, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Host(|host, OrderArguments { reason, ordered_by, .. }| OrderRequest::Fence { host, reason, ordered_by }))
     }
-    /// Let a host return that is kept out.
+    /// Let a fenced or quarantined host return.
     Unfence {
         name: "unfence",
         path: "/v1/unfence",
@@ -161,9 +170,10 @@ orders! {
         warning: Some(
             "This powers host `{}` on, reconnects its storage and network, and lets it rejoin. First find out why it was fenced.",
         ),
-        ..plain(OrderSubject::Host(|host, OrderArguments { reason, ordered_by: by, .. }| OrderRequest::Unfence { host, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Host(|host, OrderArguments { reason, ordered_by, .. }| OrderRequest::Unfence { host, reason, ordered_by }))
     }
-    /// Confirm that a host is dead, as the operator has checked. Not through the broker: the statement cites what a host of the cluster knows.
+    /// Confirm that a host is off, which the operator has checked. Not available through the broker, because
+    /// the signed statement quotes what a host of the cluster knows.
     Confirm {
         name: "confirm",
         path: "/v1/confirm",
@@ -173,40 +183,40 @@ orders! {
             "You state that host `{}` is off: you have seen that it has no power, and it cannot get any.\n\
              Its workloads then start elsewhere, unless a power device reports `on`. If the host still runs, this destroys data.",
         ),
-        ..plain(OrderSubject::Host(|host, OrderArguments { reason, ordered_by: by, .. }| {
-            OrderRequest::ConfirmDead { host, reason, ordered_by: by, statement: Ok(None) }
+        ..defaults(OrderSubject::Host(|host, OrderArguments { reason, ordered_by, .. }| {
+            OrderRequest::ConfirmDead { host, reason, ordered_by, statement: Ok(None) }
         }))
     }
-    /// Have a host give its workloads away.
+    /// Move all workloads off a host.
     Drain {
         name: "drain",
         path: "/v1/host/drain",
         journal_template: "drain {}",
-        ..plain(OrderSubject::Host(|host, OrderArguments { reason, ordered_by: by, .. }| OrderRequest::SetDrain { host, drain: true, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Host(|host, OrderArguments { reason, ordered_by, .. }| OrderRequest::SetDrain { host, drain: true, reason, ordered_by }))
     }
-    /// Let it run workloads again.
+    /// Let a drained host run workloads again.
     Undrain {
         name: "undrain",
         path: "/v1/host/undrain",
         journal_template: "undrain {}",
-        ..plain(OrderSubject::Host(|host, OrderArguments { reason, ordered_by: by, .. }| OrderRequest::SetDrain { host, drain: false, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Host(|host, OrderArguments { reason, ordered_by, .. }| OrderRequest::SetDrain { host, drain: false, reason, ordered_by }))
     }
-    /// Have a host leave and stay out.
+    /// Take a host out of the cluster for maintenance.
     MaintenanceOn {
         name: "maintenance-on",
         path: "/v1/maintenance/on",
         journal_template: "maintenance of {}",
         has_duration: true,
-        ..plain(OrderSubject::Host(|host, OrderArguments { duration: length, reason, ordered_by: by, .. }| {
-            OrderRequest::SetMaintenance { host, duration: Some(length), reason, ordered_by: by }
+        ..defaults(OrderSubject::Host(|host, OrderArguments { duration, reason, ordered_by, .. }| {
+            OrderRequest::SetMaintenance { host, duration: Some(duration), reason, ordered_by }
         }))
     }
-    /// Let it come back.
+    /// End the maintenance of a host.
     MaintenanceOff {
         name: "maintenance-off",
         path: "/v1/maintenance/off",
         journal_template: "end of the maintenance of {}",
-        ..plain(OrderSubject::Host(|host, OrderArguments { reason, ordered_by: by, .. }| OrderRequest::SetMaintenance { host, duration: None, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Host(|host, OrderArguments { reason, ordered_by, .. }| OrderRequest::SetMaintenance { host, duration: None, reason, ordered_by }))
     }
     /// Stop automatic fencing for a while.
     Disarm {
@@ -214,61 +224,64 @@ orders! {
         path: "/v1/disarm",
         journal_template: "disarm",
         has_duration: true,
-        ..plain(OrderSubject::Cluster(|OrderArguments { duration: length, reason, ordered_by: by, .. }| OrderRequest::SetDisarm { disarm_for: length, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Cluster(|OrderArguments { duration, reason, ordered_by, .. }| OrderRequest::SetDisarm { disarm_for: duration, reason, ordered_by }))
     }
-    /// Go on with it.
+    /// Resume automatic fencing.
     Arm {
         name: "arm",
         path: "/v1/arm",
         journal_template: "arm",
-        ..plain(OrderSubject::Cluster(|OrderArguments { reason, ordered_by: by, .. }| OrderRequest::SetDisarm { disarm_for: Duration(0), reason, ordered_by: by }))
+        ..defaults(OrderSubject::Cluster(|OrderArguments { reason, ordered_by, .. }| OrderRequest::SetDisarm { disarm_for: Duration(0), reason, ordered_by }))
     }
-    /// Stop a workload for good.
+    /// Stop a workload until it is started again.
     Stop {
         name: "workload-stop",
         path: "/v1/workload/stop",
         journal_template: "stop {}",
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by: by, .. }| {
-            OrderRequest::SetDesiredState { workload, should_run: false, reason, ordered_by: by }
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by, .. }| {
+            OrderRequest::SetDesiredState { workload, should_run: false, reason, ordered_by }
         }))
     }
-    /// Let it run again.
+    /// Let a stopped workload run again.
     Start {
         name: "workload-start",
         path: "/v1/workload/start",
         journal_template: "start {}",
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by: by, .. }| {
-            OrderRequest::SetDesiredState { workload, should_run: true, reason, ordered_by: by }
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by, .. }| {
+            OrderRequest::SetDesiredState { workload, should_run: true, reason, ordered_by }
         }))
     }
-    /// Move it to another host. Not through the broker: a move begins on the host that runs the workload.
+    /// Move a workload to another host. Not available through the broker, because a move begins on the host
+    /// that runs the workload.
     Move {
         name: "workload-move",
         path: "/v1/workload/move",
         journal_template: "move {}",
         access: OrderAccess::WebPage,
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { target_host: to, reason, ordered_by: by, .. }| {
-            OrderRequest::Move { workload, target_host: to, reason, ordered_by: by }
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { target_host, reason, ordered_by, .. }| {
+            OrderRequest::Move { workload, target_host, reason, ordered_by }
         }))
     }
-    /// Start a workload with a copy that may lack acknowledged writes. Not through the broker: the operator must read first what is lost.
+    /// Start a workload with a replica that may lack acknowledged writes. Not available through the broker,
+    /// because the operator must first read what will be lost.
     AcceptLoss {
         name: "workload-accept-loss",
         path: "/v1/workload/accept-loss",
         journal_template: "start {} with a replica that may lack acknowledged writes",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by: by, .. }| {
-            OrderRequest::AcceptLoss { workload, generation_nonce: 0, reason, ordered_by: by }
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by, .. }| {
+            OrderRequest::AcceptLoss { workload, generation_nonce: 0, reason, ordered_by }
         }))
     }
-    /// Make the copy of a workload's data on a host anew. Not through the broker: the host of the copy has to carry it out.
+    /// Rebuild the replica of a workload's data on one host. Not available through the broker, because that
+    /// host has to carry it out.
     #[serde(rename = "rebuild_copy")] RebuildReplica {
         name: "copy-rebuild",
         path: "/v1/copy/rebuild",
         journal_template: "rebuild a replica of {}",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { target_host: to, reason, ordered_by: by, .. }| {
-            OrderRequest::RebuildReplica { workload, host: to, reason, ordered_by: by }
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { target_host, reason, ordered_by, .. }| {
+            OrderRequest::RebuildReplica { workload, host: target_host, reason, ordered_by }
         }))
     }
     /// Stop repeating the notifications that were sent so far.
@@ -276,7 +289,7 @@ orders! {
         name: "acknowledge",
         path: "/v1/acknowledge",
         journal_template: "acknowledge the notifications",
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Nothing))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Nothing))
     }
     /// Have a host fall silent and be fenced, as a drill.
     DrillHost {
@@ -284,14 +297,14 @@ orders! {
         path: "/v1/drill/host",
         journal_template: "drill the loss of host {}",
         warning: Some("This drill silences host `{}`, and the cluster powers it off and on again. Its workloads are killed, and start elsewhere."),
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Host))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Host))
     }
     /// Have each link of a host lose its heartbeats in turn, as a drill.
     DrillLink {
         name: "drill-link",
         path: "/v1/drill/link",
         journal_template: "drill the loss of each link of {}",
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Host))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Host))
     }
     /// Kill a workload, as a drill.
     DrillWorkload {
@@ -299,112 +312,115 @@ orders! {
         path: "/v1/drill/workload",
         journal_template: "drill the crash of workload {}",
         warning: Some("This drill kills workload `{}` without a shutdown. The cluster then starts it again."),
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Workload))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Workload))
     }
     /// End the running drill, or dismiss the alarm about the last one.
     DrillStop {
         name: "drill-stop",
         path: "/v1/drill/stop",
         journal_template: "end the drill",
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Nothing))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Nothing))
     }
     /// Begin a plan.
     PlanRun {
         name: "plan-run",
         path: "/v1/plan/run",
         journal_template: "run plan {}",
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Plan))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Plan))
     }
     /// Let a waiting plan go on after its step: the answer is yes, or the step is skipped.
     PlanNext {
         name: "plan-next",
         path: "/v1/plan/next",
         journal_template: "go on with the next step of plan {}",
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Plan))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Plan))
     }
     /// Let a waiting plan repeat its step.
     PlanAgain {
         name: "plan-again",
         path: "/v1/plan/again",
         journal_template: "repeat the step of plan {}",
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Plan))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Plan))
     }
     /// Let a waiting plan take its steps back.
     PlanUndo {
         name: "plan-undo",
         path: "/v1/plan/undo",
         journal_template: "undo plan {}",
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Plan))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Plan))
     }
     /// End a plan where it is.
     PlanStop {
         name: "plan-stop",
         path: "/v1/plan/stop",
         journal_template: "end plan {}",
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Plan))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Plan))
     }
-    /// Tell one agent that a drill is about to lose a host. Not through the broker: a drill tells each member.
+    /// Exempt the fence of a drill's target from the fence budget, on one agent. Not available through the
+    /// broker, because the drill sends it to each member.
     Exempt {
         name: "drill-exempt",
         path: "/v1/drill/exempt",
         journal_template: "do not count a fence of {}",
         access: OrderAccess::Root,
         has_duration: true,
-        ..plain(OrderSubject::Host(|host, OrderArguments { duration: length, reason, ordered_by: by, .. }| OrderRequest::ExemptFromFenceBudget { host, duration: length, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Host(|host, OrderArguments { duration, reason, ordered_by, .. }| OrderRequest::ExemptFromFenceBudget { host, duration, reason, ordered_by }))
     }
-    /// Tell it that the drill is over.
+    /// End that exemption.
     EndExempt {
         name: "drill-exempt-off",
         path: "/v1/drill/exempt-off",
         journal_template: "count fences of {} again",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Host(|host, OrderArguments { reason, ordered_by: by, .. }| OrderRequest::ExemptFromFenceBudget { host, duration: Duration(0), reason, ordered_by: by }))
+        ..defaults(OrderSubject::Host(|host, OrderArguments { reason, ordered_by, .. }| OrderRequest::ExemptFromFenceBudget { host, duration: Duration(0), reason, ordered_by }))
     }
-    /// Kill a workload, which then starts again. Not through the broker: it is the fault of a drill.
+    /// Kill a workload, which then starts again. Only drills use this, so it is not available through the
+    /// broker.
     Kill {
         name: "workload-kill",
         path: "/v1/workload/kill",
         journal_template: "kill {}",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by: by, .. }| OrderRequest::Kill { workload, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by, .. }| OrderRequest::Kill { workload, reason, ordered_by }))
     }
     /// Drain all hosts of a site at once.
     SiteAway {
         name: "site-away",
         path: "/v1/site/away",
         journal_template: "move the workloads away from site {}",
-        ..plain(OrderSubject::Site(|site, OrderArguments { reason, ordered_by: by, .. }| OrderRequest::SetSiteDrain { site, drain: true, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Site(|site, OrderArguments { reason, ordered_by, .. }| OrderRequest::SetSiteDrain { site, drain: true, reason, ordered_by }))
     }
-    /// Let them run workloads again. `palisade site back` then moves the workloads home.
+    /// Let the hosts of a site run workloads again. `palisade site back` then moves the workloads home.
     SiteBack {
         name: "site-back",
         path: "/v1/site/back",
         journal_template: "let site {} run workloads again",
-        ..plain(OrderSubject::Site(|site, OrderArguments { reason, ordered_by: by, .. }| OrderRequest::SetSiteDrain { site, drain: false, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Site(|site, OrderArguments { reason, ordered_by, .. }| OrderRequest::SetSiteDrain { site, drain: false, reason, ordered_by }))
     }
-    /// Restart the database server of one copy. Not through the broker, like the next three: `palisade copy restart` checks each step.
+    /// Restart the database server of one replica. This order and the next three are not available through
+    /// the broker, because they are steps that `palisade replica restart` checks one by one.
     #[serde(rename = "restart_copy")] RestartReplica {
         name: "copy-restart",
         path: "/v1/copy/restart",
         journal_template: "restart the database server of {}",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Workload(|workload, given| ReplicaTask::Restart.into_request(workload, given)))
+        ..defaults(OrderSubject::Workload(|workload, arguments| ReplicaTask::Restart.into_request(workload, arguments)))
     }
-    /// Have it read its configuration files.
+    /// Make the database server of one replica reload its configuration files.
     #[serde(rename = "reload_copy")] ReloadReplica {
         name: "copy-reload",
         path: "/v1/copy/reload",
         journal_template: "reload the database server of {}",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Workload(|workload, given| ReplicaTask::Reload.into_request(workload, given)))
+        ..defaults(OrderSubject::Workload(|workload, arguments| ReplicaTask::Reload.into_request(workload, arguments)))
     }
-    /// Have it write its changed pages, so that it stops quickly.
+    /// Make the database server of one replica write its changed pages, so that it can stop quickly.
     #[serde(rename = "checkpoint_copy")] CheckpointReplica {
         name: "copy-checkpoint",
         path: "/v1/copy/checkpoint",
         journal_template: "make a checkpoint of {}",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Workload(|workload, given| ReplicaTask::Checkpoint.into_request(workload, given)))
+        ..defaults(OrderSubject::Workload(|workload, arguments| ReplicaTask::Checkpoint.into_request(workload, arguments)))
     }
     /// Have the primary go on without a standby that is about to restart.
     #[serde(rename = "release_copy")] ReleaseReplica {
@@ -412,7 +428,7 @@ orders! {
         path: "/v1/copy/release",
         journal_template: "do not wait for the replica of {}",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Workload(|workload, given| ReplicaTask::Release.into_request(workload, given)))
+        ..defaults(OrderSubject::Workload(|workload, arguments| ReplicaTask::Release.into_request(workload, arguments)))
     }
     /// Move a workload, and restart its guest if the live migration fails.
     MoveOrRestart {
@@ -420,24 +436,25 @@ orders! {
         path: "/v1/workload/move-or-restart",
         journal_template: "move {}",
         access: OrderAccess::WebPage,
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { target_host: to, reason, ordered_by: by, .. }| OrderRequest::MoveOrRestart { workload, target_host: to, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { target_host, reason, ordered_by, .. }| OrderRequest::MoveOrRestart { workload, target_host, reason, ordered_by }))
     }
-    /// Have this host stop its workloads before a shutdown. Not through the broker, like the next one: the plan `power-down` tells each host.
+    /// Stop this host's workloads before a shutdown. This order and the next are not available through the
+    /// broker, because the plan `power-down` sends them to each host.
     PowerDown {
         name: "host-power-down",
         path: "/v1/host/power-down",
         journal_template: "stop the workloads of this host before its shutdown",
         access: OrderAccess::Root,
         has_duration: true,
-        ..plain(OrderSubject::Cluster(|OrderArguments { duration: length, reason, ordered_by: by, .. }| OrderRequest::PowerDown { timeout: length, reason, ordered_by: by }))
+        ..defaults(OrderSubject::Cluster(|OrderArguments { duration, reason, ordered_by, .. }| OrderRequest::PowerDown { timeout: duration, reason, ordered_by }))
     }
-    /// Let it run workloads again.
+    /// Cancel the power-down, so that this host runs workloads again.
     EndPowerDown {
         name: "host-power-down-off",
         path: "/v1/host/power-down-off",
         journal_template: "end the power-down of this host",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Cluster(|OrderArguments { reason, ordered_by: by, .. }| OrderRequest::PowerDown { timeout: Duration(0), reason, ordered_by: by }))
+        ..defaults(OrderSubject::Cluster(|OrderArguments { reason, ordered_by, .. }| OrderRequest::PowerDown { timeout: Duration(0), reason, ordered_by }))
     }
     /// Move the workloads of a site to the other one and back, as a drill.
     DrillSite {
@@ -445,7 +462,7 @@ orders! {
         path: "/v1/drill/site",
         journal_template: "drill a switchover from site {}",
         warning: Some("This drill moves the workloads of site `{}` to the other site, and back."),
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Site))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Site))
     }
     /// Cut a site off from the other one, as a drill.
     DrillSiteCut {
@@ -453,7 +470,7 @@ orders! {
         path: "/v1/drill/site-cut",
         journal_template: "drill the loss of the link to site {}",
         warning: Some("This drill cuts site `{}` off. Its workloads are killed, start at the other site, and move back afterwards."),
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Site))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Site))
     }
     /// Send no notification for a time.
     Mute {
@@ -462,30 +479,31 @@ orders! {
         journal_template: "mute the notifications",
         has_duration: true,
         warning: Some("No notification is sent for this time, not even about an outage."),
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Nothing))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Nothing))
     }
-    /// End that early.
+    /// Send notifications again.
     Unmute {
         name: "notify-unmute",
         path: "/v1/notify/unmute",
         journal_template: "send notifications again",
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Nothing))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Nothing))
     }
-    /// Make a backup now. Not through the broker, like the next one: the host that makes the backup has to carry it out.
+    /// Make a backup now. This order and the next are not available through the broker, because the host that
+    /// makes the backup has to carry them out.
     BackUp {
         name: "backup-run",
         path: "/v1/backup/run",
         journal_template: "make the backup {}",
         access: OrderAccess::WebPage,
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Backup))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Backup))
     }
-    /// Prove the newest backup by restoring it.
+    /// Run a restore test of the newest backup.
     Prove {
         name: "backup-prove",
         path: "/v1/backup/prove",
         journal_template: "test the restore of the backup {}",
         access: OrderAccess::WebPage,
-        ..plain(OrderSubject::ForJobsService(SubjectKind::Backup))
+        ..defaults(OrderSubject::ForJobsService(SubjectKind::Backup))
     }
     /// Leave a workload where it is, without checks, restarts or moves.
     Unmanage {
@@ -493,33 +511,34 @@ orders! {
         path: "/v1/workload/unmanage",
         journal_template: "unmanage {}",
         has_duration: true,
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { duration: length, reason, ordered_by: by, .. }| {
-            OrderRequest::SetUnmanaged { workload, duration: Some(length), reason, ordered_by: by }
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { duration, reason, ordered_by, .. }| {
+            OrderRequest::SetUnmanaged { workload, duration: Some(duration), reason, ordered_by }
         }))
     }
-    /// Look after it again.
+    /// Resume checks, restarts and moves of an unmanaged workload.
     Manage {
         name: "workload-manage",
         path: "/v1/workload/manage",
         journal_template: "manage {} again",
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by: by, .. }| {
-            OrderRequest::SetUnmanaged { workload, duration: None, reason, ordered_by: by }
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { reason, ordered_by, .. }| {
+            OrderRequest::SetUnmanaged { workload, duration: None, reason, ordered_by }
         }))
     }
-    /// Declare that the data on one host supersedes all other copies. Not through the broker: the command that replaces the data gives it.
+    /// Declare that the data on one host supersedes all other replicas. Not available through the broker,
+    /// because only the command that replaces the data gives this order.
     NewGeneration {
         name: "copy-new-generation",
         path: "/v1/copy/new-generation",
         journal_template: "begin a new generation of the data of {}",
         access: OrderAccess::Root,
-        ..plain(OrderSubject::Workload(|workload, OrderArguments { target_host: to, reason, ordered_by: by, .. }| {
-            OrderRequest::NewGeneration { workload, host: to, reason, ordered_by: by }
+        ..defaults(OrderSubject::Workload(|workload, OrderArguments { target_host, reason, ordered_by, .. }| {
+            OrderRequest::NewGeneration { workload, host: target_host, reason, ordered_by }
         }))
     }
 }
 
 impl OrderKind {
-    /// Whether it is a [`ReplicaTask`], whose `target_host` is the host of the copy.
+    /// Whether this order is a [`ReplicaTask`], whose `target_host` is the host of the replica.
     #[must_use]
     pub fn is_replica_task(self) -> bool {
         matches!(
@@ -528,7 +547,7 @@ impl OrderKind {
         )
     }
 
-    /// Whether the role `drill` may give it.
+    /// Whether the role `drill` may give this order.
     #[must_use]
     pub fn is_drill(self) -> bool {
         matches!(
@@ -542,17 +561,21 @@ impl OrderKind {
         )
     }
 
-    /// The job that it starts.
+    /// Returns the backup task that this order starts, if any.
     #[must_use]
     pub fn backup_task(self) -> Option<BackupTask> {
-        [(Self::BackUp, BackupTask::Save), (Self::Prove, BackupTask::RestoreTest)]
-            .into_iter()
-            .find_map(|(verb, task)| (verb == self).then_some(task))
+        if self == Self::BackUp {
+            Some(BackupTask::Save)
+        } else if self == Self::Prove {
+            Some(BackupTask::RestoreTest)
+        } else {
+            None
+        }
     }
 
-    /// The orders that can be given from so far away, by their names.
+    /// Returns the orders that can be given by way of `access`, with their names.
     #[must_use]
-    pub fn available_from(reach: OrderAccess) -> Vec<(&'static str, Self)> {
-        Self::ALL.iter().filter(|verb| verb.access >= reach).map(|verb| (verb.name, *verb)).collect()
+    pub fn available_from(access: OrderAccess) -> Vec<(&'static str, Self)> {
+        Self::ALL.iter().filter(|kind| kind.access >= access).map(|kind| (kind.name, *kind)).collect()
     }
 }

@@ -1,7 +1,9 @@
-//! The parts of a workload, which are started in their order on one host, and stopped in reverse.
+//! The parts of a workload, such as a service, a VM or a virtual IP. Parts start in order on one host, and
+//! stop in reverse order.
 //!
-//! One file a kind holds its table, and what people are told of it. A new kind is that file, its driver in `agent/daemon/src/workload`, and
-//! three lines: `mod` here and there, and one in `kinds!`. `raw` takes parts out of the file.
+//! Each kind of part has a module that implements `PartDefinition`, and `raw` extracts the parts from the
+//! file. To add a kind, write its module and its driver in `agent/daemon/src/workload`, and list it in
+//! `kinds!` below.
 
 mod address;
 mod command;
@@ -35,150 +37,153 @@ pub(crate) use raw::{PARTS_KEY, RawPart};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Part {
-    /// How it is started, stopped and asked.
+    /// The kind of part, with its settings.
     pub kind: PartKind,
-    /// How long a start may take; `None`: as long as its unit or agent says.
+    /// How long a start may take. With `None`, the time-out of the systemd unit or resource agent applies.
     pub start_timeout: Option<Duration>,
-    /// How long a graceful stop may take; `None`: as long as its unit or agent says.
+    /// How long a graceful stop may take. With `None`, the time-out of the systemd unit or resource agent
+    /// applies.
     pub stop_timeout: Option<Duration>,
-    /// Whether the file has that time.
+    /// Whether `stop_timeout` is written in the file.
     pub(crate) has_explicit_stop_timeout: bool,
-    /// The check whether this part answers.
+    /// The health check of this part.
     pub check: Option<Probe>,
     /// The only site at which this part exists.
     pub site: Option<String>,
 }
 
-/// How a person hands over a part that runs without the agent.
+/// Tells an administrator how to find and stop an instance of a part that was started without the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandOverInstructions {
     /// A description for people.
     pub description: String,
-    /// The program that tells whether it runs, with its arguments.
+    /// The command that shows whether the part runs.
     pub status_command: Vec<String>,
     /// A line that this program prints if the part runs.
     pub running_output: String,
     /// A file that exists while the part runs, for a program that fails without its daemon.
     pub running_file: Option<String>,
-    /// The shell command that ends it for good.
+    /// The shell command that stops the part permanently.
     pub stop_command: String,
 }
 
-/// A kind of part: how its table is read and checked.
+/// Describes one kind of part: how its table is validated, and which properties it has.
 pub(crate) trait PartDefinition: Sized {
-    /// Its key in `[[workload]]`.
+    /// The kind's key in `[[workload]]`.
     const NAME: &'static str;
-    /// The setting that its table may be shortened to: `systemd = "db.service"`.
+    /// The setting whose value can be written in place of the whole table, as in `systemd = "db.service"`.
     const SHORTHAND_SETTING: Option<&'static str> = None;
-    /// Its table as it stands in the file.
+    /// An example of the table, in TOML.
     const EXAMPLE: &'static str;
     /// A description for the reference of the settings.
     const DESCRIPTION: &'static str;
-    /// How long a start and a stop may take where nothing is written; `None`: as long as the part itself says.
+    /// The default start and stop time-outs. With `None`, the part's own time-out applies.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(30)), Some(Duration::secs(60))];
 
-    /// The table as it is written.
+    /// The table before validation.
     type Raw: DeserializeOwned;
 
-    fn from_raw(raw: &Self::Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError>;
+    fn from_raw(raw: &Self::Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError>;
 
-    /// SAFE-1: what two workloads must not both start.
+    /// SAFE-1: the resources that no other workload may start too.
     fn exclusive_resources(raw: &Self::Raw) -> ExclusiveResources;
 
-    /// Which one it is among others of its kind, for people; empty: nothing tells it from them.
+    /// The name that distinguishes this part from others of its kind in messages. Empty if it has none.
     fn title(&self) -> String {
         String::new()
     }
 
-    /// Whether it may move to another host without an end.
+    /// Whether the part can migrate live to another host.
     fn can_migrate(&self) -> bool {
         false
     }
 
-    /// SAFE-1: whether a host without its storage still does harm with it.
+    /// SAFE-1: whether the part can still do harm on a host that has lost its storage, as a virtual IP can.
     fn is_harmful_without_storage(&self) -> bool {
         false
     }
 
-    /// Whether each host of the workload keeps a copy of its data.
+    /// Whether each host of the workload keeps a replica of the part's data.
     fn is_replicated(&self) -> bool {
         false
     }
 
-    /// `None`: only its own programs know whether it runs.
+    /// Returns `None` if only the part's own programs can tell whether it runs.
     fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         None
     }
 
     fn read(
         table: ValueDeserializer<'_>,
-        source: &ConfigReader<'_>,
+        reader: &ConfigReader<'_>,
     ) -> Result<(Self, ExclusiveResources), ConfigError> {
-        let raw = Self::Raw::deserialize(table).map_err(|error| source.toml_error(&error))?;
-        Ok((Self::from_raw(&raw, source)?, Self::exclusive_resources(&raw)))
+        let raw = Self::Raw::deserialize(table).map_err(|error| reader.toml_error(&error))?;
+        Ok((Self::from_raw(&raw, reader)?, Self::exclusive_resources(&raw)))
     }
 }
 
-type Read =
+type ReadPartFn =
     fn(ValueDeserializer<'_>, &ConfigReader<'_>) -> Result<(PartKind, ExclusiveResources), ConfigError>;
 
-/// A kind as the reader of the file needs it.
+/// An entry of [`KINDS`]: the name, defaults and parser of one kind of part.
 pub(crate) struct PartKindEntry {
     pub(crate) name: &'static str,
     pub(crate) setting: Setting,
     pub(crate) shorthand_setting: Option<&'static str>,
     default_timeouts: [Option<Duration>; 2],
-    read: Read,
+    read: ReadPartFn,
 }
 
+// The first argument is a `$` token, which the nested macro needs for its own variables.
 macro_rules! kinds {
     ($dollar:tt $( $module:ident::$kind:ident, )+) => {
         $( pub use $module::$kind; )+
 
-        /// How a part is started, stopped and asked.
+        /// The kind of a part, with its settings.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum PartKind {
             $( #[doc = concat!("A part of the kind [`", stringify!($kind), "`].")] $kind($kind), )+
         }
 
         impl PartKind {
-            /// Its setting in `[[workload]]`.
+            /// The kind's key in `[[workload]]`.
             #[must_use]
             pub fn name(&self) -> &'static str {
                 match self { $( Self::$kind(_) => $kind::NAME, )+ }
             }
 
-            /// Its kind, and which one it is, for people: `ocf heartbeat:nginx`.
+            /// The kind and the instance name, for messages: `ocf heartbeat:nginx`.
             #[must_use]
             pub fn title(&self) -> String {
                 format!("{} {}", self.name(), self.instance_name()).trim_end().to_owned()
             }
 
-            /// Which one it is among others of its kind: `heartbeat:nginx`.
+            /// The name that distinguishes this part from others of its kind: `heartbeat:nginx`.
             #[must_use]
             pub fn instance_name(&self) -> String {
                 match self { $( Self::$kind(part) => part.title(), )+ }
             }
 
-            /// Whether it may move to another host without an end.
+            /// Whether the part can migrate live to another host.
             #[must_use]
             pub fn can_migrate(&self) -> bool {
                 match self { $( Self::$kind(part) => part.can_migrate(), )+ }
             }
 
-            /// SAFE-1: whether a host without its storage still does harm with it.
+            /// SAFE-1: whether the part can still do harm on a host that has lost its storage, as a virtual
+            /// IP can.
             #[must_use]
             pub fn is_harmful_without_storage(&self) -> bool {
                 match self { $( Self::$kind(part) => part.is_harmful_without_storage(), )+ }
             }
 
-            /// Whether each host of the workload keeps a copy of its data.
+            /// Whether each host of the workload keeps a replica of the part's data.
             #[must_use]
             pub fn is_replicated(&self) -> bool {
                 match self { $( Self::$kind(part) => part.is_replicated(), )+ }
             }
 
-            /// How a person hands it over to the agent, if it can be seen without its own programs.
+            /// Returns `None` if only the part's own programs can tell whether it runs.
             #[must_use]
             pub fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
                 match self { $( Self::$kind(part) => part.hand_over_instructions(), )+ }
@@ -191,13 +196,14 @@ macro_rules! kinds {
                 setting: Setting::new($kind::NAME, "table", "none", $kind::EXAMPLE).with_description($kind::DESCRIPTION),
                 shorthand_setting: $kind::SHORTHAND_SETTING,
                 default_timeouts: $kind::DEFAULT_TIMEOUTS,
-                read: |table, source| {
-                    $kind::read(table, source).map(|(part, starts)| (PartKind::$kind(part), starts))
+                read: |table, reader| {
+                    $kind::read(table, reader).map(|(part, resources)| (PartKind::$kind(part), resources))
                 },
             }, )+
         ];
 
-        /// Does the same with a part, whatever its kind: `with_part!(part.kind(), part => ...)`.
+        /// Evaluates an expression with the settings of a part, whatever its kind:
+        /// `with_part!(&part.kind, settings => ...)`.
         #[macro_export]
         macro_rules! with_part {
             ($dollar of:expr, $dollar part:ident => $dollar then:expr) => {

@@ -1,4 +1,7 @@
-//! `[[plan]]`: a list of steps for work that no single order does. `step` has the kinds of steps, and `shipped` the plans that every cluster has.
+//! Reads the `[[plan]]` tables. A plan is a runbook: a list of steps that the cluster executes, for work that
+//! needs more than one order.
+//!
+//! [`step`] has the kinds of steps, and [`shipped`] the built-in plans of every cluster.
 
 mod shipped;
 mod step;
@@ -20,14 +23,14 @@ pub use step::{PlanStep, ProgramStep};
 pub use update::{UpdateStep, update_plan_name};
 pub use upgrade::UpgradeStep;
 
-/// The most plans in the file (SAFE-12): each host keeps the last run of each.
+/// SAFE-12: the number of plans is limited, because each host stores the last run of each.
 pub(crate) const PLANS_MAX: usize = 64;
-/// The most steps of one of them.
+/// The maximum number of steps in a plan.
 pub(crate) const STEPS_MAX: usize = 100;
 
 /// The shipped plan that shuts the hosts down.
 pub const POWER_DOWN_PLAN: &str = "power-down";
-/// The job that looks whether the plans could run.
+/// The job that checks whether the plans could run.
 pub const CHECK_PLANS_JOB: &str = "check-plans";
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -46,16 +49,16 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Plan {
-    /// Its name in messages and commands.
+    /// The plan's name in messages and commands.
     pub name: String,
-    /// What it is for; may be empty.
+    /// What the plan is for. May be empty.
     pub description: String,
-    /// Never empty.
+    /// The steps, at least one.
     pub steps: Vec<PlanStep>,
 }
 
 impl Plan {
-    /// Whether it asks to which time it restores.
+    /// Whether the plan asks the operator for the point in time to restore.
     #[must_use]
     pub fn asks_restore_time(&self) -> bool {
         self.steps.iter().any(|step| matches!(step, PlanStep::AskRestoreTime(_)))
@@ -63,7 +66,7 @@ impl Plan {
 }
 
 impl Cluster {
-    /// The plans of the file, then the shipped ones that they do not replace.
+    /// Returns the plans in the file, followed by the shipped plans that none of them replaces.
     #[must_use]
     pub fn all_plans(&self) -> Vec<Plan> {
         let is_kept = |shipped: &Plan| self.plans.iter().all(|own| own.name != shipped.name);
@@ -79,7 +82,7 @@ pub(crate) struct RawPlan {
     steps: Spanned<Vec<Spanned<RawStep>>>,
 }
 
-/// The things that steps can name.
+/// The parts of the configuration that steps can refer to.
 pub(crate) struct PlanContext<'a> {
     pub(crate) hosts: &'a [Host],
     pub(crate) workloads: &'a [Workload],
@@ -91,35 +94,34 @@ impl ConfigReader<'_> {
     pub(crate) fn read_plans(
         &self,
         raw: &[Spanned<RawPlan>],
-        named: &PlanContext<'_>,
+        context: &PlanContext<'_>,
     ) -> Result<Vec<Plan>, ConfigError> {
-        if let Some(one) = raw.get(PLANS_MAX) {
+        if let Some(excess) = raw.get(PLANS_MAX) {
             return Err(self.error(
-                one.span(),
+                excess.span(),
                 format!("the file has more than {PLANS_MAX} plans"),
                 "remove a plan",
             ));
         }
         let mut names = SeenValues::new();
-        let plan = |raw: &RawPlan| {
+        let mut plans = Vec::new();
+        for raw in raw.iter().map(Spanned::get_ref) {
             let name = self.read_safe_name(&raw.name, "plan")?;
-            self.check_unique(
-                &mut names,
-                name.clone(),
-                raw.name.span(),
-                &format!("plan `{name}`"),
-                "write another name",
-            )?;
+            let subject = format!("plan `{name}`");
+            self.check_unique(&mut names, name.clone(), raw.name.span(), &subject, "write another name")?;
+
             let steps = raw.steps.get_ref();
             if !(1..=STEPS_MAX).contains(&steps.len()) {
-                let what = format!("plan `{name}` has {} steps", steps.len());
-                return Err(self.error(raw.steps.span(), what, format!("write 1 to {STEPS_MAX} steps")));
+                let message = format!("plan `{name}` has {} steps", steps.len());
+                return Err(self.error(raw.steps.span(), message, format!("write 1 to {STEPS_MAX} steps")));
             }
-            let about =
-                raw.about.as_ref().map(|text| self.read_single_line(text)).transpose()?.unwrap_or_default();
-            let steps = steps.iter().map(|step| self.read_step(step, named)).collect::<Result<_, _>>()?;
-            Ok(Plan { name, description: about, steps })
-        };
-        raw.iter().map(Spanned::get_ref).map(plan).collect()
+            let description = match &raw.about {
+                Some(text) => self.read_single_line(text)?,
+                None => String::new(),
+            };
+            let steps = steps.iter().map(|step| self.read_step(step, context)).collect::<Result<_, _>>()?;
+            plans.push(Plan { name, description, steps });
+        }
+        Ok(plans)
     }
 }

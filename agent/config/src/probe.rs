@@ -1,7 +1,8 @@
-//! Probes: what a host looks at on itself.
+//! Probes: the tests that each host regularly runs on its own health.
 //!
-//! One file a kind holds its settings, and what a sample of it means. A new kind is that file, its look in `agent/daemon/src/health`, and
-//! three lines: `mod` here and there, and one in `kinds!`.
+//! The daemon takes a [`ProbeSample`], and the probe grades it. Each kind of probe has a module that
+//! implements `ProbeDefinition`, with its settings and its grading. To add a kind, write its module and its
+//! driver in `agent/daemon/src/health`, and list it in `kinds!` below.
 
 mod bmc;
 mod capacity;
@@ -39,21 +40,22 @@ use crate::host::Host;
 use crate::sample::{ProbeFinding, ProbeSample, ProbeVerdict};
 use crate::setting::Setting;
 
-/// A kind: its settings, how they are read and checked, and what a sample means.
+/// Describes one kind of probe: its settings, their validation, and the grading of its samples.
 pub(crate) trait ProbeDefinition: Sized {
-    /// As `kind` says it.
+    /// The value of the setting `kind`.
     const NAME: &'static str;
-    /// All values of `kind`, if one file holds several kinds.
+    /// All values of `kind`, if one type implements several kinds.
     const NAMES: &'static [&'static str] = &[Self::NAME];
-    /// Its own settings, beyond those that every probe has.
+    /// The settings of this kind, apart from those that every probe has.
     const SETTINGS: &'static [Setting] = &[];
-    /// Of a kind that can be the `check` of a workload: the setting that is written there beside the kind's name.
+    /// For a kind that can be the `check` of a workload, the setting that gets the value in
+    /// `check = { KIND = VALUE }`.
     const CHECK_SETTING: Option<&'static str> = None;
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError>;
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError>;
 
-    /// Those that every host has unless the file has its own.
-    fn default_probes(_has: &ProbeTargets<'_>) -> Vec<Self> {
+    /// The probes of this kind that every host has, unless the file has its own.
+    fn default_probes(_targets: &ProbeTargets<'_>) -> Vec<Self> {
         Vec::new()
     }
 
@@ -61,7 +63,7 @@ pub(crate) trait ProbeDefinition: Sized {
         Self::NAME
     }
 
-    /// The name of one that every host has.
+    /// The name that this probe has as a default probe.
     fn default_name(&self) -> String {
         self.name().to_owned()
     }
@@ -75,15 +77,16 @@ pub(crate) trait ProbeDefinition: Sized {
         false
     }
 
-    /// The settings that all hosts of the cluster must have alike, in a text that never changes. A new setting may appear only if it is used.
+    /// Encodes the settings on which all hosts must agree. The format must never change, so a new setting may
+    /// appear only when it is used.
     fn digest_text(&self) -> String;
 
-    /// The meaning of a sample, apart from the time that it took.
+    /// Grades a sample, without regard to how long it took.
     fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
         sample.grade()
     }
 
-    /// The storage of the configuration that it looks at.
+    /// The name of the `[[storage]]` that this probe tests.
     fn storage(&self) -> Option<&str> {
         None
     }
@@ -94,10 +97,10 @@ pub(crate) trait ProbeDefinition: Sized {
     }
 }
 
-/// The settings concerned, what is wrong, and the way out.
+/// The names of the settings involved, the error message, and the suggested fix.
 pub(crate) type MisleadingSettings = ([&'static str; 2], String, &'static str);
 
-/// A kind as the reader of the file needs it.
+/// An entry of [`KINDS`]: the names, settings and parser of one kind of probe.
 pub(crate) struct ProbeKindEntry {
     pub(crate) names: &'static [&'static str],
     pub(crate) settings: &'static [Setting],
@@ -106,6 +109,7 @@ pub(crate) struct ProbeKindEntry {
     default_probes: fn(&ProbeTargets<'_>) -> Vec<ProbeKind>,
 }
 
+// The first argument is a `$` token, which the nested macro needs for its own variables.
 macro_rules! kinds {
     ($dollar:tt $( $module:ident::$kind:ident, )+) => {
         $( pub use $module::$kind; )+
@@ -121,12 +125,13 @@ macro_rules! kinds {
                 names: $kind::NAMES,
                 settings: $kind::SETTINGS,
                 check_setting: $kind::CHECK_SETTING,
-                read: |at| $kind::from_raw(at).map(ProbeKind::$kind),
-                default_probes: |has| $kind::default_probes(has).into_iter().map(ProbeKind::$kind).collect(),
+                read: |context| $kind::from_raw(context).map(ProbeKind::$kind),
+                default_probes: |targets| $kind::default_probes(targets).into_iter().map(ProbeKind::$kind).collect(),
             }, )+
         ];
 
-        /// Does the same with a probe's settings for every kind: `with_probe!(probe.kind(), kind => ...)`.
+        /// Evaluates an expression with the settings of a probe, whatever its kind:
+        /// `with_probe!(&probe.kind, settings => ...)`.
         #[macro_export]
         macro_rules! with_probe {
             ($dollar of:expr, $dollar kind:ident => $dollar then:expr) => {
@@ -157,7 +162,7 @@ kinds! { $
 }
 
 impl ProbeKind {
-    /// As the configuration calls it.
+    /// The value of the setting `kind`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         with_probe!(self, kind => kind.name())
@@ -180,13 +185,13 @@ impl ProbeKind {
     }
 }
 
-/// Names a probe on the wire and in memory: the first four bytes of its name's SHA-256. Two names of one configuration never share
-/// one: it would not load.
+/// Identifies a probe in heartbeats and in memory, by the first four bytes of the SHA-256 of its name. A
+/// configuration in which two ids collide is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProbeId(pub u32);
 
 impl ProbeId {
-    /// That of a probe with this name.
+    /// Returns the id of the probe with this name.
     #[must_use]
     pub fn from_name(name: &str) -> Self {
         let hash = Sha256::digest(name.as_bytes());
@@ -194,43 +199,45 @@ impl ProbeId {
     }
 }
 
-/// One thing that is looked at.
+/// A test of a host's health, with its schedule and the reaction to its failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Probe {
-    /// Its permanent name on the wire.
+    /// The id that is derived from `name`.
     pub id: ProbeId,
-    /// It stands in the file, and is none of those that every host has.
+    /// Whether the probe is written in the file, and not one of the default probes.
     pub(super) is_explicit: bool,
-    /// Its name in messages and commands.
+    /// The probe's name in messages and commands.
     pub name: String,
     /// A common name for probes that test the same thing by several addresses.
     pub common_cause: Option<String>,
-    /// By what a failure is told to the other hosts: SAFE-8 takes failures of one cause for failures of one probe.
+    /// The id under which a failure is announced to other hosts. Probes with a common cause share it, so that
+    /// SAFE-8 treats their failures as those of one probe.
     pub announced_id: ProbeId,
-    /// The level that it belongs to.
+    /// The level, which supplies the defaults of `interval` and `on_failure`.
     pub level: ProbeLevel,
     /// The kind of probe, with its settings.
     pub kind: ProbeKind,
     pub(super) hosts: Vec<HostId>,
-    /// How often.
+    /// The time between two samples.
     pub interval: Duration,
-    /// No answer within this is a failure.
+    /// A sample that takes longer than this is a failure.
     pub timeout: Duration,
     /// An answer that takes longer is `Degraded`.
     pub(super) slow_threshold: Option<Duration>,
-    /// So many failures in a row make a verdict.
+    /// How many bad samples in a row make the probe fail.
     pub failure_threshold: u32,
-    /// So many good samples in a row take it back.
+    /// How many good samples in a row make the probe healthy again.
     pub recovery_threshold: u32,
     /// The reaction to a failure.
     pub on_failure: FailurePolicy,
-    /// The policy that goes into the configuration's digest, if the first release had another default: hosts of both releases form one cluster.
+    /// The policy to put into the digest instead of `on_failure`, if the first release had another default.
+    /// This lets hosts of both releases form one cluster.
     pub(super) digest_policy: Option<FailurePolicy>,
 }
 
 impl Probe {
-    /// One of which nothing is written but its kind.
+    /// Creates a probe for all hosts, with the default for every other setting.
     fn with_defaults(
         name: String,
         level: Option<ProbeLevel>,
@@ -238,10 +245,10 @@ impl Probe {
         health: &HealthSettings,
         hosts: &[Host],
     ) -> Self {
-        let (usual_level, reports) = with_probe!(&kind, kind => (kind.level(), kind.is_report_only()));
-        let level = level.unwrap_or(usual_level);
-        let every = level.select(health.intervals);
-        let on_failure = if reports { FailurePolicy::Report } else { level.select(health.on_failure) };
+        let level = level.unwrap_or(with_probe!(&kind, kind => kind.level()));
+        let is_report_only = with_probe!(&kind, kind => kind.is_report_only());
+        let interval = level.select(health.intervals);
+        let on_failure = if is_report_only { FailurePolicy::Report } else { level.select(health.on_failure) };
         let id = ProbeId::from_name(&name);
         Self {
             id,
@@ -252,8 +259,8 @@ impl Probe {
             level,
             kind,
             hosts: hosts.iter().map(|host| host.id).collect(),
-            interval: every,
-            timeout: default_timeout(every),
+            interval,
+            timeout: default_timeout(interval),
             slow_threshold: None,
             failure_threshold: health.failure_threshold,
             recovery_threshold: health.recovery_threshold,
@@ -262,7 +269,8 @@ impl Probe {
         }
     }
 
-    /// Whether other hosts have to know of a failure: it may lead to something, here or at another probe of its cause.
+    /// Whether other hosts must be told of a failure, because this probe or another one with the same cause
+    /// may act on it.
     #[must_use]
     pub fn is_announced(&self) -> bool {
         self.on_failure > FailurePolicy::Report || self.common_cause.is_some()
@@ -274,25 +282,26 @@ impl Probe {
         !matches!(self.kind, ProbeKind::Job(_))
     }
 
-    /// Whether it asks a UPS.
+    /// Whether this probe queries a UPS.
     #[must_use]
     pub fn watches_mains(&self) -> bool {
         matches!(self.kind, ProbeKind::Upsc(_))
     }
 
-    /// Whether this reason of its verdict is that the UPS has no mains.
+    /// Whether `reason`, from a finding of this probe, says that the UPS has lost mains power.
     #[must_use]
-    pub fn is_mains_failure(&self, why: &str) -> bool {
-        self.watches_mains() && upsc::NO_MAINS_REASONS.iter().any(|cause| why.contains(cause))
+    pub fn is_mains_failure(&self, reason: &str) -> bool {
+        self.watches_mains() && upsc::NO_MAINS_REASONS.iter().any(|cause| reason.contains(cause))
     }
 
-    /// Whether it is looked at on `host`.
+    /// Whether this probe runs on `host`.
     #[must_use]
     pub fn runs_on(&self, host: HostId) -> bool {
         self.hosts.contains(&host)
     }
 
-    /// From the first failure to the verdict, at most: every sample up to the last in the row, and the last one's time-out.
+    /// The longest time from the start of a fault until the probe fails: `failure_threshold` intervals, and
+    /// the time-out of the last sample.
     #[must_use]
     pub fn max_time_to_verdict(&self) -> Duration {
         Duration(
@@ -300,7 +309,7 @@ impl Probe {
         )
     }
 
-    /// The storage that it looks at, if it is one of those that workloads name.
+    /// The name of the `[[storage]]` that this probe tests.
     #[must_use]
     pub fn storage(&self) -> Option<&str> {
         self.kind.storage()
@@ -309,23 +318,24 @@ impl Probe {
     /// Grades one sample. A healthy answer that takes longer than `slow` is degraded.
     #[must_use]
     pub fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
-        let found = with_probe!(&self.kind, kind => kind.grade(sample));
+        let finding = with_probe!(&self.kind, kind => kind.grade(sample));
         if let (Some(slow), Some(took_us)) = (self.slow_threshold, sample.took_us())
             && took_us > slow.0.saturating_mul(1000)
-            && found.verdict == ProbeVerdict::Healthy
+            && finding.verdict == ProbeVerdict::Healthy
         {
             return ProbeFinding::degraded(format!("the check took {} ms, more than {slow}", took_us / 1000));
         }
-        found
+        finding
     }
 
-    /// Whether the means to look are lacking, also by the word of a program: to ask again soon would not help.
+    /// Whether the sample shows that the probe cannot run on this host, so that retrying soon would not help.
+    /// A program reports this by the exit status for "unknown".
     #[must_use]
     pub fn is_unavailable(&self, sample: &ProbeSample) -> bool {
-        let by_program = || {
-            matches!(sample, ProbeSample::Exit { .. }) && self.grade(sample).verdict == ProbeVerdict::Unknown
-        };
-        matches!(sample, ProbeSample::NotMeasurable(_)) || by_program()
+        if matches!(sample, ProbeSample::Exit { .. }) {
+            return self.grade(sample).verdict == ProbeVerdict::Unknown;
+        }
+        matches!(sample, ProbeSample::NotMeasurable(_))
     }
 }
 
@@ -345,7 +355,6 @@ impl crate::Cluster {
     }
 }
 
-/// Ten seconds, or what passes until the next look.
-fn default_timeout(every: Duration) -> Duration {
-    every.min(Duration::secs(10))
+fn default_timeout(interval: Duration) -> Duration {
+    interval.min(Duration::secs(10))
 }

@@ -1,4 +1,5 @@
-//! `[reminders]`: how old keys and passwords may become.
+//! Reads `[reminders]`, which sets the ages at which keys and passwords raise an alarm, so that they get
+//! rotated.
 
 use palisade_proto::Duration;
 use serde::Deserialize;
@@ -7,8 +8,8 @@ use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 use crate::setting::{Setting, SettingsTable};
 
-/// A typical age, for hints.
-const AGE: Duration = Duration::secs(365 * 24 * 3600);
+/// A typical age, used as an example in error messages.
+const TYPICAL_AGE: Duration = Duration::secs(365 * 24 * 3600);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[reminders]",
@@ -25,17 +26,17 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SecretAgeReminders {
-    /// Of the keys of the cluster and the witness.
+    /// The maximum age of the keys of the cluster and the witness.
     pub max_key_age: Option<Duration>,
-    /// Of all other secrets.
+    /// The maximum age of all other secrets.
     pub max_password_age: Option<Duration>,
 }
 
 impl SecretAgeReminders {
-    /// The name of the job that looks at the files, if there is anything to look for.
+    /// The name of the job that checks the ages, or `None` if no reminder is set.
     #[must_use]
     pub fn job_name(&self) -> Option<&'static str> {
-        (*self != Self::default()).then_some("old-secrets")
+        if *self == Self::default() { None } else { Some("old-secrets") }
     }
 }
 
@@ -51,9 +52,12 @@ impl ConfigReader<'_> {
         &self,
         raw: &RawSecretAgeReminders,
     ) -> Result<SecretAgeReminders, ConfigError> {
-        let age = |text: &Option<SpannedText>| {
-            text.as_ref().map(|text| self.read_long_duration(text, AGE)).transpose()
+        let read_age = |text: &Option<SpannedText>| {
+            text.as_ref().map(|text| self.read_long_duration(text, TYPICAL_AGE)).transpose()
         };
-        Ok(SecretAgeReminders { max_key_age: age(&raw.keys)?, max_password_age: age(&raw.passwords)? })
+        Ok(SecretAgeReminders {
+            max_key_age: read_age(&raw.keys)?,
+            max_password_age: read_age(&raw.passwords)?,
+        })
     }
 }

@@ -1,21 +1,25 @@
-//! The samples of probes, and the verdict that follows from each.
+//! The raw results of probes, and their grading.
+//!
+//! The daemon measures something and reports a [`ProbeSample`], without judging it. Grading turns the sample
+//! into a [`ProbeFinding`]. This module has the default grading, and some kinds of probe add their own
+//! limits.
 
 use core::fmt;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The state of what a probe looks at. The order is by severity, except for `Unknown`, which has none.
+/// The health of what a probe tests. The variants are ordered by severity, except for `Unknown`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProbeVerdict {
-    /// As it should be.
+    /// Working as expected.
     Healthy,
-    /// It serves, worse than it should.
+    /// Working, but worse than expected.
     Degraded,
-    /// It does not serve.
+    /// Not working.
     Failed,
-    /// Not looked at yet, or it cannot be looked at: neither good nor bad, and nothing is done because of it.
+    /// Not tested yet, or impossible to test. This is neither good nor bad, and triggers no action.
     Unknown,
 }
 
@@ -30,38 +34,38 @@ impl fmt::Display for ProbeVerdict {
     }
 }
 
-/// The grade of one sample, and why in words; empty when it is healthy.
+/// The verdict on one sample, with its reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeFinding {
     /// The verdict.
     pub verdict: ProbeVerdict,
-    /// Why it is not healthy.
+    /// Why the verdict is not `Healthy`. Empty if it is.
     pub reason: String,
 }
 
 impl ProbeFinding {
-    /// All is well.
+    /// Creates a `Healthy` finding.
     #[must_use]
     pub fn healthy() -> Self {
         Self { verdict: ProbeVerdict::Healthy, reason: String::new() }
     }
 
-    /// It serves, but.
-    pub fn degraded(why: impl Into<String>) -> Self {
-        Self { verdict: ProbeVerdict::Degraded, reason: why.into() }
+    /// Creates a `Degraded` finding.
+    pub fn degraded(reason: impl Into<String>) -> Self {
+        Self { verdict: ProbeVerdict::Degraded, reason: reason.into() }
     }
 
-    /// It does not serve.
-    pub fn failed(why: impl Into<String>) -> Self {
-        Self { verdict: ProbeVerdict::Failed, reason: why.into() }
+    /// Creates a `Failed` finding.
+    pub fn failed(reason: impl Into<String>) -> Self {
+        Self { verdict: ProbeVerdict::Failed, reason: reason.into() }
     }
 
-    /// It cannot be told.
-    pub fn unknown(why: impl Into<String>) -> Self {
-        Self { verdict: ProbeVerdict::Unknown, reason: why.into() }
+    /// Creates an `Unknown` finding.
+    pub fn unknown(reason: impl Into<String>) -> Self {
+        Self { verdict: ProbeVerdict::Unknown, reason: reason.into() }
     }
 
-    /// As bad as the worst of what was found.
+    /// Combines the reasons for failure and for degradation into one finding with the worst verdict.
     #[must_use]
     pub fn worst(mut failed: Vec<String>, degraded: Vec<String>) -> Self {
         if failed.is_empty() {
@@ -72,30 +76,31 @@ impl ProbeFinding {
     }
 }
 
-/// One look at one thing. Times are in microseconds.
+/// The result of running a probe once.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ProbeSample {
     /// A connection was accepted, or an echo came back.
     Answered {
-        /// From the request to the answer.
+        /// The time from the request to the answer.
         took_us: u64,
     },
     /// An HTTP response.
     Http {
-        /// Its status code (RFC 9110, 15).
+        /// The status code (RFC 9110, section 15).
         status: u16,
-        /// From the request to its head.
+        /// The time from the request to the head of the response.
         took_us: u64,
     },
-    /// A definite no: refused, unreachable, an error of the disk, no echo within the time.
+    /// A definite failure, such as a refused connection, an unreachable address, a disk error or a missing
+    /// echo.
     Refused(String),
     /// A program ended.
     Exit {
-        /// Its exit status; `None`: a signal killed it.
+        /// The exit status, or `None` if a signal killed the program.
         code: Option<i32>,
-        /// How long it ran.
+        /// How long the program ran.
         took_us: u64,
-        /// The first line of what it said.
+        /// The first line of the program's output.
         first_line: String,
     },
     /// A systemd unit's `ActiveState`.
@@ -103,20 +108,20 @@ pub enum ProbeSample {
         /// `active`, `failed`, `inactive`, ...
         state: String,
     },
-    /// So many processes have the name.
+    /// The number of processes with the configured name.
     ProcessCount(u32),
     /// A small file was written and synced.
     FileWritten {
-        /// Both together.
+        /// The time for the write and the sync together.
         took_us: u64,
     },
     /// How full the host is.
     Capacity(CapacitySample),
-    /// The kernel's own word on its clock (`adjtimex(2)`).
+    /// The state of the clock according to the kernel (`adjtimex(2)`).
     Clock {
-        /// Whether something disciplines it.
+        /// Whether a time service disciplines the clock.
         synchronised: bool,
-        /// The most that it may be off.
+        /// The maximum error of the clock.
         max_error_us: u64,
     },
     /// What the host's own checks have found at its BMC.
@@ -127,17 +132,17 @@ pub enum ProbeSample {
     GuestJobs(Vec<ProbeSample>),
     /// The answer of the engine to a question about the cluster.
     Cluster(ProbeFinding),
-    /// The look itself has not come back; no second one was begun.
+    /// The previous sample has not finished, so no new one was started.
     Hung {
-        /// For so long.
+        /// How long the previous sample has been running.
         duration_ms: u64,
     },
-    /// It could not be looked at: a missing tool, a permission, a thread that could not start.
+    /// The probe could not run, for example because a tool or a permission is missing.
     NotMeasurable(String),
 }
 
 impl ProbeSample {
-    /// How long what was asked took to answer, in µs.
+    /// Returns the response time in microseconds, if the sample has one.
     #[must_use]
     pub fn took_us(&self) -> Option<u64> {
         let (Self::Answered { took_us }
@@ -150,20 +155,22 @@ impl ProbeSample {
         Some(*took_us)
     }
 
-    /// The states of jobs that it has.
+    /// Returns the job statuses in this sample.
     pub fn jobs(&self) -> impl Iterator<Item = &crate::job::JobStatus> {
-        let all = if let Self::GuestJobs(all) = self { all } else { std::slice::from_ref(self) };
-        all.iter().filter_map(|one| if let Self::Job(sample) = one { Some(&*sample.status) } else { None })
+        let samples = if let Self::GuestJobs(samples) = self { samples } else { std::slice::from_ref(self) };
+        samples
+            .iter()
+            .filter_map(|sample| if let Self::Job(job) = sample { Some(&*job.status) } else { None })
     }
 
-    /// The verdict without the limits and words that some kinds of probe add.
+    /// The default grading, without the limits and messages that some kinds of probe add.
     pub(crate) fn grade(&self) -> ProbeFinding {
         match self {
-            Self::Refused(why) => ProbeFinding::failed(why),
-            Self::NotMeasurable(why) => ProbeFinding::unknown(why),
-            // A host that waits for this answer would wait for ever, so it counts as a failure.
-            Self::Hung { duration_ms: for_ms } => {
-                ProbeFinding::failed(format!("the check has not finished after {for_ms} ms"))
+            Self::Refused(reason) => ProbeFinding::failed(reason),
+            Self::NotMeasurable(reason) => ProbeFinding::unknown(reason),
+            // The sample may never finish, so waiting for its verdict could hide a failure forever.
+            Self::Hung { duration_ms } => {
+                ProbeFinding::failed(format!("the check has not finished after {duration_ms} ms"))
             }
             Self::Answered { .. } | Self::FileWritten { .. } => ProbeFinding::healthy(),
             Self::Http { status: 200..=299, .. } => ProbeFinding::healthy(),
@@ -172,8 +179,8 @@ impl ProbeSample {
             }
             Self::ProcessCount(0) => ProbeFinding::failed("the process is not running"),
             Self::ProcessCount(_) => ProbeFinding::healthy(),
-            Self::UnitState { state } => unit(state),
-            Self::Exit { code, first_line: said, .. } => exit(*code, said),
+            Self::UnitState { state } => grade_unit_state(state),
+            Self::Exit { code, first_line, .. } => grade_exit_status(*code, first_line),
             Self::Cluster(finding) | Self::Bmc(finding) => finding.clone(),
             Self::Capacity(_) | Self::Clock { .. } | Self::Job(_) | Self::GuestJobs(_) => {
                 ProbeFinding::unknown("the agent got the result of another kind of probe")
@@ -182,8 +189,8 @@ impl ProbeSample {
     }
 }
 
-/// `ActiveState` of org.freedesktop.systemd1(5).
-fn unit(state: &str) -> ProbeFinding {
+/// Grades the `ActiveState` of a unit (see org.freedesktop.systemd1(5)).
+fn grade_unit_state(state: &str) -> ProbeFinding {
     match state {
         "active" | "reloading" | "refreshing" => ProbeFinding::healthy(),
         "activating" | "deactivating" | "maintenance" => {
@@ -194,26 +201,27 @@ fn unit(state: &str) -> ProbeFinding {
     }
 }
 
-/// The exit statuses of monitoring plug-ins: 0 OK, 1 warning, 2 critical, 3 unknown.
-fn exit(code: Option<i32>, said: &str) -> ProbeFinding {
-    let words = |what: &str| if said.is_empty() { what.to_owned() } else { said.to_owned() };
+/// Grades an exit status as monitoring plug-ins define it: 0 OK, 1 warning, 2 critical, 3 unknown.
+fn grade_exit_status(code: Option<i32>, first_line: &str) -> ProbeFinding {
+    let reason_or =
+        |fallback: &str| if first_line.is_empty() { fallback.to_owned() } else { first_line.to_owned() };
     match code {
         Some(0) => ProbeFinding::healthy(),
-        Some(1) => ProbeFinding::degraded(words("the program ended with exit status 1")),
-        Some(3) => ProbeFinding::unknown(words("the program ended with exit status 3")),
-        Some(code) => ProbeFinding::failed(words(&format!("the program ended with exit status {code}"))),
-        None => ProbeFinding::failed(words("a signal killed the program")),
+        Some(1) => ProbeFinding::degraded(reason_or("the program ended with exit status 1")),
+        Some(3) => ProbeFinding::unknown(reason_or("the program ended with exit status 3")),
+        Some(code) => ProbeFinding::failed(reason_or(&format!("the program ended with exit status {code}"))),
+        None => ProbeFinding::failed(reason_or("a signal killed the program")),
     }
 }
 
-/// Names a number that is measured again and again, such as `memory used`.
+/// The name of a value that is measured regularly, such as `memory`.
 pub type MetricName = String;
 
 /// The metric of [`CapacitySample::corrected_memory_errors`].
 pub const MEMORY_ERRORS_METRIC: &str = "corrected memory errors";
 
-/// Whether a thermometer in a running server can really measure this many °C. One that is broken or disconnected reports an end of its
-/// range, such as -128, 127 or 255.
+/// Whether a sensor in a running server can really measure this temperature. A broken or disconnected sensor
+/// reports an end of its range, such as -128, 127 or 255.
 #[must_use]
 pub fn is_plausible_temperature(celsius: f64) -> bool {
     celsius > -55.0 && celsius < 150.0 && !(127.0..=128.0).contains(&celsius)
@@ -226,8 +234,8 @@ pub struct CapacitySample {
     pub load_permille: Option<u32>,
     /// Memory that is not available, in 1/1000 of all.
     pub memory_permille: Option<u32>,
-    /// Share of time in which some task waited for a processor, memory or a disk: the pressure stall information's `some avg60`,
-    /// in 1/1000, by `cpu`, `memory` and `io`.
+    /// Share of time in which some task waited for a processor, memory or a disk: the pressure stall
+    /// information's `some avg60`, in 1/1000, by `cpu`, `memory` and `io`.
     pub pressure_permille: BTreeMap<String, u32>,
     /// Space that is taken, in 1/1000, by where the file system is mounted.
     pub disk_permille: BTreeMap<String, u32>,
@@ -238,35 +246,35 @@ pub struct CapacitySample {
 }
 
 impl CapacitySample {
-    /// Every number in it, by its name.
+    /// Returns every measured value with its name.
     pub fn metrics(&self) -> impl Iterator<Item = (MetricName, f64)> {
         let percent = |permille: u32| f64::from(permille) / 10.0;
         let load = self.load_permille.map(|load| ("load".to_owned(), percent(load)));
         let memory = self.memory_permille.map(|memory| ("memory".to_owned(), percent(memory)));
-        let named = move |kind: &'static str, values: &BTreeMap<String, u32>| {
+        let percentages = move |kind: &'static str, values: &BTreeMap<String, u32>| {
             values.iter().map(|(name, value)| (format!("{kind} {name}"), percent(*value))).collect::<Vec<_>>()
         };
         // The cast is exact below 2^53 m°C.
-        let degrees = |(name, (now, _)): (&String, &(i64, Option<i64>))| {
-            (format!("temperature {name}"), *now as f64 / 1000.0)
+        let degrees = |(name, (millicelsius, _)): (&String, &(i64, Option<i64>))| {
+            (format!("temperature {name}"), *millicelsius as f64 / 1000.0)
         };
         let temperatures: Vec<_> = self.temperature_millicelsius.iter().map(degrees).collect();
         let errors =
             self.corrected_memory_errors.map(|errors| (MEMORY_ERRORS_METRIC.to_owned(), errors as f64));
         load.into_iter()
             .chain(memory)
-            .chain(named("pressure", &self.pressure_permille))
-            .chain(named("disk", &self.disk_permille))
+            .chain(percentages("pressure", &self.pressure_permille))
+            .chain(percentages("disk", &self.disk_permille))
             .chain(temperatures)
             .chain(errors)
     }
 }
 
-/// What the files of a job say.
+/// The state of a job, as read from its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobSample {
     /// Whether `palisade-jobs` runs, which starts the jobs.
     pub has_scheduler: bool,
-    /// Its last run, and the one that is under way.
+    /// The job's last run, and its current one.
     pub status: Box<crate::job::JobStatus>,
 }

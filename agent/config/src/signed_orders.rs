@@ -1,4 +1,4 @@
-//! `[orders]`: whether signed orders are accepted.
+//! Reads `[orders]`, which enables signed commands, and lists those that two operators must sign.
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -6,7 +6,7 @@ use toml::Spanned;
 use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 use crate::operator::Operator;
-use crate::order::OrderKind;
+use crate::order::{OrderAccess, OrderKind};
 use crate::setting::{Setting, SettingsTable};
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
@@ -16,17 +16,17 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         .with_description("commands that two operators must sign")],
 );
 
-/// That signed orders are accepted, and how.
+/// The settings for signed commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SignedOrderSettings {
     two_operators: Vec<OrderKind>,
 }
 
 impl SignedOrderSettings {
-    /// How many operators have to sign such an order.
+    /// Returns how many operators must sign an order of this kind.
     #[must_use]
-    pub fn required_signatures(&self, verb: OrderKind) -> usize {
-        if self.two_operators.contains(&verb) { 2 } else { 1 }
+    pub fn required_signatures(&self, kind: OrderKind) -> usize {
+        if self.two_operators.contains(&kind) { 2 } else { 1 }
     }
 }
 
@@ -45,24 +45,26 @@ impl ConfigReader<'_> {
         operators: &[Operator],
     ) -> Result<SignedOrderSettings, ConfigError> {
         if !has_telemetry {
-            let what = "[orders] needs [telemetry], which is missing";
-            return Err(self.error(raw.span(), what, "add [telemetry], or remove [orders]"));
+            let message = "[orders] needs [telemetry], which is missing";
+            return Err(self.error(raw.span(), message, "add [telemetry], or remove [orders]"));
         }
         if operators.is_empty() {
-            let what = "[orders] needs an [[operator]], which is missing";
-            return Err(self.error(raw.span(), what, "add an [[operator]], or remove [orders]"));
+            let message = "[orders] needs an [[operator]], which is missing";
+            return Err(self.error(raw.span(), message, "add an [[operator]], or remove [orders]"));
         }
-        let (two, known) = (
-            raw.get_ref().two_operators.iter(),
-            OrderKind::available_from(crate::order::OrderAccess::WebPage),
-        );
-        let two_operators =
-            two.map(|name| self.read_choice(name, "command", &known)).collect::<Result<_, _>>()?;
+
+        let commands = OrderKind::available_from(OrderAccess::WebPage);
+        let two_operators = raw
+            .get_ref()
+            .two_operators
+            .iter()
+            .map(|name| self.read_choice(name, "command", &commands))
+            .collect::<Result<_, _>>()?;
         if let (Some(first), [only]) = (raw.get_ref().two_operators.first(), operators) {
-            let what = format!("`two_operators` needs two operators, but `{}` is the only one", only.name);
+            let message = format!("`two_operators` needs two operators, but `{}` is the only one", only.name);
             return Err(self.error(
                 first.span(),
-                what,
+                message,
                 "add another [[operator]], or remove `two_operators`",
             ));
         }

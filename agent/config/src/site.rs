@@ -1,4 +1,7 @@
-//! Sites: the two places at which the hosts of one cluster may stand (PROTOCOL, "Sites").
+//! Sites: the two locations over which the hosts of a cluster can be spread (PROTOCOL, "Sites").
+//!
+//! Sites have no table of their own, but follow from the `site` of each host. They change how votes are
+//! counted, which hosts can reach a fence device, and which parts of a workload exist on a host.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,20 +24,25 @@ use crate::workload::Workload;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Site {
-    /// Its name in messages and commands.
+    /// The site's name in messages and commands.
     pub name: String,
-    /// Its hosts: one bit for each host id.
+    /// The site's hosts, with one bit for each host id.
     pub host_mask: u32,
-    /// Whether it goes on if only the link between the sites breaks, and both sites can run the data.
+    /// Whether this site keeps running if only the link between the sites fails, and both sites have the
+    /// data.
     pub is_preferred: bool,
 }
 
 impl Site {
-    /// Whether this host stands there.
+    /// Whether `host` is at this site.
     #[must_use]
     pub fn contains(&self, host: HostId) -> bool {
-        self.host_mask >> host.number() & 1 == 1
+        mask_contains(self.host_mask, host)
     }
+}
+
+fn mask_contains(host_mask: u32, host: HostId) -> bool {
+    host_mask >> host.number() & 1 == 1
 }
 
 /// The hosts of each site, one bit for each host id. Without sites, no bit is set.
@@ -42,28 +50,34 @@ impl Site {
 pub struct SiteLayout([u32; 2]);
 
 impl SiteLayout {
-    /// How many votes are a quorum if these hosts are the voters.
+    /// Returns the number of votes that make a quorum among `voters`.
     pub fn votes_needed(self, voters: impl IntoIterator<Item = HostId>) -> QuorumThreshold {
-        let Self([one, other]) = self;
-        let (mut at_one, mut at_other, mut unknown) = (0, 0, 0);
+        let Self([first_site, second_site]) = self;
+        let mut at_first_site = 0;
+        let mut at_second_site = 0;
+        let mut without_site = 0;
         for host in voters {
-            match () {
-                () if one >> host.number() & 1 == 1 => at_one += 1,
-                () if other >> host.number() & 1 == 1 => at_other += 1,
-                () => unknown += 1,
+            if mask_contains(first_site, host) {
+                at_first_site += 1;
+            } else if mask_contains(second_site, host) {
+                at_second_site += 1;
+            } else {
+                without_site += 1;
             }
         }
-        if one == 0 {
-            QuorumThreshold::for_hosts(unknown)
+        if first_site == 0 {
+            QuorumThreshold::for_hosts(without_site)
         } else {
-            QuorumThreshold::for_sites([at_one, at_other], unknown)
+            QuorumThreshold::for_sites([at_first_site, at_second_site], without_site)
         }
     }
 
-    /// Whether the two count the hosts that both have in different ways.
+    /// Whether the layouts count votes differently: only one has sites, or they put some host at different
+    /// sites.
     #[must_use]
     pub fn differs_from(self, other: Self) -> bool {
-        let (Self([first, second]), Self([other_first, other_second])) = (self, other);
+        let Self([first, second]) = self;
+        let Self([other_first, other_second]) = other;
         (first == 0) != (other_first == 0) || first & other_second != 0 || second & other_first != 0
     }
 }
@@ -71,16 +85,17 @@ impl SiteLayout {
 /// Why the witness would be lost together with a site.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WitnessSharedFate {
-    /// Its broker runs on this host of the site.
+    /// The witness's broker runs on this host of the site.
     BrokerOnHost(String),
-    /// Its broker has the address of this workload, which runs only while the cluster has a quorum.
+    /// The broker has the address of this workload, which runs only while the cluster has a quorum.
     BrokerInWorkload(String),
-    /// Its broker is in a network of the site that the other site does not have. It may still stand elsewhere.
+    /// The broker is in a subnet that only this site uses. This is only a hint, since a subnet can span
+    /// locations.
     BrokerInSiteNetwork(IpAddr),
 }
 
-/// Whether two addresses are in one network of the usual size.
-fn are_near(one: IpAddr, other: IpAddr) -> bool {
+/// Whether two addresses are in the same /24 network, or the same /64 network for IPv6.
+fn are_in_same_subnet(one: IpAddr, other: IpAddr) -> bool {
     match (one, other) {
         (IpAddr::V4(one), IpAddr::V4(other)) => one.to_bits() >> 8 == other.to_bits() >> 8,
         (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() >> 64 == other.to_bits() >> 64,
@@ -89,39 +104,43 @@ fn are_near(one: IpAddr, other: IpAddr) -> bool {
 }
 
 impl Cluster {
-    /// Whether the witness depends on this site, as far as the addresses show. `broker` are the addresses of its broker.
+    /// Returns why the witness would be lost together with `site`, as far as addresses can show that.
     #[must_use]
-    pub fn witness_shares_fate(&self, site: &Site, broker: &[IpAddr]) -> Option<WitnessSharedFate> {
-        let place = &self.witness.as_ref()?.broker.host;
-        let has = |host: &&Host| {
-            is_host_address(host, place) || host.link_addresses.iter().any(|link| broker.contains(&link.ip()))
+    pub fn witness_shares_fate(&self, site: &Site, broker_addresses: &[IpAddr]) -> Option<WitnessSharedFate> {
+        let broker_name = &self.witness.as_ref()?.broker.host;
+        let runs_broker = |host: &&Host| {
+            is_host_address(host, broker_name)
+                || host.link_addresses.iter().any(|link| broker_addresses.contains(&link.ip()))
         };
-        if let Some(host) = self.hosts_at(site).find(has) {
+        if let Some(host) = self.hosts_at(site).find(runs_broker) {
             return Some(WitnessSharedFate::BrokerOnHost(host.name.clone()));
         }
-        let serves =
-            |workload: &&Workload| workload.addresses_at_all_sites().any(|(ip, _)| broker.contains(&ip));
-        if let Some(workload) = self.workloads.iter().find(serves) {
+
+        let has_broker_address = |workload: &&Workload| {
+            workload.addresses_at_all_sites().any(|(ip, _)| broker_addresses.contains(&ip))
+        };
+        if let Some(workload) = self.workloads.iter().find(has_broker_address) {
             return Some(WitnessSharedFate::BrokerInWorkload(workload.name.clone()));
         }
-        let is_near = |address: IpAddr, is_there: bool| {
-            let hosts = self.hosts.iter().filter(|host| site.contains(host.id) == is_there);
-            hosts.flat_map(|host| &host.link_addresses).any(|link| are_near(link.ip(), address))
-        };
-        broker
-            .iter()
-            .find(|address| is_near(**address, true) && !is_near(**address, false))
-            .copied()
-            .map(WitnessSharedFate::BrokerInSiteNetwork)
+
+        for &address in broker_addresses {
+            let shares_subnet =
+                |host: &Host| host.link_addresses.iter().any(|link| are_in_same_subnet(link.ip(), address));
+            let mut other_hosts = self.hosts.iter().filter(|host| !site.contains(host.id));
+            if self.hosts_at(site).any(shares_subnet) && !other_hosts.any(shares_subnet) {
+                return Some(WitnessSharedFate::BrokerInSiteNetwork(address));
+            }
+        }
+        None
     }
 
-    /// The site of a host. `None`: the cluster has no sites, or no such host.
+    /// Returns the site of `host`, or `None` if the cluster has no sites or no such host.
     #[must_use]
     pub fn site_of(&self, host: HostId) -> Option<&Site> {
         self.sites.iter().find(|site| site.contains(host))
     }
 
-    /// The site at which this host does not stand.
+    /// Returns the site that `host` is not at.
     #[must_use]
     pub fn other_site(&self, host: HostId) -> Option<&Site> {
         self.sites.iter().find(|site| !site.contains(host))
@@ -144,7 +163,7 @@ impl Cluster {
         self.site_of(*workload.hosts.first()?)
     }
 
-    /// Whether the link between the sites lies between two hosts.
+    /// Whether two hosts are at different sites.
     #[must_use]
     pub fn are_at_different_sites(&self, one: HostId, other: HostId) -> bool {
         self.site_of(one).is_some_and(|site| !site.contains(other))
@@ -163,29 +182,31 @@ impl Cluster {
             || self.can_reach_power_devices(from, device.target_host)
     }
 
-    /// How many votes are a quorum if these hosts are the voters.
+    /// Returns the number of votes that make a quorum among `voters`.
     pub fn votes_needed(&self, voters: impl IntoIterator<Item = HostId>) -> QuorumThreshold {
         self.site_layout().votes_needed(voters)
     }
 
-    /// Which hosts stand together.
+    /// Returns which hosts are at which site.
     #[must_use]
     pub fn site_layout(&self) -> SiteLayout {
-        SiteLayout([0, 1].map(|at| self.sites.get(at).map_or(0, |site| site.host_mask)))
+        SiteLayout([0, 1].map(|index| self.sites.get(index).map_or(0, |site| site.host_mask)))
     }
 
-    /// The configuration as one host uses it: its workloads have only the parts that exist at its site. The digest is the same.
+    /// Returns the configuration as `host` uses it, in which workloads have only the parts that exist at its
+    /// site. The digest does not change.
     #[must_use]
     pub fn with_parts_at_site_of(self: &Arc<Self>, host: HostId) -> Arc<Self> {
         let Some(site) = self.site_of(host) else { return Arc::clone(self) };
-        let mut here = Self::clone(self);
-        for workload in &mut here.workloads {
+        let mut local = Self::clone(self);
+        for workload in &mut local.workloads {
             workload.retain_parts_at(&site.name);
         }
-        Arc::new(here)
+        Arc::new(local)
     }
 
-    /// Why a copy of this workload's data is older than its `max_loss` by the time that watchdogs prove a site dead.
+    /// Warns if a replica of this workload would be older than `max_loss` by the time that watchdogs prove a
+    /// lost site off, so that no automatic failover could happen.
     #[must_use]
     pub fn max_loss_warning(&self, workload: &Workload) -> Option<String> {
         let timing = &self.timing;
@@ -194,24 +215,27 @@ impl Cluster {
             timing.clock_drift.add_margin(timing.watchdog_grace()),
             timing.suspect_after,
         ];
-        let bound = times.iter().fold(0_u64, |sum, time| sum.saturating_add(time.0));
-        let lags = workload.replicates_async
+        let time_to_proof = times.iter().fold(0_u64, |sum, time| sum.saturating_add(time.0));
+        let replicas_lag = workload.replicates_async
             || workload.parts.iter().any(|part| matches!(part.kind, PartKind::CustomReplica(_)));
-        let is_spread = workload
+        let spans_sites = workload
             .hosts
             .iter()
-            .any(|one| workload.hosts.iter().any(|other| self.are_at_different_sites(*one, *other)));
-        (lags && is_spread && (1..=bound).contains(&workload.max_data_loss.0)).then(|| {
-            format!(
-                "`max_loss` counts until the hosts of a lost site are confirmed off, which takes their watchdogs {} s. Make it longer than that",
-                bound.div_ceil(1000)
-            )
-        })
+            .any(|host| workload.hosts.iter().any(|other| self.are_at_different_sites(*host, *other)));
+        let is_too_short = (1..=time_to_proof).contains(&workload.max_data_loss.0);
+        if !(replicas_lag && spans_sites && is_too_short) {
+            return None;
+        }
+        Some(format!(
+            "`max_loss` counts until the hosts of a lost site are confirmed off, which takes their watchdogs {} s. Make it longer than that",
+            time_to_proof.div_ceil(1000)
+        ))
     }
 }
 
 impl CanonicalHasher {
-    /// Adds the sites. Without them it adds nothing, so that hosts of a version without them agree.
+    /// Writes the sites. A cluster without sites gets nothing, so that its digest matches that of older
+    /// versions.
     pub(crate) fn write_sites(&mut self, cluster: &Cluster) {
         if cluster.sites.is_empty() {
             return;
@@ -227,10 +251,10 @@ impl CanonicalHasher {
 }
 
 impl ConfigReader<'_> {
-    /// No site or two, by their names.
+    /// Returns either no sites or two, sorted by name.
     pub(crate) fn read_sites(&self, raw: &RawConfigFile, hosts: &[Host]) -> Result<Vec<Site>, ConfigError> {
-        let written = || raw.host.iter().map(Spanned::get_ref);
-        let Some(first) = written().find_map(|host| host.site.as_ref()) else {
+        let raw_hosts = || raw.host.iter().map(Spanned::get_ref);
+        let Some(first) = raw_hosts().find_map(|host| host.site.as_ref()) else {
             self.require_sites("preferred_site", raw.cluster.preferred_site.as_ref(), &[])?;
             self.require_sites(
                 "power_from",
@@ -239,11 +263,11 @@ impl ConfigReader<'_> {
             )?;
             return Ok(Vec::new());
         };
-        let mut names = self.site_names(written())?;
+        let mut names = self.read_site_names(raw_hosts())?;
         if names.len() < 2 {
-            let what = format!("all hosts are at the site `{}`", first.get_ref());
+            let message = format!("all hosts are at the site `{}`", first.get_ref());
             let help = "add the hosts of the second site, or remove `site` from all hosts";
-            return Err(self.error(first.span(), what, help));
+            return Err(self.error(first.span(), message, help));
         }
         if raw.witness.is_none() {
             let help = "add a [witness] at a third place. Without it, no site can tell whether the other site is lost or only the link";
@@ -254,31 +278,35 @@ impl ConfigReader<'_> {
         let preferred =
             preferred.map(|text| self.resolve_name(text, "site", &names, |name| name)).transpose()?;
         let site = |name: &String| {
-            let there = hosts.iter().filter(|host| host.site.as_ref() == Some(name));
-            let hosts = there.fold(0, |bits, host| bits | 1 << host.id.number());
-            Site { name: name.clone(), host_mask: hosts, is_preferred: preferred == Some(name) }
+            let site_hosts = hosts.iter().filter(|host| host.site.as_ref() == Some(name));
+            let host_mask = site_hosts.fold(0, |bits, host| bits | 1 << host.id.number());
+            Site { name: name.clone(), host_mask, is_preferred: preferred == Some(name) }
         };
         Ok(names.iter().map(site).collect())
     }
 
-    fn site_names<'r>(&self, hosts: impl Iterator<Item = &'r RawHost>) -> Result<Vec<String>, ConfigError> {
+    fn read_site_names<'r>(
+        &self,
+        hosts: impl Iterator<Item = &'r RawHost>,
+    ) -> Result<Vec<String>, ConfigError> {
         let mut names: Vec<String> = Vec::new();
         for host in hosts {
             let Some(site) = &host.site else {
-                let what = format!("host `{}` has no `site`, but other hosts have one", host.name.get_ref());
-                return Err(self.error(host.name.span(), what, "write `site` for all hosts, or for none"));
+                let message =
+                    format!("host `{}` has no `site`, but other hosts have one", host.name.get_ref());
+                return Err(self.error(host.name.span(), message, "write `site` for all hosts, or for none"));
             };
             let name = site.get_ref();
             if let Some(other) = names.iter().find(|other| *other != name && other.eq_ignore_ascii_case(name))
             {
-                let what = format!("the sites `{other}` and `{name}` differ only in upper and lower case");
-                return Err(self.error(site.span(), what, format!("write site = \"{other}\"")));
+                let message = format!("the sites `{other}` and `{name}` differ only in upper and lower case");
+                return Err(self.error(site.span(), message, format!("write site = \"{other}\"")));
             }
             if let [one, other] = names.as_slice()
                 && !names.contains(name)
             {
-                let what = format!("`{name}` would be a third site, but a cluster has at most two");
-                return Err(self.error(site.span(), what, format!("write \"{one}\" or \"{other}\"")));
+                let message = format!("`{name}` would be a third site, but a cluster has at most two");
+                return Err(self.error(site.span(), message, format!("write \"{one}\" or \"{other}\"")));
             }
             if !names.contains(name) {
                 names.push(name.clone());
@@ -287,20 +315,24 @@ impl ConfigReader<'_> {
         Ok(names)
     }
 
-    /// Refuses a setting that would have no effect.
+    /// Rejects the setting `name` if it is present although the cluster has no sites.
     pub(crate) fn require_sites(
         &self,
         name: &str,
         text: Option<&SpannedText>,
         sites: &[Site],
     ) -> Result<(), ConfigError> {
-        match text.filter(|_| sites.is_empty()) {
-            Some(text) => {
-                let help = format!("write `site` for each [[host]], or remove `{name}`");
-                Err(self.error(text.span(), format!("`{name}` is set, but the hosts have no sites"), help))
-            }
-            None => Ok(()),
+        if let Some(text) = text
+            && sites.is_empty()
+        {
+            let help = format!("write `site` for each [[host]], or remove `{name}`");
+            return Err(self.error(
+                text.span(),
+                format!("`{name}` is set, but the hosts have no sites"),
+                help,
+            ));
         }
+        Ok(())
     }
 }
 
@@ -308,7 +340,7 @@ impl ConfigReader<'_> {
 mod tests {
     use super::*;
 
-    const SOUND: &str = r#"
+    const VALID_CONFIG: &str = r#"
 [cluster]
 name = "t"
 keys = [ { id = 1, file = "/k" } ]
@@ -348,15 +380,18 @@ parts = [
 
     #[test]
     fn a_host_uses_only_the_parts_of_its_site() {
-        let cluster = Arc::new(Cluster::parse(SOUND, "test").unwrap());
+        let cluster = Arc::new(Cluster::parse(VALID_CONFIG, "test").unwrap());
         let shop = &cluster.workloads[0];
         assert!(cluster.home_site(shop).is_some_and(|home| home.name == "south") && shop.stays_at_home_site);
         for (host, address) in [("a", "10.1.0.50"), ("b", "10.2.0.50")] {
-            let here = cluster.with_parts_at_site_of(cluster.host_named(host).unwrap().id);
-            assert_eq!(here.workloads[0].addresses().map(|ip| ip.to_string()).collect::<Vec<_>>(), [address]);
-            assert_eq!(here.digest(), cluster.digest());
+            let local = cluster.with_parts_at_site_of(cluster.host_named(host).unwrap().id);
+            assert_eq!(
+                local.workloads[0].addresses().map(|ip| ip.to_string()).collect::<Vec<_>>(),
+                [address]
+            );
+            assert_eq!(local.digest(), cluster.digest());
         }
-        let allowed = SOUND.replace("replication =", "max_loss = \"10s\"\nreplication =");
+        let allowed = VALID_CONFIG.replace("replication =", "max_loss = \"10s\"\nreplication =");
         let allowed = allowed + "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
         for (max_loss, is_early) in [("10s", true), ("1min", false)] {
             let cluster = Cluster::parse(&allowed.replace("10s", max_loss), "test").unwrap();
@@ -366,8 +401,8 @@ parts = [
     }
 
     #[test]
-    fn a_witness_that_goes_with_a_site_is_found() {
-        let cluster = Cluster::parse(SOUND, "test").unwrap();
+    fn witness_that_would_be_lost_with_a_site_is_detected() {
+        let cluster = Cluster::parse(VALID_CONFIG, "test").unwrap();
         let near = |address: &str| Some(WitnessSharedFate::BrokerInSiteNetwork(address.parse().unwrap()));
         let shop = Some(WitnessSharedFate::BrokerInWorkload("shop".to_owned()));
         for (broker, north, south) in [
@@ -385,16 +420,16 @@ parts = [
     fn the_example_of_the_manual_is_valid() {
         let blocks: Vec<&str> =
             include_str!("../../manual/how-to/two-sites.md").split("```toml").skip(1).collect();
-        let [whole, names] = [0, 1].map(|at| blocks[at].split("```").next().unwrap());
+        let [whole, names] = [0, 1].map(|index| blocks[index].split("```").next().unwrap());
         let text = format!("{}{names}]", whole.trim_end().strip_suffix(']').unwrap());
         let cluster = Cluster::parse(&text, "the manual").unwrap_or_else(|error| panic!("{error}"));
         assert!(cluster.hazards.is_empty() && cluster.workloads[0].parts.len() == 5);
     }
 
     #[test]
-    fn a_mistake_about_sites_is_named_with_the_way_out() {
+    fn site_errors_name_the_mistake_or_its_fix() {
         let witness = "[witness]\nbroker = \"mqtt://10.0.2.1\"\nkeys = [ { id = 1, file = \"/w\" } ]\n";
-        for (sound, wrong, told) in [
+        for (valid, wrong, expected) in [
             ("site = \"south\" # c", "", "write `site` for all hosts, or for none"),
             ("\"south\" # c", "\"west\"", "a cluster has at most two"),
             ("\"south\" # c", "\"South\"", "write site = \"south\""),
@@ -407,9 +442,9 @@ parts = [
             ("replication =", "other_site = \"auto\"\nreplication =", "set `max_loss`"),
             ("\"async\"", "\"lazy\"", "sync"),
         ] {
-            assert!(SOUND.contains(sound), "{sound}");
-            let error = Cluster::parse(&SOUND.replace(sound, wrong), "test").unwrap_err().to_string();
-            assert!(error.contains(told), "{wrong}: {error}");
+            assert!(VALID_CONFIG.contains(valid), "{valid}");
+            let error = Cluster::parse(&VALID_CONFIG.replace(valid, wrong), "test").unwrap_err().to_string();
+            assert!(error.contains(expected), "{wrong}: {error}");
         }
     }
 }

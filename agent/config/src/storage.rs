@@ -1,4 +1,5 @@
-//! `[[storage]]`: storages that workloads need.
+//! Reads the `[[storage]]` tables, which name the shared storage that workloads need and that fence devices
+//! can block.
 
 use std::path::PathBuf;
 
@@ -28,16 +29,17 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     ],
 );
 
-/// A storage that workloads may name; probed by write and fsync.
+/// A storage that workloads can require. Each host probes it by writing and syncing a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Storage {
-    /// The name by which workloads refer to it.
+    /// The name by which workloads and devices refer to the storage.
     pub name: String,
-    /// The absolute path at which it is mounted on each host.
+    /// The absolute path at which the storage is mounted on each host.
     pub path: PathBuf,
-    /// The logical units that it is made of, for reservations: `naa.`, `eui.` or `uuid.` and lower-case hexadecimal digits, as VPD page
-    /// 83h (SPC-4 7.8.6) and `/sys/block/sd*/device/wwid` tell them, or `/sys/block/nvme*/wwid`.
+    /// The storage's logical units, for reservations. Each is `naa.`, `eui.` or `uuid.` followed by
+    /// lower-case hexadecimal digits, as in VPD page 83h (SPC-4 7.8.6), `/sys/block/sd*/device/wwid` and
+    /// `/sys/block/nvme*/wwid`.
     pub luns: Vec<String>,
 }
 
@@ -68,15 +70,15 @@ impl ConfigReader<'_> {
             self.check_unique(&mut names, name.clone(), raw.name.span(), &format!("storage `{name}`"), help)?;
             let mut luns: Vec<String> = Vec::with_capacity(raw.luns.len());
             if let Some(lun) = raw.luns.get(LUNS_MAX) {
-                let what = format!("storage `{name}` has more than {LUNS_MAX} logical units");
+                let message = format!("storage `{name}` has more than {LUNS_MAX} logical units");
                 return Err(self.error(
                     lun.span(),
-                    what,
+                    message,
                     "split the logical units among several [[storage]] tables",
                 ));
             }
             for text in &raw.luns {
-                let lun = self.lun(text)?;
+                let lun = self.read_lun_name(text)?;
                 if luns.contains(&lun) {
                     return Err(self.error(
                         text.span(),
@@ -91,13 +93,13 @@ impl ConfigReader<'_> {
         Ok(storages)
     }
 
-    fn lun(&self, text: &SpannedText) -> Result<String, ConfigError> {
+    fn read_lun_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
         if let Some(DeviceIdentity(lun)) = DeviceIdentity::parse_lun(text.get_ref()) {
             return Ok(lun);
         }
-        let what = format!("`{}` is not a valid name of a logical unit", printable(text.get_ref()));
+        let message = format!("`{}` is not a valid name of a logical unit", printable(text.get_ref()));
         let help = "write the output of `cat /sys/block/sdX/device/wwid`, such as \"naa.6001405123456789\", or for NVMe that of `cat \
                     /sys/block/nvmeXnY/wwid`";
-        Err(self.error(text.span(), what, help))
+        Err(self.error(text.span(), message, help))
     }
 }

@@ -1,4 +1,4 @@
-//! `[telemetry]`: the broker of central monitoring.
+//! Reads `[telemetry]`, which names the broker that receives events and health data for central monitoring.
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -9,12 +9,12 @@ use crate::error::ConfigError;
 use crate::secret::RawSecret;
 use crate::setting::{Setting, SettingsTable};
 
-/// The least that telemetry's spool may take: some thousands of events.
+/// The minimum size of the spool, which is enough for some thousands of events.
 const SPOOL_MIN: u64 = 1024 * 1024;
-/// The most: more events than anybody reads after the broker is back.
+/// The maximum size of the spool, which is more than anybody would read after an outage of the broker.
 const SPOOL_MAX: u64 = 4096 * 1024 * 1024;
-/// The default size of the spool: days of incidents.
-const SPOOL: u64 = 64 * 1024 * 1024;
+/// The default size of the spool, which is enough for days of incidents.
+const DEFAULT_SPOOL_BYTES: u64 = 64 * 1024 * 1024;
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[telemetry]",
@@ -39,7 +39,7 @@ pub struct Telemetry {
     pub broker: Broker,
     /// User and password at the broker, if it asks for them.
     pub login: Option<Login>,
-    /// The most space for events on the disk while the broker is away, in bytes.
+    /// The disk space for events while the broker is unreachable, in bytes.
     pub spool_bytes: u64,
 }
 
@@ -60,7 +60,7 @@ impl ConfigReader<'_> {
         let login = self.read_login(raw.username.as_ref(), raw.password.as_ref())?;
         let spool_bytes = match &raw.spool {
             Some(text) => self.read_size(text, SPOOL_MIN..=SPOOL_MAX)?,
-            None => SPOOL,
+            None => DEFAULT_SPOOL_BYTES,
         };
         let tls =
             RawTls { ca: raw.ca.as_ref(), certificate: raw.certificate.as_ref(), key: raw.key.as_ref() };

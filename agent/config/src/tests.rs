@@ -1,4 +1,5 @@
-//! Valid files with their digest and warnings, and texts that must not cause a panic. Each table has a file of its own.
+//! Tests of whole files: a valid configuration with its digest, hazards and warnings, and arbitrary text that
+//! must not cause a panic. The submodules test single tables.
 
 mod backups;
 mod checks;
@@ -24,7 +25,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn shadow_mode_ends_with_one_word_of_the_file() {
+fn enforcing_changes_only_the_value_of_mode() {
     for (before, after) in [
         (
             "[fencing]\nmode = \"shadow\"  # for the test\nbudget = 1\n",
@@ -40,13 +41,13 @@ fn shadow_mode_ends_with_one_word_of_the_file() {
         let file = |part: &str| {
             if part.starts_with('[') { format!("{rest}\n{part}") } else { format!("{part}\n{rest}") }
         };
-        let written =
+        let config =
             ConfigWithText::parse(&file(before), "x").unwrap_or_else(|error| panic!("{before}: {error}"));
-        assert_eq!(written.text_with_enforce_mode(), file(after));
+        assert_eq!(config.text_with_enforce_mode(), file(after));
     }
 }
 
-/// A sound configuration of three hosts that uses most settings.
+/// A valid configuration of three hosts that uses most settings.
 const SOUND: &str = r#"
 [cluster]
 name = "edge-a"
@@ -137,7 +138,7 @@ fn sound() -> Cluster {
 }
 
 #[test]
-fn a_sound_file_gives_what_it_says() {
+fn valid_file_is_parsed_with_its_values_and_defaults() {
     let cluster = sound();
     assert_eq!(cluster.name, "edge-a");
     assert_eq!(cluster.hosts.len(), 3);
@@ -173,11 +174,11 @@ fn a_sound_file_gives_what_it_says() {
 
 #[test]
 fn the_digest_covers_safety_and_nothing_else() {
-    let digest = |from: &str, to: &str| {
+    let digest_after_edit = |from: &str, to: &str| {
         assert!(SOUND.contains(from), "the sound text has no {from:?}");
         Cluster::parse(&SOUND.replacen(from, to, 1), "").unwrap_or_else(|error| panic!("{error}")).digest()
     };
-    let same = sound().digest();
+    let original = sound().digest();
     for (from, to) in [
         ("[cluster]", "# a comment\n[cluster]"),
         ("name = \"edge-a\"", "profile = \"default\"\nname = \"edge-a\""),
@@ -188,7 +189,7 @@ fn the_digest_covers_safety_and_nothing_else() {
         ("runs_while_frozen = true", "runs_while_frozen = true\nrequire_test = true"),
         ("\"10.77.1.3:7411\", \"[fd00::3]:7411\"", "\"[fd00::3]:7411\", \"10.77.1.3:7411\""),
     ] {
-        assert_eq!(digest(from, to), same, "{from} -> {to}");
+        assert_eq!(digest_after_edit(from, to), original, "{from} -> {to}");
     }
     for (from, to) in [
         ("id = 2", "id = 3"),
@@ -203,26 +204,26 @@ fn the_digest_covers_safety_and_nothing_else() {
         ("/srv/images", "/srv/image"),
         ("fences = \"b\"", "fences = \"c\""),
     ] {
-        assert_ne!(digest(from, to), same, "{from} -> {to}");
+        assert_ne!(digest_after_edit(from, to), original, "{from} -> {to}");
     }
-    // Golden: members of one cluster may run different versions of this program.
-    assert_eq!(same, [33, 229, 124, 42, 36, 226, 156, 144]);
+    // This value must never change, because members of one cluster may run different versions.
+    assert_eq!(original, [33, 229, 124, 42, 36, 226, 156, 144]);
 }
 
-/// The file still starts an agent that has run with it; `check config` and a reload refuse it, and name both places.
+/// An agent still starts with such a file, but `check config` and a reload reject it, and name both lines.
 #[test]
 fn safe_1_two_workloads_that_start_the_same_thing_are_a_hazard() {
-    let two = |started: &str| {
-        let one = |id: u8| {
+    let with_two_workloads = |part: &str| {
+        let workload_table = |id: u8| {
             format!(
                 "[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [\"a\"]\n{}\n",
-                started.replace('#', &id.to_string())
+                part.replace('#', &id.to_string())
             )
         };
-        Cluster::parse(&format!("{SOUND}{}{}", one(20), one(21)), "x")
+        Cluster::parse(&format!("{SOUND}{}{}", workload_table(20), workload_table(21)), "x")
             .unwrap_or_else(|error| panic!("{error}"))
     };
-    for (started, what) in [
+    for (part, expected) in [
         ("systemd = { unit = \"pay.service\" }", "unit `pay.service` is already used in line"),
         ("libvirt = { domain = \"vm\", xml = \"/srv/#.xml\" }", "domain `vm` is already used in line"),
         (
@@ -230,29 +231,33 @@ fn safe_1_two_workloads_that_start_the_same_thing_are_a_hazard() {
             "this start command is already used in line",
         ),
     ] {
-        let cluster = two(started);
-        let [hazard] = cluster.hazards.as_slice() else { panic!("{started}: {:?}", cluster.hazards) };
-        assert!(hazard.error().message().starts_with(what) && hazard.error().line_column().is_some());
-        let held = cluster.workloads.iter().filter(|workload| cluster.workload_hazard(workload.id).is_some());
-        assert_eq!(held.map(|workload| workload.id.0).collect::<Vec<_>>(), [20, 21], "and nothing else");
+        let cluster = with_two_workloads(part);
+        let [hazard] = cluster.hazards.as_slice() else { panic!("{part}: {:?}", cluster.hazards) };
+        assert!(hazard.error().message().starts_with(expected) && hazard.error().line_column().is_some());
+        let blocked =
+            cluster.workloads.iter().filter(|workload| cluster.workload_hazard(workload.id).is_some());
+        assert_eq!(blocked.map(|workload| workload.id.0).collect::<Vec<_>>(), [20, 21], "and nothing else");
     }
-    let apart = "command = { start = [\"/s\", \"#\"], stop = [\"/s\"], status = [\"/s\"] }";
-    assert!(two(apart).hazards.is_empty());
+    let distinct_parts = "command = { start = [\"/s\", \"#\"], stop = [\"/s\"], status = [\"/s\"] }";
+    assert!(with_two_workloads(distinct_parts).hazards.is_empty());
 }
 
-/// Settings that an earlier release accepted: the agent starts with them, but `check config` and a reload refuse them.
+/// An earlier release accepted these settings, so an agent starts with them, but `check config` and a reload
+/// reject them.
 #[test]
-fn what_would_switch_or_mean_another_thing_than_it_says_is_a_hazard() {
+fn device_of_another_host_and_misleading_settings_are_hazards() {
     let machine = |text: &str, host: &str| {
         let cluster = Cluster::parse(text, "").unwrap();
-        let host = cluster.hosts.iter().find(|one| one.name == host).unwrap().machine_id.to_string();
+        let host =
+            cluster.hosts.iter().find(|candidate| candidate.name == host).unwrap().machine_id.to_string();
         host.replace('-', "")
     };
     let guid = "a123456789abcdefa123456789abcde1";
-    let (a, b) = (machine(SOUND, "a"), machine(SOUND, "b"));
-    for (from, to, what) in [
-        (guid, b.as_str(), Some("device `bmc-a` fences host `a`, but has the UUID of host `b`")),
-        (guid, a.as_str(), None),
+    let uuid_of_a = machine(SOUND, "a");
+    let uuid_of_b = machine(SOUND, "b");
+    for (from, to, expected) in [
+        (guid, uuid_of_b.as_str(), Some("device `bmc-a` fences host `a`, but has the UUID of host `b`")),
+        (guid, uuid_of_a.as_str(), None),
         (
             "name = \"b\"",
             "name = \"A\"",
@@ -267,30 +272,33 @@ fn what_would_switch_or_mean_another_thing_than_it_says_is_a_hazard() {
         let text =
             if to == "name = \"A\"" { SOUND.replace("\"b\"", "\"A\"") } else { SOUND.replacen(from, to, 1) };
         let cluster = Cluster::parse(&text, "").unwrap_or_else(|error| panic!("{error}"));
-        let said: Vec<&str> = cluster.hazards.iter().map(|hazard| hazard.error().message()).collect();
-        assert_eq!(said.len(), usize::from(what.is_some()), "{to}: {said:?}");
-        assert!(said.iter().all(|said| what.is_some_and(|what| said.starts_with(what))), "{said:?}");
-        let refused = cluster.device_hazard(palisade_ladder::DeviceId(0)).is_some();
-        assert_eq!(refused, to == b, "the device alone is not used");
+        let messages: Vec<&str> = cluster.hazards.iter().map(|hazard| hazard.error().message()).collect();
+        assert_eq!(messages.len(), usize::from(expected.is_some()), "{to}: {messages:?}");
+        assert!(
+            messages.iter().all(|message| expected.is_some_and(|expected| message.starts_with(expected))),
+            "{messages:?}"
+        );
+        let is_device_blocked = cluster.device_hazard(palisade_ladder::DeviceId(0)).is_some();
+        assert_eq!(is_device_blocked, to == uuid_of_b, "the device alone is not used");
     }
 }
 
 #[test]
-fn a_witness_that_falls_with_a_host_is_warned_of() {
+fn witness_broker_on_a_cluster_host_gets_a_warning() {
     for (broker, host) in
         [("10.77.1.2", Some("b")), ("c.lan", Some("c")), ("b", Some("b")), ("10.77.1.9", None)]
     {
         let text = SOUND.replacen("10.0.0.9:1883", broker, 1);
         let cluster = Cluster::parse(&text, "").unwrap_or_else(|error| panic!("{error}"));
-        let told = host.map(|host| format!("the witness's broker runs on host `{host}`"));
-        let warned = cluster.warnings().into_iter().find(|warning| warning.contains("broker runs on"));
-        assert_eq!(warned.is_some(), told.is_some(), "{broker}");
-        assert!(warned.unwrap_or_default().starts_with(&told.unwrap_or_default()), "{broker}");
+        let expected = host.map(|host| format!("the witness's broker runs on host `{host}`"));
+        let warning = cluster.warnings().into_iter().find(|warning| warning.contains("broker runs on"));
+        assert_eq!(warning.is_some(), expected.is_some(), "{broker}");
+        assert!(warning.unwrap_or_default().starts_with(&expected.unwrap_or_default()), "{broker}");
     }
 }
 
 #[test]
-fn two_hosts_without_a_witness_are_warned_of() {
+fn two_hosts_without_a_witness_get_a_warning() {
     let start = SOUND.find("[[host]]\nid = 2").unwrap();
     let text = format!("{}{}", &SOUND[..start], &SOUND[SOUND.find("[[device]]").unwrap()..]).replacen(
         "hosts = [\"a\", \"b\", \"c\"]",
@@ -311,13 +319,13 @@ fn two_hosts_without_a_witness_are_warned_of() {
 
 proptest! {
     #[test]
-    fn no_text_panics(text in "\\PC{0,400}") {
+    fn arbitrary_text_does_not_panic(text in "\\PC{0,400}") {
         drop(Cluster::parse(&text, "x").map_err(|error| error.to_string()));
     }
 
-    /// A sound file with a piece cut out and something else put in: the likeliest mistakes, each one sentence and no panic.
+    /// Replaces a short piece of a valid file, which is what most real mistakes look like.
     #[test]
-    fn no_edit_panics(from in 0..2000usize, len in 0..40usize, piece in "[\\PC\\n]{0,12}") {
+    fn edited_valid_file_does_not_panic(from in 0..2000usize, len in 0..40usize, piece in "[\\PC\\n]{0,12}") {
         let mut characters: Vec<char> = SOUND.chars().collect();
         let from = from.min(characters.len());
         let to = (from + len).min(characters.len());

@@ -1,4 +1,4 @@
-//! `[update]`: how `palisade host update` updates a host.
+//! Reads `[update]`, which says how `palisade host update` installs updates on a host.
 
 use palisade_proto::Duration;
 use serde::Deserialize;
@@ -8,9 +8,9 @@ use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 use crate::setting::{Setting, SettingsTable};
 
-const TIMEOUT: Duration = Duration::secs(3600);
+const DEFAULT_TIMEOUT: Duration = Duration::secs(3600);
 /// A large server tests its memory for minutes, and may install firmware.
-const BOOT_TIMEOUT: Duration = Duration::secs(1800);
+const DEFAULT_BOOT_TIMEOUT: Duration = Duration::secs(1800);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[update]",
@@ -38,24 +38,24 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 pub struct UpdateSettings {
     /// The administrator's own program, in place of the system's package manager.
     pub update_command: Option<Vec<String>>,
-    /// It succeeds on a host that works.
+    /// A command that succeeds if the updated host works.
     pub check_command: Option<Vec<String>>,
     /// Whether a host reboots afterwards.
     pub reboot_policy: RebootPolicy,
-    /// For each of the programs, and for the copies.
+    /// The time-out for each of the two commands, and for the replicas to catch up.
     pub timeout: Duration,
-    /// For the return of a host.
+    /// How long a rebooted host may take to rejoin.
     pub boot_timeout: Duration,
 }
 
 /// Whether an updated host reboots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RebootPolicy {
-    /// If it has a new kernel, or a package asks for it.
+    /// Reboot if there is a new kernel, or a package asks for it.
     IfNeeded,
-    /// After each update.
+    /// Reboot after each update.
     Always,
-    /// That is left to the administrator.
+    /// Leave the reboot to the administrator.
     Never,
 }
 
@@ -65,8 +65,8 @@ impl Default for UpdateSettings {
             update_command: None,
             check_command: None,
             reboot_policy: RebootPolicy::IfNeeded,
-            timeout: TIMEOUT,
-            boot_timeout: BOOT_TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
+            boot_timeout: DEFAULT_BOOT_TIMEOUT,
         }
     }
 }
@@ -83,21 +83,22 @@ pub(crate) struct RawUpdate {
 
 impl ConfigReader<'_> {
     pub(crate) fn read_update(&self, raw: &RawUpdate) -> Result<UpdateSettings, ConfigError> {
-        let words = |words: &Option<_>| words.as_ref().map(|words| self.read_command(words)).transpose();
+        let read_optional_command =
+            |words: &Option<_>| words.as_ref().map(|words| self.read_command(words)).transpose();
         let choices = [
             ("if_needed", RebootPolicy::IfNeeded),
             ("always", RebootPolicy::Always),
             ("never", RebootPolicy::Never),
         ];
         Ok(UpdateSettings {
-            update_command: words(&raw.program)?,
-            check_command: words(&raw.check)?,
-            reboot_policy: raw
-                .reboot
-                .as_ref()
-                .map_or(Ok(RebootPolicy::IfNeeded), |text| self.read_choice(text, "`reboot`", &choices))?,
-            timeout: self.read_duration_or(raw.timeout.as_ref(), TIMEOUT)?,
-            boot_timeout: self.read_duration_or(raw.boot_timeout.as_ref(), BOOT_TIMEOUT)?,
+            update_command: read_optional_command(&raw.program)?,
+            check_command: read_optional_command(&raw.check)?,
+            reboot_policy: match &raw.reboot {
+                Some(text) => self.read_choice(text, "`reboot`", &choices)?,
+                None => RebootPolicy::IfNeeded,
+            },
+            timeout: self.read_duration_or(raw.timeout.as_ref(), DEFAULT_TIMEOUT)?,
+            boot_timeout: self.read_duration_or(raw.boot_timeout.as_ref(), DEFAULT_BOOT_TIMEOUT)?,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! `web.toml`: the settings of the page and the HTTP API on one machine.
+//! Parses `web.toml`, which configures the web UI and the HTTP API on one machine.
 
 use core::cell::RefCell;
 use std::net::SocketAddr;
@@ -14,9 +14,9 @@ use crate::telemetry::{RawTelemetry, Telemetry};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WebSettings {
-    /// The address on which it answers.
+    /// The address on which the server listens.
     pub listen: SocketAddr,
-    /// The broker whose clusters it shows. `None`: it shows the cluster of this host.
+    /// The broker whose clusters the UI shows. With `None`, it shows the cluster of this host.
     pub telemetry: Option<Telemetry>,
 }
 
@@ -28,19 +28,23 @@ struct RawWeb {
 }
 
 impl WebSettings {
-    /// Reads and checks the settings. `name` is what messages call the file.
+    /// Parses and validates the settings. `file_name` is used in error messages.
     ///
     /// # Errors
-    /// The first mistake found, with its place and the way out.
-    pub fn parse(text: &str, name: &str) -> Result<Self, ConfigError> {
-        let doubts = RefCell::default();
-        let source = ConfigReader { text, file_name: name, sibling_settings: &[], deferred_errors: &doubts };
-        let document = DeTable::parse(text).map_err(|error| source.syntax_error(&error))?;
+    /// The first mistake found.
+    pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigError> {
+        let deferred_errors = RefCell::default();
+        let reader =
+            ConfigReader { text, file_name, sibling_settings: &[], deferred_errors: &deferred_errors };
+        let document = DeTable::parse(text).map_err(|error| reader.syntax_error(&error))?;
         let raw =
-            RawWeb::deserialize(Deserializer::from(document)).map_err(|error| source.toml_error(&error))?;
-        let listen = source.read_listen_address(&raw.listen)?;
-        let telemetry = raw.telemetry.as_ref().map(|raw| source.read_telemetry(raw)).transpose()?;
-        // No release has accepted a doubtful setting in this file.
-        doubts.take().into_iter().next().map_or(Ok(Self { listen, telemetry }), Err)
+            RawWeb::deserialize(Deserializer::from(document)).map_err(|error| reader.toml_error(&error))?;
+        let listen = reader.read_listen_address(&raw.listen)?;
+        let telemetry = raw.telemetry.as_ref().map(|raw| reader.read_telemetry(raw)).transpose()?;
+        // No earlier release has accepted such settings in this file, so they need not be tolerated.
+        if let Some(error) = deferred_errors.take().into_iter().next() {
+            return Err(error);
+        }
+        Ok(Self { listen, telemetry })
     }
 }

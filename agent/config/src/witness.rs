@@ -1,4 +1,4 @@
-//! `[witness]`: how the hosts reach the witness.
+//! Reads `[witness]`, which names the broker and the keys with which the hosts reach the witness.
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -29,7 +29,8 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
 pub struct WitnessSettings {
     /// The MQTT broker between hosts and witness.
     pub broker: Broker,
-    /// The witness keys, never empty: the first seals, all open. Never the cluster keys.
+    /// The witness keys, at least one, and none of them a cluster key. The first key encrypts, and all of
+    /// them decrypt.
     pub keys: Vec<KeyRef>,
     /// User and password at the broker, if it asks for them.
     pub login: Option<Login>,
@@ -55,9 +56,9 @@ impl ConfigReader<'_> {
     ) -> Result<WitnessSettings, ConfigError> {
         let keys = self.read_keys(raw.keys.span(), raw.keys.get_ref())?;
         if keys.iter().any(|key| cluster_keys.iter().any(|cluster_key| cluster_key.secret == key.secret)) {
-            let what = "the witness must not have a key of [cluster]";
+            let message = "the witness must not have a key of [cluster]";
             let help = "make a key with `palisade keygen witness`, and write the path of the new key file into `keys` of [witness]";
-            return Err(self.error(raw.keys.span(), what, help));
+            return Err(self.error(raw.keys.span(), message, help));
         }
         let login = self.read_login(raw.username.as_ref(), raw.password.as_ref())?;
         let tls =
