@@ -1,6 +1,8 @@
-//! The notes that every member keeps: how one is read, changed and passed on.
+//! Reads and changes *notes*: small versioned documents of which every member keeps a copy on disk.
 //!
-//! `protocol` has the rules. This module sends their requests to this host's agent, which passes on those for other hosts.
+//! Notes let another host continue a plan, drill or notification after a host is lost. A note's *head* has
+//! its version and a summary, which is all that the agent interprets. `protocol` has the replication rules.
+//! This module sends its requests to the local agent, which forwards those for other hosts.
 
 pub(crate) mod protocol;
 
@@ -26,26 +28,28 @@ use crate::time::now_ms;
 
 /// The content of a note.
 pub(crate) trait NoteContent: Clone + Serialize + DeserializeOwned {
-    /// The state, the summary, the host that works on it, and the alarm.
+    /// Returns the state, summary, working host and alarm for the note's head. The protocol fills in the
+    /// rest.
     fn head(&self) -> NoteHead;
 }
 
-/// Which hosts a change needs.
+/// The hosts that must take part for a change to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequiredHosts {
-    /// Only this one. The change reaches the members that answer.
+    /// Only this host. The change is also sent to the members that answer.
     LocalOnly,
-    /// A quorum, and the answer of every member about its version.
+    /// A quorum, and every member must report its current version.
     Quorum,
-    /// A quorum, and every member has the change on its disk before this returns.
+    /// A quorum, and the call returns only when every member has the change on disk.
     AllMembersPersisted,
 }
 
-/// The new content of a note, and what the journals of all members say about the change.
+/// The new content of a note, with an optional record for the journals of all members.
 pub(crate) struct NoteChange<T> {
     pub(crate) content: T,
     pub(crate) journal_record: Option<record::Job>,
-    /// With [`RequiredHosts::AllMembersPersisted`]: an unreachable host has to get the change too, unless it is proven gone.
+    /// With [`RequiredHosts::AllMembersPersisted`]: an unreachable host has to get the change too, unless it
+    /// is proven gone.
     pub(crate) waits_for_unreachable: bool,
     /// The change has to replace the versions of absent hosts, however many changes they have made alone.
     pub(crate) overrides_absent_hosts: bool,
@@ -67,20 +71,21 @@ impl<T> NoteChange<T> {
 /// Why a note was not changed, or not read.
 #[derive(Debug)]
 pub(crate) enum NoteError {
-    /// Another attempt would not help: the change itself has said no, another change has come first, or a later release has written the note.
+    /// Retrying would not help: the caller's closure rejected the change, another change came first, or a
+    /// later release wrote the note.
     Refused(String),
     /// A host did not answer. A later attempt may succeed.
     Unreachable(String),
 }
 
 impl From<NoteError> for String {
-    fn from(unchanged: NoteError) -> Self {
-        let (NoteError::Refused(why) | NoteError::Unreachable(why)) = unchanged;
-        why
+    fn from(error: NoteError) -> Self {
+        let (NoteError::Refused(message) | NoteError::Unreachable(message)) = error;
+        message
     }
 }
 
-/// The heads of all notes of this host.
+/// Reads the heads of all notes on this host.
 ///
 /// # Errors
 /// The agent does not answer.
@@ -88,7 +93,7 @@ pub fn read_heads() -> Result<Vec<NoteHead>, String> {
     agent::send(&routes::note_heads())
 }
 
-/// The content of this host's note.
+/// Reads this host's copy of a note.
 ///
 /// # Errors
 /// The agent does not answer, or a later release has written the note.
@@ -96,9 +101,10 @@ pub fn read<T: DeserializeOwned>(name: &str) -> Result<Option<T>, String> {
     Ok(fetch(name, None)?.map(|note| note.content))
 }
 
-/// The content of the newest version that a member has. Members that do not answer are left out.
+/// Reads the newest version of a note that any reachable member has.
 pub(crate) fn read_newest<T: DeserializeOwned>(name: &str) -> Result<Option<T>, NoteError> {
-    let (status, mut newest) = (status().map_err(NoteError::Unreachable)?, fetch(name, None)?);
+    let status = status().map_err(NoteError::Unreachable)?;
+    let mut newest = fetch(name, None)?;
     for host in members_local_last(&status).filter(|host| **host != status.host) {
         match fetch(name, Some(host)) {
             Ok(note) => newest = newer_note(newest, note),
@@ -109,49 +115,55 @@ pub(crate) fn read_newest<T: DeserializeOwned>(name: &str) -> Result<Option<T>, 
     Ok(newest.map(|note| note.content))
 }
 
-/// Changes a note, and returns its new content. `change` gets the newest content, and is called again if another change came first.
+/// Changes a note, and returns its new content. `change` gets the newest content, and is called again if
+/// another change came first.
 pub(crate) fn update<T: NoteContent>(
     name: &str,
-    needs: RequiredHosts,
+    required_hosts: RequiredHosts,
     change: impl FnMut(Option<T>, &Status) -> Result<NoteChange<T>, String>,
 ) -> Result<T, NoteError> {
-    poll_once(protocol::update(&Agents::new(), name, needs, change))
+    poll_once(protocol::update(&AgentTransport::new(), name, required_hosts, change))
 }
 
-/// Fetches the notes of which another member has a newer version. False: a member has not answered.
+/// Fetches the notes of which another member has a newer version. Returns `false` if any request failed.
 pub(crate) fn fetch_newer_notes(status: &Status) -> bool {
-    poll_once(protocol::fetch_newer_notes(&Agents::<Value>::new(), status))
+    poll_once(protocol::fetch_newer_notes(&AgentTransport::<Value>::new(), status))
 }
 
-/// For the job that works on a note. If the note's host is gone, the coordinator goes on.
+/// Assigns the job that works on a note to the host named in the note's head. If that host is gone, the
+/// coordinator takes over.
 pub(crate) fn assign_to_note_host(head: Option<&NoteHead>, status: &Status) -> JobAssignment {
+    let Some(note_host) = head.and_then(|head| head.runs_on.as_ref()) else {
+        return JobAssignment::NotAssigned("it has ended, or waits for an operator".to_owned());
+    };
+    if is_host_dead_or_departed(&status.host, status) {
+        return JobAssignment::NotAssigned("this host is not a member".to_owned());
+    }
+    if !status.quorate {
+        return JobAssignment::Unknown;
+    }
+
     let is_coordinator = status.coordinator.as_ref() == Some(&status.host);
-    match head.and_then(|head| head.runs_on.as_ref()) {
-        None => JobAssignment::NotAssigned("it has ended, or waits for an operator".to_owned()),
-        Some(_) if is_host_dead_or_departed(&status.host, status) => {
-            JobAssignment::NotAssigned("this host is not a member".to_owned())
-        }
-        Some(_) if !status.quorate => JobAssignment::Unknown,
-        Some(host) if *host == status.host || (is_coordinator && is_host_dead_or_departed(host, status)) => {
-            JobAssignment::Assigned
-        }
-        Some(host) => JobAssignment::NotAssigned(format!("host {host} works on it")),
+    if *note_host == status.host || (is_coordinator && is_host_dead_or_departed(note_host, status)) {
+        JobAssignment::Assigned
+    } else {
+        JobAssignment::NotAssigned(format!("host {note_host} works on it"))
     }
 }
 
-/// The real agents, for notes with the content `T`. Each request blocks until it is answered.
-struct Agents<T> {
-    begun: Instant,
+/// Sends requests about notes with content `T` to the real agents. Each request blocks until it is answered.
+struct AgentTransport<T> {
+    created_at: Instant,
     content: PhantomData<T>,
 }
 
-impl<T> Agents<T> {
+impl<T> AgentTransport<T> {
     fn new() -> Self {
-        Self { begun: Instant::now(), content: PhantomData }
+        Self { created_at: Instant::now(), content: PhantomData }
     }
 }
 
-impl<T: Serialize + DeserializeOwned> NoteTransport<T> for Agents<T> {
+impl<T: Serialize + DeserializeOwned> NoteTransport<T> for AgentTransport<T> {
     async fn status(&self) -> Result<Status, String> {
         status()
     }
@@ -167,7 +179,7 @@ impl<T: Serialize + DeserializeOwned> NoteTransport<T> for Agents<T> {
     async fn store(&self, host: &str, write: &NoteWrite<T>) -> Result<bool, String> {
         let name = &write.note.head.name;
         agent::send(&routes::store_note(write).for_host(host))
-            .inspect_err(|why| eprintln!("palisade-jobs: {host} has not taken the note {name}: {why}"))
+            .inspect_err(|error| eprintln!("palisade-jobs: {host} has not taken the note {name}: {error}"))
     }
 
     async fn pause(&self, time: Duration) {
@@ -175,7 +187,7 @@ impl<T: Serialize + DeserializeOwned> NoteTransport<T> for Agents<T> {
     }
 
     fn elapsed(&self) -> Duration {
-        self.begun.elapsed()
+        self.created_at.elapsed()
     }
 
     fn unix_ms(&self) -> u64 {
@@ -183,17 +195,18 @@ impl<T: Serialize + DeserializeOwned> NoteTransport<T> for Agents<T> {
     }
 }
 
-/// The result of work with [`Agents`], whose first poll returns it.
-fn poll_once<T>(work: impl Future<Output = T>) -> T {
-    let mut work = std::pin::pin!(work);
+/// Runs a future that uses [`AgentTransport`]. Such a future blocks instead of yielding, so the first poll
+/// completes it.
+fn poll_once<T>(future: impl Future<Output = T>) -> T {
+    let mut future = std::pin::pin!(future);
     loop {
-        if let Poll::Ready(result) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             return result;
         }
     }
 }
 
-/// Without a host: the note of this one.
+/// Fetches a note from `host`, or from this host if that is `None`.
 fn fetch<T: DeserializeOwned>(name: &str, host: Option<&str>) -> Result<Option<Note<T>>, NoteError> {
     let request = routes::note(name);
     let request = if let Some(host) = host { request.for_host(host) } else { request };

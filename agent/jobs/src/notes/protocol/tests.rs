@@ -1,4 +1,4 @@
-//! The two rules whose cases are too rare for the seeded histories of `plan::simulation`.
+//! Tests two cases that are too rare for the seeded simulation in `plan::simulation` to find.
 
 use std::cell::{Cell, RefCell};
 
@@ -7,7 +7,7 @@ use palisade_client::notes::NoteWriteOutcome;
 use super::*;
 use crate::notes::poll_once;
 
-/// A counter.
+/// The note in these tests is a counter.
 impl NoteContent for u32 {
     fn head(&self) -> NoteHead {
         NoteHead::default()
@@ -16,14 +16,14 @@ impl NoteContent for u32 {
 
 /// The hosts a and b, as a sees them.
 #[derive(Default)]
-struct Pair {
+struct TwoHosts {
     disks: RefCell<[Option<Note<u32>>; 2]>,
-    loses_answer: Cell<bool>,
-    /// Arrives at b just before a's first version does.
-    rival: RefCell<Option<Note<u32>>>,
+    loses_next_answer: Cell<bool>,
+    /// A note that reaches b just before a's first write.
+    competing_note: RefCell<Option<Note<u32>>>,
 }
 
-impl NoteTransport<u32> for Pair {
+impl NoteTransport<u32> for TwoHosts {
     async fn status(&self) -> Result<Status, String> {
         let view = vec!["a".to_owned(), "b".to_owned()];
         Ok(Status { host: "a".to_owned(), quorate: true, view, ..Status::default() })
@@ -39,20 +39,20 @@ impl NoteTransport<u32> for Pair {
 
     async fn store(&self, host: &str, write: &NoteWrite<u32>) -> Result<bool, String> {
         let mut disks = self.disks.borrow_mut();
-        disks[1] = self.rival.take().or(disks[1].take());
+        disks[1] = self.competing_note.take().or(disks[1].take());
         let disk = &mut disks[usize::from(host == "b")];
-        let stored = NoteWriteOutcome::decide(
+        let outcome = NoteWriteOutcome::decide(
             &write.note.head,
             disk.as_ref().map(|old| &old.head),
             write.requires_higher_version,
         );
-        if stored == NoteWriteOutcome::Stored {
+        if outcome == NoteWriteOutcome::Stored {
             *disk = Some(write.note.clone());
         }
-        if self.loses_answer.take() {
+        if self.loses_next_answer.take() {
             Err("no answer".to_owned())
         } else {
-            Ok(stored != NoteWriteOutcome::Outdated)
+            Ok(outcome != NoteWriteOutcome::Outdated)
         }
     }
 
@@ -67,22 +67,29 @@ impl NoteTransport<u32> for Pair {
     }
 }
 
-fn count(pair: &Pair, needs: RequiredHosts) -> Result<u32, NoteError> {
-    poll_once(update(pair, "count", needs, |count, _| Ok(NoteChange::unjournaled(count.unwrap_or(0) + 1))))
+fn increment_counter(hosts: &TwoHosts, required_hosts: RequiredHosts) -> Result<u32, NoteError> {
+    poll_once(update(hosts, "count", required_hosts, |count, _| {
+        Ok(NoteChange::unjournaled(count.unwrap_or(0) + 1))
+    }))
 }
 
 #[test]
 fn a_change_whose_answer_is_lost_is_applied_once() {
-    for needs in [RequiredHosts::LocalOnly, RequiredHosts::Quorum, RequiredHosts::AllMembersPersisted] {
-        let pair = Pair { loses_answer: true.into(), ..Pair::default() };
-        assert_eq!(count(&pair, needs).unwrap(), 1);
-        assert_eq!(pair.disks.take().map(|note| note.unwrap().content), [1, 1]);
+    for required_hosts in
+        [RequiredHosts::LocalOnly, RequiredHosts::Quorum, RequiredHosts::AllMembersPersisted]
+    {
+        let hosts = TwoHosts { loses_next_answer: true.into(), ..TwoHosts::default() };
+        assert_eq!(increment_counter(&hosts, required_hosts).unwrap(), 1);
+        assert_eq!(hosts.disks.take().map(|note| note.unwrap().content), [1, 1]);
     }
 }
 
 #[test]
 fn another_version_with_the_same_number_does_not_count_as_ours() {
     let head = NoteHead { version: QUORUM_VERSION_STEP, written_by: "b".to_owned(), ..NoteHead::default() };
-    let pair = Pair { rival: Some(Note { head, content: 7 }).into(), ..Pair::default() };
-    assert!(matches!(count(&pair, RequiredHosts::AllMembersPersisted), Err(NoteError::Refused(_))));
+    let hosts = TwoHosts { competing_note: Some(Note { head, content: 7 }).into(), ..TwoHosts::default() };
+    assert!(matches!(
+        increment_counter(&hosts, RequiredHosts::AllMembersPersisted),
+        Err(NoteError::Refused(_))
+    ));
 }
