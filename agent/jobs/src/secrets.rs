@@ -1,5 +1,7 @@
-//! The passwords and logins of repositories and webhooks. They reach a tool by a file or by its environment, never by its arguments (SAFE-6).
-//! `palisade check config` reads them by the same code as the jobs.
+//! Reads the passwords and logins of backup repositories and webhooks.
+//!
+//! Secrets reach a tool through a file or its environment, and never through its arguments (SAFE-6).
+//! `palisade check config` reads them with the same code as the jobs.
 
 mod overrides;
 mod parser;
@@ -14,54 +16,57 @@ use crate::with_path;
 
 /// Where systemd looks for the credential of a service.
 pub(crate) const CREDENTIALS_FOLDER: &str = "/etc/credstore";
-/// The credentials of the running agent: where palisade-job@.service shows them to a job, and where a command of root finds them.
-const OF_AGENT: [&str; 2] = ["/run/palisade/credentials", "/run/credentials/palisade.service"];
-/// The largest file of a secret (SAFE-12). A login for object storage, with its certificate, has a tenth of it.
-const BYTES_MAX: u64 = 64 * 1024;
+/// Where the running agent's credentials are visible: to a job in palisade-job@.service, and to a command run
+/// by root.
+const AGENT_CREDENTIAL_FOLDERS: [&str; 2] =
+    ["/run/palisade/credentials", "/run/credentials/palisade.service"];
+/// SAFE-12: the size of a secret is bounded. A login for object storage with its certificate takes a tenth of
+/// this.
+const MAX_SECRET_BYTES: u64 = 64 * 1024;
 
-/// Reads the files of secrets. The function says where the content of a file lies: `palisade push` checks a new one before it takes the
-/// place of the present one.
+/// Reads the files of secrets. The function maps a configured path to the file that is actually read, so that
+/// `palisade push` can check a new file before it replaces the current one.
 #[derive(Clone, Copy)]
 pub struct SecretFiles(pub fn(&Path) -> PathBuf);
 
 impl SecretFiles {
-    /// The files as they are.
+    /// Reads the files at their configured paths.
     pub const CURRENT: Self = Self(Path::to_path_buf);
 
-    /// The file of a secret. `None`: this host does not have the credential now.
+    /// Returns the path of a secret's file, or `None` if this host does not have the credential now.
     #[must_use]
     pub fn path(self, secret: &SecretRef) -> Option<PathBuf> {
         match secret {
             SecretRef::File(path) => Some(self.0(path)),
             SecretRef::SystemdCredential(name) => {
-                let own = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
-                let folders = own
-                    .into_iter()
-                    .chain(OF_AGENT.into_iter().chain([CREDENTIALS_FOLDER]).map(PathBuf::from));
+                let service_folder = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
+                let folders = service_folder.into_iter().chain(
+                    AGENT_CREDENTIAL_FOLDERS.into_iter().chain([CREDENTIALS_FOLDER]).map(PathBuf::from),
+                );
                 folders.map(|folder| folder.join(name)).find(|path| path.exists())
             }
         }
     }
 
-    /// The file of a secret, if only root may read it.
-    fn file(self, secret: &SecretRef) -> Result<PathBuf, String> {
+    /// Returns the path of a secret's file, after checking that only its owner can access it.
+    fn checked_path(self, secret: &SecretRef) -> Result<PathBuf, String> {
         let path = self.path(secret).ok_or_else(|| {
             format!(
                 "{secret} is missing on this host. Add it with LoadCredential= by `systemctl edit palisade`, then run `systemctl restart palisade`. While the agent is stopped, only {CREDENTIALS_FOLDER} is read"
             )
         })?;
         let name = path.display();
-        let file = fs::metadata(&path).map_err(|error| {
+        let metadata = fs::metadata(&path).map_err(|error| {
             format!(
                 "secret {name}: {error}. Write the secret into this file, or correct the path in cluster.toml"
             )
         })?;
-        if !file.is_file() || file.len() > BYTES_MAX {
+        if !metadata.is_file() || metadata.len() > MAX_SECRET_BYTES {
             return Err(format!(
-                "secret {name}: not a plain file of at most {BYTES_MAX} bytes. Check that this is the right file"
+                "secret {name}: not a plain file of at most {MAX_SECRET_BYTES} bytes. Check that this is the right file"
             ));
         }
-        if file.mode() & 0o077 != 0 {
+        if metadata.mode() & 0o077 != 0 {
             return Err(format!(
                 "secret {name}: other users can read or change it. Run `chmod 0600 {name}`, and replace the secret"
             ));
@@ -69,9 +74,9 @@ impl SecretFiles {
         Ok(path)
     }
 
-    /// The content of a secret's file, without the byte order mark of some editors.
-    fn content(self, secret: &SecretRef) -> Result<String, String> {
-        let path = self.file(secret)?;
+    /// Reads a secret's file, and strips the byte order mark that some editors add.
+    fn read_content(self, secret: &SecretRef) -> Result<String, String> {
+        let path = self.checked_path(secret)?;
         let text = String::from_utf8(fs::read(&path).map_err(with_path(&path))?)
             .ok()
             .filter(|text| !text.contains('\0'));
@@ -79,33 +84,33 @@ impl SecretFiles {
         Ok(text.trim_start_matches('\u{feff}').to_owned())
     }
 
-    /// The text of a secret, without the blank lines and spaces around it.
+    /// Reads a secret, without surrounding whitespace.
     ///
     /// # Errors
     /// The file is missing, is open to other users, or is not a text.
     pub fn read_text(self, secret: &SecretRef) -> Result<String, String> {
-        Ok(self.content(secret)?.trim().to_owned())
+        Ok(self.read_content(secret)?.trim().to_owned())
     }
 
-    /// The variables in the file `environment` of a repository.
+    /// Reads the variables in a repository's `environment` file.
     ///
     /// # Errors
     /// A line cannot be read, or contradicts cluster.toml.
     pub fn read_variables(self, repository: &Repository) -> Result<Vec<(String, String)>, String> {
         let Some(secret) = &repository.environment_file else { return Ok(Vec::new()) };
-        let written = parser::parse_variables(&self.content(secret)?);
-        let kept = written.and_then(|written| {
-            overrides::filter_variables(written, repository, &|other| self.read_text(other))
+        let parsed = parser::parse_variables(&self.read_content(secret)?);
+        let filtered = parsed.and_then(|parsed| {
+            overrides::filter_variables(parsed, repository, &|other| self.read_text(other))
         });
-        kept.map_err(|fault| format!("{secret}, {fault}"))
+        filtered.map_err(|error| format!("{secret}, {error}"))
     }
 
-    /// The URL in the file of a webhook.
+    /// Reads the URL in a webhook's file.
     ///
     /// # Errors
     /// The file does not have exactly one URL.
     pub fn read_webhook_url(self, secret: &SecretRef) -> Result<String, String> {
-        parser::parse_url(&self.content(secret)?).ok_or_else(|| {
+        parser::parse_url(&self.read_content(secret)?).ok_or_else(|| {
             format!(
                 "{secret} does not contain one URL that begins with https:// or http://. Write only the URL into it, without a name before it"
             )
@@ -113,12 +118,12 @@ impl SecretFiles {
     }
 }
 
-/// The text of a secret.
 pub(crate) fn read_text(secret: &SecretRef) -> Result<String, String> {
     SecretFiles::CURRENT.read_text(secret)
 }
 
-/// The variables for the tool of a repository. None of them changes the place or the password that cluster.toml names.
+/// Returns the environment for a repository's backup tool. No variable in it can change the location or
+/// password set in cluster.toml.
 pub(crate) fn read_variables(repository: &Repository) -> Result<Vec<(String, String)>, String> {
     let mut variables = SecretFiles::CURRENT.read_variables(repository)?;
     variables.extend(
@@ -127,12 +132,13 @@ pub(crate) fn read_variables(repository: &Repository) -> Result<Vec<(String, Str
     Ok(variables)
 }
 
-/// The file of a secret, which only root may read.
+/// Returns the path of a secret's file, after checking that only its owner can access it.
 pub(crate) fn checked_path(secret: &SecretRef) -> Result<PathBuf, String> {
-    SecretFiles::CURRENT.file(secret)
+    SecretFiles::CURRENT.checked_path(secret)
 }
 
-/// The file in which an administrator keeps a secret. systemd's copy of a credential is only as old as the agent's last start.
+/// Returns the file in which an administrator keeps a secret. systemd's copy of a credential cannot show the
+/// secret's age, because it is created each time the agent starts.
 pub(crate) fn original_path(secret: &SecretRef) -> PathBuf {
     match secret {
         SecretRef::File(path) => path.clone(),

@@ -1,171 +1,222 @@
-//! Keeps a file `environment` from changing where backups go, how they are encrypted and when they are deleted: cluster.toml alone says
-//! that. A line that only repeats cluster.toml is harmless. Pure, apart from the function that reads other secrets.
+//! Filters the variables in a repository's `environment` file.
+//!
+//! Only cluster.toml may decide where backups go, how they are encrypted and when they are deleted. A
+//! variable that contradicts it is rejected with an explanation, and one that merely repeats it is accepted.
+//! This module does no I/O, except through the function that reads other secrets.
 
 use palisade_config::{Repository, SecretRef};
 
 use super::parser::{EnvironmentVariable, LineError};
 
 /// Reads the text of a secret.
-type Read<'a> = &'a dyn Fn(&SecretRef) -> Result<String, String>;
+type SecretReader<'a> = &'a dyn Fn(&SecretRef) -> Result<String, String>;
 
-/// The options of a repository of pgBackRest that may be written several times.
-const LISTS: [&str; 2] = ["storage-tag", "sftp-known-host"];
-const NEVER_RAN: &str = "The tool rejects both together, so no backup was made with this line";
+/// pgBackRest's repository options that may appear more than once.
+const REPEATABLE_OPTIONS: [&str; 2] = ["storage-tag", "sftp-known-host"];
+const NO_BACKUP_WAS_MADE: &str = "The tool rejects both together, so no backup was made with this line";
 
-/// What becomes of a line.
-enum Use {
+enum VariableAction {
     Keep,
     /// Palisade gives the tool the same value itself.
     Omit,
-    /// The address of restic's repository, which may have a login.
-    Address(String),
+    /// Pass this address, which may include a login, as restic's repository.
+    SetRepository(String),
 }
 
-/// The variables that the tool gets.
+/// Returns the variables to pass to the backup tool.
 pub(super) fn filter_variables(
-    written: Vec<EnvironmentVariable>,
+    variables: Vec<EnvironmentVariable>,
     repository: &Repository,
-    read: Read<'_>,
+    read_secret: SecretReader<'_>,
 ) -> Result<Vec<(String, String)>, LineError> {
     let mut kept = Vec::new();
-    for EnvironmentVariable { line, name, value } in written {
-        let judged = match repository.tool {
-            "restic" => of_restic(&name, &value, repository, read),
-            "pgbackrest" => of_pgbackrest(&name, &value, repository, &kept, read),
-            _ => Ok(Use::Keep),
+    for EnvironmentVariable { line, name, value } in variables {
+        let action = match repository.tool {
+            "restic" => check_restic_variable(&name, &value, repository, read_secret),
+            "pgbackrest" => check_pgbackrest_option(&name, &value, repository, &kept, read_secret),
+            _ => Ok(VariableAction::Keep),
         };
-        match judged.map_err(|why| LineError { line, reason: why })? {
-            Use::Keep => kept.push((name, value)),
-            Use::Omit => {}
-            Use::Address(address) => kept.push(("RESTIC_REPOSITORY".to_owned(), address)),
+        match action.map_err(|reason| LineError { line, reason })? {
+            VariableAction::Keep => kept.push((name, value)),
+            VariableAction::Omit => {}
+            VariableAction::SetRepository(address) => kept.push(("RESTIC_REPOSITORY".to_owned(), address)),
         }
     }
     Ok(kept)
 }
 
-/// The variables that have to be empty for the tool. The shell of an administrator who restores may have them, for another repository.
+/// Returns the variables that must be empty for the tool. An administrator who restores may have them set in
+/// the shell, for another repository.
 pub(super) fn variables_to_clear(repository: &Repository) -> &'static [&'static str] {
     if repository.tool == "restic" { &["RESTIC_REPOSITORY_FILE", "RESTIC_PASSWORD_COMMAND"] } else { &[] }
 }
 
-fn of_restic(name: &str, value: &str, repository: &Repository, read: Read<'_>) -> Result<Use, String> {
-    let place = &repository.configured_location;
-    let is_password =
-        |text: &str| repository.password.as_ref().map(read).is_some_and(|own| own.as_deref() == Ok(text));
-    let has_password = |path: &str| {
-        let file = SecretRef::File(path.into());
-        repository.password.as_ref() == Some(&file) || read(&file).is_ok_and(|text| is_password(&text))
+fn check_restic_variable(
+    name: &str,
+    value: &str,
+    repository: &Repository,
+    read_secret: SecretReader<'_>,
+) -> Result<VariableAction, String> {
+    let location = &repository.configured_location;
+    let is_password = |text: &str| {
+        repository.password.as_ref().map(read_secret).is_some_and(|password| password.as_deref() == Ok(text))
     };
-    let other_password = format!("`{name}` does not give the `password` of cluster.toml");
+    let file_has_password = |path: &str| {
+        let file = SecretRef::File(path.into());
+        repository.password.as_ref() == Some(&file) || read_secret(&file).is_ok_and(|text| is_password(&text))
+    };
+    let password_mismatch = format!("`{name}` does not give the `password` of cluster.toml");
+
     match name {
-        "RESTIC_REPOSITORY" if without_login(value) == without_login(place) => {
-            Ok(Use::Address(repository.address_from_location(value)))
+        "RESTIC_REPOSITORY" if without_login(value) == without_login(location) => {
+            Ok(VariableAction::SetRepository(repository.address_from_location(value)))
         }
         "RESTIC_REPOSITORY" => {
-            let other = shown(value);
+            let other_location = redact_address(value);
             Err(format!(
-                "`{name}` names another place than the `repository` of cluster.toml, {place}. Backups that were made with this line are in {other}. To go on there, write that address as `repository`. To use {place}, remove the line, and create a missing repository with `palisade backup run NAME --init`"
+                "`{name}` names another place than the `repository` of cluster.toml, {location}. Backups that were made with this line are in {other_location}. To go on there, write that address as `repository`. To use {location}, remove the line, and create a missing repository with `palisade backup run NAME --init`"
             ))
         }
         "RESTIC_REPOSITORY_FILE" => {
-            let address = read(&SecretRef::File(value.into()))?;
-            (without_login(&address) == without_login(place)).then(|| Use::Address(repository.address_from_location(&address))).ok_or_else(|| {
-                format!(
-                    "the file in `{name}` names another place than the `repository` of cluster.toml, {place}. {NEVER_RAN}. Remove the line, or correct `repository`"
-                )
-            })
+            let address = read_secret(&SecretRef::File(value.into()))?;
+            if without_login(&address) != without_login(location) {
+                return Err(format!(
+                    "the file in `{name}` names another place than the `repository` of cluster.toml, {location}. {NO_BACKUP_WAS_MADE}. Remove the line, or correct `repository`"
+                ));
+            }
+            Ok(VariableAction::SetRepository(repository.address_from_location(&address)))
         }
-        "RESTIC_PASSWORD" if is_password(value) => Ok(Use::Omit),
+        "RESTIC_PASSWORD" if is_password(value) => Ok(VariableAction::Omit),
         "RESTIC_PASSWORD" => Err(format!(
-            "{other_password}. restic has ignored this line, so the backups are encrypted with `password`. Remove the line"
+            "{password_mismatch}. restic has ignored this line, so the backups are encrypted with `password`. Remove the line"
         )),
-        "RESTIC_PASSWORD_FILE" if has_password(value) => Ok(Use::Omit),
+        "RESTIC_PASSWORD_FILE" if file_has_password(value) => Ok(VariableAction::Omit),
         "RESTIC_PASSWORD_FILE" => {
             // SAFE-6: a value that is not a path may be the password itself.
             let file = if value.starts_with('/') { value } else { "the file of this line" };
             Err(format!(
-                "{other_password}. Backups that were made with this line are encrypted with the password in {file}. Keep that file. Name it as `password`, and remove the line"
+                "{password_mismatch}. Backups that were made with this line are encrypted with the password in {file}. Keep that file. Name it as `password`, and remove the line"
             ))
         }
         "RESTIC_PASSWORD_COMMAND" => match value.split_whitespace().collect::<Vec<_>>().as_slice() {
-            ["cat" | "/bin/cat" | "/usr/bin/cat", path] if has_password(path) => Ok(Use::Omit),
+            ["cat" | "/bin/cat" | "/usr/bin/cat", path] if file_has_password(path) => {
+                Ok(VariableAction::Omit)
+            }
             _ => Err(format!(
-                "`{name}` cannot replace the `password` of cluster.toml. {NEVER_RAN}. Write the password into the file that `password` names, and remove the line"
+                "`{name}` cannot replace the `password` of cluster.toml. {NO_BACKUP_WAS_MADE}. Write the password into the file that `password` names, and remove the line"
             )),
         },
-        _ => Ok(Use::Keep),
+        _ => Ok(VariableAction::Keep),
     }
 }
 
-/// The address of a repository of restic, in one spelling. The user of `sftp` stays, because it decides where a relative path lies.
+/// Normalises the address of a restic repository for comparison. An `sftp` user is kept, because relative
+/// paths start in that user's home directory.
 fn without_login(address: &str) -> String {
     let address = address.strip_prefix("local:").unwrap_or(address).trim_end_matches('/');
     let Some((scheme, rest)) = address.split_once("://").filter(|(scheme, _)| *scheme != "sftp") else {
         return address.to_owned();
     };
-    let login = rest.split('/').next().and_then(|server| server.rfind('@'));
-    format!("{scheme}://{}", login.and_then(|at| rest.get(at + 1..)).unwrap_or(rest))
+    let login_end = rest.split('/').next().and_then(|server| server.rfind('@'));
+    format!("{scheme}://{}", login_end.and_then(|index| rest.get(index + 1..)).unwrap_or(rest))
 }
 
-/// SAFE-6: an address without a login, however that is written. rclone takes keys as options within the address.
-fn shown(address: &str) -> String {
+/// SAFE-6: returns an address that is safe to show, however the login is written in it. An address with
+/// options is hidden entirely, because rclone accepts keys as options.
+fn redact_address(address: &str) -> String {
     let is_plain = |text: &str| {
-        !text.is_empty() && !text.contains(|char: char| "=?,".contains(char) || char.is_control())
+        !text.is_empty()
+            && !text.contains(|character: char| "=?,".contains(character) || character.is_control())
     };
-    let shown = match (address.split_once("://"), address.rsplit_once('@')) {
+    let redacted = match (address.split_once("://"), address.rsplit_once('@')) {
         (Some((scheme, _)), Some((_, server))) if !scheme.contains('@') => format!("{scheme}://{server}"),
         (_, Some((login, _))) if !login.starts_with('/') && login.matches(':').count() > 1 => String::new(),
         (_, Some(_) | None) => address.to_owned(),
     };
-    if is_plain(&shown) { shown } else { "the place that the line names".to_owned() }
+    if is_plain(&redacted) { redacted } else { "the place that the line names".to_owned() }
 }
 
-fn of_pgbackrest(
+fn check_pgbackrest_option(
     name: &str,
     value: &str,
     repository: &Repository,
-    earlier: &[(String, String)],
-    read: Read<'_>,
-) -> Result<Use, String> {
-    let own =
-        option(name).ok_or("the file may only have options of the repository, such as `repo1-s3-key=...`")?;
-    let place = &repository.location;
-    let (kind, path) =
-        place.split_once(':').filter(|_| repository.local_directory().is_none()).unwrap_or(("posix", place));
-    let is_same = match (own.as_str(), &repository.password) {
-        ("type", _) => Some((value == kind, "repository")),
-        ("path", _) => Some((value.trim_end_matches('/') == path.trim_end_matches('/'), "repository")),
-        ("cipher-type", Some(_)) => Some((value == "aes-256-cbc", "password")),
-        ("cipher-pass", Some(password)) => {
-            Some((read(password)?.lines().next().map(str::trim) == Some(value), "password"))
+    earlier_variables: &[(String, String)],
+    read_secret: SecretReader<'_>,
+) -> Result<VariableAction, String> {
+    let option = repository_option_name(name)
+        .ok_or("the file may only have options of the repository, such as `repo1-s3-key=...`")?;
+
+    if let Some(SettingComparison { setting, agrees }) =
+        compare_with_setting(&option, value, repository, read_secret)?
+    {
+        if agrees {
+            return Ok(VariableAction::Omit);
         }
-        _ => None,
-    };
-    let is_twice =
-        |(other, _): &&(String, String)| option(other).as_ref() == Some(&own) && !LISTS.contains(&&*own);
-    match (is_same, earlier.iter().find(is_twice)) {
-        (Some((true, _)), _) => Ok(Use::Omit),
-        (Some((false, setting)), _) => Err(format!(
-            "`{name}` contradicts the `{setting}` of cluster.toml. {NEVER_RAN}. Remove the line, and correct `{setting}` if the line is right"
-        )),
-        _ if own.starts_with("host") => Err(format!(
+        return Err(format!(
+            "`{name}` contradicts the `{setting}` of cluster.toml. {NO_BACKUP_WAS_MADE}. Remove the line, and correct `{setting}` if the line is right"
+        ));
+    }
+    if option.starts_with("host") {
+        return Err(format!(
             "`{name}` is not possible, because only the repository's host could then make the backups. Use a shared directory or object storage"
-        )),
-        _ if own.starts_with("retention") => Err(format!(
+        ));
+    }
+    if option.starts_with("retention") {
+        return Err(format!(
             "with `{name}`, pgBackRest would delete backups or their log by itself. Remove the line, and write `keep` in cluster.toml"
+        ));
+    }
+    if REPEATABLE_OPTIONS.contains(&option.as_str()) {
+        return Ok(VariableAction::Keep);
+    }
+
+    let duplicate = earlier_variables
+        .iter()
+        .find(|(earlier_name, _)| repository_option_name(earlier_name).as_ref() == Some(&option));
+    match duplicate {
+        None => Ok(VariableAction::Keep),
+        Some((_, earlier_value)) if earlier_value == value => Ok(VariableAction::Omit),
+        Some((earlier_name, _)) => Err(format!(
+            "`{name}` and `{earlier_name}` above it are the same option, because the whole file is for one repository. Remove one of them. `second` can have its own `environment`"
         )),
-        (None, Some((_, before))) if before == value => Ok(Use::Omit),
-        (None, Some((other, _))) => Err(format!(
-            "`{name}` and `{other}` above it are the same option, because the whole file is for one repository. Remove one of them. `second` can have its own `environment`"
-        )),
-        (None, None) => Ok(Use::Keep),
     }
 }
 
-/// `repo1-s3-key` and `PGBACKREST_REPO1_S3_KEY` are both `s3-key`. `None`: not an option of a repository.
-fn option(name: &str) -> Option<String> {
-    let plain = name.to_lowercase().replace('_', "-");
-    let rest = plain.trim_start_matches("pgbackrest-").strip_prefix("repo")?;
+/// How a pgBackRest option relates to the setting in cluster.toml that covers the same thing.
+struct SettingComparison {
+    setting: &'static str,
+    agrees: bool,
+}
+
+/// Returns `None` if no setting covers `option`.
+fn compare_with_setting(
+    option: &str,
+    value: &str,
+    repository: &Repository,
+    read_secret: SecretReader<'_>,
+) -> Result<Option<SettingComparison>, String> {
+    let location = repository.location.as_str();
+    let (storage_type, path) = match location.split_once(':') {
+        Some(type_and_path) if repository.local_directory().is_none() => type_and_path,
+        Some(_) | None => ("posix", location),
+    };
+    let (setting, agrees) = match (option, &repository.password) {
+        ("type", _) => ("repository", value == storage_type),
+        ("path", _) => ("repository", value.trim_end_matches('/') == path.trim_end_matches('/')),
+        ("cipher-type", Some(_)) => ("password", value == "aes-256-cbc"),
+        ("cipher-pass", Some(password)) => {
+            ("password", read_secret(password)?.lines().next().map(str::trim) == Some(value))
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(SettingComparison { setting, agrees }))
+}
+
+/// Normalises both `repo1-s3-key` and `PGBACKREST_REPO1_S3_KEY` to `s3-key`. Returns `None` for anything but
+/// a repository option.
+fn repository_option_name(name: &str) -> Option<String> {
+    let normalized = name.to_lowercase().replace('_', "-");
+    let rest = normalized.trim_start_matches("pgbackrest-").strip_prefix("repo")?;
     rest.trim_start_matches(|letter: char| letter.is_ascii_digit()).strip_prefix('-').map(str::to_owned)
 }
 
@@ -175,8 +226,8 @@ mod tests {
 
     use super::*;
 
-    /// The variables that remain of a file, or the message.
-    fn judged(tool: &str, file: &str) -> String {
+    /// Returns the names of the variables that are kept, or the error message.
+    fn filter_outcome(tool: &str, file: &str) -> String {
         let text = format!(
             "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
              [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:1\"]\n\
@@ -184,46 +235,46 @@ mod tests {
              [[backup]]\nname = \"db\"\nworkload = \"db\"\n{tool}\n"
         );
         let cluster = Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{error}"));
-        let read = |secret: &SecretRef| match secret.to_string().as_str() {
+        let read_secret = |secret: &SecretRef| match secret.to_string().as_str() {
             "file /own" | "file /copy" => Ok("hunter2".to_owned()),
             "file /address" => Ok("rest:https://u:hunter2@b.lan/shop".to_owned()),
             _ => Ok("hunter1".to_owned()),
         };
-        let written = super::super::parser::parse_variables(file).unwrap();
-        match filter_variables(written, &cluster.backups[0].repositories[0], &read) {
+        let variables = super::super::parser::parse_variables(file).unwrap();
+        match filter_variables(variables, &cluster.backups[0].repositories[0], &read_secret) {
             Ok(kept) => {
                 format!("kept: {}.", kept.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(" "))
             }
-            Err(fault) => fault.to_string(),
+            Err(error) => error.to_string(),
         }
     }
 
     #[track_caller]
-    fn assert_judged(tool: &str, files: &[(&str, &str)]) {
-        for (file, part) in files {
-            let said = judged(tool, file);
-            assert!(said.contains(part) && !said.contains("hunter"), "{file}: {said}");
+    fn assert_outcomes(tool: &str, files: &[(&str, &str)]) {
+        for (file, expected_text) in files {
+            let outcome = filter_outcome(tool, file);
+            assert!(outcome.contains(expected_text) && !outcome.contains("hunter"), "{file}: {outcome}");
         }
     }
 
     #[test]
-    fn a_login_counts_for_the_repository_of_each_guest() {
+    fn login_applies_to_the_repository_of_each_guest() {
         let cluster = crate::backup::testing::cluster(
             "[[workload]]\nid = 1\nname = \"erp\"\nhosts = [\"a\"]\nlibvirt = { domain = \"erp\" }\n\
              [[backup]]\nname = \"guests\"\nguests = true\nrestic = { repository = \"rest:https://b.lan/vms\", password = { file = \"/p\" } }",
         );
         let address = |path: &str| ("RESTIC_REPOSITORY".to_owned(), format!("rest:https://u:p@b.lan/{path}"));
         for line in ["RESTIC_REPOSITORY=rest:https://u:p@b.lan/vms/", "RESTIC_REPOSITORY_FILE=/address"] {
-            let written = super::super::parser::parse_variables(line).unwrap();
+            let variables = super::super::parser::parse_variables(line).unwrap();
             let kept =
-                filter_variables(written, &cluster.backups[0].repositories[0], &|_| Ok(address("vms").1));
+                filter_variables(variables, &cluster.backups[0].repositories[0], &|_| Ok(address("vms").1));
             assert_eq!(kept.ok(), Some(vec![address("vms/erp")]), "{line}");
         }
     }
 
     #[test]
     fn no_variable_changes_the_repository_or_the_password_of_restic() {
-        assert_judged(
+        assert_outcomes(
             "restic = { repository = \"rest:https://b.lan/shop\", paths = [\"/srv\"], password = { file = \"/own\" } }",
             &[
                 ("RESTIC_REPOSITORY=rest:https://u:hunter2@b.lan/shop/\nA=b", "kept: RESTIC_REPOSITORY A."),
@@ -249,7 +300,7 @@ mod tests {
 
     #[test]
     fn no_option_changes_the_repository_the_password_or_the_retention_of_pgbackrest() {
-        assert_judged(
+        assert_outcomes(
             "pgbackrest = { repository = \"s3:/shop\", password = { file = \"/own\" } }",
             &[
                 (
@@ -270,7 +321,7 @@ mod tests {
                 ("repo1-s3-key=hunter1\nrepo2-s3-key=hunter2", "are the same option"),
             ],
         );
-        assert_judged(
+        assert_outcomes(
             "pgbackrest = { repository = \"/mnt/shop\" }",
             &[(
                 "repo1-cipher-type=aes-256-cbc\nrepo1-cipher-pass=x",
