@@ -1,8 +1,11 @@
-//! Programs that work on a restored copy, and must not be able to change anything else. The kernel enforces it, by namespaces: such a program
-//! sees every file system read-only apart from its own folders, has no network but a loopback of its own, reaches no socket, device or process
-//! of the host, and lacks the capabilities to change that.
+//! Confines programs that work on a restored copy, so that they cannot change anything else on the host.
 //!
-//! `palisade-jobs sandbox` builds the namespaces (`inside`), starts the program, and ends with its exit status.
+//! The kernel enforces this with namespaces. A confined program sees every file system read-only except for
+//! its own folders, and has only a private loopback network. The host's sockets, devices and processes are
+//! out of its reach, and it lacks the capabilities to change that.
+//!
+//! `palisade-jobs sandbox` sets up the namespaces (see `inside`), starts the program, and exits with the
+//! program's status.
 
 mod inside;
 
@@ -11,34 +14,35 @@ use std::process::{Command, ExitCode};
 
 use serde::{Deserialize, Serialize};
 
-/// The first argument of `palisade-jobs`, which is followed by a [`Sandbox`] as JSON, the program and its arguments.
-const VERB: &str = "sandbox";
+/// The first argument of `palisade-jobs`, which is followed by a [`Sandbox`] as JSON, the program and its
+/// arguments.
+const SUBCOMMAND: &str = "sandbox";
 /// The exit status if the program was not started.
-const NOT_STARTED: u8 = 125;
+const NOT_STARTED_EXIT_CODE: u8 = 125;
 
-/// What a program may change.
+/// What a confined program is allowed to access.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Sandbox {
-    /// The folder that it may write to, and in which it begins.
+    /// The program's working directory, which is writable.
     #[serde(rename = "own")]
     work_folder: PathBuf,
-    /// Further folders that it may write to, each with the path at which it sees that folder.
+    /// More writable folders, as pairs of the path on the host and the path in the sandbox.
     #[serde(rename = "shown")]
     bind_mounts: Vec<(PathBuf, PathBuf)>,
-    /// The devices that it may use, beside those without an effect, such as /dev/null.
+    /// The devices that the program may use, in addition to harmless ones such as /dev/null.
     devices: Vec<PathBuf>,
-    /// The user and the group that it runs as. `None`: root.
+    /// The user and group IDs that the program runs with, or `None` for root.
     user: Option<(u32, u32)>,
-    /// Whether it may take capabilities away from its children.
+    /// Whether the program may take capabilities away from its children.
     #[serde(rename = "drops_capabilities")]
     may_drop_capabilities: bool,
 }
 
 impl Sandbox {
-    /// One in which only this folder can be written to.
-    pub(crate) fn new(own: &Path) -> Self {
+    /// Creates a sandbox in which only `work_folder` is writable.
+    pub(crate) fn new(work_folder: &Path) -> Self {
         Self {
-            work_folder: own.to_owned(),
+            work_folder: work_folder.to_owned(),
             bind_mounts: Vec::new(),
             devices: Vec::new(),
             user: None,
@@ -46,10 +50,11 @@ impl Sandbox {
         }
     }
 
-    /// The program sees a `folder` of the run at the path `at`, in place of what the host has there. Its sockets can be reached.
+    /// Shows `folder` at `mount_point`, in place of what the host has there. Sockets in the folder stay
+    /// reachable.
     #[must_use]
-    pub(crate) fn with_bind_mount(mut self, folder: &Path, at: &Path) -> Self {
-        self.bind_mounts.push((folder.to_owned(), at.to_owned()));
+    pub(crate) fn with_bind_mount(mut self, folder: &Path, mount_point: &Path) -> Self {
+        self.bind_mounts.push((folder.to_owned(), mount_point.to_owned()));
         self
     }
 
@@ -66,18 +71,21 @@ impl Sandbox {
         Self { user: Some((user, group)), ..self }
     }
 
-    /// The program keeps `SETPCAP`, without which libvirt starts no QEMU. It brings back no capability that the sandbox has dropped.
+    /// The program keeps `CAP_SETPCAP`, which libvirt needs to start QEMU. This cannot restore a capability
+    /// that the sandbox has dropped.
     #[must_use]
     pub(crate) fn with_setpcap(self) -> Self {
         Self { may_drop_capabilities: true, ..self }
     }
 
-    /// The command that runs a program in the sandbox. Of `program`, only its arguments and the variables that were set count.
+    /// Returns a command that runs `program` in the sandbox. Only its path, its arguments and its explicitly
+    /// set environment variables are carried over.
     ///
-    /// A signal to the process group reaches the program. When the program ends, so do all processes that it has started.
+    /// A signal to the process group reaches the program. When the program exits, all processes that it has
+    /// started are killed.
     pub(crate) fn wrap_command(&self, program: &Command) -> Result<Command, String> {
         let mut command = Command::new(crate::start::program_path().map_err(|error| error.to_string())?);
-        command.arg(VERB).arg(serde_json::to_string(self).map_err(|error| error.to_string())?);
+        command.arg(SUBCOMMAND).arg(serde_json::to_string(self).map_err(|error| error.to_string())?);
         command.arg(program.get_program()).args(program.get_args()).env_clear();
         command.envs(["PATH", "LANG"].into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         command.env("TMPDIR", inside::TEMPORARY_FOLDER).env("HOME", inside::TEMPORARY_FOLDER);
@@ -89,10 +97,19 @@ impl Sandbox {
 /// Runs the program in its sandbox, if this process was started for that.
 pub(crate) fn run_if_sandbox_process() -> Option<ExitCode> {
     let mut arguments = std::env::args_os().skip(1);
-    arguments.next().filter(|verb| verb == VERB)?;
+    if arguments.next()? != SUBCOMMAND {
+        return None;
+    }
     let sandbox: Sandbox = serde_json::from_str(arguments.next()?.to_str()?).ok()?;
-    Some(ExitCode::from(inside::run(&sandbox, &arguments.collect::<Vec<_>>()).unwrap_or_else(|why| {
-        eprintln!("the program was not started, because its sandbox cannot be made: {why}. A sandbox needs root, and Linux 5.12 or newer");
-        NOT_STARTED
-    })))
+    let argv: Vec<_> = arguments.collect();
+    let exit_code = match inside::run(&sandbox, &argv) {
+        Ok(exit_code) => exit_code,
+        Err(error) => {
+            eprintln!(
+                "the program was not started, because its sandbox cannot be made: {error}. A sandbox needs root, and Linux 5.12 or newer"
+            );
+            NOT_STARTED_EXIT_CODE
+        }
+    };
+    Some(ExitCode::from(exit_code))
 }
