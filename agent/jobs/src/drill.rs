@@ -1,10 +1,15 @@
-//! Drills: faults on purpose.
+//! Drills: deliberate faults that measure how the cluster recovers.
 //!
-//! `order` begins a drill if `preflight` has no objection, and `schedule` does so by itself. The job `drill-lead` (`lead`) runs on a host that the
-//! fault spares, measures each `round` with `client`, and judges by `verdict`. The job `drill-fault` (`fault`) runs on the hosts of the fault,
-//! and `drill-writes` (`writes`) beside the copies of a database. They meet in the note `drill-NUMBER`.
+//! An operator (`order`) or the schedule (`schedule`) starts a drill if `preflight` has no objection. Three
+//! jobs then carry it out, and coordinate through the note `drill-NUMBER`:
 //!
-//! Every fault ends without them: a rule by its time-out in the kernel, and a fence by its own `on`.
+//! - `drill-lead` (`lead`) runs on a host that the fault does not affect. The job measures each `round` with
+//!   simulated clients (`client`), and judges the results (`verdict`).
+//! - `drill-fault` (`fault`) injects the fault on the affected hosts.
+//! - `drill-writes` (`writes`) writes numbered rows to replicated databases, to count lost writes.
+//!
+//! Every fault ends even if all of these jobs die. Firewall rules time out in the kernel, and a fence powers
+//! its host on again.
 
 mod attempts;
 mod client;
@@ -31,21 +36,21 @@ use crate::job::Job;
 use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
 use crate::time::now_ms;
 
-/// The most events of a drill (SAFE-12), and the most bytes of each.
-const EVENTS_MAX: usize = 48;
-const EVENT_MAX: usize = 400;
+/// SAFE-12: the number and the size of a drill's events are bounded.
+const MAX_EVENTS: usize = 48;
+const MAX_EVENT_BYTES: usize = 400;
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
-    let Some(number) =
-        status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill_number)
-    else {
-        return Vec::new();
-    };
+    let Some(number) = running_drill_number(status) else { return Vec::new() };
     vec![
         Box::new(lead::DrillLeadJob { cluster: cluster.clone(), drill_number: number }),
         Box::new(fault::DrillFaultJob { cluster: cluster.clone(), drill_number: number }),
         Box::new(writes::DrillWritesJob { cluster: cluster.clone(), drill_number: number }),
     ]
+}
+
+fn running_drill_number(status: &Status) -> Option<u32> {
+    status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill_number)
 }
 
 /// The name of the note of a drill.
@@ -56,31 +61,30 @@ pub fn note_name(number: u32) -> String {
 
 impl NoteContent for Drill {
     fn head(&self) -> NoteHead {
-        // An operator who has begun a drill sees that it is aborted. The schedule has no such witness.
+        // An operator who started a drill sees it being aborted, but nobody watches a scheduled drill.
         let has_failed = self.verdict == Some(DrillVerdict::Failed)
             || (self.verdict == Some(DrillVerdict::Aborted) && self.is_scheduled);
-        let alarm = (has_failed && !self.is_dismissed).then_some(AlarmCode::DrillFailed);
-        let way_out = alarm.map_or(
-            "",
-            |_| ". Correct the cause and repeat the drill, or end this alarm with `palisade drill stop`",
-        );
-        let runs_on = (self.stage != DrillStage::Ended).then(|| self.led_by.clone());
-        NoteHead {
-            state: self.state(),
-            summary: self.summary() + way_out,
-            runs_on,
-            alarm,
-            ..NoteHead::default()
+
+        let mut head = NoteHead { state: self.state(), summary: self.summary(), ..NoteHead::default() };
+        if has_failed && !self.is_dismissed {
+            head.alarm = Some(AlarmCode::DrillFailed);
+            head.summary +=
+                ". Correct the cause and repeat the drill, or end this alarm with `palisade drill stop`";
         }
+        if self.stage != DrillStage::Ended {
+            head.runs_on = Some(self.led_by.clone());
+        }
+        head
     }
 }
 
-fn read(number: u32) -> Result<Drill, String> {
+fn read_drill(number: u32) -> Result<Drill, String> {
     notes::read(&note_name(number))?.ok_or_else(|| format!("this host has no note of drill {number}"))
 }
 
-/// Changes a drill that has not ended. The journals record its last new event, or its report.
-fn update(
+/// Changes a drill that has not ended. If the change adds an event or ends the drill, it is also recorded in
+/// the journals.
+fn update_drill(
     number: u32,
     mut apply: impl FnMut(&mut Drill, &Status) -> Result<(), String>,
 ) -> Result<Drill, String> {
@@ -89,21 +93,20 @@ fn update(
             let mut drill = drill
                 .filter(|drill| drill.stage != DrillStage::Ended)
                 .ok_or_else(|| format!("drill {number} has ended"))?;
-            let last = drill.events.last().cloned();
+            let previous_event = drill.events.last().cloned();
             apply(&mut drill, status)?;
-            let has_news = drill.events.last() != last.as_ref() || drill.stage == DrillStage::Ended;
-            Ok(if has_news { journaled_change(drill) } else { NoteChange::unjournaled(drill) })
+            let needs_journal_record =
+                drill.events.last() != previous_event.as_ref() || drill.stage == DrillStage::Ended;
+            Ok(if needs_journal_record { journaled_change(drill) } else { NoteChange::unjournaled(drill) })
         });
     Ok(changed?)
 }
 
 fn journaled_change(drill: Drill) -> NoteChange<Drill> {
-    let report =
-        (drill.stage == DrillStage::Ended).then(|| serde_json::to_string(&drill).unwrap_or_default());
-    let text = if report.is_some() {
-        drill.summary()
+    let (text, report) = if drill.stage == DrillStage::Ended {
+        (drill.summary(), Some(serde_json::to_string(&drill).unwrap_or_default()))
     } else {
-        format!("drill {}: {}", drill.number, drill.describe_result())
+        (format!("drill {}: {}", drill.number, drill.describe_result()), None)
     };
     let host = drill.fault.host().map(str::to_owned);
     NoteChange {
@@ -113,23 +116,24 @@ fn journaled_change(drill: Drill) -> NoteChange<Drill> {
 }
 
 fn new_event(text: &str) -> DrillEvent {
-    DrillEvent { time_ms: now_ms(), text: crate::truncate_line(text, EVENT_MAX) }
+    DrillEvent { time_ms: now_ms(), text: crate::truncate_line(text, MAX_EVENT_BYTES) }
 }
 
-/// Adds an event in the order of time. If there are too many, one in the middle makes room.
+/// Adds an event, keeping the list sorted by time. A full list drops an event from the middle, so that the
+/// start and end of the drill stay visible.
 fn add_event(drill: &mut Drill, event: DrillEvent) {
-    if drill.events.len() >= EVENTS_MAX {
-        drill.events.remove(EVENTS_MAX / 2);
+    if drill.events.len() >= MAX_EVENTS {
+        drill.events.remove(MAX_EVENTS / 2);
     }
     drill.events.push(event);
     drill.events.sort_by_key(|event| event.time_ms);
 }
 
-/// No fault begins after this, and one that lasts ends. The first reason counts.
-fn abort(drill: &mut Drill, why: &str) {
+/// Aborts a drill, so that no fault starts and a current one ends. Only the first reason is kept.
+fn abort(drill: &mut Drill, reason: &str) {
     if drill.stage < DrillStage::Recovering {
-        (drill.stage, drill.abort_reason) =
-            (DrillStage::Recovering, Some(crate::truncate_line(why, EVENT_MAX)));
-        add_event(drill, new_event(&format!("the drill is aborted: {why}")));
+        drill.stage = DrillStage::Recovering;
+        drill.abort_reason = Some(crate::truncate_line(reason, MAX_EVENT_BYTES));
+        add_event(drill, new_event(&format!("the drill is aborted: {reason}")));
     }
 }

@@ -1,42 +1,58 @@
-//! What one client of a drill has seen, and the outage that follows from it.
+//! Records the requests of one of a drill's clients, and calculates the outage that the client saw.
 
-/// A service is back when no attempt of this time has failed.
+/// A service counts as recovered once no attempt has failed for this long.
 pub(super) const STEADY_MS: u64 = 2000;
 
 /// The attempts of one client.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClientAttempts {
-    /// Those that have ended: when each began, and when it got its answer. In ms since the clients began.
+    /// For each finished attempt, when it started and when it was answered, if at all. Times are in ms since
+    /// the clients started.
     pub(super) start_and_answer_ms: Vec<(u64, Option<u64>)>,
-    /// The interface by which the last answered attempt has entered this host. `None`: it has not taken that way.
+    /// The interface through which the last answered attempt entered this host, if it used the
+    /// `ClientIngress`.
     pub(super) entry_interface: Option<String>,
 }
 
 impl ClientAttempts {
-    /// Whether the service has answered every attempt of the last two seconds.
+    /// Whether the service is answering, and no attempt has failed in the [`STEADY_MS`] before the last
+    /// answered one.
     pub(super) fn is_steady(&self) -> bool {
-        let last = |answered: bool| {
-            self.start_and_answer_ms
-                .iter()
-                .filter(|(_, answer)| answer.is_some() == answered)
-                .map(|(began, _)| *began)
-                .max()
-        };
-        last(true).is_some_and(|good| last(false).is_none_or(|bad| good >= bad + STEADY_MS))
+        let mut last_answered_ms = None;
+        let mut last_failed_ms = None;
+        for &(start_ms, answer_ms) in &self.start_and_answer_ms {
+            if answer_ms.is_some() {
+                last_answered_ms = last_answered_ms.max(Some(start_ms));
+            } else {
+                last_failed_ms = last_failed_ms.max(Some(start_ms));
+            }
+        }
+        let Some(last_answered_ms) = last_answered_ms else { return false };
+        last_failed_ms.is_none_or(|failed_ms| last_answered_ms >= failed_ms + STEADY_MS)
     }
 
-    /// For how long there was no answer: from each failed attempt that follows an answer, until the next answer.
+    /// Returns the total length of all outages. An outage lasts from the start of its first failed attempt
+    /// until the next answer, or until the start of the last attempt if there is no answer.
     pub(super) fn outage_ms(&self) -> u64 {
         let mut attempts = self.start_and_answer_ms.clone();
         attempts.sort_unstable();
-        let (mut sum, mut since) = (0, None);
-        for (began, answer) in &attempts {
-            match answer {
-                None => since = since.or(Some(*began)),
-                Some(answer) => sum += since.take().map_or(0, |since| answer.saturating_sub(since)),
+
+        let mut total_ms = 0;
+        let mut outage_start_ms = None;
+        for &(start_ms, answer_ms) in &attempts {
+            match (answer_ms, outage_start_ms) {
+                (None, None) => outage_start_ms = Some(start_ms),
+                (Some(answer_ms), Some(since_ms)) => {
+                    total_ms += answer_ms.saturating_sub(since_ms);
+                    outage_start_ms = None;
+                }
+                (None, Some(_)) | (Some(_), None) => {}
             }
         }
-        sum + since.zip(attempts.last()).map_or(0, |(since, (last, _))| last - since)
+        if let (Some(since_ms), Some((last_start_ms, _))) = (outage_start_ms, attempts.last()) {
+            total_ms += last_start_ms - since_ms;
+        }
+        total_ms
     }
 }
 
@@ -46,15 +62,15 @@ mod tests {
 
     #[test]
     fn an_outage_lasts_from_the_first_failed_attempt_until_the_next_answer() {
-        // Attempts end in another order than they began.
-        for (ended, outage_ms, is_steady) in [
+        // Attempts may finish in a different order than they started.
+        for (finished, outage_ms, is_steady) in [
             (&[][..], 0, false),
             (&[(0, Some(1)), (10, Some(12))], 0, true),
             (&[(0, Some(1)), (1400, Some(1420)), (10, None), (1390, None), (3390, Some(3391))], 1410, true),
             (&[(10, None), (20, Some(25)), (100, None), (110, None), (120, Some(121))], 36, false),
             (&[(0, Some(1)), (10, None), (5000, None)], 4990, false),
         ] {
-            let attempts = ClientAttempts { start_and_answer_ms: ended.to_vec(), entry_interface: None };
+            let attempts = ClientAttempts { start_and_answer_ms: finished.to_vec(), entry_interface: None };
             assert_eq!((attempts.outage_ms(), attempts.is_steady()), (outage_ms, is_steady), "{attempts:?}");
         }
     }

@@ -1,4 +1,7 @@
-//! The clients of a drill, one for each question. They run in threads of this process, or on the machine of `clients_on`.
+//! The simulated clients that query the workloads during a drill.
+//!
+//! Each client repeats one [`ClientCheck`], and records its attempts. Clients run in threads of this process,
+//! or on the machine named by the `clients_on` setting.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -18,59 +21,61 @@ use super::network;
 use super::remote::RemoteClients;
 use crate::agent;
 
-/// An attempt without an answer by then has failed. After a second, the kernel would repeat its first packet, and hide the outage.
+/// An attempt fails if it has no answer within this time. After a full second, the kernel would retransmit
+/// the SYN, which would hide the outage.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
-/// The rest between two runs of a program, and between two questions to an agent.
-const REST: Duration = Duration::from_millis(50);
-/// A program that has failed late hides the moment at which the service has returned.
-const PROGRAM: TimeLimit = TimeLimit::After(Duration::from_secs(5));
+/// Applies to clients that run a program or query an agent.
+const PAUSE_BETWEEN_ATTEMPTS: Duration = Duration::from_millis(50);
+/// A program that takes long to fail would hide the moment at which the service came back.
+const PROGRAM_TIME_LIMIT: TimeLimit = TimeLimit::After(Duration::from_secs(5));
 
-/// The attempts of all clients, in the order of their questions.
+/// The attempts of all clients, in the order of their checks.
 pub(super) type SharedAttempts = Mutex<Vec<ClientAttempts>>;
 
 /// An attempt that has just ended.
 pub(super) struct FinishedAttempt {
-    /// The place of its client.
     pub(super) client_index: usize,
     pub(super) started_at: Instant,
     pub(super) is_answered: bool,
     pub(super) entry_interface: Option<String>,
 }
 
-/// The clients end when this is dropped.
+/// The running clients of a drill. Dropping this stops them.
 pub(super) struct DrillClients {
-    all: Arc<SharedAttempts>,
+    attempts: Arc<SharedAttempts>,
     remote: Option<RemoteClients>,
-    /// Why a client that asks an address of this host does not enter by its interface.
+    /// Why clients cannot use the [`ClientIngress`] to reach an address on this host.
     pub(super) no_ingress_reason: Option<String>,
 }
 
 impl DrillClients {
-    /// `machine` is that of `clients_on`.
-    pub(super) fn start(questions: &[ClientCheck], machine: Option<&str>) -> Self {
-        let all = Arc::new(Mutex::new(vec![ClientAttempts::default(); questions.len()]));
-        let (far, near): (BTreeMap<_, _>, _) =
-            (0..).zip(questions.iter().cloned()).partition(|(_, question)| {
-                machine.is_some() && !matches!(question, ClientCheck::WorkloadChecks(_))
-            });
-        let remote = machine.map(|machine| RemoteClients::start(machine, &far, Arc::downgrade(&all)));
-        let (entrance, no_entrance) =
-            match ClientIngress::open(near.values().flat_map(ClientCheck::addresses).collect()) {
-                Ok(entrance) => (entrance, None),
-                Err(why) => (None, Some(why)),
-            };
-        spawn_clients(near, entrance, &all);
-        Self { all, remote, no_ingress_reason: no_entrance }
+    /// Starts one client for each check. If there is a `machine`, all clients that do not need an agent run
+    /// on it.
+    pub(super) fn start(checks: &[ClientCheck], machine: Option<&str>) -> Self {
+        let attempts = Arc::new(Mutex::new(vec![ClientAttempts::default(); checks.len()]));
+        let (remote_checks, local_checks): (BTreeMap<_, _>, _) = (0..)
+            .zip(checks.iter().cloned())
+            .partition(|(_, check)| machine.is_some() && !matches!(check, ClientCheck::WorkloadChecks(_)));
+        let remote =
+            machine.map(|machine| RemoteClients::start(machine, &remote_checks, Arc::downgrade(&attempts)));
+
+        let local_addresses = local_checks.values().flat_map(ClientCheck::addresses).collect();
+        let (ingress, no_ingress_reason) = match ClientIngress::open(local_addresses) {
+            Ok(ingress) => (ingress, None),
+            Err(reason) => (None, Some(reason)),
+        };
+        spawn_clients(local_checks, ingress, &attempts);
+        Self { attempts, remote, no_ingress_reason }
     }
 
-    /// Looks at the attempts of each client, in their order.
-    pub(super) fn map_attempts<T>(&self, look: impl Fn(&ClientAttempts) -> T) -> Vec<T> {
-        lock(&self.all).iter().map(look).collect()
+    /// Applies `inspect` to the attempts of each client, in order.
+    pub(super) fn map_attempts<T>(&self, inspect: impl Fn(&ClientAttempts) -> T) -> Vec<T> {
+        lock(&self.attempts).iter().map(inspect).collect()
     }
 
     /// Forgets the attempts so far.
     pub(super) fn reset_attempts(&self) {
-        lock(&self.all).fill(ClientAttempts::default());
+        lock(&self.attempts).fill(ClientAttempts::default());
     }
 
     /// Why the attempts of the other machine are missing or late.
@@ -79,85 +84,92 @@ impl DrillClients {
     }
 }
 
-/// Starts the threads that ask these questions. They end with `all`.
+/// Starts the threads that run `checks`, which are keyed by client index. The threads end when `attempts` is
+/// dropped.
 pub(super) fn spawn_clients(
-    questions: BTreeMap<usize, ClientCheck>,
-    entrance: Option<ClientIngress>,
-    all: &Arc<SharedAttempts>,
+    checks: BTreeMap<usize, ClientCheck>,
+    ingress: Option<ClientIngress>,
+    attempts: &Arc<SharedAttempts>,
 ) {
-    let (notes, mut services) = (Notes { all: Arc::downgrade(all), begin: Instant::now() }, BTreeMap::new());
-    for (of, question) in questions {
-        match question {
-            ClientCheck::Network(service) => drop(services.insert(of, service)),
-            ClientCheck::Program(words) => notes.repeat(of, move || {
-                output(command_from_argv(&words).stdin(Stdio::null()), PROGRAM)
-                    .is_ok_and(|ended| ended.status.success())
+    let recorder = AttemptRecorder { attempts: Arc::downgrade(attempts), started_at: Instant::now() };
+    let mut services = BTreeMap::new();
+    for (client_index, check) in checks {
+        match check {
+            ClientCheck::Network(service) => drop(services.insert(client_index, service)),
+            ClientCheck::Program(argv) => recorder.spawn_sequential_client(client_index, move || {
+                output(command_from_argv(&argv).stdin(Stdio::null()), PROGRAM_TIME_LIMIT)
+                    .is_ok_and(|exit| exit.status.success())
             }),
-            ClientCheck::WorkloadChecks(name) => {
-                notes.repeat(of, move || passes_check(&name).unwrap_or(false))
-            }
+            ClientCheck::WorkloadChecks(name) => recorder.spawn_sequential_client(client_index, move || {
+                workload_passes_checks(&name).unwrap_or(false)
+            }),
         }
     }
-    std::thread::spawn(move || network::run_clients(&services, entrance.as_ref(), |ended| notes.add(ended)));
+    std::thread::spawn(move || {
+        network::run_clients(&services, ingress.as_ref(), |finished| recorder.record(finished))
+    });
 }
 
-fn passes_check(name: &str) -> Option<bool> {
-    let there = agent::status_at(agent::status().ok()?.workload_named(name)?.running_host()?).ok()?;
-    Some(there.workload_named(name)?.check.as_ref()?.state == CheckState::Answers)
+fn workload_passes_checks(name: &str) -> Option<bool> {
+    let host_status = agent::status_at(agent::status().ok()?.workload_named(name)?.running_host()?).ok()?;
+    Some(host_status.workload_named(name)?.check.as_ref()?.state == CheckState::Answers)
 }
 
-/// Where the threads leave their attempts.
+/// A client thread's handle to the shared attempts.
 #[derive(Clone)]
-struct Notes {
-    all: Weak<SharedAttempts>,
-    begin: Instant,
+struct AttemptRecorder {
+    attempts: Weak<SharedAttempts>,
+    started_at: Instant,
 }
 
-impl Notes {
-    /// False: the clients have ended.
-    fn add(&self, ended: Vec<FinishedAttempt>) -> bool {
-        let (Some(all), now_ms) = (self.all.upgrade(), duration_ms(self.begin.elapsed())) else {
-            return false;
-        };
-        let mut all = lock(&all);
-        for FinishedAttempt {
-            client_index: of,
-            started_at: began,
-            is_answered,
-            entry_interface: entered_by,
-        } in ended
-        {
-            let Some(attempts) = all.get_mut(of) else { continue };
-            attempts
-                .start_and_answer_ms
-                .push((duration_ms(began - self.begin), is_answered.then_some(now_ms)));
-            if is_answered {
-                attempts.entry_interface = entered_by;
+impl AttemptRecorder {
+    /// Returns `false` if the clients have been stopped.
+    fn record(&self, finished: Vec<FinishedAttempt>) -> bool {
+        let Some(shared) = self.attempts.upgrade() else { return false };
+        let now_ms = duration_ms(self.started_at.elapsed());
+        let mut clients = lock(&shared);
+        for attempt in finished {
+            let Some(client) = clients.get_mut(attempt.client_index) else { continue };
+            let start_ms = duration_ms(attempt.started_at - self.started_at);
+            if attempt.is_answered {
+                client.start_and_answer_ms.push((start_ms, Some(now_ms)));
+                client.entry_interface = attempt.entry_interface;
+            } else {
+                client.start_and_answer_ms.push((start_ms, None));
             }
         }
         true
     }
 
-    /// One attempt after the other. One that waits for longer than twice the usual time, and than [`ATTEMPT_TIMEOUT`], has had an outage.
-    fn repeat(&self, of: usize, answers: impl Fn() -> bool + Send + 'static) {
-        let notes = self.clone();
+    /// Starts a client that makes one blocking attempt after another.
+    ///
+    /// Such a client may wait through an outage instead of failing. So an answer that takes longer than both
+    /// [`ATTEMPT_TIMEOUT`] and twice the first attempt is recorded as a failure followed by an answer.
+    fn spawn_sequential_client(&self, client_index: usize, try_once: impl Fn() -> bool + Send + 'static) {
+        let recorder = self.clone();
+        let attempt = move |started_at, is_answered| FinishedAttempt {
+            client_index,
+            started_at,
+            is_answered,
+            entry_interface: None,
+        };
         std::thread::spawn(move || {
-            let mut usual = None;
+            let mut first_duration = None;
             loop {
-                let (began, is_answered) = (Instant::now(), answers());
-                let usual = *usual.get_or_insert(began.elapsed());
-                let has_waited = is_answered && began.elapsed() > ATTEMPT_TIMEOUT.max(usual * 2);
-                let ended = |began, is_answered| FinishedAttempt {
-                    client_index: of,
-                    started_at: began,
-                    is_answered,
-                    entry_interface: None,
+                let started_at = Instant::now();
+                let is_answered = try_once();
+                let usual_duration = *first_duration.get_or_insert(started_at.elapsed());
+                let is_late_answer =
+                    is_answered && started_at.elapsed() > ATTEMPT_TIMEOUT.max(usual_duration * 2);
+                let finished = if is_late_answer {
+                    vec![attempt(started_at, false), attempt(Instant::now(), true)]
+                } else {
+                    vec![attempt(started_at, is_answered)]
                 };
-                let late = has_waited.then(|| ended(Instant::now(), true));
-                if !notes.add([ended(began, is_answered && !has_waited)].into_iter().chain(late).collect()) {
+                if !recorder.record(finished) {
                     return;
                 }
-                wait::pause(REST);
+                wait::pause(PAUSE_BETWEEN_ATTEMPTS);
             }
         });
     }

@@ -1,4 +1,7 @@
-//! What the clients of a drill ask a workload.
+//! Chooses the requests by which a drill's clients test a workload.
+//!
+//! The requests are derived from the workload's `target` and health checks, so that a drill usually needs no
+//! settings of its own.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -6,31 +9,35 @@ use std::net::{IpAddr, SocketAddr};
 use palisade_config::{ProbeKind, Workload};
 use serde::{Deserialize, Serialize};
 
-/// What one client asks again and again.
+/// The request that one client repeats.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ClientCheck {
     Network(ServiceEndpoint),
-    /// The administrator's program, which has to succeed.
+    /// Runs the administrator's program, which has to exit successfully.
     Program(Vec<String>),
-    /// Whether the workload of this name passes its checks on its host.
+    /// Asks the agent on the workload's host whether the named workload passes its health checks.
     #[serde(rename = "Check")]
     WorkloadChecks(String),
 }
 
 impl ClientCheck {
-    /// The workload is back when all of them have an answer. Empty: no client can reach it.
+    /// Returns the checks that must all pass for the workload to count as recovered. The list is empty if no
+    /// client can reach the workload.
     pub(super) fn for_workload(workload: &Workload) -> Vec<Self> {
         if let Some(program) = &workload.recovery_target.client_program {
             return vec![Self::Program(program.clone())];
         }
-        let Some(service) = ServiceEndpoint::of(workload) else { return Vec::new() };
-        // A server may accept connections long before it works.
-        let says_more = service.http_path.is_none()
+        let Some(service) = ServiceEndpoint::for_workload(workload) else { return Vec::new() };
+
+        // A server may accept connections long before it works, so a plain TCP connection is not enough if
+        // the workload has a better check.
+        let has_better_check = service.http_path.is_none()
             && workload.checks().any(|check| !matches!(check.probe.kind, ProbeKind::Tcp(_)));
-        [Self::Network(service)]
-            .into_iter()
-            .chain(says_more.then(|| Self::WorkloadChecks(workload.name.clone())))
-            .collect()
+        let mut checks = vec![Self::Network(service)];
+        if has_better_check {
+            checks.push(Self::WorkloadChecks(workload.name.clone()));
+        }
+        checks
     }
 
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
@@ -43,65 +50,76 @@ impl fmt::Display for ClientCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Network(service) => service.fmt(f),
-            Self::Program(words) => write!(f, "the program {}", words.first().map_or("", String::as_str)),
+            Self::Program(argv) => write!(f, "the program {}", argv.first().map_or("", String::as_str)),
             Self::WorkloadChecks(_) => f.write_str("the result of its `check`"),
         }
     }
 }
 
-/// The questions of one workload in words.
-pub(super) fn describe<'a>(questions: impl Iterator<Item = &'a ClientCheck>) -> String {
-    questions.map(ClientCheck::to_string).collect::<Vec<_>>().join(" and ")
+pub(super) fn describe<'a>(checks: impl Iterator<Item = &'a ClientCheck>) -> String {
+    checks.map(ClientCheck::to_string).collect::<Vec<_>>().join(" and ")
 }
 
 /// Where clients reach a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ServiceEndpoint {
-    /// More than one if each site has its own. An answer at any of them counts.
+    /// There are several if each site has its own. An answer from any of them counts.
     pub(super) addresses: Vec<SocketAddr>,
-    /// For HTTP. Without it, an accepted connection is the answer.
+    /// The path of an HTTP request. With `None`, an accepted TCP connection counts as an answer.
     #[serde(rename = "path")]
     pub(super) http_path: Option<String>,
 }
 
 impl ServiceEndpoint {
-    /// Its `check`, which is asked at the `client` of its `target` if that has the same port. A check on the host itself is asked at the
-    /// workload's address.
-    fn of(workload: &Workload) -> Option<Self> {
-        let checks = || {
-            workload.checks().filter_map(|check| {
-                if let ProbeKind::Http(http) = &check.probe.kind {
-                    Some((http.plain_address()?, Some(http.path.clone())))
-                } else if let ProbeKind::Tcp(tcp) = &check.probe.kind {
-                    Some((tcp.address, None))
-                } else {
-                    None
-                }
-            })
-        };
-        let path_at =
-            |port| checks().filter(|(address, _)| address.port() == port).find_map(|(_, path)| path);
-        let own = workload.recovery_target.client_address.map(|address| (address, path_at(address.port())));
-        let mut services = own.into_iter().chain(checks()).map(|(address, path)| {
-            let ips = followed(workload, address.ip());
-            Self {
-                addresses: ips.into_iter().map(|ip| SocketAddr::new(ip, address.port())).collect(),
-                http_path: path,
+    /// Prefers the `client` address in the workload's `target`, with the path of an HTTP check on the same
+    /// port. Otherwise uses the first network check that a client can reach.
+    fn for_workload(workload: &Workload) -> Option<Self> {
+        let mut candidates = network_checks(workload);
+        if let Some(client_address) = workload.recovery_target.client_address {
+            let on_same_port =
+                candidates.iter().filter(|(address, _)| address.port() == client_address.port());
+            let http_path = on_same_port.filter_map(|(_, path)| path.clone()).next();
+            candidates.insert(0, (client_address, http_path));
+        }
+
+        for (address, http_path) in candidates {
+            let ips = ips_after_failover(workload, address.ip());
+            if !ips.is_empty() {
+                let addresses = ips.into_iter().map(|ip| SocketAddr::new(ip, address.port())).collect();
+                return Some(Self { addresses, http_path });
             }
-        });
-        services.find(|service| !service.addresses.is_empty())
+        }
+        None
     }
 }
 
-/// The addresses at which a workload that is asked at `ip` can be, on any of its hosts.
-fn followed(workload: &Workload, ip: IpAddr) -> Vec<IpAddr> {
-    let all = || workload.addresses_at_all_sites();
-    let of_sites = || all().filter(|(_, site)| site.is_some()).map(|(ip, _)| ip);
-    match all().find(|(_, site)| site.is_none()) {
-        Some((everywhere, _)) if ip.is_loopback() => vec![everywhere],
-        _ if ip.is_loopback() || of_sites().any(|other| other == ip) => of_sites().collect(),
-        _ => vec![ip],
+/// Returns the address and the HTTP path of each health check that uses TCP or unencrypted HTTP.
+fn network_checks(workload: &Workload) -> Vec<(SocketAddr, Option<String>)> {
+    let mut endpoints = Vec::new();
+    for check in workload.checks() {
+        if let ProbeKind::Http(http) = &check.probe.kind
+            && let Some(address) = http.plain_address()
+        {
+            endpoints.push((address, Some(http.path.clone())));
+        } else if let ProbeKind::Tcp(tcp) = &check.probe.kind {
+            endpoints.push((tcp.address, None));
+        }
     }
+    endpoints
+}
+
+/// Returns the addresses at which a service that is configured at `ip` can be reached, on whichever host it
+/// runs. A loopback address is replaced by the workload's virtual IPs, and the virtual IP of one site by
+/// those of all sites.
+fn ips_after_failover(workload: &Workload, ip: IpAddr) -> Vec<IpAddr> {
+    let virtual_ips = || workload.addresses_at_all_sites();
+    if ip.is_loopback()
+        && let Some((shared_ip, _)) = virtual_ips().find(|(_, site)| site.is_none())
+    {
+        return vec![shared_ip];
+    }
+    let site_ips: Vec<IpAddr> = virtual_ips().filter(|(_, site)| site.is_some()).map(|(ip, _)| ip).collect();
+    if ip.is_loopback() || site_ips.contains(&ip) { site_ips } else { vec![ip] }
 }
 
 impl fmt::Display for ServiceEndpoint {
@@ -120,7 +138,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Its hosts are at two sites.
+    /// Returns a workload whose hosts are at two sites.
     pub(in crate::drill) fn workload(settings: &str) -> Workload {
         let mut text =
             "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\npreferred_site = \"north\"\n"
@@ -140,9 +158,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_client_asks_the_real_check_wherever_the_workload_can_be() {
+    fn client_uses_the_health_check_at_the_address_of_each_site() {
         let check = r#"check = { http = "http://127.0.0.1:8080/well" }"#;
-        for (target, asked) in [
+        for (target, expected) in [
             ("", "GET /well at 10.0.1.5:8080 or 10.0.2.5:8080"),
             (r#"client = "10.0.9.9:8080""#, "GET /well at 10.0.9.9:8080"),
             (
@@ -151,9 +169,8 @@ pub(super) mod tests {
             ),
             (r#"program = ["/bin/buy", "socks"]"#, "the program /bin/buy"),
         ] {
-            let questions =
-                ClientCheck::for_workload(&workload(&format!("{check}\ntarget = {{ {target} }}")));
-            assert_eq!(describe(questions.iter()), asked);
+            let checks = ClientCheck::for_workload(&workload(&format!("{check}\ntarget = {{ {target} }}")));
+            assert_eq!(describe(checks.iter()), expected);
         }
     }
 }

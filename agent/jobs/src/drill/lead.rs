@@ -1,9 +1,8 @@
-//! The job `drill-lead`: leads a drill from a host that its fault spares, and writes the report.
+//! The job `drill-lead`: leads a drill from a host that the fault does not affect, and writes the report.
 //!
-//! If this job is killed, the next run aborts the drill, waits until everything is back, and writes the report. If the host is lost, the
-//! coordinator does so.
+//! If the job is killed, its next run aborts the drill, waits until the affected host is back, and writes the
+//! report. If the leading host is lost, the coordinator does that.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use palisade_client::drills::{Drill, DrillKind, DrillStage, DrillVerdict};
@@ -14,22 +13,30 @@ use palisade_config::{Cluster, OrderKind};
 use palisade_os::time::duration_ms;
 
 use super::round::{DrillRound, MAX_ORDER_AGE, MOVE_TIMEOUT, POLL_INTERVAL};
-use super::{abort, add_event, fault, new_event, note_name, order, preflight, read, update};
+use super::{abort, add_event, fault, new_event, note_name, order, preflight, read_drill, update_drill};
 use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
 use crate::run::JobRun;
 use crate::time::now_ms;
 use crate::{agent, notes, notify};
 
-/// For so long after `fence_delay`, the members do not count a fence of the fault's host.
-const EXEMPT: Duration = Duration::from_secs(300);
-/// An agent accepts no longer exemption.
-const EXEMPT_MAX: Duration = Duration::from_secs(600);
-/// Servers with much memory need ten minutes to boot.
-const RETURN: Duration = Duration::from_secs(900);
-/// A fenced host that is still off after so long is powered on: the coordinator may have been lost between `off` and `on`.
-const STILL_OFF: Duration = Duration::from_secs(20);
-/// A backup may have begun just before the drill. No other one begins meanwhile, so the drill does not wait for longer.
-const BACKUP: Duration = Duration::from_secs(900);
+/// How long the fence of the drilled host is exempt from the fence budget, in addition to `fence_delay`.
+const EXEMPTION_AFTER_FENCE_DELAY: Duration = Duration::from_secs(300);
+/// The longest exemption that an agent accepts.
+const MAX_EXEMPTION: Duration = Duration::from_secs(600);
+/// Servers with a lot of memory need ten minutes to boot.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(900);
+/// A fenced host that is still off after this time is powered on, because the coordinator may have been lost
+/// between `off` and `on`.
+const POWER_ON_AFTER: Duration = Duration::from_secs(20);
+/// How long a drill waits for a backup that started just before it. The wait is limited, because the drill
+/// holds up all other backups.
+const MAX_BACKUP_WAIT: Duration = Duration::from_secs(900);
+
+/// What became of a host that the fault affected, with a sentence for the report.
+enum HostOutcome {
+    Back(String),
+    Missing(String),
+}
 
 pub(super) struct DrillLeadJob {
     pub(super) cluster: Cluster,
@@ -65,15 +72,17 @@ impl Job for DrillLeadJob {
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        let drill = update(self.drill_number, |drill, status| {
-            let leader = std::mem::replace(&mut drill.led_by, status.host.clone());
+        let drill = update_drill(self.drill_number, |drill, status| {
+            let previous_leader = std::mem::replace(&mut drill.led_by, status.host.clone());
             let is_late = now_ms().saturating_sub(drill.began_ms) > duration_ms(MAX_ORDER_AGE);
             match drill.stage {
-                _ if leader != status.host && !notes::is_host_dead_or_departed(&leader, status) => {
-                    return Err(format!("host {leader} leads the drill"));
+                _ if previous_leader != status.host
+                    && !notes::is_host_dead_or_departed(&previous_leader, status) =>
+                {
+                    return Err(format!("host {previous_leader} leads the drill"));
                 }
-                _ if leader != status.host => {
-                    abort(drill, &format!("host {leader}, which led the drill, was lost"))
+                _ if previous_leader != status.host => {
+                    abort(drill, &format!("host {previous_leader}, which led the drill, was lost"))
                 }
                 DrillStage::Ordered if !is_late => drill.stage = DrillStage::Preparing,
                 DrillStage::Ordered
@@ -81,37 +90,42 @@ impl Job for DrillLeadJob {
                 | DrillStage::InjectingFault
                 | DrillStage::Recovering
                 | DrillStage::Ended => {
-                    abort(drill, &format!("the program that led the drill on {leader} was interrupted"));
+                    abort(
+                        drill,
+                        &format!("the program that led the drill on {previous_leader} was interrupted"),
+                    );
                 }
             }
             Ok(())
         })?;
+
         if drill.stage == DrillStage::Preparing {
             match self.measure(&drill, run) {
-                Err(JobError::Failed(why)) => drop(update(self.drill_number, |drill, _| {
-                    abort(drill, &why.message);
+                Err(JobError::Failed(error)) => drop(update_drill(self.drill_number, |drill, _| {
+                    abort(drill, &error.message);
                     Ok(())
                 })?),
-                ended => ended?,
+                result => result?,
             }
         }
-        self.end(run).map(|drill| drill.summary().into())
+        self.finish_drill(run).map(|drill| drill.summary().into())
     }
 }
 
 impl DrillLeadJob {
-    /// From the first client to the last answer. A failure aborts the drill.
+    /// Injects the fault and measures the recovery, and for a site also the failback. A failure aborts the
+    /// drill.
     fn measure(&self, drill: &Drill, run: &JobRun<'_>) -> Result<(), JobError> {
         self.wait_for_backups(drill, run)?;
-        let round = |is_return| DrillRound { cluster: &self.cluster, drill, run, is_failback: is_return };
+        let round = |is_failback| DrillRound { cluster: &self.cluster, drill, run, is_failback };
         round(false).measure(|| Ok(self.cause_fault(drill).map(|()| None)?))?;
         if let Some(site) = drill.fault.site() {
             for host in drill.site_incarnations.keys() {
-                self.note_host(&self.wait_for(host, drill, run)?)?;
+                self.record_host_outcome(&self.wait_for_host(host, drill, run)?)?;
             }
-            round(true).measure(|| self.bring_home(site, run))?;
+            round(true).measure(|| self.fail_back_site(site, run))?;
         }
-        update(self.drill_number, |drill, _| {
+        update_drill(self.drill_number, |drill, _| {
             drill.stage = DrillStage::Recovering;
             Ok(())
         })?;
@@ -119,56 +133,65 @@ impl DrillLeadJob {
     }
 
     fn wait_for_backups(&self, drill: &Drill, run: &JobRun<'_>) -> Result<(), JobError> {
-        let (begun, mut told) = (Instant::now(), Vec::new());
+        let started_at = Instant::now();
+        let mut reported_backups = Vec::new();
         loop {
             let backups = preflight::running_backups(&drill.fault, &agent::status()?);
             if backups.is_empty()
-                || begun.elapsed() > BACKUP
-                || read(self.drill_number)?.stage != DrillStage::Preparing
+                || started_at.elapsed() > MAX_BACKUP_WAIT
+                || read_drill(self.drill_number)?.stage != DrillStage::Preparing
             {
                 return Ok(());
             }
-            if told != backups {
-                self.tell(&format!("the drill waits, because {}", backups.join(", and ")))?;
-                told = backups;
+            if reported_backups != backups {
+                self.record_event(&format!("the drill waits, because {}", backups.join(", and ")))?;
+                reported_backups = backups;
             }
             run.pause(POLL_INTERVAL * 10)?;
         }
     }
 
-    fn tell(&self, text: &str) -> Result<(), String> {
-        update(self.drill_number, |drill, _| {
+    fn record_event(&self, text: &str) -> Result<(), String> {
+        update_drill(self.drill_number, |drill, _| {
             add_event(drill, new_event(text));
             Ok(())
         })
         .map(drop)
     }
 
-    /// Notes what has become of a host of the fault.
-    fn note_host(&self, result: &Result<String, String>) -> Result<(), String> {
-        update(self.drill_number, |drill, _| {
-            let (Ok(text) | Err(text)) = result;
+    fn record_host_outcome(&self, outcome: &HostOutcome) -> Result<(), String> {
+        update_drill(self.drill_number, |drill, _| {
+            let (HostOutcome::Back(text) | HostOutcome::Missing(text)) = outcome;
             add_event(drill, new_event(text));
-            drill.failure = result.clone().err().or(drill.failure.take());
+            if let HostOutcome::Missing(reason) = outcome {
+                drill.failure = Some(reason.clone());
+            }
             drill.has_fault_ended = true;
             Ok(())
         })
         .map(drop)
     }
 
+    /// Repeats the preflight checks, exempts the drilled host from the fence budget, and starts the fault.
     fn cause_fault(&self, drill: &Drill) -> Result<(), String> {
         let status = agent::status()?;
         let objections = preflight::evaluate_running(&self.cluster, &drill.fault, &status)?.refusal_reasons();
         if !objections.is_empty() {
             return Err(order::describe_objections(&objections));
         }
+
         let body = OrderBody::new(&drill.fault.target, &format!("drill {}", self.drill_number));
-        let length_ms = duration_ms(EXEMPT_MAX.min(EXEMPT + fault::fence_delay(&self.cluster)));
-        for host in status.view.iter().filter(|_| drill.fault.host().is_some()) {
-            let body = OrderBody { duration_ms: length_ms, ..OrderBody::new(&body.subject, &body.reason) };
-            agent::send_order(OrderKind::Exempt, &body, Some(host))
-                .map_err(|why| format!("{host} cannot be told of the drill: {why}"))?;
+        let exemption_ms =
+            duration_ms(MAX_EXEMPTION.min(EXEMPTION_AFTER_FENCE_DELAY + fault::fence_delay(&self.cluster)));
+        if drill.fault.host().is_some() {
+            for host in &status.view {
+                let body =
+                    OrderBody { duration_ms: exemption_ms, ..OrderBody::new(&body.subject, &body.reason) };
+                agent::send_order(OrderKind::Exempt, &body, Some(host))
+                    .map_err(|error| format!("{host} cannot be told of the drill: {error}"))?;
+            }
         }
+
         let order = match drill.fault.kind {
             DrillKind::Workload => Some((OrderKind::Kill, format!("{} is killed", body.subject))),
             DrillKind::Site => {
@@ -177,44 +200,52 @@ impl DrillLeadJob {
             // The job `drill-fault` causes these.
             DrillKind::Host | DrillKind::Link | DrillKind::SiteCut => None,
         };
-        update(self.drill_number, |drill, _| {
+        update_drill(self.drill_number, |drill, _| {
             if drill.stage != DrillStage::Preparing {
                 return Err("it was ended before its fault".to_owned());
             }
             drill.stage = DrillStage::InjectingFault;
             if let Some((_, text)) = &order {
-                (drill.has_fault_begun, drill.has_fault_ended) = (true, true);
+                drill.has_fault_begun = true;
+                drill.has_fault_ended = true;
                 add_event(drill, new_event(text));
             }
             Ok(())
         })?;
-        order.map_or(Ok(()), |(verb, _)| agent::send_order(verb, &body, None).map(drop))
-    }
-
-    /// By the command of an operator, which waits for copies and backups. Returns why it has failed.
-    fn bring_home(&self, site: &str, run: &JobRun<'_>) -> Result<Option<String>, JobError> {
-        read(self.drill_number)?.abort_reason.map_or(Ok(()), Err)?;
-        self.tell(&format!("the workloads of site {site} fail back"))?;
-        let own = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");
-        let reason = format!("drill {}", self.drill_number);
-        let (ended, _) = run.run_within(
-            MOVE_TIMEOUT,
-            Command::new(own).args(["site", "back", site, "--reason", &reason]),
-            b"",
-        )?;
-        Ok(ended.check_success().err())
-    }
-
-    /// Waits for the fault's host, ends its exemption, and writes the report.
-    fn end(&self, run: &JobRun<'_>) -> Result<Drill, JobError> {
-        let drill = read(self.drill_number)?;
-        if let Some(host) = drill.fault.host().filter(|_| drill.has_fault_begun) {
-            self.note_host(&self.wait_for(host, &drill, run)?)?;
+        if let Some((kind, _)) = order {
+            agent::send_order(kind, &body, None)?;
         }
+        Ok(())
+    }
+
+    /// Runs `palisade site back`, which waits for replicas and backups. If that command fails, the result is
+    /// the reason.
+    fn fail_back_site(&self, site: &str, run: &JobRun<'_>) -> Result<Option<String>, JobError> {
+        if let Some(abort_reason) = read_drill(self.drill_number)?.abort_reason {
+            return Err(abort_reason.into());
+        }
+        self.record_event(&format!("the workloads of site {site} fail back"))?;
+        let mut command = crate::palisade_command()?;
+        let reason = format!("drill {}", self.drill_number);
+        command.args(["site", "back", site, "--reason", &reason]);
+        let (exit, _) = run.run_within(MOVE_TIMEOUT, &mut command, b"")?;
+        Ok(exit.check_success().err())
+    }
+
+    /// Waits for the drilled host, ends its exemption or the drain of the drilled site, and writes the
+    /// report.
+    fn finish_drill(&self, run: &JobRun<'_>) -> Result<Drill, JobError> {
+        let drill = read_drill(self.drill_number)?;
+        if drill.has_fault_begun
+            && let Some(host) = drill.fault.host()
+        {
+            self.record_host_outcome(&self.wait_for_host(host, &drill, run)?)?;
+        }
+
         let status = agent::status()?;
         if let Some(host) = drill.fault.host() {
             for member in &status.view {
-                // It also ends by itself.
+                // A failure is ignored, because the exemption also expires by itself.
                 drop(agent::send_order(
                     OrderKind::EndExempt,
                     &OrderBody::new(host, &format!("drill {} is over", self.drill_number)),
@@ -222,31 +253,37 @@ impl DrillLeadJob {
                 ));
             }
         }
-        let is_away =
-            |site: &&str| status.sites.iter().any(|one| one.name == *site && one.state == SiteState::Drained);
-        if let Some(site) = drill.fault.site().filter(|site| drill.has_fault_begun && is_away(site)) {
+        let is_drained = |site: &&str| {
+            status
+                .sites
+                .iter()
+                .any(|site_status| site_status.name == *site && site_status.state == SiteState::Drained)
+        };
+        if drill.has_fault_begun
+            && let Some(site) = drill.fault.site()
+            && is_drained(&site)
+        {
             agent::send_order(
                 OrderKind::SiteBack,
                 &OrderBody::new(site, &format!("drill {} is over", self.drill_number)),
                 None,
             )?;
-            self.tell(&format!(
+            self.record_event(&format!(
                 "site {site} may run workloads again. To fail them back, run `palisade site back {site}`"
             ))?;
         }
-        let drill = update(self.drill_number, |drill, _| {
+
+        let drill = update_drill(self.drill_number, |drill, _| {
             if !drill.has_fault_begun {
                 add_event(drill, new_event("no fault was caused"));
             }
             drill.test_writes.clear();
-            let failed = drill.failure.iter().map(|_| DrillVerdict::Failed);
-            let aborted = drill.abort_reason.iter().map(|_| DrillVerdict::Aborted);
-            let worst = drill.workloads.iter().map(|one| one.verdict).chain(failed).chain(aborted).max();
-            (drill.stage, drill.verdict, drill.ended_ms) =
-                (DrillStage::Ended, worst.or(Some(DrillVerdict::Passed)), Some(now_ms()));
+            drill.stage = DrillStage::Ended;
+            drill.verdict = Some(overall_verdict(drill));
+            drill.ended_ms = Some(now_ms());
             Ok(())
         })?;
-        // A drill with an alarm is sent as an incident.
+        // A drill that raises an alarm is already sent as an incident.
         if notes::NoteContent::head(&drill).alarm.is_none() {
             notify::post_message(
                 &self.cluster,
@@ -258,39 +295,38 @@ impl DrillLeadJob {
         Ok(drill)
     }
 
-    /// What has become of the fault's host, or why it is not back.
-    fn wait_for(
-        &self,
-        host: &str,
-        drill: &Drill,
-        run: &JobRun<'_>,
-    ) -> Result<Result<String, String>, JobError> {
-        let (begun, mut powered) = (Instant::now(), Instant::now());
+    /// Waits until a host that the fault affected is a member again, or until it is clear that it will not
+    /// be.
+    fn wait_for_host(&self, host: &str, drill: &Drill, run: &JobRun<'_>) -> Result<HostOutcome, JobError> {
+        let started_at = Instant::now();
+        let mut power_on_timer = Instant::now();
         loop {
-            let (status, noted) = (
-                agent::status().unwrap_or_default(),
-                read(self.drill_number).unwrap_or_else(|_| drill.clone()),
-            );
+            let status = agent::status().unwrap_or_default();
+            let current_drill = read_drill(self.drill_number).unwrap_or_else(|_| drill.clone());
             let state = status.host_named(host).map(|host| &host.state);
             match (state, drill.has_incarnation_ended(host, &status)) {
-                // It need not have booted: a host also leaves by itself when it hears of its fence.
-                (Some(HostState::Member), true) => return Ok(Ok(format!("{host} is a member again"))),
+                // The host need not have rebooted, because a host also leaves by itself when it hears of its
+                // fence.
+                (Some(HostState::Member), true) => {
+                    return Ok(HostOutcome::Back(format!("{host} is a member again")));
+                }
                 // A host that has just fallen silent still counts as a member.
                 (Some(HostState::Member), false)
-                    if noted.has_fault_ended
-                        || begun.elapsed() > fault::max_silence_duration(&self.cluster) =>
+                    if current_drill.has_fault_ended
+                        || started_at.elapsed() > fault::max_silence_duration(&self.cluster) =>
                 {
-                    return Ok(Ok(format!("{host} was not powered off, and is a member")));
+                    return Ok(HostOutcome::Back(format!("{host} was not powered off, and is a member")));
                 }
-                _ if begun.elapsed() > RETURN || noted.is_dismissed => {
+                _ if started_at.elapsed() > REJOIN_TIMEOUT || current_drill.is_dismissed => {
                     let state = state.map_or("unknown", HostState::name);
-                    return Ok(Err(format!(
+                    return Ok(HostOutcome::Missing(format!(
                         "{host} has not come back: its state is `{state}`. `palisade why {host}` shows what happened"
                     )));
                 }
-                (Some(HostState::Dead), _) if powered.elapsed() > STILL_OFF => {
-                    powered = Instant::now() + RETURN;
-                    // The result shows in the state of the host.
+                (Some(HostState::Dead), _) if power_on_timer.elapsed() > POWER_ON_AFTER => {
+                    // Move the timer past the end of this wait, so that the order is sent only once.
+                    power_on_timer = Instant::now() + REJOIN_TIMEOUT;
+                    // A failure is ignored here, because it shows in the host's state.
                     drop(agent::send_order(
                         OrderKind::Unfence,
                         &OrderBody::new(host, &format!("drill {} has powered it off", self.drill_number)),
@@ -302,4 +338,16 @@ impl DrillLeadJob {
             run.pause(POLL_INTERVAL * 2)?;
         }
     }
+}
+
+/// Returns the worst verdict of the workloads and of the drill itself.
+fn overall_verdict(drill: &Drill) -> DrillVerdict {
+    let mut verdicts: Vec<DrillVerdict> = drill.workloads.iter().map(|workload| workload.verdict).collect();
+    if drill.failure.is_some() {
+        verdicts.push(DrillVerdict::Failed);
+    }
+    if drill.abort_reason.is_some() {
+        verdicts.push(DrillVerdict::Aborted);
+    }
+    verdicts.into_iter().max().unwrap_or(DrillVerdict::Passed)
 }

@@ -1,4 +1,4 @@
-//! The orders that begin and end a drill.
+//! Starts and stops drills. Starting one creates its note, on which the drill's jobs then act.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,45 +8,55 @@ use palisade_client::notes::NoteHead;
 use palisade_client::status::WorkloadStatus;
 use palisade_config::Cluster;
 
-use super::{abort, journaled_change, new_event, note_name, preflight, update};
+use super::{abort, journaled_change, new_event, note_name, preflight, running_drill_number, update_drill};
 use crate::notes::{self, NoteChange, RequiredHosts};
 use crate::time::now_ms;
 use crate::{agent, truncate_line};
 
-/// The most objections in a message. The first ones are usually the cause of the others.
-const OBJECTIONS_MAX: usize = 4;
+/// Only the first few objections are shown, because they usually cause the others.
+const MAX_SHOWN_OBJECTIONS: usize = 4;
 /// The name of the schedule in reports.
-const SCHEDULE: &str = "the schedule in [drills]";
+const SCHEDULE_OPERATOR_NAME: &str = "the schedule in [drills]";
 
-/// An operator's order.
-pub(crate) fn begin(cluster: &Cluster, fault: DrillFault, by: &str, reason: &str) -> Result<String, String> {
-    let status = allowed(cluster, &fault)?;
-    let drill = create(new(&status, fault, by, reason), &status)?;
+/// Starts a drill for an operator.
+pub(crate) fn begin(
+    cluster: &Cluster,
+    fault: DrillFault,
+    ordered_by: &str,
+    reason: &str,
+) -> Result<String, String> {
+    let status = check_allowed(cluster, &fault)?;
+    let drill = create_note(new_drill(&status, fault, ordered_by, reason), &status)?;
     Ok(format!(
         "drill {} has begun: {}. To end it early, run `palisade drill stop`",
         drill.number, drill.fault
     ))
 }
 
-/// The schedule's order. A drill that is refused gets a report too, because no operator would see the reason otherwise. Returns whether it began.
+/// Starts a scheduled drill, and returns whether it began. A refused drill also gets a report, because no
+/// operator would see the reason otherwise.
 pub(super) fn begin_scheduled(cluster: &Cluster, fault: DrillFault, status: &Status) -> Result<bool, String> {
-    let refusal = allowed(cluster, &fault).err();
-    let mut drill = Drill { is_scheduled: true, ..new(status, fault, SCHEDULE, "a regular drill") };
-    if let Some(why) = &refusal {
-        abort(&mut drill, &format!("it did not begin, because {why}"));
-        (drill.stage, drill.verdict, drill.ended_ms) =
-            (DrillStage::Ended, Some(DrillVerdict::Aborted), Some(now_ms()));
+    let refusal = check_allowed(cluster, &fault).err();
+    let mut drill =
+        Drill { is_scheduled: true, ..new_drill(status, fault, SCHEDULE_OPERATOR_NAME, "a regular drill") };
+    if let Some(reason) = &refusal {
+        abort(&mut drill, &format!("it did not begin, because {reason}"));
+        drill.stage = DrillStage::Ended;
+        drill.verdict = Some(DrillVerdict::Aborted);
+        drill.ended_ms = Some(now_ms());
     }
-    create(drill, status)?;
+    create_note(drill, status)?;
     Ok(refusal.is_none())
 }
 
-fn allowed(cluster: &Cluster, fault: &DrillFault) -> Result<Status, String> {
+/// Runs the preflight checks, and returns the status from which the new drill gets its number.
+fn check_allowed(cluster: &Cluster, fault: &DrillFault) -> Result<Status, String> {
     notes::fetch_newer_notes(&agent::status()?);
-    // Before the outlook: a drill that begins in between takes the same number, so one of the two is refused.
+    // The status is read before the checks. A drill that starts in between then takes the same number, so one
+    // of the two is refused.
     let status = agent::status()?;
     let mut objections = preflight::evaluate(cluster, fault)?.refusal_reasons();
-    let leader = leader(&status, fault);
+    let leader = choose_leader(&status, fault);
     if objections.is_empty() && leader != status.host {
         objections = agent::missing_requirements_at(&leader, None);
     }
@@ -54,39 +64,51 @@ fn allowed(cluster: &Cluster, fault: &DrillFault) -> Result<Status, String> {
 }
 
 pub(super) fn describe_objections(objections: &[String]) -> String {
-    let more = objections.len().saturating_sub(OBJECTIONS_MAX);
-    let more = (more > 0).then(|| format!("{more} more reasons, which --dry-run shows"));
-    objections.iter().take(OBJECTIONS_MAX).cloned().chain(more).collect::<Vec<_>>().join("; ")
+    let mut shown: Vec<String> = objections.iter().take(MAX_SHOWN_OBJECTIONS).cloned().collect();
+    let hidden_count = objections.len() - shown.len();
+    if hidden_count > 0 {
+        shown.push(format!("{hidden_count} more reasons, which --dry-run shows"));
+    }
+    shown.join("; ")
 }
 
-/// This host, unless the fault hits it. A host that takes no workload over comes first, because its clients come from outside.
-fn leader(status: &Status, fault: &DrillFault) -> String {
-    let hit = fault.hosts(status);
-    let takes_over = |host: &String| {
-        let is_moved = |one: &&WorkloadStatus| {
-            fault.kind != DrillKind::Link && one.running_host().is_some_and(|on| hit.contains(&on))
-        };
-        let next = |one: &WorkloadStatus| {
-            one.takeover_candidates.iter().flatten().find(|on| !hit.contains(&on.as_str())) == Some(host)
-        };
-        status.workloads.iter().filter(is_moved).filter(|one| next(one)).count()
+/// Chooses the unaffected host that would take over the fewest workloads, so that its clients reach them over
+/// the network. This host wins a tie.
+fn choose_leader(status: &Status, fault: &DrillFault) -> String {
+    let affected_hosts = fault.hosts(status);
+    let is_unaffected = |host: &&String| !affected_hosts.contains(&host.as_str());
+    let will_move = |workload: &&WorkloadStatus| {
+        fault.kind != DrillKind::Link
+            && workload.running_host().is_some_and(|host| affected_hosts.contains(&host))
     };
-    let spared = [&status.host].into_iter().chain(&status.view).filter(|host| !hit.contains(&host.as_str()));
-    spared.min_by_key(|host| takes_over(host)).unwrap_or(&status.host).clone()
+    let takeover_hosts: Vec<&String> = status
+        .workloads
+        .iter()
+        .filter(will_move)
+        .filter_map(|workload| workload.takeover_candidates.iter().flatten().find(is_unaffected))
+        .collect();
+
+    let candidates = [&status.host].into_iter().chain(&status.view).filter(is_unaffected);
+    let leader =
+        candidates.min_by_key(|candidate| takeover_hosts.iter().filter(|host| *host == candidate).count());
+    leader.unwrap_or(&status.host).clone()
 }
 
-fn new(status: &Status, fault: DrillFault, by: &str, reason: &str) -> Drill {
-    let cut = status.hosts_at(&fault.target).filter(|_| fault.kind == DrillKind::SiteCut);
+fn new_drill(status: &Status, fault: DrillFault, ordered_by: &str, reason: &str) -> Drill {
+    let mut site_incarnations = BTreeMap::new();
+    if fault.kind == DrillKind::SiteCut {
+        let site_hosts = status.hosts_at(&fault.target);
+        site_incarnations
+            .extend(site_hosts.filter_map(|host| Some((host.name.clone(), host.incarnation.clone()?))));
+    }
     Drill {
         number: status.newest_drill().and_then(NoteHead::drill_number).unwrap_or(0).saturating_add(1),
-        ordered_by: truncate_line(by, 200),
+        ordered_by: truncate_line(ordered_by, 200),
         reason: reason.to_owned(),
         is_scheduled: false,
-        led_by: leader(status, &fault),
+        led_by: choose_leader(status, &fault),
         incarnation: fault.host().and_then(|host| status.host_named(host)?.incarnation.clone()),
-        site_incarnations: cut
-            .filter_map(|host| Some((host.name.clone(), host.incarnation.clone()?)))
-            .collect(),
+        site_incarnations,
         hosts_ready_for_cut: BTreeSet::new(),
         test_writes: BTreeMap::new(),
         stage: DrillStage::Ordered,
@@ -97,14 +119,14 @@ fn new(status: &Status, fault: DrillFault, by: &str, reason: &str) -> Drill {
         failure: None,
         has_fault_begun: false,
         has_fault_ended: false,
-        events: vec![new_event(&format!("{by} orders a drill of {fault}"))],
+        events: vec![new_event(&format!("{ordered_by} orders a drill of {fault}"))],
         workloads: Vec::new(),
         is_dismissed: false,
         fault: fault.clone(),
     }
 }
 
-fn create(drill: Drill, status: &Status) -> Result<Drill, String> {
+fn create_note(drill: Drill, status: &Status) -> Result<Drill, String> {
     if let Some(running) = status.newest_drill().filter(|head| head.runs_on.is_some()) {
         return Err(running.summary.clone());
     }
@@ -121,27 +143,28 @@ fn create(drill: Drill, status: &Status) -> Result<Drill, String> {
     Ok(created?)
 }
 
-/// Ends the running drill. Without one, it ends the alarms about the last ones.
-pub(crate) fn stop(by: &str) -> Result<String, String> {
+/// Aborts the running drill. If there is none, dismisses the alarms about earlier drills.
+pub(crate) fn stop(ordered_by: &str) -> Result<String, String> {
     let status = agent::status()?;
-    if let Some(number) =
-        status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill_number)
-    {
-        update(number, |drill, status| {
-            // A drill that is ending already may have lost its program. This host then writes the report, and waits for nothing.
+    if let Some(number) = running_drill_number(&status) {
+        update_drill(number, |drill, status| {
+            // A drill that is already ending may have lost its leader. This host then takes over, and writes
+            // the report without waiting for the drilled host.
             if drill.stage == DrillStage::Recovering && status.quorate {
-                (drill.led_by, drill.is_dismissed) = (status.host.clone(), true);
+                drill.led_by = status.host.clone();
+                drill.is_dismissed = true;
             }
-            abort(drill, &format!("{by} has ended it"));
+            abort(drill, &format!("{ordered_by} has ended it"));
             Ok(())
         })?;
         return Ok(format!(
             "drill {number} ends. A host that has fallen silent is still fenced, and comes back by itself"
         ));
     }
-    let numbers: Vec<u32> =
+
+    let alarmed_drills: Vec<u32> =
         status.notes.iter().filter(|head| head.alarm.is_some()).filter_map(NoteHead::drill_number).collect();
-    for number in &numbers {
+    for number in &alarmed_drills {
         notes::update(&note_name(*number), RequiredHosts::LocalOnly, |drill: Option<Drill>, _| {
             Ok(NoteChange::unjournaled(Drill {
                 is_dismissed: true,
@@ -151,6 +174,6 @@ pub(crate) fn stop(by: &str) -> Result<String, String> {
     }
     Ok(format!(
         "no drill is running{}",
-        if numbers.is_empty() { "" } else { ". The alarm about the last one has ended" }
+        if alarmed_drills.is_empty() { "" } else { ". The alarm about the last one has ended" }
     ))
 }

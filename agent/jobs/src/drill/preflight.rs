@@ -1,6 +1,10 @@
-//! What a drill would do now, and what speaks against it. The forecast says what the loss leads to. This file adds only the rules
-//! of drills: their hours, the margin that `[drills]` asks for, and that the host must come back.
+//! Predicts what a drill would do now, and collects the reasons to refuse it.
+//!
+//! The agent's forecast says what losing a host or site would lead to. This module adds the rules that are
+//! specific to drills: the allowed hours, the quorum margin required by `[drills]`, a cluster without other
+//! problems, and that the drilled host must come back.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use palisade_client::drills::{DrillFault, DrillKind};
@@ -18,19 +22,28 @@ use super::{fault, writes};
 use crate::agent;
 use crate::time::{local_weekday_and_minute, now_ms};
 
-/// The outlook of one drill.
+/// Alarms that do not affect a failover. The first two are reasons to repeat a drill.
+const HARMLESS_ALARMS: [AlarmCode; 5] = [
+    AlarmCode::DrillFailed,
+    AlarmCode::RecoveryTargetMissed,
+    AlarmCode::PrivilegeMissing,
+    AlarmCode::DataLost,
+    AlarmCode::WatchdogUntested,
+];
+
+/// The predicted effects of a drill, and the objections to it.
 #[derive(Debug, Default)]
 pub struct Outlook {
-    /// Why it is refused. Empty: it may begin.
+    /// The reasons to refuse the drill, apart from running backups.
     pub objections: Vec<String>,
-    /// What would happen, a sentence each.
+    /// One sentence for each thing that would happen.
     pub effects: Vec<String>,
-    /// The backups that it would interrupt, a sentence each.
+    /// One sentence for each backup that the drill would interrupt.
     pub interrupted_backups: Vec<String>,
 }
 
 impl Outlook {
-    /// Why it does not begin now.
+    /// Returns all reasons why the drill cannot start now.
     #[must_use]
     pub fn refusal_reasons(&self) -> Vec<String> {
         let backups = self
@@ -41,36 +54,42 @@ impl Outlook {
     }
 }
 
-/// The backups that are being made on the hosts of a fault.
+/// Describes the running backups that a fault would interrupt.
 pub(super) fn running_backups(fault: &DrillFault, status: &Status) -> Vec<String> {
-    let on =
-        |host: &str| backups_on(host, routes::running_backups().for_host(host).send(Path::new(AGENT_SOCKET)));
-    let is_hit =
-        |host: &&str| fault.kind != DrillKind::Link && status.view.iter().any(|member| member == host);
-    fault.hosts(status).into_iter().filter(is_hit).flat_map(on).collect()
+    if fault.kind == DrillKind::Link {
+        return Vec::new();
+    }
+    let mut backups = Vec::new();
+    for host in fault.hosts(status) {
+        if status.view.iter().any(|member| member == host) {
+            let answer = routes::running_backups().for_host(host).send(Path::new(AGENT_SOCKET));
+            backups.extend(describe_running_backups(host, answer));
+        }
+    }
+    backups
 }
 
-fn backups_on(host: &str, answer: Result<RunningBackups, AgentError>) -> Vec<String> {
+fn describe_running_backups(host: &str, answer: Result<RunningBackups, AgentError>) -> Vec<String> {
     match answer {
         Ok(RunningBackups { jobs }) => {
             jobs.iter().map(|job| format!("the job {job} is running on {host}")).collect()
         }
-        // An agent of an earlier release does not tell.
+        // An agent of an earlier release does not report its backups.
         Err(error) if error.is_unknown_route() => Vec::new(),
         Err(error) => vec![format!("a backup may be running on {host}: {error}")],
     }
 }
 
-/// The facts of the cluster.
-struct Facts<'a> {
+/// The state of the cluster from which an [`Outlook`] is derived without further I/O.
+struct ClusterFacts<'a> {
     cluster: &'a Cluster,
     status: &'a Status,
-    /// Of all members.
+    /// The status reported by each member.
     members: &'a [Status],
     is_within_hours: bool,
 }
 
-/// Asks the members. It changes nothing.
+/// Queries the members and predicts the drill. Nothing is changed.
 ///
 /// # Errors
 /// The fault names something that is not configured, or this host's agent does not answer.
@@ -84,7 +103,8 @@ pub fn evaluate(cluster: &Cluster, fault: &DrillFault) -> Result<Outlook, String
     Ok(outlook)
 }
 
-/// The outlook for the drill that is running.
+/// Like [`evaluate`], but does not object to a running drill. That drill uses it to check again before its
+/// fault.
 pub(super) fn evaluate_running(
     cluster: &Cluster,
     fault: &DrillFault,
@@ -92,41 +112,54 @@ pub(super) fn evaluate_running(
 ) -> Result<Outlook, String> {
     let names = target_names(cluster, fault.kind);
     if !names.contains(&fault.target.as_str()) {
-        let what = fault.host().map(|_| "host").or(fault.site().map(|_| "site")).unwrap_or("workload");
-        return Err(format!("there is no {what} `{}`. Configured: {}", fault.target, names.join(", ")));
+        let target_kind = fault.host().map(|_| "host").or(fault.site().map(|_| "site")).unwrap_or("workload");
+        return Err(format!(
+            "there is no {target_kind} `{}`. Configured: {}",
+            fault.target,
+            names.join(", ")
+        ));
     }
     if !status.quorate {
         return Ok(Outlook { objections: vec!["this host has no quorum".to_owned()], ..Outlook::default() });
     }
-    let (mut members, mut unknown) = (Vec::new(), Vec::new());
+
+    let mut members = Vec::new();
+    let mut query_objections = Vec::new();
     for host in &status.view {
         match agent::status_at(host) {
-            Ok(there) => members.push(there),
-            Err(why) => unknown.push(why),
+            Ok(member_status) => members.push(member_status),
+            Err(error) => query_objections.push(error),
         }
     }
     let hosts = fault.hosts(status);
-    if unknown.is_empty() && !matches!(fault.kind, DrillKind::Workload | DrillKind::Site) {
-        unknown.extend(hosts.iter().flat_map(|host| agent::missing_requirements_at(host, None)));
+    if query_objections.is_empty() && !matches!(fault.kind, DrillKind::Workload | DrillKind::Site) {
+        query_objections.extend(hosts.iter().flat_map(|host| agent::missing_requirements_at(host, None)));
     }
-    let going = match fault.kind {
+
+    let simulated_loss = match fault.kind {
         DrillKind::Site => Some((HostsToLose::Site(&fault.target), DepartureKind::Drain)),
         DrillKind::SiteCut => Some((HostsToLose::Site(&fault.target), DepartureKind::PowerOutage)),
         DrillKind::Host | DrillKind::Link | DrillKind::Workload => {
             hosts.first().map(|host| (HostsToLose::Host(host), DepartureKind::Drill))
         }
     };
-    let prediction =
-        going.map(|(going, departure)| request_forecast(Path::new(AGENT_SOCKET), going, departure));
-    let prediction = prediction.and_then(|prediction| prediction.map_err(|why| unknown.push(why)).ok());
-    let facts = Facts { cluster, status, members: &members, is_within_hours: is_within_hours(cluster) };
-    let mut outlook = facts.outlook(fault, prediction.as_ref());
-    outlook.objections.append(&mut unknown);
+    let mut forecast = None;
+    if let Some((hosts_to_lose, departure)) = simulated_loss {
+        match request_forecast(Path::new(AGENT_SOCKET), hosts_to_lose, departure) {
+            Ok(answer) => forecast = Some(answer),
+            Err(error) => query_objections.push(error),
+        }
+    }
+
+    let facts =
+        ClusterFacts { cluster, status, members: &members, is_within_hours: is_within_hours(cluster) };
+    let mut outlook = facts.outlook(fault, forecast.as_ref());
+    outlook.objections.append(&mut query_objections);
     outlook.interrupted_backups = running_backups(fault, status);
     Ok(outlook)
 }
 
-/// Everything that can have a fault of this kind.
+/// Returns the names of all possible targets for a drill of this kind.
 pub(super) fn target_names(cluster: &Cluster, kind: DrillKind) -> Vec<&str> {
     match kind {
         DrillKind::Host | DrillKind::Link => cluster.hosts.iter().map(|host| host.name.as_str()).collect(),
@@ -139,25 +172,32 @@ pub(super) fn is_within_hours(cluster: &Cluster) -> bool {
     local_weekday_and_minute(now_ms()).is_some_and(|(day, minute)| cluster.drills.hours.contains(day, minute))
 }
 
-impl Facts<'_> {
-    /// `prediction` is about the host of the fault, or about the host that runs its workload.
-    fn outlook(&self, fault: &DrillFault, prediction: Option<&Forecast>) -> Outlook {
-        let mut outlook = Outlook { objections: self.anything_else(), ..Outlook::default() };
+impl ClusterFacts<'_> {
+    /// `forecast` is for the loss of the drilled host or site, or of the host that runs the drilled workload.
+    fn outlook(&self, fault: &DrillFault, forecast: Option<&Forecast>) -> Outlook {
+        let mut outlook = Outlook { objections: self.general_objections(), ..Outlook::default() };
         let hosts = fault.hosts(self.status);
-        let is_hit = |workload: &&WorkloadStatus| match fault.kind {
+        let is_affected = |workload: &&WorkloadStatus| match fault.kind {
             DrillKind::Workload => workload.name == fault.target,
             DrillKind::Host | DrillKind::Link | DrillKind::Site | DrillKind::SiteCut => {
                 let fails_back = fault.site().is_some() && workload.home_site.as_deref() == fault.site();
                 fails_back || workload.busy_hosts.iter().any(|host| hosts.contains(&host.as_str()))
             }
         };
-        outlook.objections.extend(self.status.workloads.iter().filter(is_hit).filter_map(unmanaged_message));
+        outlook
+            .objections
+            .extend(self.status.workloads.iter().filter(is_affected).filter_map(unmanaged_message));
+
         let host = self.cluster.host_named(&fault.target);
         match (fault.kind, host, self.status.workload_named(&fault.target)) {
-            (DrillKind::Host, Some(host), _) => self.of_host(host, prediction, &mut outlook),
-            (DrillKind::Link, Some(host), _) => self.of_links(host, prediction, &mut outlook),
-            (DrillKind::Workload, _, Some(workload)) => self.of_workload(workload, prediction, &mut outlook),
-            (DrillKind::Site | DrillKind::SiteCut, ..) => self.of_site(fault, prediction, &mut outlook),
+            (DrillKind::Host, Some(host), _) => self.assess_host_drill(host, forecast, &mut outlook),
+            (DrillKind::Link, Some(host), _) => self.assess_link_drill(host, forecast, &mut outlook),
+            (DrillKind::Workload, _, Some(workload)) => {
+                self.assess_workload_drill(workload, forecast, &mut outlook)
+            }
+            (DrillKind::Site | DrillKind::SiteCut, ..) => {
+                self.assess_site_drill(fault, forecast, &mut outlook)
+            }
             _ => outlook
                 .objections
                 .push(format!("the agent does not know {} yet. Run `palisade reload`", fault.target)),
@@ -165,7 +205,8 @@ impl Facts<'_> {
         outlook
     }
 
-    fn anything_else(&self) -> Vec<String> {
+    /// Returns the objections that apply to every kind of drill.
+    fn general_objections(&self) -> Vec<String> {
         let mut objections = Vec::new();
         if !self.is_within_hours {
             objections.push(format!("[drills] allows drills only from {}", self.cluster.drills.hours));
@@ -173,96 +214,98 @@ impl Facts<'_> {
         let plans =
             self.status.notes.iter().filter(|head| head.plan_name().is_some() && head.runs_on.is_some());
         objections.extend(plans.map(|head| head.summary.clone()));
-        // These change nothing about a takeover, and the first two are the reason to repeat a drill.
-        let codes = [
-            AlarmCode::DrillFailed,
-            AlarmCode::RecoveryTargetMissed,
-            AlarmCode::PrivilegeMissing,
-            AlarmCode::DataLost,
-            AlarmCode::WatchdogUntested,
-        ];
-        // The probe of the quorum may be minutes old, and a drill counts the margin by itself.
-        let is_ignored = |kind: &ProbeKind| {
-            matches!(kind, ProbeKind::Clock(_) | ProbeKind::ClusterProbe(ClusterProbe::QuorumMargin))
-        };
-        let is_ignored = |name: &str| {
-            self.cluster.probes.iter().any(|probe| probe.name == name && is_ignored(&probe.kind))
-        };
-        let is_harmless = |problem: &Problem| match &problem.topic {
-            _ if problem.condition == ClusterCondition::Well => true,
-            ProblemTopic::Alarm(code, _) => codes.contains(code) || problem.planned,
-            ProblemTopic::FailingProbe(name) => {
-                is_ignored(name)
-                    || name == CHECK_PLANS_JOB
-                    || Some(name.as_str()) == self.cluster.reminders.job_name()
+
+        // Members often report the same problem, so each one is listed only for the first of them.
+        let mut listed_problems = BTreeSet::new();
+        for member in self.members {
+            let problems = ClusterVerdict::for_cluster(member, |_| true).problems;
+            let with_consequences = problems
+                .into_iter()
+                .flat_map(|problem| [problem.consequences.clone(), vec![problem]].concat());
+            for problem in with_consequences.filter(|problem| !self.is_harmless(problem)) {
+                if listed_problems.insert(problem.description.clone()) {
+                    objections.push(format!("{} reports a problem: {}", member.host, problem.description));
+                }
             }
+        }
+        objections
+    }
+
+    /// Whether a drill may run despite `problem`.
+    fn is_harmless(&self, problem: &Problem) -> bool {
+        if problem.condition == ClusterCondition::Well {
+            return true;
+        }
+        match &problem.topic {
+            ProblemTopic::Alarm(code, _) => HARMLESS_ALARMS.contains(code) || problem.planned,
+            ProblemTopic::FailingProbe(name) => self.is_harmless_probe(name),
             // The drill has its own forecast, and needs no fence budget.
             ProblemTopic::CoverageGap(..) => true,
             ProblemTopic::Down(_)
             | ProblemTopic::HostMissing(_)
             | ProblemTopic::NamedState(_)
             | ProblemTopic::Other => false,
-        };
-        let mut problems: Vec<(&str, String)> = Vec::new();
-        for member in self.members {
-            for problem in ClusterVerdict::for_cluster(member, |_| true)
-                .problems
-                .into_iter()
-                .flat_map(|problem| [problem.consequences.clone(), vec![problem]].concat())
-                .filter(|problem| !is_harmless(problem))
-            {
-                if problems.iter().all(|(_, known)| *known != problem.description) {
-                    problems.push((&member.host, problem.description));
-                }
-            }
         }
-        objections
-            .extend(problems.into_iter().map(|(host, what)| format!("{host} reports a problem: {what}")));
-        objections
     }
 
-    fn not_a_member(&self, host: &Host) -> Option<String> {
-        (!self.status.view.contains(&host.name))
-            .then(|| format!("{} is not a member of the cluster", host.name))
+    fn is_harmless_probe(&self, name: &str) -> bool {
+        // The quorum probe may be minutes old, and a drill calculates the margin itself.
+        let is_ignored_kind = |kind: &ProbeKind| {
+            matches!(kind, ProbeKind::Clock(_) | ProbeKind::ClusterProbe(ClusterProbe::QuorumMargin))
+        };
+        self.cluster.probes.iter().any(|probe| probe.name == name && is_ignored_kind(&probe.kind))
+            || name == CHECK_PLANS_JOB
+            || Some(name) == self.cluster.reminders.job_name()
     }
 
-    fn of_host(&self, host: &Host, prediction: Option<&Forecast>, outlook: &mut Outlook) {
+    fn membership_objection(&self, host: &Host) -> Option<String> {
+        if self.status.view.contains(&host.name) {
+            return None;
+        }
+        Some(format!("{} is not a member of the cluster", host.name))
+    }
+
+    fn assess_host_drill(&self, host: &Host, forecast: Option<&Forecast>, outlook: &mut Outlook) {
         let name = &host.name;
-        outlook.objections.extend(self.not_a_member(host));
+        outlook.objections.extend(self.membership_objection(host));
         if self.cluster.fencing.after_off != PowerAfterFence::On {
             outlook
                 .objections
                 .push(format!("{name} would stay off, because [fencing] has `after_off = \"off\"`"));
         }
         let delay_ms = self.cluster.timing.fence_delay.0;
-        let after =
+        let delay_clause =
             if delay_ms == 0 { String::new() } else { format!(" after {}", format_seconds(delay_ms)) };
         outlook
             .effects
-            .push(format!("{name} falls silent, and the cluster powers it off and on again{after}"));
-        let Some(prediction) = prediction else { return };
-        outlook.objections.extend(prediction.objections());
-        outlook.effects.extend(prediction.unprotected_notes());
-        if prediction.quorum.is_quorate()
-            && prediction.quorum.margin < 1
+            .push(format!("{name} falls silent, and the cluster powers it off and on again{delay_clause}"));
+
+        let Some(forecast) = forecast else { return };
+        outlook.objections.extend(forecast.objections());
+        outlook.effects.extend(forecast.unprotected_notes());
+        if forecast.quorum.is_quorate()
+            && forecast.quorum.margin < 1
             && !self.cluster.drills.allows_zero_margin
         {
             outlook.objections.push("the quorum would have no margin: if another host failed during the drill, the cluster would lose its quorum. To accept this, write `without_margin = true` into [drills]".to_owned());
         }
-        for workload in &prediction.workloads {
-            let what = &workload.name;
+        for workload in &forecast.workloads {
+            let workload_name = &workload.name;
             outlook.effects.push(match &workload.starts_on {
-                Some(on) => format!("workload {what} is killed, and starts on {on}. {}", self.measured(what)),
-                None => format!("workload {what} is killed, and stays down until {name} is back"),
+                Some(new_host) => format!(
+                    "workload {workload_name} is killed, and starts on {new_host}. {}",
+                    self.describe_measurement(workload_name)
+                ),
+                None => format!("workload {workload_name} is killed, and stays down until {name} is back"),
             });
         }
     }
 
-    fn of_links(&self, host: &Host, prediction: Option<&Forecast>, outlook: &mut Outlook) {
+    fn assess_link_drill(&self, host: &Host, forecast: Option<&Forecast>, outlook: &mut Outlook) {
         let name = &host.name;
-        outlook.objections.extend(self.not_a_member(host));
+        outlook.objections.extend(self.membership_objection(host));
         // If a link turns out not to work, the host may be fenced.
-        outlook.objections.extend(prediction.and_then(Forecast::quorum_objection));
+        outlook.objections.extend(forecast.and_then(Forecast::quorum_objection));
         if host.link_addresses.len() < 2 {
             outlook.objections.push(format!(
                 "{name} has only one link, so it would be fenced. Run `palisade drill host {name}` instead"
@@ -273,66 +316,74 @@ impl Facts<'_> {
             .push(format!("each link of {name} loses its heartbeats in turn, and no workload is affected"));
     }
 
-    fn of_workload(&self, workload: &WorkloadStatus, prediction: Option<&Forecast>, outlook: &mut Outlook) {
+    fn assess_workload_drill(
+        &self,
+        workload: &WorkloadStatus,
+        forecast: Option<&Forecast>,
+        outlook: &mut Outlook,
+    ) {
         let name = &workload.name;
         match workload.running_host() {
             Some(host) => outlook.effects.push(format!(
                 "workload {name} is killed on {host}, and starts again. {}",
-                self.measured(name)
+                self.describe_measurement(name)
             )),
             None => outlook.objections.push(format!("workload {name} is not running")),
         }
-        if prediction.is_some_and(|prediction| prediction.loses_last_replica_of(name)) {
+        if forecast.is_some_and(|forecast| forecast.loses_last_replica_of(name)) {
             outlook.objections.push(format!("workload {name} runs with the last in-sync replica"));
         }
     }
 
-    fn of_site(&self, fault: &DrillFault, prediction: Option<&Forecast>, outlook: &mut Outlook) {
-        let (name, is_cut) = (&fault.target, fault.kind == DrillKind::SiteCut);
+    fn assess_site_drill(&self, fault: &DrillFault, forecast: Option<&Forecast>, outlook: &mut Outlook) {
+        let name = &fault.target;
+        let is_cut = fault.kind == DrillKind::SiteCut;
         for site in self.status.sites.iter().filter(|site| site.state != SiteState::Up) {
             outlook.objections.push(format!("site {} is {}", site.name, site.state.name()));
         }
-        let goes_on =
+        let survives_partition =
             |status: &Status| status.sites.iter().find(|site| site.name == *name)?.survives_partition;
-        if let Some(earlier) = self.members.iter().find(|member| goes_on(member).is_none()) {
+        if let Some(member) = self.members.iter().find(|member| survives_partition(member).is_none()) {
             outlook
                 .objections
-                .push(format!("{} has an earlier release, or does not reach both sites", earlier.host));
-        } else if is_cut && self.members.iter().any(|member| goes_on(member) == Some(true)) {
+                .push(format!("{} has an earlier release, or does not reach both sites", member.host));
+        } else if is_cut && self.members.iter().any(|member| survives_partition(member) == Some(true)) {
             outlook
                 .objections
                 .push(format!("site {name} would go on if the link broke. Name the other site"));
         }
         if is_cut {
-            let length = format_seconds(duration_ms(fault::site_isolation_duration(self.cluster)));
-            outlook.effects.push(format!("site {name} is cut off for {length}. Its hosts leave the cluster, and join again without a reboot"));
+            let duration = format_seconds(duration_ms(fault::site_isolation_duration(self.cluster)));
+            outlook.effects.push(format!("site {name} is cut off for {duration}. Its hosts leave the cluster, and join again without a reboot"));
         }
-        let Some(prediction) = prediction else { return };
-        // The hosts that are cut off say themselves that they have left, so no other proof is needed.
+
+        let Some(forecast) = forecast else { return };
+        // Hosts that are cut off report their own departure, so no other proof is needed.
         let departure = if is_cut { DepartureKind::Drill } else { DepartureKind::Drain };
-        outlook.objections.extend(prediction.quorum_objection());
-        outlook.objections.extend(prediction.workload_objections());
-        outlook.objections.extend(prediction.describe_concerns(|concern| concern.is_blocking(departure)));
-        for workload in &prediction.workloads {
-            let (what, how) = (&workload.name, if is_cut { "is killed, and starts on" } else { "moves to" });
-            let effect = workload
-                .starts_on
-                .iter()
-                .map(|on| format!("workload {what} {how} {on}. {}", self.measured(what)));
-            outlook.effects.extend(effect);
+        outlook.objections.extend(forecast.quorum_objection());
+        outlook.objections.extend(forecast.workload_objections());
+        outlook.objections.extend(forecast.describe_concerns(|concern| concern.is_blocking(departure)));
+        let action = if is_cut { "is killed, and starts on" } else { "moves to" };
+        for workload in &forecast.workloads {
+            if let Some(new_host) = &workload.starts_on {
+                let measurement = self.describe_measurement(&workload.name);
+                outlook
+                    .effects
+                    .push(format!("workload {} {action} {new_host}. {measurement}", workload.name));
+            }
         }
         outlook.effects.push(format!("then the workloads whose first host is at {name} fail back"));
     }
 
-    fn measured(&self, name: &str) -> String {
+    fn describe_measurement(&self, name: &str) -> String {
         let workload = self.cluster.workload_named(name);
-        let questions = workload.map(ClientCheck::for_workload).unwrap_or_default();
-        let writes =
-            workload.and_then(writes::database).map_or("", |_| ", and numbered writes count what is lost");
-        match questions.is_empty() {
-            true => "No client can measure it: add `client` or `program` to its `target`".to_owned(),
-            false => format!("A client measures it by {}{writes}", client_check::describe(questions.iter())),
+        let checks = workload.map(ClientCheck::for_workload).unwrap_or_default();
+        if checks.is_empty() {
+            return "No client can measure it: add `client` or `program` to its `target`".to_owned();
         }
+        let has_database = workload.and_then(writes::database).is_some();
+        let writes_clause = if has_database { ", and numbered writes count what is lost" } else { "" };
+        format!("A client measures it by {}{writes_clause}", client_check::describe(checks.iter()))
     }
 }
 
@@ -346,8 +397,9 @@ mod tests {
 
     const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-    fn cluster(more: &str) -> Cluster {
-        let mut text = format!("[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{more}\n");
+    fn cluster(extra_settings: &str) -> Cluster {
+        let mut text =
+            format!("[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{extra_settings}\n");
         for (id, name) in HOSTS.iter().enumerate() {
             text += &format!(
                 "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d313{id}\"\nlinks = [\"10.0.0.1{id}:1\"]\n"
@@ -356,7 +408,7 @@ mod tests {
         Cluster::parse(&text, "test").unwrap()
     }
 
-    fn well() -> Status {
+    fn healthy_status() -> Status {
         let names = HOSTS.map(str::to_owned).to_vec();
         Status {
             host: "a".to_owned(),
@@ -384,7 +436,7 @@ mod tests {
         }
     }
 
-    fn harmless() -> Forecast {
+    fn harmless_forecast() -> Forecast {
         Forecast {
             departing_hosts: vec!["b".to_owned()],
             departure: DepartureKind::Drill,
@@ -403,18 +455,19 @@ mod tests {
 
     #[test]
     fn a_drill_that_could_do_harm_is_refused_with_the_reason() {
-        type Spoil = fn(&mut Status, &mut Forecast);
-        let nothing: Spoil = |_, _| {};
-        let tight: Spoil = |_, prediction| prediction.quorum.margin = 0;
-        let too_few: Spoil = |_, prediction| prediction.quorum.votes = VoteSufficiency::TooFew(2);
-        let behind: Spoil = |_, prediction| {
-            prediction
+        type Setup = fn(&mut Status, &mut Forecast);
+        let healthy: Setup = |_, _| {};
+        let no_margin: Setup = |_, forecast| forecast.quorum.margin = 0;
+        let too_few_votes: Setup = |_, forecast| forecast.quorum.votes = VoteSufficiency::TooFew(2);
+        let last_replica: Setup = |_, forecast| {
+            forecast
                 .concerns
                 .push(ClusterConcern::LastInSyncReplica { workload: "db".into(), would_lose_writes: false })
         };
-        let failed: Spoil = |status, _| status.add_alarm(AlarmCode::DrillFailed, "drill 1 has failed".into());
-        let alarmed: Spoil = |status, _| status.add_alarm(AlarmCode::FencePathFailed, "no answer".into());
-        let planning: Spoil = |status, _| {
+        let failed_drill: Setup =
+            |status, _| status.add_alarm(AlarmCode::DrillFailed, "drill 1 has failed".into());
+        let fence_alarm: Setup = |status, _| status.add_alarm(AlarmCode::FencePathFailed, "no answer".into());
+        let running_plan: Setup = |status, _| {
             status.add_notes(&[NoteHead {
                 name: "plan-x".into(),
                 summary: "plan x is at".into(),
@@ -422,50 +475,58 @@ mod tests {
                 ..NoteHead::default()
             }]);
         };
-        let left_alone: Spoil = |status, _| status.workloads[0].unmanaged_remaining_ms = Some(1);
-        let small = "[drills]\nwithout_margin = true";
-        let cases: &[(&str, Spoil, DrillKind, &str, Option<&str>)] = &[
-            ("", nothing, DrillKind::Host, "b", None),
-            ("", failed, DrillKind::Host, "b", None),
-            ("", tight, DrillKind::Host, "b", Some("the quorum would have no margin")),
-            (small, tight, DrillKind::Host, "b", None),
-            (small, too_few, DrillKind::Host, "b", Some("would lose its quorum")),
+        let unmanaged: Setup = |status, _| status.workloads[0].unmanaged_remaining_ms = Some(1);
+        let allow_no_margin = "[drills]\nwithout_margin = true";
+        let cases: &[(&str, Setup, DrillKind, &str, Option<&str>)] = &[
+            ("", healthy, DrillKind::Host, "b", None),
+            ("", failed_drill, DrillKind::Host, "b", None),
+            ("", no_margin, DrillKind::Host, "b", Some("the quorum would have no margin")),
+            (allow_no_margin, no_margin, DrillKind::Host, "b", None),
+            (allow_no_margin, too_few_votes, DrillKind::Host, "b", Some("would lose its quorum")),
             ("", |status, _| status.view.truncate(3), DrillKind::Host, "d", Some("d is not a member")),
-            ("[fencing]\nafter_off = \"off\"", nothing, DrillKind::Host, "b", Some("b would stay off")),
-            ("", alarmed, DrillKind::Host, "c", Some("a reports a problem: no answer")),
-            ("", behind, DrillKind::Host, "b", Some("the last in-sync replica of db")),
-            ("", behind, DrillKind::Workload, "db", Some("runs with the last in-sync replica")),
-            ("", nothing, DrillKind::Workload, "db", None),
-            ("", left_alone, DrillKind::Workload, "db", Some("db is unmanaged")),
-            ("", left_alone, DrillKind::Host, "b", Some("db is unmanaged")),
-            ("", left_alone, DrillKind::Host, "c", None),
-            ("", planning, DrillKind::Workload, "db", Some("plan x is at")),
-            ("", nothing, DrillKind::Link, "b", Some("b has only one link")),
+            ("[fencing]\nafter_off = \"off\"", healthy, DrillKind::Host, "b", Some("b would stay off")),
+            ("", fence_alarm, DrillKind::Host, "c", Some("a reports a problem: no answer")),
+            ("", last_replica, DrillKind::Host, "b", Some("the last in-sync replica of db")),
+            ("", last_replica, DrillKind::Workload, "db", Some("runs with the last in-sync replica")),
+            ("", healthy, DrillKind::Workload, "db", None),
+            ("", unmanaged, DrillKind::Workload, "db", Some("db is unmanaged")),
+            ("", unmanaged, DrillKind::Host, "b", Some("db is unmanaged")),
+            ("", unmanaged, DrillKind::Host, "c", None),
+            ("", running_plan, DrillKind::Workload, "db", Some("plan x is at")),
+            ("", healthy, DrillKind::Link, "b", Some("b has only one link")),
         ];
-        for (settings, spoil, kind, about, expected) in cases {
-            let (cluster, mut status, mut prediction) = (cluster(settings), well(), harmless());
-            spoil(&mut status, &mut prediction);
+        for (settings, setup, kind, target, expected) in cases {
+            let cluster = cluster(settings);
+            let mut status = healthy_status();
+            let mut forecast = harmless_forecast();
+            setup(&mut status, &mut forecast);
             let members = std::slice::from_ref(&status);
-            let facts = Facts { cluster: &cluster, status: &status, members, is_within_hours: true };
-            let found = facts
-                .outlook(&DrillFault { kind: *kind, target: (*about).to_owned() }, Some(&prediction))
+            let facts = ClusterFacts { cluster: &cluster, status: &status, members, is_within_hours: true };
+            let objections = facts
+                .outlook(&DrillFault { kind: *kind, target: (*target).to_owned() }, Some(&forecast))
                 .objections;
-            assert_eq!(found.len(), usize::from(expected.is_some()), "{kind:?} {about}: {found:?}");
-            assert!(expected.is_none_or(|expected| found[0].contains(expected)), "{found:?}");
+            assert_eq!(
+                objections.len(),
+                usize::from(expected.is_some()),
+                "{kind:?} {target}: {objections:?}"
+            );
+            assert!(expected.is_none_or(|expected| objections[0].contains(expected)), "{objections:?}");
         }
 
-        let (cluster, status) = (cluster("[drills]\nhours = \"22:00-06:00\"\ndays = [\"Sat\"]"), well());
-        let facts = Facts { cluster: &cluster, status: &status, members: &[], is_within_hours: false };
-        let found =
-            facts.outlook(&DrillFault { kind: DrillKind::Host, target: "b".into() }, Some(&harmless()));
-        assert_eq!(found.objections, ["[drills] allows drills only from 22:00 to 06:00 on sat"]);
+        let cluster = cluster("[drills]\nhours = \"22:00-06:00\"\ndays = [\"Sat\"]");
+        let status = healthy_status();
+        let facts = ClusterFacts { cluster: &cluster, status: &status, members: &[], is_within_hours: false };
+        let outlook = facts
+            .outlook(&DrillFault { kind: DrillKind::Host, target: "b".into() }, Some(&harmless_forecast()));
+        assert_eq!(outlook.objections, ["[drills] allows drills only from 22:00 to 06:00 on sat"]);
     }
 
     #[test]
     fn a_host_that_cannot_be_asked_may_be_making_a_backup() {
-        let after =
-            |status| backups_on("b", Err(AgentError::Refused { status, reason: "no answer".to_owned() }));
-        assert_eq!(after(502), ["a backup may be running on b: no answer"]);
-        assert_eq!(after(404), [""; 0]);
+        let backups_after_http_status = |status| {
+            describe_running_backups("b", Err(AgentError::Refused { status, reason: "no answer".to_owned() }))
+        };
+        assert_eq!(backups_after_http_status(502), ["a backup may be running on b: no answer"]);
+        assert_eq!(backups_after_http_status(404), [""; 0]);
     }
 }

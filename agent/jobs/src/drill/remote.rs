@@ -1,5 +1,8 @@
-//! Clients on a machine outside the cluster. ssh starts `palisade-jobs clients` there, which reads its questions in one line of JSON, and
-//! prints the new attempts of all clients in one line every 50 ms. It ends with its standard input.
+//! Runs a drill's clients on a machine outside the cluster.
+//!
+//! The leader starts `palisade-jobs clients` there over ssh, and sends the checks as one line of JSON. Every
+//! 50 ms, the remote program prints a line with the new attempts of all clients. It exits when its standard
+//! input is closed.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -15,28 +18,29 @@ use super::attempts::ClientAttempts;
 use super::client::{self, SharedAttempts};
 use super::client_check::ClientCheck;
 
-const EVERY: Duration = Duration::from_millis(50);
-/// Older news do not tell how the services are now.
-const FRESH: Duration = Duration::from_secs(1);
-/// The longest line in either direction (SAFE-12).
-const LINE_MAX: u64 = 1 << 20;
+const REPORT_INTERVAL: Duration = Duration::from_millis(50);
+/// An older report says nothing about the current state of the services.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
+/// SAFE-12: lines are bounded in both directions.
+const MAX_LINE_BYTES: u64 = 1 << 20;
 
-/// The time on the other machine in ms, and the attempts that each client has ended since the last line.
-type News = (u64, Vec<Vec<(u64, Option<u64>)>>);
+/// The ms since the remote clients started, and the attempts that each client has finished since the last
+/// report.
+type AttemptReport = (u64, Vec<Vec<(u64, Option<u64>)>>);
 
-/// The connection, which ends when this is dropped.
+/// The ssh connection to the remote clients. Dropping this stops them.
 pub(super) struct RemoteClients {
     machine: String,
     ssh: Option<Child>,
-    /// When the last line was written, or why no line comes.
-    heard: Arc<Mutex<Result<Instant, String>>>,
+    /// When the last report was written, on this host's clock, or why no reports arrive.
+    last_report: Arc<Mutex<Result<Instant, String>>>,
 }
 
 impl RemoteClients {
     pub(super) fn start(
         machine: &str,
-        questions: &BTreeMap<usize, ClientCheck>,
-        all: Weak<SharedAttempts>,
+        checks: &BTreeMap<usize, ClientCheck>,
+        attempts: Weak<SharedAttempts>,
     ) -> Self {
         let mut ssh = Command::new("ssh");
         ssh.args([
@@ -51,34 +55,38 @@ impl RemoteClients {
             "clients",
         ]);
         let mut ssh = ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let heard = Arc::new(Mutex::new(Err(ssh
-            .as_ref()
-            .map_or_else(ToString::to_string, |_| "no answer".to_owned()))));
+        let initial_problem = match &ssh {
+            Ok(_) => "no answer".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let last_report = Arc::new(Mutex::new(Err(initial_problem)));
+
         if let Ok(Child { stdin: Some(input), stdout, stderr, .. }) = &mut ssh
-            && let Some((output, errors)) = stdout.take().zip(stderr.take())
+            && let Some((output, error_output)) = stdout.take().zip(stderr.take())
         {
-            // An ssh that has ended says why.
-            drop(writeln!(input, "{}", serde_json::json!(questions)));
-            let heard = Arc::clone(&heard);
+            // If ssh has already exited, its standard error gives a better reason than this write would.
+            drop(writeln!(input, "{}", serde_json::json!(checks)));
+            let last_report = Arc::clone(&last_report);
             std::thread::spawn(move || {
-                listen(output, &all, &heard);
-                let mut why = String::new();
-                drop(errors.take(LINE_MAX).read_to_string(&mut why));
-                *lock(&heard) = Err(format!("ssh has ended: {}", why.lines().last().unwrap_or_default()));
+                receive_reports(output, &attempts, &last_report);
+                let mut reason = String::new();
+                drop(error_output.take(MAX_LINE_BYTES).read_to_string(&mut reason));
+                *lock(&last_report) =
+                    Err(format!("ssh has ended: {}", reason.lines().last().unwrap_or_default()));
             });
         }
-        Self { machine: machine.to_owned(), ssh: ssh.ok(), heard }
+        Self { machine: machine.to_owned(), ssh: ssh.ok(), last_report }
     }
 
     pub(super) fn problem(&self) -> Option<String> {
-        let why = match &*lock(&self.heard) {
-            Ok(at) if at.elapsed() < FRESH => return None,
+        let reason = match &*lock(&self.last_report) {
+            Ok(written_at) if written_at.elapsed() < MAX_REPORT_AGE => return None,
             Ok(_) => "their answers are late".to_owned(),
-            Err(why) => why.clone(),
+            Err(reason) => reason.clone(),
         };
         let machine = &self.machine;
         Some(format!(
-            "the clients on {machine} do not report ({why}). Check that root can run `ssh {machine} which palisade-jobs`"
+            "the clients on {machine} do not report ({reason}). Check that root can run `ssh {machine} which palisade-jobs`"
         ))
     }
 }
@@ -86,48 +94,67 @@ impl RemoteClients {
 impl Drop for RemoteClients {
     fn drop(&mut self) {
         if let Some(mut ssh) = self.ssh.take() {
-            drop((ssh.kill(), ssh.wait()));
+            drop(ssh.kill());
+            drop(ssh.wait());
         }
     }
 }
 
-fn listen(output: impl Read, all: &Weak<SharedAttempts>, heard: &Mutex<Result<Instant, String>>) {
-    let (mut output, mut line, mut began) = (BufReader::new(output), String::new(), None::<Instant>);
-    while output.by_ref().take(LINE_MAX).read_line(&mut line).is_ok_and(|length| length > 0) {
-        // A login script may print something too.
-        let Ok((at_ms, news)) = serde_json::from_str::<News>(&std::mem::take(&mut line)) else { continue };
-        let Some(all) = all.upgrade() else { return };
-        lock(&all).iter_mut().zip(news).for_each(|(attempts, new)| attempts.start_and_answer_ms.extend(new));
-        // The quickest line tells best when the clock of the other machine began.
-        let at = Duration::from_millis(at_ms);
-        began = began.into_iter().chain(Instant::now().checked_sub(at)).min();
-        *lock(heard) = began
-            .and_then(|began| began.checked_add(at))
+/// Adds the reported attempts to `attempts`, until ssh exits or the clients are stopped.
+fn receive_reports(
+    output: impl Read,
+    attempts: &Weak<SharedAttempts>,
+    last_report: &Mutex<Result<Instant, String>>,
+) {
+    let mut output = BufReader::new(output);
+    let mut line = String::new();
+    let mut remote_start: Option<Instant> = None;
+    while output.by_ref().take(MAX_LINE_BYTES).read_line(&mut line).is_ok_and(|length| length > 0) {
+        // Other lines are skipped, because a login script may print something too.
+        let Ok((elapsed_ms, new_attempts)) =
+            serde_json::from_str::<AttemptReport>(&std::mem::take(&mut line))
+        else {
+            continue;
+        };
+        let Some(attempts) = attempts.upgrade() else { return };
+        for (client, finished) in lock(&attempts).iter_mut().zip(new_attempts) {
+            client.start_and_answer_ms.extend(finished);
+        }
+
+        // The report with the least delay gives the best estimate of when the remote clients started.
+        let elapsed = Duration::from_millis(elapsed_ms);
+        if let Some(estimate) = Instant::now().checked_sub(elapsed) {
+            remote_start = Some(remote_start.map_or(estimate, |best| best.min(estimate)));
+        }
+        *lock(last_report) = remote_start
+            .and_then(|start| start.checked_add(elapsed))
             .ok_or_else(|| "their clock is not valid".to_owned());
     }
 }
 
-/// `palisade-jobs clients`.
+/// `palisade-jobs clients`: the remote end of the connection.
 pub(crate) fn serve() -> Result<(), String> {
     let mut line = String::new();
-    std::io::stdin().lock().take(LINE_MAX).read_line(&mut line).map_err(|error| error.to_string())?;
-    let questions: BTreeMap<u16, ClientCheck> = serde_json::from_str(&line).map_err(|error| {
+    std::io::stdin().lock().take(MAX_LINE_BYTES).read_line(&mut line).map_err(|error| error.to_string())?;
+    let checks: BTreeMap<u16, ClientCheck> = serde_json::from_str(&line).map_err(|error| {
         format!("the questions are not valid: {error}. Install the same version of palisade as on the hosts")
     })?;
-    let count = questions.keys().last().map_or(0, |last| usize::from(*last) + 1);
-    let (all, begun) = (Arc::new(Mutex::new(vec![ClientAttempts::default(); count])), Instant::now());
-    client::spawn_clients(
-        questions.into_iter().map(|(of, question)| (of.into(), question)).collect(),
-        None,
-        &all,
-    );
-    let input = std::thread::spawn(|| std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
-    while !input.is_finished() {
-        let new =
-            lock(&all).iter_mut().map(|attempts| std::mem::take(&mut attempts.start_and_answer_ms)).collect();
-        let news: News = (duration_ms(begun.elapsed()), new);
-        writeln!(std::io::stdout(), "{}", serde_json::json!(news)).map_err(|error| error.to_string())?;
-        wait::pause(EVERY);
+
+    let client_count = checks.keys().last().map_or(0, |last| usize::from(*last) + 1);
+    let clients = Arc::new(Mutex::new(vec![ClientAttempts::default(); client_count]));
+    let started_at = Instant::now();
+    let checks = checks.into_iter().map(|(client_index, check)| (client_index.into(), check)).collect();
+    client::spawn_clients(checks, None, &clients);
+
+    let stdin_reader = std::thread::spawn(|| std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
+    while !stdin_reader.is_finished() {
+        let new_attempts = lock(&clients)
+            .iter_mut()
+            .map(|attempts| std::mem::take(&mut attempts.start_and_answer_ms))
+            .collect();
+        let report: AttemptReport = (duration_ms(started_at.elapsed()), new_attempts);
+        writeln!(std::io::stdout(), "{}", serde_json::json!(report)).map_err(|error| error.to_string())?;
+        wait::pause(REPORT_INTERVAL);
     }
     Ok(())
 }

@@ -1,4 +1,8 @@
-//! One measurement of a drill: the clients begin, something is done to the cluster, and the clients ask until everything is back.
+//! One round of measurement in a drill.
+//!
+//! A round starts the clients, injects the fault or starts the failback, and waits until every workload has
+//! recovered or run out of time. The results are then stored in the drill's note. A real fault during the
+//! round aborts the drill.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,84 +19,128 @@ use super::attempts::ClientAttempts;
 use super::client::DrillClients;
 use super::client_check::{self, ClientCheck};
 use super::verdict::{DrillImpact, RoundObservation, WatchedWorkload};
-use super::{add_event, fault, new_event, read, update, writes};
+use super::{add_event, fault, new_event, read_drill, update_drill, writes};
 use crate::agent;
 use crate::job::JobError;
 use crate::run::JobRun;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// An order that has waited for longer is not carried out, and neither is a fault.
+/// A drill or fault that has not started within this time of its order is abandoned.
 pub(super) const MAX_ORDER_AGE: Duration = Duration::from_secs(30);
-/// The clients ask for so long before the fault. A client without an answer by then has [`FIRST_ANSWER`].
-const BEFORE: Duration = Duration::from_secs(1);
-const FIRST_ANSWER: Duration = Duration::from_secs(8);
-/// A workload without a target has failed if it is not back by then. The same holds for a fault without an end.
-const RECOVERY: Duration = Duration::from_secs(600);
-/// A workload with a target is watched for so much longer, so that the report can say by how much it has missed the target.
-const OVERTIME: Duration = Duration::from_secs(20);
-/// Guests migrate with their memory.
+/// How long the clients run before the fault. If one has no result by then, the wait is extended to
+/// [`FIRST_ANSWER_TIMEOUT`].
+const WARM_UP: Duration = Duration::from_secs(1);
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+/// A workload without a recovery target has failed if it is not back within this time. A fault has as long to
+/// take effect.
+const DEFAULT_RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+/// A workload is watched this long after its recovery target, so that the report can say by how much it
+/// missed the target.
+const WATCH_BEYOND_TARGET: Duration = Duration::from_secs(20);
+/// Long, because a live migration copies all of a guest's memory.
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
-/// The most workloads of a round, the worst first (SAFE-12).
-const MEASURED_MAX: usize = 100;
+/// SAFE-12: the number of workloads in a report is bounded. The worst results are kept.
+const MAX_MEASUREMENTS: usize = 100;
 
 pub(super) struct DrillRound<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) drill: &'a Drill,
     pub(super) run: &'a JobRun<'a>,
-    /// The workloads of a site move home again.
+    /// Whether this round measures the return of a site's workloads instead of the fault.
     pub(super) is_failback: bool,
 }
 
 impl DrillRound<'_> {
-    /// `act` returns why the drill has failed. An error aborts the drill.
+    /// Measures the effect of `trigger`, which returns a reason if the drill has failed. An error aborts the
+    /// drill.
     pub(super) fn measure(
         &self,
-        act: impl FnOnce() -> Result<Option<String>, JobError>,
+        trigger: impl FnOnce() -> Result<Option<String>, JobError>,
     ) -> Result<(), JobError> {
-        let (before, number) = (agent::status()?, self.drill.number);
-        let (mut watched, questions) = self.watched(&before);
+        let before = agent::status()?;
+        let (mut watched, checks) = self.workloads_to_watch(&before);
         let machine = self.cluster.drills.client_machine.as_deref();
-        let clients = DrillClients::start(&questions, machine);
+        let clients = DrillClients::start(&checks, machine);
         self.begin_writes(&watched, &before)?;
-        self.try_clients(&mut watched, &clients, machine.unwrap_or(&before.host))?;
-        let (mut failure, mut events) = (act()?, Vec::new());
-        let followed = self.follow(&before, &watched, &clients, &mut events);
-        if let Some(why) = clients.remote_problem() {
-            watched.iter_mut().for_each(|one| one.clients = Err(why.clone()));
+        self.warm_up_clients(&mut watched, &clients, machine.unwrap_or(&before.host))?;
+
+        let trigger_failure = trigger()?;
+        let mut events = Vec::new();
+        let recovery = self.wait_for_recovery(&before, &watched, &clients, &mut events);
+
+        // Discard the results of clients that could not have seen their workload.
+        if let Some(reason) = clients.remote_problem() {
+            for workload in &mut watched {
+                workload.clients = Err(reason.clone());
+            }
         }
-        let (after, attempts) = (agent::status()?, clients.map_attempts(ClientAttempts::clone));
-        for one in watched.iter_mut().filter(|_| machine.is_none()) {
-            one.clients = one.unreachable_reason(&after).map_or(one.clients.clone(), Err);
+        let after = agent::status()?;
+        let attempts = clients.map_attempts(ClientAttempts::clone);
+        if machine.is_none() {
+            for workload in &mut watched {
+                if let Some(reason) = workload.unreachable_reason(&after) {
+                    workload.clients = Err(reason);
+                }
+            }
         }
-        let (writes, lost) = (self.end_writes()?, self.lost_hosts(&before));
-        let seen = |one: &WatchedWorkload<'_>| RoundObservation {
-            attempts: &attempts,
-            writes: writes.get(&one.workload.name),
-            status_after: &after,
-            lost_hosts: &lost,
-            client_machine: machine,
-            no_ingress_reason: clients.no_ingress_reason.as_deref(),
-        };
-        let measured = watched.iter().filter_map(|one| one.measure(&seen(one))).filter(|_| followed.is_ok());
-        let mut measured: Vec<WorkloadMeasurement> =
-            measured.map(|one| WorkloadMeasurement { is_failback: self.is_failback, ..one }).collect();
-        measured.sort_by_key(|one| std::cmp::Reverse(one.verdict));
-        measured.truncate(if self.drill.fault.site().is_some() { MEASURED_MAX / 2 } else { MEASURED_MAX });
-        failure = failure.or(followed.as_ref().ok().cloned().flatten());
-        update(number, |drill, _| {
-            events.iter().for_each(|event| add_event(drill, event.clone()));
-            drill.workloads.retain(|one| one.is_failback != self.is_failback);
-            drill.workloads.extend(measured.iter().cloned());
-            drill.failure = drill.failure.take().or_else(|| failure.clone());
+
+        let writes = self.end_writes()?;
+        let lost_hosts = self.lost_hosts(&before);
+        let mut measurements = Vec::new();
+        let mut failure = trigger_failure;
+        if let Ok(recovery_failure) = &recovery {
+            measurements.extend(watched.iter().filter_map(|watched| {
+                watched.measure(&RoundObservation {
+                    attempts: &attempts,
+                    writes: writes.get(&watched.workload.name),
+                    status_after: &after,
+                    lost_hosts: &lost_hosts,
+                    client_machine: machine,
+                    no_ingress_reason: clients.no_ingress_reason.as_deref(),
+                })
+            }));
+            failure = failure.or_else(|| recovery_failure.clone());
+        }
+        self.store_results(measurements, &events, failure.as_deref())?;
+        recovery.map(drop)
+    }
+
+    fn store_results(
+        &self,
+        mut measurements: Vec<WorkloadMeasurement>,
+        events: &[DrillEvent],
+        failure: Option<&str>,
+    ) -> Result<(), String> {
+        for measurement in &mut measurements {
+            measurement.is_failback = self.is_failback;
+        }
+        measurements.sort_by_key(|measurement| std::cmp::Reverse(measurement.verdict));
+        // The drill of a site has two rounds, which share the limit.
+        measurements.truncate(if self.drill.fault.site().is_some() {
+            MAX_MEASUREMENTS / 2
+        } else {
+            MAX_MEASUREMENTS
+        });
+
+        update_drill(self.drill.number, |drill, _| {
+            for event in events {
+                add_event(drill, event.clone());
+            }
+            drill.workloads.retain(|measurement| measurement.is_failback != self.is_failback);
+            drill.workloads.extend(measurements.iter().cloned());
+            if drill.failure.is_none() {
+                drill.failure = failure.map(str::to_owned);
+            }
             drill.test_writes.clear();
             Ok(())
         })?;
-        followed.map(drop)
+        Ok(())
     }
 
-    /// The running workloads, and the questions of all their clients.
-    fn watched<'s>(&'s self, before: &'s Status) -> (Vec<WatchedWorkload<'s>>, Vec<ClientCheck>) {
-        let (mut watched, mut all) = (Vec::new(), Vec::new());
+    /// Returns the managed workloads that are running, and the checks of all their clients.
+    fn workloads_to_watch<'s>(&'s self, before: &'s Status) -> (Vec<WatchedWorkload<'s>>, Vec<ClientCheck>) {
+        let mut watched = Vec::new();
+        let mut all_checks = Vec::new();
         for workload in &self.cluster.workloads {
             let is_watched = |state: &&WorkloadStatus| {
                 state.running_host().is_some() && state.unmanaged_remaining_ms.is_none()
@@ -100,41 +148,41 @@ impl DrillRound<'_> {
             let Some(state) = before.workload_named(&workload.name).filter(is_watched) else {
                 continue;
             };
-            let questions = ClientCheck::for_workload(workload);
-            let clients = match questions.is_empty() {
-                true => Err(
-                    "it has neither a `check` by HTTP or TCP, nor a `client` or a `program` in its `target`"
-                        .to_owned(),
-                ),
-                false => Ok((all.len()..).zip(questions.iter().cloned()).collect()),
+            let checks = ClientCheck::for_workload(workload);
+            let clients = if checks.is_empty() {
+                Err("it has neither a `check` by HTTP or TCP, nor a `client` or a `program` in its `target`"
+                    .to_owned())
+            } else {
+                Ok((all_checks.len()..).zip(checks.iter().cloned()).collect())
             };
-            all.extend(questions);
+            all_checks.extend(checks);
             watched.push(WatchedWorkload {
                 workload,
                 status_before: state,
-                impact: self.blow(workload, state, before),
+                impact: self.expected_impact(workload, state, before),
                 clients,
             });
         }
-        (watched, all)
+        (watched, all_checks)
     }
 
-    fn blow(&self, workload: &Workload, state: &WorkloadStatus, before: &Status) -> DrillImpact {
-        let (fault, hosts) = (&self.drill.fault, self.drill.fault.hosts(before));
-        let is_there = state.running_host().is_some_and(|host| hosts.contains(&host));
-        let has_copy_there = state
+    fn expected_impact(&self, workload: &Workload, state: &WorkloadStatus, before: &Status) -> DrillImpact {
+        let fault = &self.drill.fault;
+        let hosts = fault.hosts(before);
+        let runs_on_affected_host = state.running_host().is_some_and(|host| hosts.contains(&host));
+        let has_affected_replica = state
             .replication
             .as_ref()
-            .is_some_and(|copies| hosts.iter().any(|host| copies.replica_on(host).is_some()));
+            .is_some_and(|replication| hosts.iter().any(|host| replication.replica_on(host).is_some()));
+        if self.is_failback {
+            let moves_home = !runs_on_affected_host && state.home_site.as_ref() == Some(&fault.target);
+            return if moves_home { DrillImpact::Moved } else { DrillImpact::Unaffected };
+        }
         match fault.kind {
-            _ if self.is_failback && !is_there && state.home_site.as_ref() == Some(&fault.target) => {
-                DrillImpact::Moved
-            }
-            _ if self.is_failback => DrillImpact::Unaffected,
             DrillKind::Workload if workload.name == fault.target => DrillImpact::Killed,
-            DrillKind::Host | DrillKind::SiteCut if is_there => DrillImpact::Killed,
-            DrillKind::Host | DrillKind::SiteCut if has_copy_there => DrillImpact::LosesReplica,
-            DrillKind::Site if is_there => DrillImpact::Moved,
+            DrillKind::Host | DrillKind::SiteCut if runs_on_affected_host => DrillImpact::Killed,
+            DrillKind::Host | DrillKind::SiteCut if has_affected_replica => DrillImpact::LosesReplica,
+            DrillKind::Site if runs_on_affected_host => DrillImpact::Moved,
             DrillKind::Host
             | DrillKind::Link
             | DrillKind::Workload
@@ -143,36 +191,41 @@ impl DrillRound<'_> {
         }
     }
 
-    /// A workload that does not answer before the fault is not measured.
-    fn try_clients(
+    /// Lets the clients run before the fault. A workload that does not answer them now is not measured.
+    fn warm_up_clients(
         &self,
         watched: &mut [WatchedWorkload<'_>],
         clients: &DrillClients,
-        from: &str,
+        client_machine: &str,
     ) -> Result<(), JobError> {
-        let begun = Instant::now();
-        let is_silent = || {
+        let started_at = Instant::now();
+        let lacks_results = || {
             clients.remote_problem().is_some()
                 || clients.map_attempts(|attempts| attempts.start_and_answer_ms.is_empty()).contains(&true)
         };
-        while begun.elapsed() < BEFORE || (is_silent() && begun.elapsed() < FIRST_ANSWER) {
+        while started_at.elapsed() < WARM_UP
+            || (lacks_results() && started_at.elapsed() < FIRST_ANSWER_TIMEOUT)
+        {
             self.run.pause(POLL_INTERVAL)?;
         }
-        // A fault that no client sees would only do harm.
-        clients.remote_problem().map_or(Ok(()), Err)?;
-        let answers = clients.map_attempts(ClientAttempts::is_steady);
-        for one in watched {
-            let silent: Vec<&ClientCheck> = one
+        // A fault that no client observes would only do harm.
+        if let Some(problem) = clients.remote_problem() {
+            return Err(problem.into());
+        }
+
+        let is_steady = clients.map_attempts(ClientAttempts::is_steady);
+        for workload in watched {
+            let failing_checks: Vec<&ClientCheck> = workload
                 .clients
                 .iter()
                 .flatten()
-                .filter(|(at, _)| answers.get(*at) != Some(&true))
-                .map(|(_, question)| question)
+                .filter(|(client_index, _)| is_steady.get(*client_index) != Some(&true))
+                .map(|(_, check)| check)
                 .collect();
-            if !silent.is_empty() {
-                one.clients = Err(format!(
-                    "beforehand, {from} got no answer to {}",
-                    client_check::describe(silent.into_iter())
+            if !failing_checks.is_empty() {
+                workload.clients = Err(format!(
+                    "beforehand, {client_machine} got no answer to {}",
+                    client_check::describe(failing_checks.into_iter())
                 ));
             }
         }
@@ -180,198 +233,228 @@ impl DrillRound<'_> {
         Ok(())
     }
 
-    /// Each affected database gets a writer: a host with a copy that the fault spares.
+    /// Requests numbered writes to each affected database, and waits until they have started.
     fn begin_writes(&self, watched: &[WatchedWorkload<'_>], before: &Status) -> Result<(), JobError> {
-        let lost = self.lost_hosts(before);
-        let wanted = watched
+        let requests: BTreeMap<String, TestWrites> = watched
             .iter()
-            .filter(|one| one.impact != DrillImpact::Unaffected && writes::database(one.workload).is_some());
-        let wanted = wanted.map(|one| {
-            let hosts = one.workload.hosts.iter().filter_map(|id| Some(&self.cluster.host(*id)?.name));
-            let spared = hosts.filter(|host| before.view.contains(host) && !lost.contains(&host.as_str()));
-            let writes = match spared.max_by_key(|host| one.status_before.running_host() != Some(host)) {
-                Some(host) => TestWrites { writer_host: host.clone(), stage: TestWritesStage::Requested },
-                None => TestWrites {
-                    writer_host: String::new(),
-                    stage: TestWritesStage::Failed("no other host has a replica".to_owned()),
-                },
-            };
-            (one.workload.name.clone(), writes)
-        });
-        let wanted: BTreeMap<String, TestWrites> = wanted.collect();
-        if wanted.is_empty() {
+            .filter(|watched| {
+                watched.impact != DrillImpact::Unaffected && writes::database(watched.workload).is_some()
+            })
+            .map(|watched| (watched.workload.name.clone(), self.choose_writer(watched, before)))
+            .collect();
+        if requests.is_empty() {
             return Ok(());
         }
         self.change_writes(
-            |writes| writes.clone_from(&wanted),
+            |writes| writes.clone_from(&requests),
             |stage| !matches!(stage, TestWritesStage::Requested | TestWritesStage::Prepared),
-        )
-        .map(drop)
+        )?;
+        Ok(())
     }
 
+    /// Chooses a host that has a replica and survives the fault, preferably not the current primary.
+    fn choose_writer(&self, watched: &WatchedWorkload<'_>, before: &Status) -> TestWrites {
+        let lost_hosts = self.lost_hosts(before);
+        let hosts = watched.workload.hosts.iter().filter_map(|id| Some(&self.cluster.host(*id)?.name));
+        let survivors =
+            hosts.filter(|host| before.view.contains(host) && !lost_hosts.contains(&host.as_str()));
+        match survivors.max_by_key(|host| watched.status_before.running_host() != Some(host)) {
+            Some(host) => TestWrites { writer_host: host.clone(), stage: TestWritesStage::Requested },
+            None => TestWrites {
+                writer_host: String::new(),
+                stage: TestWritesStage::Failed("no other host has a replica".to_owned()),
+            },
+        }
+    }
+
+    /// Stops the numbered writes, and returns their results by workload.
     fn end_writes(&self) -> Result<BTreeMap<String, TestWrites>, JobError> {
-        if read(self.drill.number)?.test_writes.is_empty() {
+        if read_drill(self.drill.number)?.test_writes.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let stop = |all: &mut BTreeMap<String, TestWrites>| {
-            all.values_mut()
-                .filter(|one| one.stage == TestWritesStage::Writing)
-                .for_each(|one| one.stage = TestWritesStage::Stopping);
+        let stop = |all_writes: &mut BTreeMap<String, TestWrites>| {
+            for writes in all_writes.values_mut() {
+                if writes.stage == TestWritesStage::Writing {
+                    writes.stage = TestWritesStage::Stopping;
+                }
+            }
         };
         self.change_writes(stop, |stage| *stage != TestWritesStage::Stopping)
     }
 
-    /// Changes the stages, and waits for a while until all of them have gone on.
+    /// Changes the stages of the writes, and waits for a limited time until all writers have reacted.
     fn change_writes(
         &self,
         apply: impl Fn(&mut BTreeMap<String, TestWrites>),
-        has_gone_on: impl Fn(&TestWritesStage) -> bool,
+        has_reacted: impl Fn(&TestWritesStage) -> bool,
     ) -> Result<BTreeMap<String, TestWrites>, JobError> {
-        let begun = Instant::now();
-        let mut drill = update(self.drill.number, |drill, _| {
+        let started_at = Instant::now();
+        let mut drill = update_drill(self.drill.number, |drill, _| {
             apply(&mut drill.test_writes);
             Ok(())
         })?;
-        while !drill.test_writes.values().all(|one| has_gone_on(&one.stage))
-            && begun.elapsed() < writes::SETTLE_TIMEOUT * 2
+        while !drill.test_writes.values().all(|writes| has_reacted(&writes.stage))
+            && started_at.elapsed() < writes::SETTLE_TIMEOUT * 2
         {
             self.run.pause(POLL_INTERVAL)?;
-            drill = read(self.drill.number)?;
+            drill = read_drill(self.drill.number)?;
         }
         Ok(drill.test_writes)
     }
 
     /// The hosts that the fault takes out of the cluster.
     fn lost_hosts<'s>(&'s self, before: &'s Status) -> Vec<&'s str> {
-        let is_lost = matches!(self.drill.fault.kind, DrillKind::Host | DrillKind::Link | DrillKind::SiteCut);
-        if is_lost && !self.is_failback { self.drill.fault.hosts(before) } else { Vec::new() }
+        let loses_hosts =
+            matches!(self.drill.fault.kind, DrillKind::Host | DrillKind::Link | DrillKind::SiteCut);
+        if loses_hosts && !self.is_failback { self.drill.fault.hosts(before) } else { Vec::new() }
     }
 
-    /// Until all is back but the lost hosts. Returns why the drill has failed, apart from the workloads.
-    fn follow(
+    /// Waits until the fault has taken effect and each workload has recovered or run out of time. Lost hosts
+    /// are not waited for. If the drill has failed for another reason than a workload, the result is that
+    /// reason.
+    fn wait_for_recovery(
         &self,
         before: &Status,
         watched: &[WatchedWorkload<'_>],
         clients: &DrillClients,
         events: &mut Vec<DrillEvent>,
     ) -> Result<Option<String>, JobError> {
-        let (drill, lost) = (self.drill, self.lost_hosts(before));
-        let (begun, mut over_since, mut last) = (Instant::now(), None, before.clone());
-        let limit = match drill.fault.kind {
+        let drill = self.drill;
+        let lost_hosts = self.lost_hosts(before);
+        let started_at = Instant::now();
+        let mut took_effect_at = None;
+        let mut previous = before.clone();
+        let effect_timeout = match drill.fault.kind {
             DrillKind::Site => MOVE_TIMEOUT,
             DrillKind::SiteCut => fault::site_isolation_duration(self.cluster) + MAX_ORDER_AGE,
-            DrillKind::Host | DrillKind::Link | DrillKind::Workload => RECOVERY,
+            DrillKind::Host | DrillKind::Link | DrillKind::Workload => DEFAULT_RECOVERY_TIMEOUT,
         };
+
         loop {
             self.run.pause(POLL_INTERVAL)?;
-            let (now, noted) = (agent::status()?, read(drill.number)?);
-            events.extend(changes(&last, &now, drill, &lost));
-            last = now.clone();
-            if let Some(why) = noted.abort_reason.or_else(|| real_fault(before, &now, &lost, watched)) {
-                return Err(why.into());
+            let now = agent::status()?;
+            let current_drill = read_drill(drill.number)?;
+            events.extend(events_between(&previous, &now, drill, &lost_hosts));
+            previous = now.clone();
+            if let Some(reason) =
+                current_drill.abort_reason.or_else(|| unrelated_fault(before, &now, &lost_hosts, watched))
+            {
+                return Err(reason.into());
             }
-            if !noted.has_fault_begun && begun.elapsed() > MAX_ORDER_AGE {
-                let hosts = join_with_and(&lost);
+            if !current_drill.has_fault_begun && started_at.elapsed() > MAX_ORDER_AGE {
+                let hosts = join_with_and(&lost_hosts);
                 return Err(format!(
                     "the fault has not begun on {hosts}. See `journalctl -u palisade-jobs` there"
                 )
                 .into());
             }
-            let are_lost = lost.iter().all(|host| drill.has_incarnation_ended(host, &now));
-            let is_over = match drill.fault.kind {
+
+            let have_hosts_left = lost_hosts.iter().all(|host| drill.has_incarnation_ended(host, &now));
+            let has_taken_effect = match drill.fault.kind {
                 _ if self.is_failback => true,
-                DrillKind::Host => are_lost || noted.has_fault_ended,
-                DrillKind::Link if are_lost => {
+                DrillKind::Host => have_hosts_left || current_drill.has_fault_ended,
+                DrillKind::Link if have_hosts_left => {
                     return Ok(Some(format!("{} was lost with one of its links", drill.fault.target)));
                 }
-                DrillKind::Link => noted.has_fault_ended,
-                // Until the kill has taken effect, the workload seems to run on.
-                DrillKind::Workload => begun.elapsed() > BEFORE * 2,
+                DrillKind::Link => current_drill.has_fault_ended,
+                // The workload still appears to run for a moment after the kill.
+                DrillKind::Workload => started_at.elapsed() > WARM_UP * 2,
                 DrillKind::Site => now
                     .workloads
                     .iter()
-                    .flat_map(|one| &one.busy_hosts)
+                    .flat_map(|workload| &workload.busy_hosts)
                     .all(|host| now.site_of(host) != drill.fault.site()),
-                DrillKind::SiteCut => are_lost,
+                DrillKind::SiteCut => have_hosts_left,
             };
-            over_since = over_since.or(is_over.then(Instant::now));
-            let Some(since) = over_since else {
-                if begun.elapsed() > limit {
+            if has_taken_effect && took_effect_at.is_none() {
+                took_effect_at = Some(Instant::now());
+            }
+            let Some(took_effect_at) = took_effect_at else {
+                if started_at.elapsed() > effect_timeout {
                     return Ok(Some(format!(
                         "the drill had no effect within {}",
-                        format_seconds(duration_ms(limit))
+                        format_seconds(duration_ms(effect_timeout))
                     )));
                 }
                 continue;
             };
-            let (steady, are_heard) =
-                (clients.map_attempts(ClientAttempts::is_steady), clients.remote_problem().is_none());
-            let is_decided = |one: &WatchedWorkload<'_>| {
-                let runs = now.workload_named(&one.workload.name).is_some_and(|state| !state.is_down());
-                let answers =
-                    are_heard && one.clients.iter().flatten().all(|(at, _)| steady.get(*at) == Some(&true));
-                let patience = one
-                    .workload
-                    .recovery_target
-                    .max_downtime
-                    .map_or(RECOVERY, |target| Duration::from_millis(target.0) + OVERTIME);
-                let is_in_vain =
-                    self.cluster.drills.client_machine.is_none() && one.unreachable_reason(&now).is_some();
-                (runs && (answers || is_in_vain)) || since.elapsed() > patience
-            };
-            if watched.iter().all(is_decided) {
+
+            if self.are_all_settled(watched, clients, &now, took_effect_at) {
                 return Ok(None);
             }
         }
     }
+
+    /// Whether every workload has either recovered or used up its time to do so.
+    fn are_all_settled(
+        &self,
+        watched: &[WatchedWorkload<'_>],
+        clients: &DrillClients,
+        now: &Status,
+        took_effect_at: Instant,
+    ) -> bool {
+        let is_steady = clients.map_attempts(ClientAttempts::is_steady);
+        let are_clients_reporting = clients.remote_problem().is_none();
+        watched.iter().all(|watched| {
+            let is_running = now.workload_named(&watched.workload.name).is_some_and(|state| !state.is_down());
+            let is_answering = are_clients_reporting
+                && watched
+                    .clients
+                    .iter()
+                    .flatten()
+                    .all(|(client_index, _)| is_steady.get(*client_index) == Some(&true));
+            let is_unreachable =
+                self.cluster.drills.client_machine.is_none() && watched.unreachable_reason(now).is_some();
+            let timeout = match watched.workload.recovery_target.max_downtime {
+                Some(target) => Duration::from_millis(target.0) + WATCH_BEYOND_TARGET,
+                None => DEFAULT_RECOVERY_TIMEOUT,
+            };
+            (is_running && (is_answering || is_unreachable)) || took_effect_at.elapsed() > timeout
+        })
+    }
 }
 
-/// A fault that is not the drill's.
-fn real_fault(
+/// Describes a failure of a host or workload that the drill has not caused.
+fn unrelated_fault(
     before: &Status,
     now: &Status,
-    lost: &[&str],
+    lost_hosts: &[&str],
     watched: &[WatchedWorkload<'_>],
 ) -> Option<String> {
-    let mut others = before.view.iter().filter(|host| !lost.contains(&host.as_str()));
-    let host = others.find(|host| !now.view.contains(host)).map(|host| format!("host {host} has failed too"));
-    let is_down = |one: &&WatchedWorkload<'_>| {
-        now.quorate && now.workload_named(&one.workload.name).is_some_and(WorkloadStatus::is_down)
+    let mut other_members = before.view.iter().filter(|host| !lost_hosts.contains(&host.as_str()));
+    if let Some(host) = other_members.find(|host| !now.view.contains(host)) {
+        return Some(format!("host {host} has failed too"));
+    }
+
+    let should_keep_running = |watched: &&WatchedWorkload<'_>| {
+        matches!(watched.impact, DrillImpact::Unaffected | DrillImpact::LosesReplica)
+            && watched.status_before.running_host().is_none_or(|host| !lost_hosts.contains(&host))
     };
-    let is_spared = |one: &&WatchedWorkload<'_>| {
-        matches!(one.impact, DrillImpact::Unaffected | DrillImpact::LosesReplica)
-            && one.status_before.running_host().is_none_or(|host| !lost.contains(&host))
+    let is_down = |watched: &&WatchedWorkload<'_>| {
+        now.quorate && now.workload_named(&watched.workload.name).is_some_and(WorkloadStatus::is_down)
     };
-    host.or_else(|| {
-        watched
-            .iter()
-            .filter(is_spared)
-            .find(is_down)
-            .map(|one| format!("workload {} has failed too", one.workload.name))
-    })
+    let failed = watched.iter().filter(should_keep_running).find(is_down)?;
+    Some(format!("workload {} has failed too", failed.workload.name))
 }
 
-/// The steps of the cluster between two looks.
-fn changes(last: &Status, now: &Status, drill: &Drill, lost: &[&str]) -> Vec<DrillEvent> {
-    let mut texts = Vec::new();
-    for host in lost {
+/// Returns an event for each step that the cluster has taken between two polls.
+fn events_between(previous: &Status, now: &Status, drill: &Drill, lost_hosts: &[&str]) -> Vec<DrillEvent> {
+    let mut events = Vec::new();
+    for host in lost_hosts {
         let is_member = |status: &Status| status.view.iter().any(|member| member == host);
-        texts.extend(
-            (is_member(last) && !is_member(now))
-                .then(|| format!("the other hosts have noticed the loss of {host}")),
-        );
-        texts.extend(
-            (!drill.has_incarnation_ended(host, last) && drill.has_incarnation_ended(host, now))
-                .then(|| format!("{host} is confirmed off")),
-        );
+        if is_member(previous) && !is_member(now) {
+            events.push(new_event(&format!("the other hosts have noticed the loss of {host}")));
+        }
+        if !drill.has_incarnation_ended(host, previous) && drill.has_incarnation_ended(host, now) {
+            events.push(new_event(&format!("{host} is confirmed off")));
+        }
     }
-    for (old, new) in last
-        .workloads
-        .iter()
-        .zip(&now.workloads)
-        .filter(|(old, new)| old.running_host() != new.running_host())
-    {
-        texts.extend(new.running_host().map(|host| format!("{} runs on {host}", old.name)));
+    for (old, new) in previous.workloads.iter().zip(&now.workloads) {
+        if old.running_host() != new.running_host()
+            && let Some(host) = new.running_host()
+        {
+            events.push(new_event(&format!("{} runs on {host}", old.name)));
+        }
     }
-    texts.iter().map(|text| new_event(text)).collect()
+    events
 }

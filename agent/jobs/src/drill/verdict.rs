@@ -1,5 +1,9 @@
-//! Decides what a drill has shown about one workload. It passes only on what a client from outside has seen.
+//! Judges how one workload came through a round of a drill.
+//!
+//! A workload passes only on evidence from a client outside its host. Without such evidence, the verdict is
+//! "no data".
 
+use std::fmt;
 use std::net::IpAddr;
 
 use palisade_client::drills::{DrillVerdict, TestWrites, TestWritesStage, WorkloadMeasurement};
@@ -17,7 +21,7 @@ pub(super) struct WatchedWorkload<'a> {
     pub(super) workload: &'a Workload,
     pub(super) status_before: &'a WorkloadStatus,
     pub(super) impact: DrillImpact,
-    /// The place of each of its clients and what it asks, or why it has none.
+    /// The index and check of each of the workload's clients, or why there are none.
     pub(super) clients: Result<Vec<(usize, ClientCheck)>, String>,
 }
 
@@ -26,9 +30,9 @@ pub(super) struct WatchedWorkload<'a> {
 pub(super) enum DrillImpact {
     Unaffected,
     Killed,
-    /// It is stopped and started, or migrates.
+    /// The workload is stopped and started elsewhere, or is migrated.
     Moved,
-    /// It loses one of its copies, for which its writes may wait.
+    /// The workload loses a replica, for which its writes may have to wait.
     LosesReplica,
 }
 
@@ -40,58 +44,70 @@ pub(super) struct RoundObservation<'a> {
     pub(super) status_after: &'a Status,
     /// The hosts that the fault has taken out of the cluster.
     pub(super) lost_hosts: &'a [&'a str],
-    /// The machine of `clients_on`.
+    /// The machine named by `clients_on`.
     pub(super) client_machine: Option<&'a str>,
-    /// Why no client enters this host by an interface.
+    /// Why clients could not use the ingress to reach addresses on this host.
     pub(super) no_ingress_reason: Option<&'a str>,
 }
 
 impl WatchedWorkload<'_> {
-    /// `None`: the fault has spared the workload, and its clients have noticed nothing.
-    pub(super) fn measure(&self, seen: &RoundObservation<'_>) -> Option<WorkloadMeasurement> {
-        let (name, target) = (&self.workload.name, &self.workload.recovery_target);
-        let counted = seen.writes.and_then(TestWrites::counts);
-        let outages = self.attempts(seen).map(|(_, attempts)| attempts.outage_ms());
-        let recovery_ms = outages.chain(counted.map(|counted| counted.outage_ms)).max();
-        let (verdict, why) = match (self.failure(seen, recovery_ms), self.gap(seen)) {
-            (Some(why), _) => (DrillVerdict::Failed, Some(format!("{name} {why}"))),
-            (None, Some(why)) => (DrillVerdict::NoData, Some(format!("{name} was not measured: {why}"))),
-            (None, None) => (DrillVerdict::Passed, None),
-        };
+    /// Returns `None` if the fault did not affect the workload and its clients noticed nothing.
+    pub(super) fn measure(&self, observation: &RoundObservation<'_>) -> Option<WorkloadMeasurement> {
+        let name = &self.workload.name;
+        let target = &self.workload.recovery_target;
+        let write_counts = observation.writes.and_then(TestWrites::counts);
+        let outages = self.attempts(observation).map(|(_, attempts)| attempts.outage_ms());
+        let recovery_ms = outages.chain(write_counts.map(|write_counts| write_counts.outage_ms)).max();
+
+        let (verdict, reason) =
+            match (self.find_failure(observation, recovery_ms), self.missing_evidence(observation)) {
+                (Some(failure), _) => (DrillVerdict::Failed, Some(format!("{name} {failure}"))),
+                (None, Some(reason)) => {
+                    (DrillVerdict::NoData, Some(format!("{name} was not measured: {reason}")))
+                }
+                (None, None) => (DrillVerdict::Passed, None),
+            };
         let is_affected = self.impact != DrillImpact::Unaffected
             || verdict == DrillVerdict::Failed
             || recovery_ms > Some(0);
-        let is_back = self.attempts(seen).all(|(_, attempts)| attempts.is_steady())
-            && counted.is_none_or(|counted| counted.has_recovered);
-        let by_copy = || {
-            self.was_complete(seen)
-                .and_then(|complete| complete.then_some(0))
-                .filter(|_| seen.writes.is_none())
+        if !is_affected {
+            return None;
+        }
+
+        let is_back = self.attempts(observation).all(|(_, attempts)| attempts.is_steady())
+            && write_counts.is_none_or(|write_counts| write_counts.has_recovered);
+        let loss_ms = match write_counts {
+            Some(write_counts) => Some(write_counts.loss_window_ms),
+            None if observation.writes.is_none() && self.was_replica_in_sync(observation) == Some(true) => {
+                Some(0)
+            }
+            None => None,
         };
-        is_affected.then(|| WorkloadMeasurement {
+        Some(WorkloadMeasurement {
             name: name.clone(),
             verdict,
-            recovery_ms: recovery_ms.filter(|_| verdict != DrillVerdict::NoData && is_back),
+            recovery_ms: if verdict != DrillVerdict::NoData && is_back { recovery_ms } else { None },
             recovery_target_ms: target.max_downtime.map(|target| target.0),
-            loss_ms: counted.map(|counted| counted.loss_window_ms).or_else(by_copy),
+            loss_ms,
             loss_target_ms: target.max_loss.map(|target| target.0),
-            reason: why,
-            request_description: self.asked(seen),
-            lost_writes: counted.map(|counted| counted.lost),
+            reason,
+            request_description: self.describe_requests(observation),
+            lost_writes: write_counts.map(|write_counts| write_counts.lost),
             is_failback: false,
         })
     }
 
-    /// Why this host cannot ask the workload where it runs now. The workload itself may be sound.
+    /// Explains why this host cannot reach the workload at the site where it runs now. The workload itself
+    /// may be healthy.
     pub(super) fn unreachable_reason(&self, now: &Status) -> Option<String> {
         let site = now.site_of(now.workload_named(&self.workload.name)?.running_host()?)?;
-        let is_there = |ip: &IpAddr| {
-            self.workload
-                .addresses_at_all_sites()
-                .any(|(own, at)| own == *ip && at.is_some_and(|at| at == site))
+        let is_at_site = |ip: &IpAddr| {
+            self.workload.addresses_at_all_sites().any(|(virtual_ip, ip_site)| {
+                virtual_ip == *ip && ip_site.is_some_and(|ip_site| ip_site == site)
+            })
         };
-        let mut asked = self.clients.iter().flatten().flat_map(|(_, question)| question.addresses());
-        let ip = asked.find(is_there).filter(|ip| !network::has_route(*ip))?;
+        let mut client_ips = self.clients.iter().flatten().flat_map(|(_, check)| check.addresses());
+        let ip = client_ips.find(is_at_site).filter(|ip| !network::has_route(*ip))?;
         Some(format!(
             "{} has no route to {ip}. Name a machine that reaches both sites in `clients_on` of [drills]",
             now.host
@@ -100,102 +116,164 @@ impl WatchedWorkload<'_> {
 
     fn attempts<'s>(
         &'s self,
-        seen: &'s RoundObservation<'_>,
+        observation: &'s RoundObservation<'_>,
     ) -> impl Iterator<Item = (&'s ClientCheck, &'s ClientAttempts)> {
-        self.clients.iter().flatten().filter_map(|(at, question)| Some((question, seen.attempts.get(*at)?)))
+        self.clients
+            .iter()
+            .flatten()
+            .filter_map(|(client_index, check)| Some((check, observation.attempts.get(*client_index)?)))
     }
 
-    fn runs_on<'s>(&self, seen: &'s RoundObservation<'_>) -> Option<&'s str> {
-        seen.status_after.workload_named(&self.workload.name)?.running_host()
+    fn running_host<'s>(&self, observation: &'s RoundObservation<'_>) -> Option<&'s str> {
+        observation.status_after.workload_named(&self.workload.name)?.running_host()
     }
 
-    /// SAFE-13: a copy that had every acknowledged write has lost none. A planned move waits until the copy has them.
-    fn was_complete(&self, seen: &RoundObservation<'_>) -> Option<bool> {
-        Some(
-            self.status_before.replication.as_ref()?.replica_on(self.runs_on(seen)?)?.is_in_sync
-                || self.impact == DrillImpact::Moved,
-        )
+    /// Whether the replica that the workload runs on now had every acknowledged write, or `None` if there is
+    /// no such replica.
+    ///
+    /// SAFE-13: a replica that was in sync has lost nothing. A planned move waits until the replica is in
+    /// sync.
+    fn was_replica_in_sync(&self, observation: &RoundObservation<'_>) -> Option<bool> {
+        let replica = self.status_before.replication.as_ref()?.replica_on(self.running_host(observation)?)?;
+        Some(replica.is_in_sync || self.impact == DrillImpact::Moved)
     }
 
-    fn failure(&self, seen: &RoundObservation<'_>, recovery_ms: Option<u64>) -> Option<String> {
-        let (target, counted) = (&self.workload.recovery_target, seen.writes.and_then(TestWrites::counts));
-        let may_lose_ms = target.max_loss.unwrap_or(self.workload.max_data_loss).0;
-        let late = target.max_downtime.zip(recovery_ms).filter(|(target, took_ms)| *took_ms > target.0);
-        Some(match (counted, late) {
-            _ if self.runs_on(seen).is_none() => "has not started again".to_owned(),
-            // After a real loss, that host would not be there.
-            _ if self.impact == DrillImpact::Killed
-                && self.runs_on(seen).is_some_and(|host| seen.lost_hosts.contains(&host)) =>
-            {
-                "runs on no other host than the one of the fault".to_owned()
+    fn find_failure(
+        &self,
+        observation: &RoundObservation<'_>,
+        recovery_ms: Option<u64>,
+    ) -> Option<RecoveryFailure> {
+        let Some(running_host) = self.running_host(observation) else {
+            return Some(RecoveryFailure::NotRunning);
+        };
+        if self.impact == DrillImpact::Killed && observation.lost_hosts.contains(&running_host) {
+            return Some(RecoveryFailure::RunsOnLostHost);
+        }
+        if self.attempts(observation).any(|(_, attempts)| !attempts.is_steady()) {
+            return Some(RecoveryFailure::NotAnswering);
+        }
+
+        let target = &self.workload.recovery_target;
+        let max_loss_ms = target.max_loss.unwrap_or(self.workload.max_data_loss).0;
+        if let Some(counts) = observation.writes.and_then(TestWrites::counts) {
+            if !counts.has_recovered {
+                return Some(RecoveryFailure::NotAcknowledgingWrites);
             }
-            _ if self.attempts(seen).any(|(_, attempts)| !attempts.is_steady()) => {
-                "does not answer its clients".to_owned()
+            if counts.loss_window_ms > max_loss_ms {
+                return Some(RecoveryFailure::LostWrites(counts.lost));
             }
-            (Some(counted), _) if !counted.has_recovered => "does not acknowledge writes".to_owned(),
-            (Some(counted), _) if counted.loss_window_ms > may_lose_ms => {
-                format!("has lost {} acknowledged writes", counted.lost)
+        } else if self.was_replica_in_sync(observation) == Some(false) {
+            return Some(RecoveryFailure::ReplicaWasBehind);
+        }
+
+        let target_ms = target.max_downtime?.0;
+        let took_ms = recovery_ms?;
+        if took_ms > target_ms { Some(RecoveryFailure::TooSlow { took_ms, target_ms }) } else { None }
+    }
+
+    /// Explains why the observations are not enough to let the workload pass.
+    fn missing_evidence(&self, observation: &RoundObservation<'_>) -> Option<String> {
+        if let Err(reason) = &self.clients {
+            return Some(reason.clone());
+        }
+
+        if let Some(writes) = observation.writes {
+            if let TestWritesStage::Failed(reason) = &writes.stage {
+                return Some(format!("its numbered writes have failed: {reason}"));
             }
-            (None, _) if self.was_complete(seen) == Some(false) => {
-                "runs with a replica that lacked acknowledged writes".to_owned()
+            if !matches!(writes.stage, TestWritesStage::Counted(_)) {
+                return Some("its numbered writes were not counted".to_owned());
             }
-            (_, Some((target, took_ms))) => {
-                format!(
+        } else if self.impact == DrillImpact::LosesReplica
+            && self.workload.recovery_target.client_program.is_none()
+        {
+            return Some("its writes may have waited for the lost replica, and no client writes. Add a `program` that does to its `target`".to_owned());
+        }
+
+        let leader = &observation.status_after.host;
+        let shares_host_with_clients =
+            observation.client_machine.is_none() && self.running_host(observation) == Some(leader);
+        let has_bypassed_ingress = self.attempts(observation).any(|(check, attempts)| {
+            !matches!(check, ClientCheck::WorkloadChecks(_)) && attempts.entry_interface.is_none()
+        });
+        if shares_host_with_clients && has_bypassed_ingress {
+            return Some(format!(
+                "{leader} runs it, and so has only reached itself{}. Name a machine outside the cluster in `clients_on` of [drills]",
+                observation.no_ingress_reason.map(|reason| format!(" ({reason})")).unwrap_or_default()
+            ));
+        }
+        None
+    }
+
+    /// Describes which requests were sent to the workload, and from where.
+    fn describe_requests(&self, observation: &RoundObservation<'_>) -> Option<String> {
+        match (self.describe_clients(observation), self.describe_writes(observation)) {
+            (Some(clients), Some(writes)) => Some(format!("{clients}. {writes}")),
+            (clients, writes) => clients.or(writes),
+        }
+    }
+
+    fn describe_clients(&self, observation: &RoundObservation<'_>) -> Option<String> {
+        let clients = self.clients.as_ref().ok()?;
+        let ingress_clause = self.attempts(observation).find_map(|(check, attempts)| {
+            let ClientCheck::Network(service) = check else { return None };
+            let [ipv4, ipv6] = SOURCE_ADDRESSES;
+            let source = if service.addresses.first()?.is_ipv4() { ipv4 } else { ipv6 };
+            let interface = attempts.entry_interface.as_ref()?;
+            Some(format!(", at the end from {source} through its own interface {interface}"))
+        });
+        let machine = observation.client_machine.unwrap_or(&observation.status_after.host);
+        let checks = client_check::describe(clients.iter().map(|(_, check)| check));
+        Some(format!(
+            "{machine} has asked {} by {checks}{}",
+            self.workload.name,
+            ingress_clause.unwrap_or_default()
+        ))
+    }
+
+    fn describe_writes(&self, observation: &RoundObservation<'_>) -> Option<String> {
+        let writes = observation.writes?;
+        let counts = writes.counts()?;
+        Some(format!(
+            "{} has written {} numbered rows to {}, of which {} are lost",
+            writes.writer_host, counts.acknowledged, self.workload.name, counts.lost
+        ))
+    }
+}
+
+/// Why a workload has failed a drill. The displayed text follows the workload's name.
+enum RecoveryFailure {
+    NotRunning,
+    /// After a real loss, that host would not have come back to run the workload.
+    RunsOnLostHost,
+    NotAnswering,
+    NotAcknowledgingWrites,
+    LostWrites(usize),
+    ReplicaWasBehind,
+    TooSlow {
+        took_ms: u64,
+        target_ms: u64,
+    },
+}
+
+impl fmt::Display for RecoveryFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::NotRunning => f.write_str("has not started again"),
+            Self::RunsOnLostHost => f.write_str("runs on no other host than the one of the fault"),
+            Self::NotAnswering => f.write_str("does not answer its clients"),
+            Self::NotAcknowledgingWrites => f.write_str("does not acknowledge writes"),
+            Self::LostWrites(count) => write!(f, "has lost {count} acknowledged writes"),
+            Self::ReplicaWasBehind => f.write_str("runs with a replica that lacked acknowledged writes"),
+            Self::TooSlow { took_ms, target_ms } => {
+                write!(
+                    f,
                     "was back after {}, but its target is {}",
                     format_seconds(took_ms),
-                    format_seconds(target.0)
+                    format_seconds(target_ms)
                 )
             }
-            (_, None) => return None,
-        })
-    }
-
-    /// What no client has seen.
-    fn gap(&self, seen: &RoundObservation<'_>) -> Option<String> {
-        let here = &seen.status_after.host;
-        let has_program = self.workload.recovery_target.client_program.is_some();
-        let reached_itself = self.attempts(seen).any(|(question, attempts)| {
-            !matches!(question, ClientCheck::WorkloadChecks(_)) && attempts.entry_interface.is_none()
-        });
-        Some(match (&self.clients, seen.writes.map(|writes| &writes.stage)) {
-            (Err(why), _) => why.clone(),
-            (_, Some(TestWritesStage::Failed(why))) => format!("its numbered writes have failed: {why}"),
-            (_, Some(stage)) if !matches!(stage, TestWritesStage::Counted(_)) => "its numbered writes were not counted".to_owned(),
-            (_, None) if self.impact == DrillImpact::LosesReplica && !has_program => {
-                "its writes may have waited for the lost replica, and no client writes. Add a `program` that does to its `target`".to_owned()
-            }
-            _ if seen.client_machine.is_none() && self.runs_on(seen) == Some(here) && reached_itself => format!(
-                "{here} runs it, and so has only reached itself{}. Name a machine outside the cluster in `clients_on` of [drills]",
-                seen.no_ingress_reason.map(|why| format!(" ({why})")).unwrap_or_default()
-            ),
-            _ => return None,
-        })
-    }
-
-    /// What was asked, and from where.
-    fn asked(&self, seen: &RoundObservation<'_>) -> Option<String> {
-        let (name, from) = (&self.workload.name, seen.client_machine.unwrap_or(&seen.status_after.host));
-        let clients = self.clients.as_ref().ok().map(|clients| {
-            let entered = self.attempts(seen).find_map(|(question, attempts)| {
-                let ClientCheck::Network(service) = question else { return None };
-                let [ipv4, ipv6] = SOURCE_ADDRESSES;
-                let source = if service.addresses.first()?.is_ipv4() { ipv4 } else { ipv6 };
-                Some(format!(
-                    ", at the end from {source} through its own interface {}",
-                    attempts.entry_interface.as_ref()?
-                ))
-            });
-            let questions = client_check::describe(clients.iter().map(|(_, question)| question));
-            format!("{from} has asked {name} by {questions}{}", entered.unwrap_or_default())
-        });
-        let writes = seen.writes.and_then(|writes| {
-            let counted = writes.counts()?;
-            Some(format!(
-                "{} has written {} numbered rows to {name}, of which {} are lost",
-                writes.writer_host, counted.acknowledged, counted.lost
-            ))
-        });
-        clients.into_iter().chain(writes).reduce(|clients, writes| format!("{clients}. {writes}"))
+        }
     }
 }
 
@@ -206,14 +284,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_client_from_outside_has_seen_passes() {
+    fn workload_passes_only_on_evidence_from_an_outside_client() {
         use DrillImpact::{Killed, LosesReplica, Unaffected};
         use DrillVerdict::{Failed, NoData, Passed};
         let workload =
             client_check::tests::workload(r#"target = { recovery = "1s", client = "10.0.0.5:80" }"#);
         let outage = |ms| vec![(0, Some(1)), (10, None), (ms, Some(ms)), (ms + 2000, Some(ms + 2001))];
         let unbroken = || vec![(0, Some(1))];
-        let wrote = |lost, outage_ms| {
+        let counted_writes = |lost, outage_ms| {
             Some(TestWritesStage::Counted(WriteCounts {
                 acknowledged: 9,
                 lost,
@@ -223,7 +301,7 @@ mod tests {
             }))
         };
         // Host a leads the drill of host c.
-        for (blow, runs_on, ended, entered_by, machine, writes, expected) in [
+        for (impact, running_host, attempt_times, entry_interface, machine, writes, expected) in [
             (Killed, "b", outage(500), None, None, None, Some(Passed)),
             (Killed, "b", outage(1500), None, None, None, Some(Failed)),
             (Killed, "c", outage(500), None, None, None, Some(Failed)),
@@ -231,26 +309,26 @@ mod tests {
             (Killed, "a", outage(500), Some("eth0"), None, None, Some(Passed)),
             (Killed, "a", outage(500), None, Some("monitor"), None, Some(Passed)),
             (Killed, "a", outage(1500), None, None, None, Some(Failed)),
-            (Killed, "b", outage(500), None, None, wrote(1, 500), Some(Failed)),
+            (Killed, "b", outage(500), None, None, counted_writes(1, 500), Some(Failed)),
             (Killed, "b", outage(500), None, None, Some(TestWritesStage::Stopping), Some(NoData)),
             (Unaffected, "a", unbroken(), None, None, None, None),
             (LosesReplica, "b", unbroken(), None, None, None, Some(NoData)),
-            (LosesReplica, "b", unbroken(), None, None, wrote(0, 900), Some(Passed)),
-            (LosesReplica, "b", unbroken(), None, None, wrote(0, 1500), Some(Failed)),
+            (LosesReplica, "b", unbroken(), None, None, counted_writes(0, 900), Some(Passed)),
+            (LosesReplica, "b", unbroken(), None, None, counted_writes(0, 1500), Some(Failed)),
         ] {
             let state = WorkloadStatus {
                 name: "web".to_owned(),
-                busy_hosts: vec![runs_on.to_owned()],
+                busy_hosts: vec![running_host.to_owned()],
                 ..WorkloadStatus::default()
             };
             let after = Status { host: "a".to_owned(), workloads: vec![state.clone()], ..Status::default() };
             let clients = Ok((0..).zip(ClientCheck::for_workload(&workload)).collect());
             let attempts = &[ClientAttempts {
-                start_and_answer_ms: ended,
-                entry_interface: entered_by.map(str::to_owned),
+                start_and_answer_ms: attempt_times,
+                entry_interface: entry_interface.map(str::to_owned),
             }];
             let writes = writes.map(|stage| TestWrites { writer_host: "a".to_owned(), stage });
-            let seen = RoundObservation {
+            let observation = RoundObservation {
                 attempts,
                 writes: writes.as_ref(),
                 status_after: &after,
@@ -258,10 +336,9 @@ mod tests {
                 client_machine: machine,
                 no_ingress_reason: None,
             };
-            let measured =
-                WatchedWorkload { workload: &workload, status_before: &state, impact: blow, clients }
-                    .measure(&seen);
-            assert_eq!(measured.as_ref().map(|one| one.verdict), expected, "{measured:?}");
+            let measured = WatchedWorkload { workload: &workload, status_before: &state, impact, clients }
+                .measure(&observation);
+            assert_eq!(measured.as_ref().map(|measurement| measurement.verdict), expected, "{measured:?}");
         }
     }
 }

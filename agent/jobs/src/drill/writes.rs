@@ -1,7 +1,9 @@
-//! The job `drill-writes`: numbered writes to each copied PostgreSQL database, so that a drill counts lost writes, and sees writes that wait.
+//! The job `drill-writes`: inserts numbered rows into each replicated PostgreSQL database during a drill.
+//! This shows how many acknowledged writes are lost, and for how long writes are blocked.
 //!
-//! The primary's host makes the table. A host with a copy that the fault spares writes to whichever host is the primary, and drops the table
-//! at the end. Only such a host has the login. The stages are in the note of the drill.
+//! The primary's host creates the table. A host that has a replica, and so the login, and that survives the
+//! fault then writes to whichever host is the primary. At the end, that host counts the rows and drops the
+//! table. The hosts coordinate through the stages in the drill's note.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
@@ -19,22 +21,33 @@ use palisade_postgres::files::REPLICATION_PASSWORD_FILE;
 use palisade_postgres::{PgCluster as Database, REPLICATION_ROLE};
 
 use super::attempts::STEADY_MS;
-use super::{read, update};
+use super::{read_drill, update_drill};
 use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
 use crate::run::JobRun;
 use crate::{agent, truncate_line};
 
-/// In the database `postgres`.
+/// The table is in the database `postgres`.
 const TABLE: &str = "public.palisade_drill";
-const EVERY: Duration = Duration::from_millis(10);
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A pause between two writes counts as an outage if it is longer than this, and than three times the longest pause before the fault.
-const GAP_MIN_MS: u64 = 250;
-/// So many writes show before the fault that the login works, and how long a write usually takes.
-const TRIAL: usize = 10;
-/// The writes have so long to succeed, before the fault and after it.
+/// A gap between two acknowledgements is an outage if it exceeds both this and three times the longest gap
+/// during the trial writes.
+const MIN_OUTAGE_MS: u64 = 250;
+/// The writes before the fault, which show that the login works and how long a write normally takes.
+const TRIAL_WRITES: usize = 10;
+/// How long writes may take to succeed, both before the fault and after it.
 pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
-const QUERY: TimeLimit = TimeLimit::After(Duration::from_secs(10));
+const QUERY_TIME_LIMIT: TimeLimit = TimeLimit::After(Duration::from_secs(10));
+
+/// The row number of an acknowledged write, and the ms from the start of the writes until its
+/// acknowledgement.
+type Acknowledgement = (u64, u64);
+
+/// The host on which a database's primary runs or is starting.
+struct Primary {
+    host: String,
+    is_local: bool,
+}
 
 pub(super) fn database(workload: &Workload) -> Option<Database> {
     workload.parts.iter().find_map(|part| {
@@ -66,7 +79,7 @@ impl Job for DrillWritesJob {
     }
 
     fn should_start(&self, _: bool) -> bool {
-        !self.due().is_empty()
+        !self.local_tasks().is_empty()
     }
 
     fn retry_delay(&self) -> Duration {
@@ -75,15 +88,15 @@ impl Job for DrillWritesJob {
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         std::thread::scope(|scope| {
-            let mut working = BTreeMap::new();
+            let mut threads = BTreeMap::new();
             loop {
-                working.retain(|_, thread: &mut std::thread::ScopedJoinHandle<'_, ()>| !thread.is_finished());
-                for (workload, stage) in self.due() {
-                    working
+                threads.retain(|_, thread: &mut std::thread::ScopedJoinHandle<'_, ()>| !thread.is_finished());
+                for (workload, stage) in self.local_tasks() {
+                    threads
                         .entry(workload.id)
-                        .or_insert_with(|| scope.spawn(move || self.work(workload, &stage)));
+                        .or_insert_with(|| scope.spawn(move || self.perform_stage(workload, &stage)));
                 }
-                if working.is_empty() {
+                if threads.is_empty() {
                     return Ok("the writes of the drill have ended".to_owned().into());
                 }
                 run.pause(POLL_INTERVAL)?;
@@ -93,13 +106,14 @@ impl Job for DrillWritesJob {
 }
 
 impl DrillWritesJob {
-    /// The databases whose next stage is the work of this host.
-    fn due(&self) -> Vec<(&Workload, TestWritesStage)> {
-        let (Ok(Drill { test_writes: writes, .. }), Ok(status)) = (read(self.drill_number), agent::status())
+    /// Returns the databases whose next stage this host has to perform.
+    fn local_tasks(&self) -> Vec<(&Workload, TestWritesStage)> {
+        let (Ok(Drill { test_writes: writes, .. }), Ok(status)) =
+            (read_drill(self.drill_number), agent::status())
         else {
             return Vec::new();
         };
-        let due = writes.into_iter().filter(|(name, writes)| match writes.stage {
+        let tasks = writes.into_iter().filter(|(name, writes)| match writes.stage {
             TestWritesStage::Requested => {
                 status.workload_named(name).and_then(|state| state.running_host()) == Some(&status.host)
             }
@@ -109,104 +123,115 @@ impl DrillWritesJob {
             | TestWritesStage::Counted(_)
             | TestWritesStage::Failed(_) => false,
         });
-        due.filter_map(|(name, writes)| Some((self.cluster.workload_named(&name)?, writes.stage))).collect()
+        tasks.filter_map(|(name, writes)| Some((self.cluster.workload_named(&name)?, writes.stage))).collect()
     }
 
-    fn work(&self, workload: &Workload, stage: &TestWritesStage) {
+    fn perform_stage(&self, workload: &Workload, stage: &TestWritesStage) {
         let Some(database) = database(workload) else { return };
-        let next = match stage == &TestWritesStage::Requested {
-            true => prepare(&database).map(|()| TestWritesStage::Prepared),
-            false => self.write(&workload.name, &database).map(TestWritesStage::Counted),
+        let result = if *stage == TestWritesStage::Requested {
+            create_table(&database).map(|()| TestWritesStage::Prepared)
+        } else {
+            self.write_and_count(&workload.name, &database).map(TestWritesStage::Counted)
         };
-        self.set(
-            &workload.name,
-            &next.unwrap_or_else(|why| TestWritesStage::Failed(truncate_line(&why, 200))),
-        );
+        let next_stage = result.unwrap_or_else(|error| TestWritesStage::Failed(truncate_line(&error, 200)));
+        self.set_stage(&workload.name, &next_stage);
     }
 
-    /// The leader does not wait for ever if this fails.
-    fn set(&self, name: &str, stage: &TestWritesStage) {
-        drop(update(self.drill_number, |drill, _| {
-            drill.test_writes.get_mut(name).into_iter().for_each(|writes| writes.stage = stage.clone());
+    /// A failure is ignored, because the leader waits for a stage only for a limited time.
+    fn set_stage(&self, name: &str, stage: &TestWritesStage) {
+        drop(update_drill(self.drill_number, |drill, _| {
+            if let Some(writes) = drill.test_writes.get_mut(name) {
+                writes.stage = stage.clone();
+            }
             Ok(())
         }));
     }
 
-    /// Writes until the leader has seen enough, and then looks which rows are there.
-    fn write(&self, name: &str, database: &Database) -> Result<WriteCounts, String> {
-        let (begun, mut acknowledged) = (Instant::now(), Vec::<(u64, u64)>::new());
-        let (mut session, mut number, mut looked) = (None::<Session>, 0, begun);
-        let (mut gap_ms, mut stops_at) = (None, Some(begun + SETTLE_TIMEOUT));
-        let primary = || {
-            let status = agent::status().ok()?;
-            let state = status.workload_named(name)?;
-            let host = state.claimed_on.first().map(String::as_str).or(state.running_host())?;
-            Some((host.to_owned(), host == status.host))
-        };
-        let psql = |(host, is_here): &(String, bool)| self.psql(database, host, *is_here);
-        while stops_at.is_none_or(|at| Instant::now() < at) {
+    /// Writes until the leader says to stop and the writes are steady again. Then reads the stored rows,
+    /// drops the table, and compares the rows with the acknowledgements.
+    fn write_and_count(&self, name: &str, database: &Database) -> Result<WriteCounts, String> {
+        let started_at = Instant::now();
+        let mut acknowledged: Vec<Acknowledgement> = Vec::new();
+        let mut session: Option<PsqlSession> = None;
+        let mut number = 0;
+        let mut note_checked_at = started_at;
+        // Known once the trial writes have succeeded.
+        let mut outage_threshold_ms = None;
+        // Only the trial writes and the wait after the order to stop have a deadline.
+        let mut deadline = Some(started_at + SETTLE_TIMEOUT);
+
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
             match session.as_mut().map(|session| session.write(&mut number)) {
-                Some(Ok(())) => acknowledged.push((number, duration_ms(begun.elapsed()))),
-                // A write may wait for a lost standby, or for a primary that is gone.
+                Some(Ok(())) => acknowledged.push((number, duration_ms(started_at.elapsed()))),
+                // The write may be waiting for a lost standby. Reconnect only if the primary has moved.
                 Some(Err(RecvTimeoutError::Timeout)) => {
-                    session.take_if(|open| primary().is_some_and(|(host, _)| host != open.host));
+                    session.take_if(|session| {
+                        find_primary(name).is_some_and(|primary| primary.host != session.host)
+                    });
                 }
                 Some(Err(RecvTimeoutError::Disconnected)) | None => {
-                    session = primary().and_then(|there| Session::open(psql(&there).ok()?, there.0));
+                    session = find_primary(name).and_then(|primary| {
+                        PsqlSession::open(self.psql_command(database, &primary).ok()?, primary.host)
+                    });
                 }
             }
-            if gap_ms.is_none() && acknowledged.len() >= TRIAL {
-                (gap_ms, stops_at) = (
-                    Some(GAP_MIN_MS.max(3 * gaps(&acknowledged).map(|(_, gap)| gap).max().unwrap_or(0))),
-                    None,
-                );
-                self.set(name, &TestWritesStage::Writing);
+
+            if outage_threshold_ms.is_none() && acknowledged.len() >= TRIAL_WRITES {
+                let longest_gap_ms = gaps(&acknowledged).map(|(_, gap_ms)| gap_ms).max().unwrap_or(0);
+                outage_threshold_ms = Some(MIN_OUTAGE_MS.max(3 * longest_gap_ms));
+                deadline = None;
+                self.set_stage(name, &TestWritesStage::Writing);
                 acknowledged.clear();
             }
-            if let Some(gap_ms) = gap_ms.filter(|_| looked.elapsed() > POLL_INTERVAL) {
-                looked = Instant::now();
-                // The note is missing while the agent restarts.
-                let stage = read(self.drill_number)
+
+            if let Some(outage_threshold_ms) = outage_threshold_ms
+                && note_checked_at.elapsed() > POLL_INTERVAL
+            {
+                note_checked_at = Instant::now();
+                // The note cannot be read while the agent restarts, which is no reason to stop.
+                let stage = read_drill(self.drill_number)
                     .map(|mut drill| drill.test_writes.remove(name).map(|writes| writes.stage));
                 if stage.is_ok_and(|stage| stage != Some(TestWritesStage::Writing)) {
-                    stops_at.get_or_insert(looked + SETTLE_TIMEOUT);
+                    deadline.get_or_insert(note_checked_at + SETTLE_TIMEOUT);
                 }
-                if stops_at.is_some() && is_steady(&acknowledged, gap_ms, duration_ms(begun.elapsed())) {
+                if deadline.is_some()
+                    && is_steady(&acknowledged, outage_threshold_ms, duration_ms(started_at.elapsed()))
+                {
                     break;
                 }
             }
-            wait::pause(EVERY);
+            wait::pause(WRITE_INTERVAL);
         }
         drop(session);
-        let (end_ms, there) = (duration_ms(begun.elapsed()), primary().ok_or("the database runs nowhere")?);
-        let mut last = psql(&there)?;
-        last.args([
+
+        let end_ms = duration_ms(started_at.elapsed());
+        let primary = find_primary(name).ok_or("the database runs nowhere")?;
+        let mut final_query = self.psql_command(database, &primary)?;
+        final_query.args([
             "--command",
             "set synchronous_commit = local",
             "--command",
             &format!("select n from {TABLE}"),
         ]);
-        let stored = answer(last.args(["--command", &format!("drop table {TABLE}")]))?;
-        let gap_ms = gap_ms.ok_or("the database has not acknowledged the first writes in time")?;
-        Ok(count(
-            &acknowledged,
-            &stored.lines().filter_map(|line| line.parse().ok()).collect(),
-            gap_ms,
-            end_ms,
-        ))
+        let stored = run_query(final_query.args(["--command", &format!("drop table {TABLE}")]))?;
+        let outage_threshold_ms =
+            outage_threshold_ms.ok_or("the database has not acknowledged the first writes in time")?;
+        let stored_numbers = stored.lines().filter_map(|line| line.parse().ok()).collect();
+        Ok(count_writes(&acknowledged, &stored_numbers, outage_threshold_ms, end_ms))
     }
 
-    /// The program that reaches the primary: by its socket on this host, and otherwise as the copies do.
-    fn psql(&self, database: &Database, host: &str, is_here: bool) -> Result<Command, String> {
+    /// Returns a `psql` that connects to the primary: through its socket if it is local, and otherwise with
+    /// the replication login.
+    fn psql_command(&self, database: &Database, primary: &Primary) -> Result<Command, String> {
         let (sockets, port) = database.socket()?;
         let mut psql = database.command("psql")?;
         psql.args(palisade_postgres::psql_options(&port.to_string()))
             .args(["--quiet", "--set=ON_ERROR_STOP=1"]);
         psql.env("PGAPPNAME", "palisade-drill").env("PGCONNECT_TIMEOUT", "3");
-        if is_here {
+        if primary.is_local {
             psql.arg("--host").arg(sockets);
         } else {
-            let link = self.cluster.host_named(host).and_then(|host| host.link_addresses.first());
+            let link = self.cluster.host_named(&primary.host).and_then(|host| host.link_addresses.first());
             psql.args([
                 "--username",
                 REPLICATION_ROLE,
@@ -219,91 +244,122 @@ impl DrillWritesJob {
     }
 }
 
-/// Makes the table on the primary. A subscriber would stop at the rows of a table that it does not have.
-fn prepare(database: &Database) -> Result<(), String> {
-    let readers = "select from pg_publication union all select from pg_replication_slots where database = current_database()";
-    if answer(&mut database.psql_command(&format!("select exists ({readers})"))?)?.trim() != "f" {
+fn find_primary(workload: &str) -> Option<Primary> {
+    let status = agent::status().ok()?;
+    let state = status.workload_named(workload)?;
+    let host = state.claimed_on.first().map(String::as_str).or(state.running_host())?;
+    Some(Primary { host: host.to_owned(), is_local: host == status.host })
+}
+
+/// Creates the table on the primary. Refuses if the database has logical replication, because a subscriber
+/// would stop at rows of a table that it lacks.
+fn create_table(database: &Database) -> Result<(), String> {
+    let logical_replication = "select from pg_publication union all select from pg_replication_slots where database = current_database()";
+    if run_query(&mut database.psql_command(&format!("select exists ({logical_replication})"))?)?.trim()
+        != "f"
+    {
         return Err("the database `postgres` has a publication or a logical slot, which would get the rows"
             .to_owned());
     }
-    // An interrupted drill leaves its table, which belongs to Palisade's own role.
-    let foreign = format!(
+
+    // A table left by an interrupted drill belongs to Palisade's own role, and may be dropped.
+    let foreign_table = format!(
         "select from pg_class where oid = to_regclass('{TABLE}') and pg_get_userbyid(relowner) <> '{REPLICATION_ROLE}'"
     );
-    if answer(&mut database.psql_command(&format!("select exists ({foreign})"))?)?.trim() != "f" {
+    if run_query(&mut database.psql_command(&format!("select exists ({foreign_table})"))?)?.trim() != "f" {
         return Err(format!("the database `postgres` has a {TABLE} that is not Palisade's. Rename it"));
     }
+
     let create = format!(
         "drop table if exists {TABLE}; create table {TABLE} (n bigint); alter table {TABLE} owner to {REPLICATION_ROLE}"
     );
-    answer(&mut database.psql_command(&create)?).map(drop)
+    run_query(&mut database.psql_command(&create)?).map(drop)
 }
 
-fn answer(psql: &mut Command) -> Result<String, String> {
-    let ended = output(psql, QUERY)?;
-    if ended.status.success() { Ok(ended.stdout) } else { Err(ended.stderr) }
+fn run_query(psql: &mut Command) -> Result<String, String> {
+    let exit = output(psql, QUERY_TIME_LIMIT)?;
+    if exit.status.success() { Ok(exit.stdout) } else { Err(exit.stderr) }
 }
 
-/// A `psql` that gets one write after the other.
-struct Session {
+/// A long-running `psql` that executes one write at a time.
+struct PsqlSession {
     host: String,
     psql: Child,
     answers: Receiver<()>,
-    waits: bool,
+    is_write_pending: bool,
 }
 
-impl Session {
+impl PsqlSession {
     fn open(mut psql: Command, host: String) -> Option<Self> {
         let mut psql =
             psql.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
-        let (lines, (answered, answers)) = (BufReader::new(psql.stdout.take()?).lines(), channel());
-        std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|_| answered.send(())));
-        Some(Self { host, psql, answers, waits: false })
+        let lines = BufReader::new(psql.stdout.take()?).lines();
+        let (answer_sender, answers) = channel();
+        std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|_| answer_sender.send(())));
+        Some(Self { host, psql, answers, is_write_pending: false })
     }
 
-    /// Sends the next number, unless a write still waits. `psql` prints the row only after the commit.
+    /// Sends the next number unless a write is still pending, and waits briefly for the acknowledgement.
+    /// `psql` prints the row only after the commit.
     fn write(&mut self, number: &mut u64) -> Result<(), RecvTimeoutError> {
-        if !std::mem::replace(&mut self.waits, true) {
+        if !std::mem::replace(&mut self.is_write_pending, true) {
             *number += 1;
             let input = self.psql.stdin.as_mut().ok_or(RecvTimeoutError::Disconnected)?;
             let line = format!("insert into {TABLE} values ({number}) returning n;\n");
             input.write_all(line.as_bytes()).map_err(|_| RecvTimeoutError::Disconnected)?;
         }
-        self.answers.recv_timeout(EVERY * 2).inspect(|()| self.waits = false)
+        self.answers.recv_timeout(WRITE_INTERVAL * 2).inspect(|()| self.is_write_pending = false)
     }
 }
 
-impl Drop for Session {
+impl Drop for PsqlSession {
     fn drop(&mut self) {
-        drop((self.psql.kill(), self.psql.wait()));
+        drop(self.psql.kill());
+        drop(self.psql.wait());
     }
 }
 
-/// When each acknowledgement came, and how long after the one before it.
-fn gaps(acknowledged: &[(u64, u64)]) -> impl Iterator<Item = (u64, u64)> {
-    acknowledged.iter().zip(acknowledged.iter().skip(1)).map(|((_, before), (_, at))| (*at, at - before))
+/// Returns the time of each acknowledgement but the first, and the gap since the previous one.
+fn gaps(acknowledged: &[Acknowledgement]) -> impl Iterator<Item = (u64, u64)> {
+    acknowledged
+        .iter()
+        .zip(acknowledged.iter().skip(1))
+        .map(|((_, previous_ms), (_, time_ms))| (*time_ms, time_ms - previous_ms))
 }
 
-fn is_steady(acknowledged: &[(u64, u64)], gap_ms: u64, now_ms: u64) -> bool {
-    acknowledged.last().is_some_and(|(_, last)| now_ms - last <= gap_ms)
-        && gaps(acknowledged).all(|(at, gap)| gap <= gap_ms || now_ms - at >= STEADY_MS)
+/// Whether writes are being acknowledged, and the last outage ended at least [`STEADY_MS`] ago.
+fn is_steady(acknowledged: &[Acknowledgement], outage_threshold_ms: u64, now_ms: u64) -> bool {
+    acknowledged.last().is_some_and(|(_, last_ms)| now_ms - last_ms <= outage_threshold_ms)
+        && gaps(acknowledged)
+            .all(|(time_ms, gap_ms)| gap_ms <= outage_threshold_ms || now_ms - time_ms >= STEADY_MS)
 }
 
-/// `acknowledged` has the number and the time of each write.
-fn count(acknowledged: &[(u64, u64)], stored: &BTreeSet<u64>, gap_ms: u64, end_ms: u64) -> WriteCounts {
-    let lost: Vec<u64> =
-        acknowledged.iter().filter(|(number, _)| !stored.contains(number)).map(|(_, at)| *at).collect();
-    let open = acknowledged.last().map(|(_, last)| end_ms - last);
-    let outages = gaps(acknowledged).map(|(_, gap)| gap).chain(open).filter(|gap| *gap > gap_ms);
+fn count_writes(
+    acknowledged: &[Acknowledgement],
+    stored: &BTreeSet<u64>,
+    outage_threshold_ms: u64,
+    end_ms: u64,
+) -> WriteCounts {
+    let interval_ms = duration_ms(WRITE_INTERVAL);
+    let lost_times_ms: Vec<u64> = acknowledged
+        .iter()
+        .filter(|(number, _)| !stored.contains(number))
+        .map(|(_, time_ms)| *time_ms)
+        .collect();
+    let loss_window_ms = match (lost_times_ms.first(), lost_times_ms.last()) {
+        (Some(first_ms), Some(last_ms)) => last_ms - first_ms + interval_ms,
+        _ => 0,
+    };
+
+    let final_gap_ms = acknowledged.last().map(|(_, last_ms)| end_ms - last_ms);
+    let all_gaps = gaps(acknowledged).map(|(_, gap_ms)| gap_ms).chain(final_gap_ms);
+    let outages = all_gaps.filter(|gap_ms| *gap_ms > outage_threshold_ms);
     WriteCounts {
         acknowledged: acknowledged.len(),
-        lost: lost.len(),
-        loss_window_ms: lost
-            .last()
-            .zip(lost.first())
-            .map_or(0, |(last, first)| last - first + duration_ms(EVERY)),
-        outage_ms: outages.map(|gap| gap - duration_ms(EVERY)).sum(),
-        has_recovered: is_steady(acknowledged, gap_ms, end_ms),
+        lost: lost_times_ms.len(),
+        loss_window_ms,
+        outage_ms: outages.map(|gap_ms| gap_ms - interval_ms).sum(),
+        has_recovered: is_steady(acknowledged, outage_threshold_ms, end_ms),
     }
 }
 
@@ -320,9 +376,9 @@ mod tests {
             (&[1, 4, 5, 6], 1580, (2, 30, 1500)),
             (&[1, 2, 3, 5, 6], 9580, (0, 0, 9500)),
         ] {
-            let counted = count(&acknowledged, &stored.iter().copied().collect(), 250, end_ms);
-            assert_eq!((counted.lost, counted.loss_window_ms, counted.outage_ms), expected);
-            assert!(!counted.has_recovered);
+            let counts = count_writes(&acknowledged, &stored.iter().copied().collect(), 250, end_ms);
+            assert_eq!((counts.lost, counts.loss_window_ms, counts.outage_ms), expected);
+            assert!(!counts.has_recovered);
         }
         assert!(is_steady(&[(1, 0), (2, 1000), (3, 2000), (4, 3000)], 1000, 3100));
     }
