@@ -1,10 +1,14 @@
-//! Plans: lists of steps that go on if a host is lost.
+//! Plans: runbooks that the cluster executes step by step, and that continue on another host if one is lost.
 //!
-//! `begin_run` writes the note `plan-NAME`, and the job of the same name (`runner`) works through it with `step`. While a plan waits, no process
-//! runs: `operator_answer` changes the note, and the job starts again. `preflight` looks whether a plan could run.
-//! `rules` has the decisions by which no step runs twice.
-//! `saved_steps` has the steps with which a run has begun, and `ending` sees to it that a stopped run leaves no process.
-//! `power_off` shuts this host down, and `ups` reads whether it has to. `update` has the steps that update a host.
+//! The state of a run is kept in the note `plan-NAME`, which `begin_run` creates. The job of the same name
+//! works through the steps. No process runs while a plan waits for an operator: the answer changes the note,
+//! and the job starts again.
+//!
+//! - `runner` is that job, `step` implements each kind of step, and `rules` ensures that no step runs twice.
+//! - `preflight` checks whether a plan could run, and `operator_answer` applies operators' answers.
+//! - `saved_steps` keeps a run's steps when the configuration changes, and `ending` cleans up after a stopped
+//!   run.
+//! - `power_off` shuts this host down, `ups` reads the state of its UPS, and `update` installs updates.
 
 mod ending;
 pub(crate) mod operator_answer;
@@ -38,22 +42,23 @@ use crate::{agent, truncate_line};
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     let mut jobs: Vec<Box<dyn Job>> = Vec::new();
-    let notes = |is_meant: fn(&NoteHead) -> bool| -> Vec<String> {
-        let heads = status.notes.iter().filter(|head| head.plan_name().is_some() && is_meant(head));
+    let plan_notes = |predicate: fn(&NoteHead) -> bool| -> Vec<String> {
+        let heads = status.notes.iter().filter(|head| head.plan_name().is_some() && predicate(head));
         heads.map(|head| head.name.clone()).collect()
     };
-    let open = notes(|head| head.runs_on.is_some() || head.state == NoteState::Waiting);
-    if !open.is_empty() {
+
+    let unfinished = plan_notes(|head| head.runs_on.is_some() || head.state == NoteState::Waiting);
+    if !unfinished.is_empty() {
         jobs.push(Box::new(saved_steps::SavePlanStepsJob {
             cluster: cluster.clone(),
-            unfinished_run_notes: open,
+            unfinished_run_notes: unfinished,
         }));
     }
-    let stopped = notes(|head| head.state == NoteState::Stopped);
+    let stopped = plan_notes(|head| head.state == NoteState::Stopped);
     if !stopped.is_empty() {
         jobs.push(Box::new(ending::EndPlansJob { status: status.clone(), stopped_run_notes: stopped }));
     }
-    let running = notes(|head| head.runs_on.is_some());
+    let running = plan_notes(|head| head.runs_on.is_some());
     for note in &running {
         jobs.push(Box::new(runner::PlanRunnerJob { cluster: cluster.clone(), note_name: note.clone() }));
     }
@@ -69,27 +74,30 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     jobs
 }
 
-/// The name of the note of a plan's last run.
+/// Returns the name of the note that holds a plan's latest run.
 #[must_use]
 pub fn note_name(plan: &str) -> String {
     format!("{}{plan}", NoteHead::PLAN_PREFIX)
 }
 
-/// The plan of this name.
+/// Finds a plan, whether it is configured or shipped with Palisade.
 ///
 /// # Errors
-/// There is none.
+/// There is no plan with this name.
 pub fn find_plan(cluster: &Cluster, name: &str) -> Result<Plan, String> {
-    let all = cluster.all_plans();
-    all.iter().find(|plan| plan.name == name).cloned().ok_or_else(|| {
-        let near = closest_names(name, all.iter().map(|plan| plan.name.as_str()));
-        let meant =
-            if near.is_empty() { String::new() } else { format!(" Did you mean `{}`?", near.join("` or `")) };
-        format!("there is no plan `{name}`.{meant} `palisade plan list` shows all plans")
+    let plans = cluster.all_plans();
+    plans.iter().find(|plan| plan.name == name).cloned().ok_or_else(|| {
+        let similar_names = closest_names(name, plans.iter().map(|plan| plan.name.as_str()));
+        let suggestion = if similar_names.is_empty() {
+            String::new()
+        } else {
+            format!(" Did you mean `{}`?", similar_names.join("` or `"))
+        };
+        format!("there is no plan `{name}`.{suggestion} `palisade plan list` shows all plans")
     })
 }
 
-/// Whether an operator may choose the data that this plan restores.
+/// Checks that an operator may choose the point in time to which this plan restores.
 ///
 /// # Errors
 /// The plan would ignore the choice.
@@ -108,34 +116,38 @@ impl NoteContent for PlanRun {
         NoteHead {
             state: self.note_state(),
             summary: self.summary(),
-            runs_on: (self.state == PlanRunState::Running).then(|| self.host.clone()),
-            alarm: self.awaits_operator().then_some(AlarmCode::PlanWaits),
+            runs_on: if self.state == PlanRunState::Running { Some(self.host.clone()) } else { None },
+            alarm: if self.awaits_operator() { Some(AlarmCode::PlanWaits) } else { None },
             drained_hosts: self.drained_hosts(),
             ..NoteHead::default()
         }
     }
 }
 
-/// The order `plan-run`.
+/// Handles the order `plan-run`.
 pub(crate) fn begin_run(
     cluster: &Cluster,
     name: &str,
-    point: Option<&RestorePoint>,
-    by: &str,
+    chosen_point: Option<&RestorePoint>,
+    operator: &str,
     reason: &str,
 ) -> Result<String, String> {
     let plan = find_plan(cluster, name)?;
-    if let Some(point) = point {
+    if let Some(chosen_point) = chosen_point {
         check_accepts_restore_point(&plan)?;
-        point.time().map_or(Ok(()), |time| restore_point::check_in_past(time, SystemTime::now()))?;
+        if let Some(time) = chosen_point.time() {
+            restore_point::check_in_past(time, SystemTime::now())?;
+        }
     }
-    // Any member may have to go on with it.
-    let lacks = preflight::missing_on_members(&agent::status()?, name);
-    if !lacks.is_empty() {
-        return Err(format!("plan {name} could not go on after the loss of a host. {}", lacks.join(". ")));
+
+    // Every member must be able to run the plan, because any of them may have to take it over.
+    let missing = preflight::missing_on_members(&agent::status()?, name);
+    if !missing.is_empty() {
+        return Err(format!("plan {name} could not go on after the loss of a host. {}", missing.join(". ")));
     }
+
     let order =
-        rules::PlanOrder { plan: &plan, restore_point: point, operator: by, reason, time_ms: now_ms() };
+        rules::PlanOrder { plan: &plan, restore_point: chosen_point, operator, reason, time_ms: now_ms() };
     let run =
         notes::update(&note_name(name), RequiredHosts::Quorum, |last, status| order.new_run(last, status))?;
     Ok(format!(
@@ -144,24 +156,31 @@ pub(crate) fn begin_run(
     ))
 }
 
-/// The most bytes of the result of a step (SAFE-12).
+/// SAFE-12: the result of a step is bounded.
 const MAX_RESULT_BYTES: usize = 300;
 
-/// Gives the present step its state and its result.
+/// Sets the state and result of the current step.
 fn set_step_state(run: &mut PlanRun, state: StepState, result: &str) {
     if let Some(step) = run.steps.get_mut(run.step_index) {
-        (step.state, step.result) = (state, truncate_line(result, MAX_RESULT_BYTES));
+        step.state = state;
+        step.result = truncate_line(result, MAX_RESULT_BYTES);
     }
 }
 
-/// Turns to the next step, in the direction of the run.
+/// Moves to the next step, or to the previous one while the run is being undone. After the last step, the run
+/// ends.
 fn advance_step(run: &mut PlanRun) {
     run.state = PlanRunState::Running;
     run.shutdown_incarnations.clear();
-    match (run.is_undoing, run.step_index) {
-        (true, 0) => run.state = PlanRunState::Undone,
-        (true, _) => run.step_index -= 1,
-        (false, at) if at + 1 >= run.steps.len() => run.state = PlanRunState::Done,
-        (false, _) => run.step_index += 1,
+    if run.is_undoing {
+        if run.step_index == 0 {
+            run.state = PlanRunState::Undone;
+        } else {
+            run.step_index -= 1;
+        }
+    } else if run.step_index + 1 >= run.steps.len() {
+        run.state = PlanRunState::Done;
+    } else {
+        run.step_index += 1;
     }
 }

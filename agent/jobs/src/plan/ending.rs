@@ -1,4 +1,7 @@
-//! The job `end-plans`: notes that a plan has ended, once no process of its step is left, and that an operator has ended its drains.
+//! The job `end-plans`: cleans up after runs that an operator has stopped.
+//!
+//! The job kills any processes that are left of the interrupted step, and then records that the step has
+//! ended. When an operator later undrains a host that the run had drained, the job records that too.
 
 use std::time::{Duration, Instant};
 
@@ -14,9 +17,9 @@ use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
 use crate::notes::{self, NoteChange, RequiredHosts};
 use crate::run::JobRun;
 
-/// So long the process of the plan has to end its step by itself.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// No event tells that a process of another parent has ended.
+/// How long the plan's runner has to end its step by itself.
+const GRACE_PERIOD: Duration = Duration::from_secs(15);
+/// Polling is needed, because there is no notification when a process that is not our child exits.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct EndPlansJob {
@@ -26,69 +29,76 @@ pub(super) struct EndPlansJob {
 }
 
 impl EndPlansJob {
-    /// The run, if this host has to note its end. The steps of a host that is gone have ended with it.
-    fn ending(&self, note: &str) -> Option<PlanRun> {
+    /// Returns the run if this host has to confirm that its step has ended. The coordinator does so for a
+    /// host that is gone, whose processes have ended with it.
+    fn run_to_end(&self, note: &str) -> Option<PlanRun> {
         let status = &self.status;
         let is_coordinator = status.coordinator.as_ref() == Some(&status.host);
-        let is_ours = |host: &String| {
+        let is_responsible_for = |host: &String| {
             *host == status.host || (is_coordinator && notes::is_host_dead_or_departed(host, status))
         };
-        notes::read::<PlanRun>(note).ok()?.filter(|run| run.step_may_run_on.as_ref().is_some_and(is_ours))
+        notes::read::<PlanRun>(note)
+            .ok()?
+            .filter(|run| run.step_may_run_on.as_ref().is_some_and(is_responsible_for))
     }
 
-    /// The hosts that a stopped run has left drained, and that are drained no longer. A later drain is not that of the run.
-    fn undrained(&self, note: &str) -> Vec<&String> {
+    /// Returns the hosts that a stopped run left drained, and that have been undrained since. Recording this
+    /// keeps a later drain from being attributed to the run. Only the coordinator does so.
+    fn undrained_hosts(&self, note: &str) -> Vec<&String> {
         let status = &self.status;
+        if status.coordinator.as_ref() != Some(&status.host) {
+            return Vec::new();
+        }
         let is_drained = |host: &str| {
             status.active_alarms().any(|alarm| {
                 alarm.code == AlarmCode::HostDrained && alarm.subject.host.as_deref() == Some(host)
             })
         };
-        let heads = status
-            .notes
-            .iter()
-            .filter(|head| head.name == note && status.coordinator.as_ref() == Some(&status.host));
+        let heads = status.notes.iter().filter(|head| head.name == note);
         heads.flat_map(|head| &head.drained_hosts).filter(|host| !is_drained(host)).collect()
     }
 
-    fn forget_drains(&self, note: &str) -> Result<(), String> {
-        let hosts = self.undrained(note);
+    fn mark_drains_undone(&self, note: &str) -> Result<(), String> {
+        let hosts = self.undrained_hosts(note);
+        if hosts.is_empty() {
+            return Ok(());
+        }
         let change = |plan: Option<PlanRun>, _: &Status| {
             let mut plan = plan.filter(PlanRun::is_over).ok_or("the plan has begun again")?;
-            let steps = plan.steps.iter_mut().filter(|step| rules::needs_undo(step.state));
-            for step in
-                steps.filter(|step| hosts.iter().any(|host| step.host_for_action("drain") == Some(host)))
-            {
-                (step.state, step.result) = (StepState::Undone, "an operator has ended the drain".to_owned());
+            for step in &mut plan.steps {
+                let drained_one_of_them =
+                    hosts.iter().any(|host| step.host_for_action("drain") == Some(host));
+                if rules::needs_undo(step.state) && drained_one_of_them {
+                    step.state = StepState::Undone;
+                    step.result = "an operator has ended the drain".to_owned();
+                }
             }
             Ok(NoteChange::unjournaled(plan))
         };
-        if hosts.is_empty() {
-            Ok(())
-        } else {
-            Ok(notes::update(note, RequiredHosts::Quorum, change).map(drop)?)
-        }
+        notes::update(note, RequiredHosts::Quorum, change)?;
+        Ok(())
     }
 
-    fn end(&self, note: &str, run: &JobRun<'_>) -> Result<(), JobError> {
-        let begun = Instant::now();
+    fn end_step_processes(&self, note: &str, run: &JobRun<'_>) -> Result<(), JobError> {
+        let started_at = Instant::now();
         loop {
-            // In this order, so that no process of the next run is killed.
-            let left = job_processes::job_pids(note).map_err(|error| format!("/proc: {error}"))?;
-            let Some(ending) = self.ending(note) else { return Ok(()) };
-            if left.is_empty() {
+            // List the processes before reading the note, so that no process of the next run is killed.
+            let remaining_pids = job_processes::job_pids(note).map_err(|error| format!("/proc: {error}"))?;
+            let Some(stopped_run) = self.run_to_end(note) else { return Ok(()) };
+            if remaining_pids.is_empty() {
                 let change = |plan: Option<PlanRun>, _: &Status| {
-                    let plan = plan.filter(|plan| *plan == ending).ok_or("the plan has begun again")?;
+                    let plan = plan.filter(|plan| *plan == stopped_run).ok_or("the plan has begun again")?;
                     let text = format!("plan {}: no program of {} is left", plan.plan, plan.describe_step());
                     Ok(NoteChange::journaled(PlanRun { step_may_run_on: None, ..plan }, text))
                 };
-                return Ok(notes::update(note, RequiredHosts::Quorum, change)
-                    .map(drop)
-                    .map_err(String::from)?);
+                notes::update(note, RequiredHosts::Quorum, change).map_err(String::from)?;
+                return Ok(());
             }
-            if begun.elapsed() > PATIENCE || !JobFiles(note).is_running() {
-                // It may have ended by itself.
-                left.into_iter().for_each(|pid| _ = kill(Pid::from_raw(pid), Signal::SIGKILL));
+            if started_at.elapsed() > GRACE_PERIOD || !JobFiles(note).is_running() {
+                for pid in remaining_pids {
+                    // The process may have exited already.
+                    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+                }
             }
             run.pause(POLL_INTERVAL)?;
         }
@@ -115,7 +125,7 @@ impl Job for EndPlansJob {
     fn should_start(&self, _: bool) -> bool {
         self.stopped_run_notes
             .iter()
-            .any(|note| self.ending(note).is_some() || !self.undrained(note).is_empty())
+            .any(|note| self.run_to_end(note).is_some() || !self.undrained_hosts(note).is_empty())
     }
 
     fn retry_delay(&self) -> Duration {
@@ -123,8 +133,12 @@ impl Job for EndPlansJob {
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        self.stopped_run_notes.iter().try_for_each(|note| self.end(note, run))?;
-        self.stopped_run_notes.iter().try_for_each(|note| self.forget_drains(note))?;
+        for note in &self.stopped_run_notes {
+            self.end_step_processes(note, run)?;
+        }
+        for note in &self.stopped_run_notes {
+            self.mark_drains_undone(note)?;
+        }
         Ok("no program of a stopped plan is left".to_owned().into())
     }
 }

@@ -1,4 +1,7 @@
-//! The answers of operators to a plan that waits, and the order that ends a plan.
+//! Applies an operator's answer to a plan that is waiting, or an operator's order to stop a plan.
+//!
+//! A run waits at a question or after a step has halted. An answer can name the question that it is for, so
+//! that a late or repeated answer is not applied to the next one.
 
 use std::time::SystemTime;
 
@@ -12,15 +15,15 @@ use crate::truncate_line;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OperatorAnswer<'a> {
-    /// Yes to a question, or skip a step that has halted.
+    /// Answer yes to a question, or skip a step that has halted.
     ConfirmOrSkip,
-    /// Restore this data: at the question for the time, or after the restore has halted.
+    /// Restore to this point. Accepted at the question for the time, and after the restore has halted.
     Restore(&'a RestorePoint),
     /// Repeat a step that has halted.
     RetryStep,
-    /// Take the steps back, the last one first.
+    /// Undo the steps in reverse order.
     Undo,
-    /// End the plan where it is, also while it runs.
+    /// End the plan where it is, even while a step is running.
     Stop,
 }
 
@@ -28,66 +31,73 @@ pub(crate) fn submit(
     name: &str,
     answer: OperatorAnswer<'_>,
     question: Option<QuestionId>,
-    by: &str,
+    operator: &str,
 ) -> Result<String, String> {
     let run = notes::update(&note_name(name), RequiredHosts::Quorum, |run, status| {
-        apply_answer(name, run, answer, question, by, status)
+        apply_answer(name, run, answer, question, operator, status)
     })?;
     Ok(run.summary())
 }
 
-/// The run after the answer. It goes on on the host that has taken the answer.
+/// Returns the run after the answer. The run continues on the host that received the answer.
 pub(super) fn apply_answer(
     name: &str,
     run: Option<PlanRun>,
     answer: OperatorAnswer<'_>,
     question: Option<QuestionId>,
-    by: &str,
+    operator: &str,
     status: &Status,
 ) -> Result<NoteChange<PlanRun>, String> {
     let mut run = run.ok_or_else(|| format!("plan {name} has never run"))?;
     check_question(&run, answer, question)?;
-    let (by, step) = (truncate_line(by, 200), run.describe_step());
-    let done = apply(&mut run, answer, &by)?;
-    (run.accepts_restore_point, run.answer_count) = (false, run.answer_count.saturating_add(1));
+
+    let operator = truncate_line(operator, 200);
+    let step = run.describe_step();
+    let action = transition(&mut run, answer, &operator)?;
+    run.accepts_restore_point = false;
+    run.answer_count = run.answer_count.saturating_add(1);
     run.host.clone_from(&status.host);
-    Ok(NoteChange::journaled(run, format!("plan {name}: {by} {done} at {step}")))
+    Ok(NoteChange::journaled(run, format!("plan {name}: {operator} {action} at {step}")))
 }
 
-/// An answer counts only for the wait that it names. Scripts for earlier releases name none.
+/// Checks that the answer is for the question at which the run is waiting. Scripts written for earlier
+/// releases do not name a question.
 fn check_question(
     run: &PlanRun,
     answer: OperatorAnswer<'_>,
-    named: Option<QuestionId>,
+    named_question: Option<QuestionId>,
 ) -> Result<(), String> {
-    let has_asked = || {
+    let has_passed_question = || {
         run.steps
             .iter()
             .take(run.step_index)
             .any(|step| step.key == PlanStep::AskOperator(String::new()).storage_key())
     };
-    let fault = match named {
-        Some(named) if run.question() != Some(named) => format!("the plan does not wait at question {named}"),
-        // Yes and skip are one order, so this may be a second yes.
+    let reason = match named_question {
+        Some(named_question) if run.question() != Some(named_question) => {
+            format!("the plan does not wait at question {named_question}")
+        }
+        // "Yes" and "skip" are the same order, so this may be a repeated "yes" to the earlier question.
         None if answer == OperatorAnswer::ConfirmOrSkip
             && matches!(run.state, PlanRunState::Halted(_))
-            && has_asked() =>
+            && has_passed_question() =>
         {
             "this answer would skip a step that has failed, and names no question".to_owned()
         }
         Some(_) | None => return Ok(()),
     };
-    Err(format!("nothing was done, because {fault}. Now {}", run.summary()))
+    Err(format!("nothing was done, because {reason}. Now {}", run.summary()))
 }
 
-/// Returns what the operator has done, for the journal.
-fn apply(run: &mut PlanRun, answer: OperatorAnswer<'_>, by: &str) -> Result<String, String> {
-    let asks = matches!(run.state, PlanRunState::AwaitsAnswer(_));
-    let done = match answer {
+/// Changes the run as the answer demands. Returns a description of the operator's action for the journal.
+fn transition(run: &mut PlanRun, answer: OperatorAnswer<'_>, operator: &str) -> Result<String, String> {
+    let is_at_question = matches!(run.state, PlanRunState::AwaitsAnswer(_));
+    let action = match answer {
         _ if run.is_over() => return Err(run.summary()),
         OperatorAnswer::Stop => {
-            run.step_may_run_on = (run.state == PlanRunState::Running).then(|| run.host.clone());
-            run.state = PlanRunState::StoppedBy(by.to_owned());
+            run.step_may_run_on =
+                if run.state == PlanRunState::Running { Some(run.host.clone()) } else { None };
+            run.state = PlanRunState::StoppedBy(operator.to_owned());
             "ends the plan"
         }
         _ if !run.awaits_operator() => return Err(format!("{}, and waits for no answer", run.summary())),
@@ -95,11 +105,14 @@ fn apply(run: &mut PlanRun, answer: OperatorAnswer<'_>, by: &str) -> Result<Stri
             return Err(format!("the plan does not ask for a time now: {}", run.summary()));
         }
         OperatorAnswer::Restore(point) => {
-            point.time().map_or(Ok(()), |time| restore_point::check_in_past(time, SystemTime::now()))?;
-            let chosen = format!("{by} has chosen {}", point.describe());
-            (run.restore_point, run.state) = (Some(point.clone()), PlanRunState::Running);
-            if !asks {
-                // The question is the step before the restore, and its result is where people read the choice.
+            if let Some(time) = point.time() {
+                restore_point::check_in_past(time, SystemTime::now())?;
+            }
+            let chosen = format!("{operator} has chosen {}", point.describe());
+            run.restore_point = Some(point.clone());
+            run.state = PlanRunState::Running;
+            if !is_at_question {
+                // The restore has halted. Go back to the question before it, whose result shows the choice.
                 set_step_state(run, StepState::Pending, "");
                 run.step_index = run.step_index.saturating_sub(1);
             }
@@ -110,13 +123,13 @@ fn apply(run: &mut PlanRun, answer: OperatorAnswer<'_>, by: &str) -> Result<Stri
         OperatorAnswer::ConfirmOrSkip if run.asks_restore_time() => {
             return Err(format!("nothing was restored, because the answer names no time: {}", run.summary()));
         }
-        OperatorAnswer::ConfirmOrSkip if asks => {
-            set_step_state(run, StepState::Done, &format!("{by} has answered yes"));
+        OperatorAnswer::ConfirmOrSkip if is_at_question => {
+            set_step_state(run, StepState::Done, &format!("{operator} has answered yes"));
             advance_step(run);
             "answers yes"
         }
         OperatorAnswer::ConfirmOrSkip => {
-            set_step_state(run, StepState::Skipped, &format!("{by} has skipped it"));
+            set_step_state(run, StepState::Skipped, &format!("{operator} has skipped it"));
             advance_step(run);
             "skips the step"
         }
@@ -125,16 +138,17 @@ fn apply(run: &mut PlanRun, answer: OperatorAnswer<'_>, by: &str) -> Result<Stri
             run.state = PlanRunState::Running;
             "tries again to undo the step"
         }
-        OperatorAnswer::RetryStep if asks => return Err(run.summary()),
+        OperatorAnswer::RetryStep if is_at_question => return Err(run.summary()),
         OperatorAnswer::RetryStep => {
             set_step_state(run, StepState::Pending, "");
             run.state = PlanRunState::Running;
             "repeats the step"
         }
         OperatorAnswer::Undo => {
-            (run.state, run.is_undoing) = (PlanRunState::Running, true);
+            run.state = PlanRunState::Running;
+            run.is_undoing = true;
             "undoes the plan"
         }
     };
-    Ok(done.to_owned())
+    Ok(action.to_owned())
 }

@@ -1,7 +1,8 @@
-//! Shuts this host down: the job `power-off` when a plan says so, and [`shut_down_for_ups`] when its own `upsmon` does.
+//! Shuts this host down, either for a plan (the job `power-off`) or for the local `upsmon`
+//! ([`shut_down_for_ups`]).
 //!
-//! The agent stops the workloads. No step changes what operators want to run, so the cluster starts the workloads by itself whenever the
-//! power returns, whatever has become of the run.
+//! The agent first stops the workloads, without changing their desired state. So the cluster starts them
+//! again when the power returns, whatever has become of the plan's run.
 
 use std::time::{Duration, Instant};
 
@@ -19,27 +20,27 @@ use crate::run::JobRun;
 use crate::time::now_ms;
 use crate::{agent, notify, truncate_line};
 
-const JOB: &str = "power-off";
-/// An operator's power-down has mains, so each workload gets its own time to stop.
+const JOB_NAME: &str = "power-off";
+/// When an operator orders the power-down, the mains are on, so each workload gets its own full time to stop.
 pub(super) const MAINS_STOP_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The agent kills the workloads at the deadline, and a restarted agent answers again, within this time.
-const MARGIN: Duration = Duration::from_secs(6);
+/// The time that the agent needs to kill the workloads at the deadline, or to answer again after a restart.
+const AGENT_MARGIN: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const UPS_INTERVAL: Duration = Duration::from_secs(1);
-/// This file exists once this host was told to shut down. A boot removes it.
-const ORDERED: &str = "/run/palisade/jobs/shuts-down";
-/// This file exists once this host's `upsmon` has given its order. The job then leaves the shutdown to that command, because it may not
-/// write to /etc, where the `POWERDOWNFLAG` is.
-const ORDERED_BY_UPSMON: &str = "/run/palisade/jobs/upsmon-has-ordered";
-/// So long after its order, a host stays on for the notification. Two members can try by then.
+const UPS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Created when systemd is told to shut this host down. The file disappears at the next boot.
+const SHUTDOWN_ORDERED_FILE: &str = "/run/palisade/jobs/shuts-down";
+/// Created when this host's `upsmon` gives its order. The job then leaves the shutdown to that command,
+/// because the job may not write to /etc, where the `POWERDOWNFLAG` is.
+const UPSMON_ORDERED_FILE: &str = "/run/palisade/jobs/upsmon-has-ordered";
+/// How long a host stays on so that the notification can be sent. This is enough for two members to try.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(15);
-/// A host that still runs so long after that has not shut down, and is told again.
-const SHUTS_DOWN: Duration = Duration::from_secs(60);
+/// If the host is still running this long after the order to shut down, the order is repeated.
+const SHUTDOWN_RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// Whether this file stands for an order that may still be under way.
+/// Whether a marker file is so recent that its shutdown may still be in progress.
 fn is_recent(file: &str) -> bool {
     let age = std::fs::metadata(file).and_then(|file| file.modified()).map(|time| time.elapsed());
-    matches!(age, Ok(Ok(age)) if age < SHUTS_DOWN)
+    matches!(age, Ok(Ok(age)) if age < SHUTDOWN_RETRY_AFTER)
 }
 
 pub(super) struct PowerOffJob {
@@ -49,8 +50,9 @@ pub(super) struct PowerOffJob {
 }
 
 impl PowerOffJob {
-    /// The run names the life that it means, so it is void for a host that has booted since.
-    fn wanted_by(&self, status: &Status) -> Option<PlanRun> {
+    /// Finds a run that wants this host off. A run names an incarnation, so it does not apply to a host that
+    /// has rebooted since.
+    fn run_requesting_shutdown(&self, status: &Status) -> Option<PlanRun> {
         let mut plans =
             self.running_plan_notes.iter().filter_map(|note| notes::read::<PlanRun>(note).ok().flatten());
         plans.find(|plan| {
@@ -63,14 +65,14 @@ impl PowerOffJob {
 
 impl Job for PowerOffJob {
     fn name(&self) -> &str {
-        JOB
+        JOB_NAME
     }
 
     fn interval(&self) -> Duration {
         ON_DEMAND_INTERVAL
     }
 
-    /// Each order has its own deadline.
+    /// No limit, because each shutdown has its own deadline.
     fn time_limit(&self) -> Duration {
         ON_DEMAND_INTERVAL
     }
@@ -80,9 +82,9 @@ impl Job for PowerOffJob {
     }
 
     fn should_start(&self, _: bool) -> bool {
-        !is_recent(ORDERED)
-            && !is_recent(ORDERED_BY_UPSMON)
-            && agent::status().is_ok_and(|status| self.wanted_by(&status).is_some())
+        !is_recent(SHUTDOWN_ORDERED_FILE)
+            && !is_recent(UPSMON_ORDERED_FILE)
+            && agent::status().is_ok_and(|status| self.run_requesting_shutdown(&status).is_some())
     }
 
     fn retry_delay(&self) -> Duration {
@@ -91,31 +93,34 @@ impl Job for PowerOffJob {
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let status = agent::status()?;
-        let Some(plan) = self.wanted_by(&status) else {
+        let Some(plan) = self.run_requesting_shutdown(&status) else {
             return Ok("no plan wants this host off".to_owned().into());
         };
+
         let mut shutdown =
             Shutdown::new(plan.ups_stop_timeout_ms.map(Duration::from_millis), &plan.reason, &self.channels);
         let mut is_wanted = true;
-        let next = shutdown.prepare(run, |supply| {
-            // An agent that restarts does not answer for a moment.
-            let wanted = agent::status().ok().map(|_| self.wanted_by(&status));
-            is_wanted = !matches!(wanted, Some(None));
-            match (supply, wanted.flatten()) {
+        let decision = shutdown.stop_workloads(run, |ups_state| {
+            // A restarting agent does not answer for a moment, which must not be taken for the end of the
+            // plan.
+            let requesting_run = agent::status().ok().map(|_| self.run_requesting_shutdown(&status));
+            is_wanted = !matches!(requesting_run, Some(None));
+            match (ups_state, requesting_run.flatten()) {
                 _ if !is_wanted => Some("the plan was ended"),
-                (Some(supply), _) if !supply.is_critical => Some("its UPS is not empty"),
+                (Some(ups_state), _) if !ups_state.is_critical => Some("its UPS is not empty"),
                 (None, Some(plan)) if plan.ups_has_mains => Some("the mains are back"),
                 (Some(_) | None, _) => None,
             }
         })?;
-        let why = match next {
-            Next::ShutDown => return Ok(shutdown.order(run)?.into()),
-            Next::LeaveToUpsmon => return Ok("upsmon shuts this host down".to_owned().into()),
-            Next::StayOn(why) => why,
+
+        let reason = match decision {
+            ShutdownDecision::ShutDown => return Ok(shutdown.power_off_or_reboot(run)?.into()),
+            ShutdownDecision::LeaveToUpsmon => return Ok("upsmon shuts this host down".to_owned().into()),
+            ShutdownDecision::StayOn(reason) => reason,
         };
-        let text = format!("{} stays on, because {why}", status.host);
+        let text = format!("{} stays on, because {reason}", status.host);
         if is_wanted {
-            change(&format!("plan {}: {text}", plan.plan), |plan| {
+            update_power_down_run(&format!("plan {}: {text}", plan.plan), |plan| {
                 drop(plan.shutdown_incarnations.remove(&status.host))
             })?;
         }
@@ -123,50 +128,62 @@ impl Job for PowerOffJob {
     }
 }
 
-/// The order of `upsmon` on this host. It needs no quorum, no other host and no `palisade-jobs`. Returns what becomes of this host.
+/// Shuts this host down for its own `upsmon`, and returns a description of what the host does. This needs no
+/// quorum, no other host and no running scheduler.
 ///
 /// # Errors
-/// The host was not told to shut down.
+/// systemd did not receive the order to shut down.
 pub fn shut_down_for_ups(cluster: &Cluster, reason: &str) -> Result<String, String> {
-    let within = Duration::from_millis(cluster.power_down_timeout.0);
-    let mut shutdown = Shutdown::new(Some(within), reason, &cluster.notify_channels);
-    // Without the file, the job goes on, and powers the host off.
-    drop(std::fs::write(ORDERED_BY_UPSMON, ""));
+    let ups_stop_timeout = Duration::from_millis(cluster.power_down_timeout.0);
+    let mut shutdown = Shutdown::new(Some(ups_stop_timeout), reason, &cluster.notify_channels);
+    // If the file cannot be written, the job powers the host off instead.
+    drop(std::fs::write(UPSMON_ORDERED_FILE, ""));
     shutdown.awaits_upsmon = false;
-    shutdown.tell_agent();
-    let (of_run, its_reason) = (cluster.clone(), reason.to_owned());
-    // Hosts that have lost their power do not answer, and this one must not wait for them.
+    shutdown.order_workloads_stopped();
+
+    // A separate thread, because hosts that have lost power do not answer, and this one must not wait for
+    // them.
+    let owned_cluster = cluster.clone();
+    let owned_reason = reason.to_owned();
     std::thread::spawn(move || {
-        if let Err(why) = tell_other_hosts(&of_run, &its_reason) {
-            eprintln!("palisade: the other hosts were not told: {why}");
+        if let Err(error) = begin_ups_shutdown_run(&owned_cluster, &owned_reason) {
+            eprintln!("palisade: the other hosts were not told: {error}");
         }
     });
-    // The job may have begun at the order of another host, and may leave this host on. But `upsmon` has ended, and gives no second order.
+
+    // The job may already be running for another host's order, and may decide to leave this host on. `upsmon`
+    // has exited and gives no second order, so wait for the job's lock and then shut down anyway.
     let run = loop {
-        match JobRun::begin(JOB) {
+        match JobRun::begin(JOB_NAME) {
             Ok(Some(run)) => break run,
-            Ok(None) if shutdown.begun.elapsed() < within + MARGIN => wait::pause(POLL_INTERVAL),
+            Ok(None) if shutdown.started_at.elapsed() < ups_stop_timeout + AGENT_MARGIN => {
+                wait::pause(POLL_INTERVAL)
+            }
             Ok(None) | Err(_) => break JobRun::for_queries(),
         }
     };
-    shutdown.is_told = false;
-    shutdown.prepare(&run, |_| None).and_then(|_| shutdown.order(&run)).map_err(|why| why.to_string())
+    shutdown.has_agent_accepted = false;
+    shutdown
+        .stop_workloads(&run, |_| None)
+        .and_then(|_| shutdown.power_off_or_reboot(&run))
+        .map_err(|error| error.to_string())
 }
 
-/// Begins a run for the members at this site, unless one is under way for this host.
-fn tell_other_hosts(cluster: &Cluster, reason: &str) -> Result<(), String> {
-    let (plan, by) =
-        (super::find_plan(cluster, POWER_DOWN_PLAN)?, format!("root on {}", agent::status()?.host));
+/// Starts a run that shuts down the members at this site, unless a run already covers this host.
+fn begin_ups_shutdown_run(cluster: &Cluster, reason: &str) -> Result<(), String> {
+    let plan = super::find_plan(cluster, POWER_DOWN_PLAN)?;
+    let operator = format!("root on {}", agent::status()?.host);
     let order =
-        rules::PlanOrder { plan: &plan, restore_point: None, operator: &by, reason, time_ms: now_ms() };
+        rules::PlanOrder { plan: &plan, restore_point: None, operator: &operator, reason, time_ms: now_ms() };
     notes::update(&note_name(POWER_DOWN_PLAN), RequiredHosts::LocalOnly, |last, status| {
         order.new_ups_shutdown_run(last, cluster.power_down_timeout.0, status)
     })?;
     Ok(())
 }
 
-/// Changes a run that waits for hosts to shut down. Its steps may be repeated, so this needs no quorum.
-fn change(text: &str, apply: impl Fn(&mut PlanRun)) -> Result<(), String> {
+/// Changes a run that is waiting for hosts to shut down. No quorum is needed, because its steps are safe to
+/// repeat.
+fn update_power_down_run(text: &str, apply: impl Fn(&mut PlanRun)) -> Result<(), String> {
     notes::update(&note_name(POWER_DOWN_PLAN), RequiredHosts::LocalOnly, |plan: Option<PlanRun>, _| {
         let mut plan =
             plan.filter(|plan| !plan.shutdown_incarnations.is_empty()).ok_or("the plan has gone on")?;
@@ -176,126 +193,148 @@ fn change(text: &str, apply: impl Fn(&mut PlanRun)) -> Result<(), String> {
     Ok(())
 }
 
-enum Next {
+enum ShutdownDecision {
     ShutDown,
     LeaveToUpsmon,
     StayOn(&'static str),
 }
 
-/// The shutdown of this host.
+/// A shutdown of this host that is in progress.
 struct Shutdown<'a> {
-    /// `None`: an operator wants it, whatever the UPS reports.
-    within: Option<Duration>,
+    /// The time that the UPS leaves for stopping the workloads. `None` if an operator ordered the shutdown,
+    /// in which case the UPS is ignored.
+    ups_stop_timeout: Option<Duration>,
     reason: String,
-    begun: Instant,
-    /// Whether the agent has taken the order.
-    is_told: bool,
-    /// The last answer of the UPS.
-    supply: Option<ups::UpsState>,
+    started_at: Instant,
+    has_agent_accepted: bool,
+    /// The last successful reading of the UPS.
+    ups_state: Option<ups::UpsState>,
     /// The order has come from another host, and this host's `upsmon` may still have to give its own.
     awaits_upsmon: bool,
     channels: &'a [NotifyChannel],
 }
 
 impl<'a> Shutdown<'a> {
-    fn new(within: Option<Duration>, reason: &str, channels: &'a [NotifyChannel]) -> Self {
+    fn new(ups_stop_timeout: Option<Duration>, reason: &str, channels: &'a [NotifyChannel]) -> Self {
         let reason = truncate_line(reason, palisade_client::order::REASON_CHARS_MAX);
         Self {
-            within,
+            ups_stop_timeout,
             reason,
-            begun: Instant::now(),
-            is_told: false,
-            supply: None,
+            started_at: Instant::now(),
+            has_agent_accepted: false,
+            ups_state: None,
             awaits_upsmon: true,
             channels,
         }
     }
 
     fn time_left(&self) -> Duration {
-        self.within.unwrap_or(MAINS_STOP_TIMEOUT).saturating_sub(self.begun.elapsed())
+        self.ups_stop_timeout.unwrap_or(MAINS_STOP_TIMEOUT).saturating_sub(self.started_at.elapsed())
     }
 
-    fn tell_agent(&mut self) {
+    fn order_workloads_stopped(&mut self) {
         let body = OrderBody {
             duration_ms: duration_ms(self.time_left()).max(1),
             ..OrderBody::new("", &self.reason)
         };
-        self.is_told = agent::send_order(OrderKind::PowerDown, &body, None).is_ok();
+        self.has_agent_accepted = agent::send_order(OrderKind::PowerDown, &body, None).is_ok();
     }
 
-    /// Waits until the workloads have stopped. `stays` may give a reason that keeps the host on.
-    fn prepare(
+    /// Has the agent stop the workloads, and waits until the host may go down. `reason_to_stay_on` is called
+    /// at each poll, and can cancel the shutdown.
+    fn stop_workloads(
         &mut self,
         run: &JobRun<'_>,
-        mut stays: impl FnMut(Option<&ups::UpsState>) -> Option<&'static str>,
-    ) -> Result<Next, JobError> {
-        let (mut answered, mut next_reading, mut is_ready) = (Instant::now(), Instant::now(), false);
+        mut reason_to_stay_on: impl FnMut(Option<&ups::UpsState>) -> Option<&'static str>,
+    ) -> Result<ShutdownDecision, JobError> {
+        let mut last_answer_at = Instant::now();
+        let mut next_ups_reading = Instant::now();
+        let mut is_ready = false;
         loop {
-            if is_ready || Instant::now() >= next_reading {
+            if is_ready || Instant::now() >= next_ups_reading {
                 self.read_ups();
-                next_reading = Instant::now() + UPS_INTERVAL;
+                next_ups_reading = Instant::now() + UPS_POLL_INTERVAL;
             }
-            if self.awaits_upsmon && is_recent(ORDERED_BY_UPSMON) {
-                return Ok(Next::LeaveToUpsmon);
+            if self.awaits_upsmon && is_recent(UPSMON_ORDERED_FILE) {
+                return Ok(ShutdownDecision::LeaveToUpsmon);
             }
-            if let Some(why) = stays(self.supply.as_ref()) {
-                if self.is_told {
-                    agent::send_order(OrderKind::EndPowerDown, &OrderBody::new("", why), None)?;
+            if let Some(reason) = reason_to_stay_on(self.ups_state.as_ref()) {
+                if self.has_agent_accepted {
+                    agent::send_order(OrderKind::EndPowerDown, &OrderBody::new("", reason), None)?;
                 }
-                return Ok(Next::StayOn(why));
+                return Ok(ShutdownDecision::StayOn(reason));
             }
             if is_ready {
-                return Ok(Next::ShutDown);
+                return Ok(ShutdownDecision::ShutDown);
             }
-            if !self.is_told {
-                self.tell_agent();
+
+            if !self.has_agent_accepted {
+                self.order_workloads_stopped();
             }
             run.pause(POLL_INTERVAL)?;
             let state = agent::status().ok().and_then(|status| status.power_down);
-            answered = if state.is_some() { Instant::now() } else { answered };
-            // Without an answer, or with an agent of an earlier release, the shutdown itself stops the workloads.
-            is_ready =
-                (state.is_some_and(|state| state.is_ready) || answered.elapsed() > MARGIN) && !self.waits();
+            if state.is_some() {
+                last_answer_at = Instant::now();
+            }
+            // If the agent does not answer or is of an earlier release, the system shutdown stops the
+            // workloads.
+            is_ready = (state.is_some_and(|state| state.is_ready) || last_answer_at.elapsed() > AGENT_MARGIN)
+                && !self.must_stay_on_longer();
         }
     }
 
-    /// Whether the host stays on although its workloads have stopped. Without the flag of its `upsmon`, the UPS would never switch its
-    /// outlets off and on. An `upsmon` that is late has failed.
-    fn waits(&self) -> bool {
-        let passed = self.begun.elapsed();
-        let for_upsmon = self.awaits_upsmon
-            && self.supply.as_ref().is_some_and(|supply| passed < supply.shutdown_order_delay + MARGIN);
-        let may_notify = self.within.is_some_and(|within| passed < within.min(NOTIFY_TIMEOUT));
-        for_upsmon || (may_notify && notify::ups_incident::is_shutdown_notice_unsent(self.channels))
+    /// Whether the host has to stay on although its workloads have stopped, for `upsmon` or for a
+    /// notification.
+    ///
+    /// Without the flag that `upsmon` writes, the UPS would never cycle its outlets. An `upsmon` that is
+    /// later than its configured delays is assumed to have failed.
+    fn must_stay_on_longer(&self) -> bool {
+        let elapsed = self.started_at.elapsed();
+        let waits_for_upsmon = self.awaits_upsmon
+            && self
+                .ups_state
+                .as_ref()
+                .is_some_and(|ups_state| elapsed < ups_state.shutdown_order_delay + AGENT_MARGIN);
+        let may_notify = self
+            .ups_stop_timeout
+            .is_some_and(|ups_stop_timeout| elapsed < ups_stop_timeout.min(NOTIFY_TIMEOUT));
+        waits_for_upsmon || (may_notify && notify::ups_incident::is_shutdown_notice_unsent(self.channels))
     }
 
-    /// Hosts that monitor no UPS follow the reading of the primary, which decides whether the outlets keep their power.
+    /// Reads the UPS. The UPS's primary host, which decides whether the outlets keep their power, also
+    /// records changes of the mains in the run, for the hosts that monitor no UPS.
     fn read_ups(&mut self) {
-        let Some(supply) = self.within.and_then(|_| ups::read()) else { return };
-        let (has_mains, is_primary) = (supply.has_mains, supply.is_primary);
-        let had_mains = self.supply.replace(supply).is_some_and(|before| before.has_mains);
-        if self.is_told && is_primary && has_mains != had_mains {
+        if self.ups_stop_timeout.is_none() {
+            return;
+        }
+        let Some(ups_state) = ups::read() else { return };
+        let ups::UpsState { has_mains, is_primary, .. } = ups_state;
+        let had_mains = self.ups_state.replace(ups_state).is_some_and(|before| before.has_mains);
+        if self.has_agent_accepted && is_primary && has_mains != had_mains {
             let text = format!(
                 "plan {POWER_DOWN_PLAN}: the mains are {}",
                 if had_mains { "gone again" } else { "back" }
             );
-            // They shut down if they do not hear of it.
-            std::thread::spawn(move || drop(change(&text, |plan| plan.ups_has_mains = has_mains)));
+            // A failure is ignored: hosts that do not hear of the change shut down, which is safe.
+            std::thread::spawn(move || {
+                drop(update_power_down_run(&text, |plan| plan.ups_has_mains = has_mains))
+            });
         }
     }
 
-    /// With mains, nothing would power the host on again. But it has to boot: `upsmon` has ended, and `upsd` keeps the mark `FSD`.
-    fn order(&self, run: &JobRun<'_>) -> Result<String, JobError> {
-        let (verb, text) = match self
-            .supply
-            .as_ref()
-            .is_some_and(|supply| supply.has_mains && supply.remove_powerdown_flag())
-        {
-            true => ("reboot", "this host reboots, because its UPS has mains"),
-            false => ("poweroff", "this host shuts down"),
+    /// Powers the host off, or reboots it if the mains are back, because nothing would then power it on
+    /// again. The reboot is needed because `upsmon` has exited and `upsd` keeps the `FSD` (forced shutdown)
+    /// mark.
+    fn power_off_or_reboot(&self, run: &JobRun<'_>) -> Result<String, JobError> {
+        let should_reboot =
+            self.ups_state.as_ref().is_some_and(|ups| ups.has_mains && ups.remove_powerdown_flag());
+        let (verb, text) = if should_reboot {
+            ("reboot", "this host reboots, because its UPS has mains")
+        } else {
+            ("poweroff", "this host shuts down")
         };
-        // Without the file, the order is only repeated.
-        drop(std::fs::write(ORDERED, verb));
+        // If the file cannot be written, the order is merely repeated.
+        drop(std::fs::write(SHUTDOWN_ORDERED_FILE, verb));
         run.run_checked(&mut systemctl(&[verb, "--no-block"]))?;
         Ok(text.to_owned())
     }

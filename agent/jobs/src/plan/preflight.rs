@@ -1,4 +1,5 @@
-//! Whether a plan could run: its programs on each host, and the repositories and the room for its restores. The job `check-plans` looks weekly.
+//! Checks whether a plan could run: whether each host has its programs, and whether its restores would find a
+//! backup and enough space. The job `check-plans` repeats the checks weekly.
 
 use std::time::Duration;
 
@@ -13,49 +14,68 @@ use crate::job::{Job, JobAssignment, JobError, JobOutput};
 use crate::run::JobRun;
 use crate::{agent, program};
 
-/// What the members lack for a plan. Each sentence begins with its host.
+/// Describes what the members lack to run a plan. Each sentence starts with the name of its host.
 #[must_use]
 pub fn missing_on_members(status: &Status, plan: &str) -> Vec<String> {
     status.view.iter().flat_map(|host| agent::missing_requirements_at(host, Some(plan))).collect()
 }
 
-/// The programs of a plan that this host may have to run, and lacks.
+/// Describes the programs of a plan that this host may have to run, but lacks.
 pub(crate) fn missing_local_programs(cluster: &Cluster, name: &str) -> Result<Vec<String>, String> {
-    let (plan, host) = (find_plan(cluster, name)?, agent::status()?.host);
-    let may_run_here = |ProgramStep { host: on, on_host_of_workload: beside, .. }: &ProgramStep| {
-        let beside =
-            beside.as_ref().and_then(|name| cluster.workload_named(name)).zip(cluster.host_named(&host));
-        on.iter().all(|on| *on == host)
-            && beside.is_none_or(|(workload, host)| workload.hosts.contains(&host.id))
-    };
-    let mut lacks = Vec::new();
+    let plan = find_plan(cluster, name)?;
+    let host = agent::status()?.host;
+
+    let mut missing = Vec::new();
     for (number, step) in (1..).zip(&plan.steps) {
-        let programs: Vec<&str> = if let PlanStep::RunProgram(own) = step {
-            let all = [Some(&own.run), own.done_check.as_ref(), own.undo.as_ref()].into_iter().flatten();
-            all.filter_map(|words| words.first().map(String::as_str)).filter(|_| may_run_here(own)).collect()
-        } else if *step == PlanStep::UpdateHost(host.clone(), UpdateStep::Install) {
-            super::update::required_programs(cluster)
-        } else if matches!(
-            step,
-            PlanStep::RotateKeys
-                | PlanStep::ProtectGuests
-                | PlanStep::ReplaceHost(_)
-                | PlanStep::UpgradePostgres(_, UpgradeStep::Prepare)
-        ) {
-            vec!["ssh"]
-        } else {
-            (*step == PlanStep::PowerOff).then_some(SYSTEMCTL).into_iter().collect()
-        };
-        let missing = programs.into_iter().filter(|name| program::find(name).is_none());
-        lacks.extend(missing.map(|program| {
-            format!("the program {program} of step {number} of plan {name} is missing, or is not executable")
-        }));
+        for program in programs_needed_on(&host, step, cluster) {
+            if program::find(program).is_none() {
+                missing.push(format!(
+                    "the program {program} of step {number} of plan {name} is missing, or is not executable"
+                ));
+            }
+        }
     }
-    lacks.dedup();
-    Ok(lacks)
+    missing.dedup();
+    Ok(missing)
 }
 
-/// Why the restores of a plan would fail on this host: no repository has a backup or accepts the login, or the disk has no room.
+fn programs_needed_on<'a>(host: &str, step: &'a PlanStep, cluster: &'a Cluster) -> Vec<&'a str> {
+    let uses_ssh = matches!(
+        step,
+        PlanStep::RotateKeys
+            | PlanStep::ProtectGuests
+            | PlanStep::ReplaceHost(_)
+            | PlanStep::UpgradePostgres(_, UpgradeStep::Prepare)
+    );
+    if let PlanStep::RunProgram(program) = step
+        && may_run_on(host, program, cluster)
+    {
+        let commands = [Some(&program.run), program.done_check.as_ref(), program.undo.as_ref()];
+        commands.into_iter().flatten().filter_map(|argv| argv.first().map(String::as_str)).collect()
+    } else if *step == PlanStep::UpdateHost(host.to_owned(), UpdateStep::Install) {
+        super::update::required_programs(cluster)
+    } else if uses_ssh {
+        vec!["ssh"]
+    } else if *step == PlanStep::PowerOff {
+        vec![SYSTEMCTL]
+    } else {
+        Vec::new()
+    }
+}
+
+fn may_run_on(host: &str, step: &ProgramStep, cluster: &Cluster) -> bool {
+    if step.host.as_ref().is_some_and(|required_host| required_host != host) {
+        return false;
+    }
+    let workload = step.on_host_of_workload.as_ref().and_then(|name| cluster.workload_named(name));
+    match (workload, cluster.host_named(host)) {
+        (Some(workload), Some(host)) => workload.hosts.contains(&host.id),
+        _ => true,
+    }
+}
+
+/// Describes why the restores of a plan would fail on this host: no repository has a backup or accepts the
+/// login, or the disk is too full.
 #[must_use]
 pub fn local_restore_problems(
     cluster: &Cluster,
@@ -63,33 +83,35 @@ pub fn local_restore_problems(
     status: &Status,
     run: &JobRun<'_>,
 ) -> Vec<String> {
-    let check = |backup: &LocalBackup| {
-        let mut last = String::new();
-        for restore in PlannedRestore::for_each_repository(backup, RestoreRequest::default(), run) {
-            let Ok(restore) = restore.map_err(|why| last = why.to_string()) else { continue };
-            return restore.check_free_space(run).map_err(|why| why.message);
+    let Some(this_host) = cluster.host_named(&status.host) else { return Vec::new() };
+
+    let mut problems = Vec::new();
+    for backup in &cluster.backups {
+        let is_restored = plan.steps.contains(&PlanStep::Restore(backup.name.clone()))
+            || plan.steps.contains(&PlanStep::RestoreChosen(backup.name.clone()));
+        let workload = backup.workload.and_then(|id| cluster.workload(id));
+        let may_run_here = workload.is_some_and(|workload| workload.hosts.contains(&this_host.id));
+        if is_restored
+            && may_run_here
+            && let Err(error) = check_restore(&LocalBackup::new(cluster, backup, &status.host), run)
+        {
+            problems.push(format!("plan {} cannot restore the backup {}: {error}", plan.name, backup.name));
         }
-        Err(last)
-    };
-    let me = cluster.host_named(&status.host).map(|host| host.id);
-    let restored = cluster.backups.iter().filter(|backup| {
-        [PlanStep::Restore, PlanStep::RestoreChosen]
-            .iter()
-            .any(|step| plan.steps.contains(&step(backup.name.clone())))
-    });
-    let restored = restored.filter(|backup| {
-        backup
-            .workload
-            .and_then(|id| cluster.workload(id))
-            .zip(me)
-            .is_some_and(|(its, me)| its.hosts.contains(&me))
-    });
-    let fault = |backup| check(&LocalBackup::new(cluster, backup, &status.host)).err();
-    restored
-        .filter_map(|backup| {
-            Some(format!("plan {} cannot restore the backup {}: {}", plan.name, backup.name, fault(backup)?))
-        })
-        .collect()
+    }
+    problems
+}
+
+/// Checks the free space for a restore from the first usable repository. If none is usable, returns the error
+/// of the last one.
+fn check_restore(backup: &LocalBackup, run: &JobRun<'_>) -> Result<(), String> {
+    let mut last_error = String::new();
+    for restore in PlannedRestore::for_each_repository(backup, RestoreRequest::default(), run) {
+        match restore {
+            Ok(restore) => return restore.check_free_space(run).map_err(|failure| failure.message),
+            Err(error) => last_error = error.to_string(),
+        }
+    }
+    Err(last_error)
 }
 
 pub(super) struct CheckPlansJob;
@@ -111,17 +133,19 @@ impl Job for CheckPlansJob {
         JobAssignment::Assigned
     }
 
-    /// Only the plans of the file. A cluster may have no use for a shipped plan.
+    /// Checks only the plans in cluster.toml, because a cluster may have no use for a shipped plan.
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        let (cluster, status, mut faults) = (crate::load_config()?, agent::status()?, Vec::new());
+        let cluster = crate::load_config()?;
+        let status = agent::status()?;
+        let mut problems = Vec::new();
         for plan in &cluster.plans {
-            faults.append(&mut missing_local_programs(&cluster, &plan.name)?);
-            faults.append(&mut local_restore_problems(&cluster, plan, &status, run));
+            problems.append(&mut missing_local_programs(&cluster, &plan.name)?);
+            problems.append(&mut local_restore_problems(&cluster, plan, &status, run));
         }
-        if faults.is_empty() {
+        if problems.is_empty() {
             Ok("every plan could run on this host".to_owned().into())
         } else {
-            Err(faults.join(". ").into())
+            Err(problems.join(". ").into())
         }
     }
 }

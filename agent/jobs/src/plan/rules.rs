@@ -1,7 +1,8 @@
-//! Decides which host works on a run, and whether it may begin a step. Nothing here reads a clock, asks a host or runs a program.
+//! The rules that decide which host works on a run, and whether it may begin a step. This module does no I/O.
 //!
-//! Every member has on its disk that a step may have begun before it does, and its result before the next one begins. So the host that goes on
-//! after an interruption knows which step is in doubt. It repeats that step only if it can see that the step is not done.
+//! Before a step begins, every member has on disk that it may have begun. Its result is on every disk before
+//! the next step begins. So a host that takes over after an interruption knows which step is in doubt, and
+//! repeats that step only if it can see that the step is not done, or if repeating it is harmless.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,8 @@ use super::{MAX_RESULT_BYTES, saved_steps, set_step_state};
 use crate::notes::{NoteChange, is_host_dead_or_departed, member_incarnations};
 use crate::truncate_line;
 
-/// More answers than operators give to one run.
-const ANSWERS_MAX: u32 = 1000;
+/// More answers than operators ever give in one run. See [`skip_unseen_answers`].
+const ANSWER_BLOCK_SIZE: u32 = 1000;
 
 /// An operator's order to run a plan.
 pub(super) struct PlanOrder<'a> {
@@ -27,171 +28,202 @@ pub(super) struct PlanOrder<'a> {
 }
 
 impl PlanOrder<'_> {
-    /// The run that follows the `last` one.
+    /// Creates the run that follows `last`, unless that one is still in progress.
     pub(super) fn new_run(
         &self,
         last: Option<PlanRun>,
         status: &Status,
     ) -> Result<NoteChange<PlanRun>, String> {
-        let Self { plan, restore_point: point, operator: by, reason, time_ms } = *self;
-        if let Some(last) = last.as_ref().filter(|last| !last.is_over() && !gives_way(last, status)) {
+        let Self { plan, restore_point, operator, reason, time_ms } = *self;
+        if let Some(last) = last.as_ref().filter(|last| !last.is_over() && !may_be_superseded(last, status)) {
             return Err(format!("{} has already begun this plan: {}", last.ordered_by, last.summary()));
         }
-        let open = |step: &PlanStep| StepRun {
+
+        let pending_step = |step: &PlanStep| StepRun {
             key: step.storage_key(),
             digest: saved_steps::step_digest(step),
             description: step.to_string(),
             state: StepState::Pending,
             result: String::new(),
         };
-        let wanted = status.workloads.iter().filter(|workload| workload.should_run());
+        let workloads_to_run = status.workloads.iter().filter(|workload| workload.should_run());
         let run = PlanRun {
             plan: plan.name.clone(),
             number: last.map_or(1, |last| last.number.saturating_add(1)),
-            ordered_by: truncate_line(by, 200),
+            ordered_by: truncate_line(operator, 200),
             reason: reason.to_owned(),
             began_ms: time_ms,
             state: PlanRunState::Running,
             host: status.host.clone(),
             step_index: 0,
             is_undoing: false,
-            steps: plan.steps.iter().map(open).collect(),
-            last_host_by_workload: wanted
+            steps: plan.steps.iter().map(pending_step).collect(),
+            last_host_by_workload: workloads_to_run
                 .map(|workload| {
                     (workload.name.clone(), workload.running_host().unwrap_or_default().to_owned())
                 })
                 .collect(),
             shutdown_incarnations: BTreeMap::new(),
-            member_incarnations: members(status),
-            restore_point: point.cloned(),
+            member_incarnations: current_members(status),
+            restore_point: restore_point.cloned(),
             accepts_restore_point: false,
-            answer_count: past_unseen_answers(0, status),
+            answer_count: skip_unseen_answers(0, status),
             step_may_run_on: None,
             ups_stop_timeout_ms: None,
             ups_has_mains: false,
         };
-        let text = format!("plan {}: {by} begins run {} ({reason})", plan.name, run.number);
+        let text = format!("plan {}: {operator} begins run {} ({reason})", plan.name, run.number);
         Ok(NoteChange::journaled(run, text))
     }
 
-    /// The run by which this host tells the members at its site that a UPS has run out. It begins at once, because no host may have a quorum.
+    /// Creates the run by which this host tells the members at its site that a UPS is nearly empty. The first
+    /// step is marked as begun at once, because there may be no quorum to begin it.
     pub(super) fn new_ups_shutdown_run(
         &self,
         last: Option<PlanRun>,
         within_ms: u64,
         status: &Status,
     ) -> Result<NoteChange<PlanRun>, String> {
-        let under_way =
-            last.as_ref().filter(|last| last.state == PlanRunState::Running && starts_with_power_off(last));
-        let mut going: BTreeMap<_, _> = under_way.iter().flat_map(|last| still_up(last, status)).collect();
-        if let Some(last) = under_way.filter(|_| going.contains_key(&status.host)) {
-            return Ok(NoteChange::unjournaled(last.clone()));
+        let mut hosts_to_shut_down = BTreeMap::new();
+        if let Some(last) = &last
+            && last.state == PlanRunState::Running
+            && starts_with_power_off(last)
+        {
+            hosts_to_shut_down.extend(hosts_still_up(last, status));
+            if hosts_to_shut_down.contains_key(&status.host) {
+                return Ok(NoteChange::unjournaled(last.clone()));
+            }
         }
-        let is_near = |(host, _): &(String, String)| status.site_of(host) == status.site_of(&status.host);
-        going.extend(members(status).into_iter().filter(is_near));
-        going.insert(status.host.clone(), status.incarnation.clone());
+        let is_at_this_site =
+            |(host, _): &(String, String)| status.site_of(host) == status.site_of(&status.host);
+        hosts_to_shut_down.extend(current_members(status).into_iter().filter(is_at_this_site));
+        hosts_to_shut_down.insert(status.host.clone(), status.incarnation.clone());
+
+        // The new run replaces an unfinished power-down.
         let last = last.map(|last| {
             if starts_with_power_off(&last) { PlanRun { state: PlanRunState::Done, ..last } } else { last }
         });
         let mut change = self.new_run(last, status)?;
-        (change.content.shutdown_incarnations, change.content.ups_stop_timeout_ms) = (going, Some(within_ms));
+        change.content.shutdown_incarnations = hosts_to_shut_down;
+        change.content.ups_stop_timeout_ms = Some(within_ms);
         begin_step(&mut change.content);
         Ok(change)
     }
 }
 
-/// A power-down of an earlier release first stops the workloads for good, and has to start them again.
+/// Whether the run is a power-down of this release. One of an earlier release first stops the workloads
+/// permanently, and has to start them again.
 pub(super) fn starts_with_power_off(run: &PlanRun) -> bool {
     run.steps.first().is_some_and(|step| step.matches_step(&PlanStep::PowerOff))
 }
 
-/// The hosts that the run wants off, and that have not shut down yet.
-fn still_up(run: &PlanRun, status: &Status) -> impl Iterator<Item = (String, String)> {
-    members(status).into_iter().filter(|(host, life)| run.shutdown_incarnations.get(host) == Some(life))
+/// Returns the hosts that the run wants off and that have not shut down yet, with their incarnations.
+fn hosts_still_up(run: &PlanRun, status: &Status) -> impl Iterator<Item = (String, String)> {
+    current_members(status)
+        .into_iter()
+        .filter(|(host, incarnation)| run.shutdown_incarnations.get(host) == Some(incarnation))
 }
 
-/// A power-down that only watches the return does not keep the next one from beginning.
-fn gives_way(run: &PlanRun, status: &Status) -> bool {
-    let has_gone_on = run.step_index > 0
-        || (!run.shutdown_incarnations.is_empty() && still_up(run, status).next().is_none());
-    starts_with_power_off(run) && (has_gone_on || run.awaits_operator())
+/// A power-down that is only waiting for the cluster to come back, or for an operator, does not block the
+/// next one.
+fn may_be_superseded(run: &PlanRun, status: &Status) -> bool {
+    let is_past_shutdown = run.step_index > 0
+        || (!run.shutdown_incarnations.is_empty() && hosts_still_up(run, status).next().is_none());
+    starts_with_power_off(run) && (is_past_shutdown || run.awaits_operator())
 }
 
-/// The first change of each process that works on a run. It makes a version of its own also on the same host, because a lost host may have
-/// one that no other host has got. `steps` are those of the run.
+/// The first change that each process makes to a run. `steps` are the steps of that run.
+///
+/// A new version is written even if the run stays on the same host, because a lost host may hold a version
+/// that no other host has received.
 pub(super) fn take_over(
     run: Option<PlanRun>,
     steps: &[PlanStep],
     status: &Status,
 ) -> Result<NoteChange<PlanRun>, String> {
     let mut run = run.filter(|run| run.state == PlanRunState::Running).ok_or("the plan is not running")?;
-    let before = std::mem::replace(&mut run.host, status.host.clone());
-    if before != status.host && !is_host_dead_or_departed(&before, status) {
-        return Err(format!("host {before} works on the plan"));
+    let previous_host = std::mem::replace(&mut run.host, status.host.clone());
+    if previous_host != status.host && !is_host_dead_or_departed(&previous_host, status) {
+        return Err(format!("host {previous_host} works on the plan"));
     }
-    let has_rebooted =
-        !run.member_incarnations.is_empty() && !stayed(&run, status).any(|host| *host == status.host);
-    // A host that is only suspect may have taken the run over already.
-    let waits_for_suspects = before != status.host || has_rebooted;
-    match may_be_ahead(&run, status) {
-        // The previous members stay in the run until the next change has outranked the absent host.
+
+    let has_rebooted = !run.member_incarnations.is_empty()
+        && !continuous_members(&run, status).any(|host| *host == status.host);
+    // A host that is unreachable, but not proven dead, may already have taken the run over.
+    let waits_for_unreachable = previous_host != status.host || has_rebooted;
+    match absent_host_possibly_ahead(&run, status) {
+        // The old members stay in the run, so that the next change also sees the absent host and overrides
+        // its versions.
         Some(absent) => {
-            doubt(&mut run, steps, absent);
-            run.answer_count = past_unseen_answers(run.answer_count, status);
+            mark_steps_in_doubt(&mut run, steps, absent);
+            run.answer_count = skip_unseen_answers(run.answer_count, status);
         }
-        None => run.member_incarnations = members(status),
+        None => run.member_incarnations = current_members(status),
     }
+
     let text = format!(
-        "plan {}: {} goes on at {}, because {before} is gone",
+        "plan {}: {} goes on at {}, because {previous_host} is gone",
         run.plan,
         status.host,
         run.describe_step()
     );
-    let change =
-        if before == status.host { NoteChange::unjournaled(run) } else { NoteChange::journaled(run, text) };
-    Ok(NoteChange { waits_for_unreachable: waits_for_suspects, ..change })
+    let change = if previous_host == status.host {
+        NoteChange::unjournaled(run)
+    } else {
+        NoteChange::journaled(run, text)
+    };
+    Ok(NoteChange { waits_for_unreachable, ..change })
 }
 
-/// The members that have been members ever since a host last worked on the run.
-fn stayed<'a>(run: &PlanRun, status: &'a Status) -> impl Iterator<Item = &'a String> {
+/// Returns the hosts that have been members without interruption since the run was last changed.
+fn continuous_members<'a>(run: &PlanRun, status: &'a Status) -> impl Iterator<Item = &'a String> {
     member_incarnations(status)
-        .filter(|(host, life)| run.member_incarnations.get(*host) == Some(*life))
+        .filter(|(host, incarnation)| run.member_incarnations.get(*host) == Some(*incarnation))
         .map(|(host, _)| host)
 }
 
-/// An absent host that may have gone on with the run alone, because every member has been away since this version.
-fn may_be_ahead<'a>(run: &PlanRun, status: &'a Status) -> Option<&'a String> {
-    absent(status).filter(|_| !run.member_incarnations.is_empty() && stayed(run, status).next().is_none())
+/// If every current member has been away since the run was last changed, a host that is absent now may have
+/// continued the run alone. Returns such a host.
+fn absent_host_possibly_ahead<'a>(run: &PlanRun, status: &'a Status) -> Option<&'a String> {
+    let have_all_been_away =
+        !run.member_incarnations.is_empty() && continuous_members(run, status).next().is_none();
+    if have_all_been_away { first_absent_host(status) } else { None }
 }
 
-fn absent(status: &Status) -> Option<&String> {
+fn first_absent_host(status: &Status) -> Option<&String> {
     status.hosts.iter().map(|host| &host.name).find(|host| !status.view.contains(host))
 }
 
-/// Skips the names of questions that an absent host may have used in a run with the same number. That host may skip too, so each host goes on
-/// at numbers of its own.
-fn past_unseen_answers(answers: u32, status: &Status) -> u32 {
-    let own = (1..).zip(&status.hosts).find(|(_, host)| host.name == status.host);
-    let round = ANSWERS_MAX * u32::try_from(status.hosts.len()).unwrap_or(1);
-    absent(status).and(own).map_or(answers, |(place, _)| {
-        answers.div_ceil(round).saturating_mul(round).saturating_add(place * ANSWERS_MAX)
-    })
+/// Returns the answer count with which a run continues.
+///
+/// The count is part of a question's ID. An absent host may have asked questions in a run with the same
+/// number, so the count skips past the IDs that it may have used. That host may skip too, so each host skips
+/// to a block of numbers of its own.
+fn skip_unseen_answers(answer_count: u32, status: &Status) -> u32 {
+    if first_absent_host(status).is_none() {
+        return answer_count;
+    }
+    let Some((host_number, _)) = (1..).zip(&status.hosts).find(|(_, host)| host.name == status.host) else {
+        return answer_count;
+    };
+    let cycle = ANSWER_BLOCK_SIZE * u32::try_from(status.hosts.len()).unwrap_or(1);
+    answer_count.div_ceil(cycle).saturating_mul(cycle).saturating_add(host_number * ANSWER_BLOCK_SIZE)
 }
 
-/// Lets each remaining step that must not run twice count as interrupted.
-fn doubt(run: &mut PlanRun, steps: &[PlanStep], absent: &str) {
+/// Marks each remaining step that must not run twice as begun, because it may have run on the `absent` host.
+fn mark_steps_in_doubt(run: &mut PlanRun, steps: &[PlanStep], absent: &str) {
     let (begun, _) = begun_and_ended_states(run);
-    for (at, (noted, step)) in run.steps.iter_mut().zip(steps).enumerate() {
-        let is_in_doubt = match run.is_undoing {
-            true => {
-                at <= run.step_index
-                    && needs_undo(noted.state)
-                    && StepExecutor::inverse(step).is_some_and(|back| needs_run_once_guard(&back))
-            }
-            false => at >= run.step_index && noted.state == StepState::Pending && needs_run_once_guard(step),
+    for (index, (step_run, step)) in run.steps.iter_mut().zip(steps).enumerate() {
+        let is_in_doubt = if run.is_undoing {
+            index <= run.step_index
+                && needs_undo(step_run.state)
+                && StepExecutor::inverse(step).is_some_and(|inverse| needs_run_once_guard(&inverse))
+        } else {
+            index >= run.step_index && step_run.state == StepState::Pending && needs_run_once_guard(step)
         };
         if is_in_doubt {
-            (noted.state, noted.result) = (begun, format!("it may have run on {absent}"));
+            step_run.state = begun;
+            step_run.result = format!("it may have run on {absent}");
         }
     }
 }
@@ -199,18 +231,20 @@ fn doubt(run: &mut PlanRun, steps: &[PlanStep], absent: &str) {
 /// What a host does at a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StepAction {
-    /// It notes that the step begins, and then carries it out.
+    /// Record that the step begins, and then execute it.
     Begin,
-    /// The step needs no work. It gets this state and this result.
+    /// The step needs no work. Record this state and result.
     FinishWithoutWork(StepState, &'static str),
     /// An operator has to decide.
     Halt(&'static str),
 }
 
-/// `step` is the present step, or its inverse while the run is undone. `is_done` is a reading. `None`: the step has none.
+/// Decides what to do at `step`, which is the current step or, while the run is being undone, its inverse.
+/// `is_done` is `None` if there is no way to check whether the step is done.
 pub(super) fn next_action(run: &PlanRun, step: &PlanStep, is_done: Option<bool>) -> StepAction {
     let (begun, done) = begun_and_ended_states(run);
-    match (is_done, run.steps.get(run.step_index).is_some_and(|noted| noted.state == begun)) {
+    let was_interrupted = run.steps.get(run.step_index).is_some_and(|step_run| step_run.state == begun);
+    match (is_done, was_interrupted) {
         (Some(true), true) => StepAction::FinishWithoutWork(done, "it was found done after an interruption"),
         (Some(true), false) => StepAction::FinishWithoutWork(
             if run.is_undoing { done } else { StepState::Skipped },
@@ -223,7 +257,8 @@ pub(super) fn next_action(run: &PlanRun, step: &PlanStep, is_done: Option<bool>)
     }
 }
 
-/// Whether only the note keeps the step from running twice, because no reading tells whether it is done.
+/// Whether only the note keeps the step from running twice, because there is no way to check whether it is
+/// done.
 pub(super) fn needs_run_once_guard(step: &PlanStep) -> bool {
     matches!(step, PlanStep::Restore(_) | PlanStep::RestoreChosen(_) | PlanStep::RotateKeys)
         || matches!(step, PlanStep::RunProgram(program) if program.done_check.is_none())
@@ -239,34 +274,36 @@ pub(super) fn begun_and_ended_states(run: &PlanRun) -> (StepState, StepState) {
     if run.is_undoing { (StepState::Undoing, StepState::Undone) } else { (StepState::Begun, StepState::Done) }
 }
 
-/// Notes that the present step begins on the host of the run.
+/// Records that the current step begins on the run's host.
 pub(super) fn begin_step(run: &mut PlanRun) {
-    let (on, (begun, _)) = (format!("on {}", run.host), begun_and_ended_states(run));
-    set_step_state(run, begun, &on);
+    let (begun, _) = begun_and_ended_states(run);
+    let result = format!("on {}", run.host);
+    set_step_state(run, begun, &result);
 }
 
-/// Leaves the present step to an operator.
-pub(super) fn halt(run: &mut PlanRun, why: &str) {
-    // A step that has not begun has nothing to be undone.
+/// Halts the run at the current step, until an operator decides how to continue.
+pub(super) fn halt(run: &mut PlanRun, reason: &str) {
+    // Only a step that has begun is marked as failed, because a failed step would later be undone.
     let state = run.steps.get(run.step_index).map_or(StepState::Pending, |step| step.state);
-    set_step_state(run, if state == StepState::Begun { StepState::Failed } else { state }, why);
-    run.state = PlanRunState::Halted(truncate_line(why, MAX_RESULT_BYTES));
+    set_step_state(run, if state == StepState::Begun { StepState::Failed } else { state }, reason);
+    run.state = PlanRunState::Halted(truncate_line(reason, MAX_RESULT_BYTES));
 }
 
-/// One change by the host that works on a run, over all attempts to write it.
+/// One change by the host that works on a run. The value is kept across all attempts to write the change.
 pub(super) struct RunUpdate<'a> {
-    known: &'a PlanRun,
-    /// An attempt that got no answer may have been taken.
+    last_written: &'a PlanRun,
+    /// The result of the previous attempt, which may have been stored even though no answer came.
     offered: Option<PlanRun>,
 }
 
 impl<'a> RunUpdate<'a> {
-    /// `known` is the version that this process has written last.
-    pub(super) fn new(known: &'a PlanRun) -> Self {
-        Self { known, offered: None }
+    /// `last_written` is the version that this process wrote last.
+    pub(super) fn new(last_written: &'a PlanRun) -> Self {
+        Self { last_written, offered: None }
     }
 
-    /// Applies the change, unless an operator or another host has changed the run. `text` follows the step in the journals.
+    /// Applies the change, unless an operator or another host has changed the run. In the journals, `text`
+    /// follows the description of the step.
     pub(super) fn apply(
         &mut self,
         newest: Option<PlanRun>,
@@ -276,27 +313,33 @@ impl<'a> RunUpdate<'a> {
     ) -> Result<NoteChange<PlanRun>, String> {
         let mut run = match newest {
             Some(run) if self.offered.as_ref() == Some(&run) => return Ok(NoteChange::unjournaled(run)),
-            Some(run) if run == *self.known && run.state == PlanRunState::Running => run,
+            Some(run) if run == *self.last_written && run.state == PlanRunState::Running => run,
             Some(_) | None => return Err("an operator or another host has changed the run".to_owned()),
         };
-        let outranks_absent = may_be_ahead(&run, status).is_some();
+        let overrides_absent_hosts = absent_host_possibly_ahead(&run, status).is_some();
         apply(&mut run, status);
-        run.member_incarnations = members(status);
+        run.member_incarnations = current_members(status);
         self.offered = Some(run.clone());
-        let end = if run.is_over() { format!(". The plan is {}", run.note_state()) } else { String::new() };
+
+        let ending_clause =
+            if run.is_over() { format!(". The plan is {}", run.note_state()) } else { String::new() };
         let change = match text {
             Some(text) => NoteChange::journaled(
                 run,
-                format!("plan {}: {} {text}{end}", self.known.plan, self.known.describe_step()),
+                format!(
+                    "plan {}: {} {text}{ending_clause}",
+                    self.last_written.plan,
+                    self.last_written.describe_step()
+                ),
             ),
             None => NoteChange::unjournaled(run),
         };
-        Ok(NoteChange { overrides_absent_hosts: outranks_absent, ..change })
+        Ok(NoteChange { overrides_absent_hosts, ..change })
     }
 }
 
-fn members(status: &Status) -> BTreeMap<String, String> {
-    member_incarnations(status).map(|(host, life)| (host.clone(), life.clone())).collect()
+fn current_members(status: &Status) -> BTreeMap<String, String> {
+    member_incarnations(status).map(|(host, incarnation)| (host.clone(), incarnation.clone())).collect()
 }
 
 #[cfg(test)]
@@ -306,17 +349,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_that_do_not_meet_never_skip_to_the_same_name() {
-        let skips = |me: &str| {
+    fn separated_hosts_never_skip_to_the_same_question_id() {
+        let skips = |host: &str| {
             let hosts = ["a", "b"].map(|name| HostStatus { name: name.to_owned(), ..HostStatus::default() });
             let status = Status {
-                host: me.to_owned(),
-                view: vec![me.to_owned()],
+                host: host.to_owned(),
+                view: vec![host.to_owned()],
                 hosts: hosts.into(),
                 ..Status::default()
             };
-            let first = past_unseen_answers(0, &status);
-            [first, past_unseen_answers(first, &status), past_unseen_answers(first + 1, &status)]
+            let first = skip_unseen_answers(0, &status);
+            [first, skip_unseen_answers(first, &status), skip_unseen_answers(first + 1, &status)]
         };
         assert_eq!([skips("a"), skips("b")], [[1000, 3000, 3000], [2000, 4000, 6000]]);
     }

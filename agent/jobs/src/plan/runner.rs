@@ -1,4 +1,7 @@
-//! The job `plan-NAME`: works through the steps of a plan.
+//! The job `plan-NAME`: works through the steps of a plan's run.
+//!
+//! Every change to the run is stored on all members before the runner continues, so that another host can
+//! take over at any point. See [`rules`] for the decisions, and [`StepExecutor`] for the steps themselves.
 
 use std::time::Duration;
 
@@ -29,7 +32,7 @@ impl Job for PlanRunnerJob {
         ON_DEMAND_INTERVAL
     }
 
-    /// Each step has its own limit.
+    /// No limit, because each step has its own.
     fn time_limit(&self) -> Duration {
         ON_DEMAND_INTERVAL
     }
@@ -47,7 +50,7 @@ impl Job for PlanRunnerJob {
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        // Without systemd, the children of an interrupted step may still be there.
+        // Without systemd, the child processes of an interrupted step may still be running.
         leftovers::kill_marked_processes(&self.note_name);
         let mut plan = notes::update(
             &self.note_name,
@@ -57,13 +60,16 @@ impl Job for PlanRunnerJob {
                 rules::take_over(plan, &steps.unwrap_or_default(), status)
             },
         )
-        .map_err(|why| JobError::NoLongerAssigned(why.into()))?;
-        let me = plan.host.clone();
-        while plan.state == PlanRunState::Running && plan.host == me {
+        .map_err(|reason| JobError::NoLongerAssigned(reason.into()))?;
+
+        let this_host = plan.host.clone();
+        while plan.state == PlanRunState::Running && plan.host == this_host {
             run.report_step(&plan.describe_step());
-            plan = match self.turn(&plan, run) {
-                Err(JobError::Failed(why)) => self.halt(&self.newest(&plan)?, &why.message, run)?,
-                turned => turned?,
+            plan = match self.run_step(&plan, run) {
+                Err(JobError::Failed(failure)) => {
+                    self.halt(&self.reload_run(&plan)?, &failure.message, run)?
+                }
+                result => result?,
             };
         }
         Ok(plan.summary().into())
@@ -71,8 +77,9 @@ impl Job for PlanRunnerJob {
 }
 
 impl PlanRunnerJob {
-    /// One step, or one step back. A failure halts the plan.
-    fn turn(&self, plan: &PlanRun, run: &JobRun<'_>) -> Result<PlanRun, JobError> {
+    /// Executes or undoes the current step, and returns the updated run. The caller halts the plan on a
+    /// failure.
+    fn run_step(&self, plan: &PlanRun, run: &JobRun<'_>) -> Result<PlanRun, JobError> {
         let steps = saved_steps::load_steps(&self.cluster, plan).unwrap_or_default();
         let Some((step, state)) =
             steps.get(plan.step_index).zip(plan.steps.get(plan.step_index).map(|step| step.state))
@@ -80,34 +87,39 @@ impl PlanRunnerJob {
             let host = &plan.host;
             return Err(format!("cluster.toml or the release on {host} has other steps than this run").into());
         };
-        let work = StepExecutor { cluster: &self.cluster, plan_run: plan, job_run: run };
+        let executor = StepExecutor { cluster: &self.cluster, plan_run: plan, job_run: run };
+
+        // While the run is being undone, the step is replaced by its inverse.
         let has_effect = rules::needs_undo(state);
-        let back = StepExecutor::inverse(step).filter(|_| has_effect);
-        let step = match (plan.is_undoing, &back) {
+        let inverse = if has_effect { StepExecutor::inverse(step) } else { None };
+        let step = match (plan.is_undoing, &inverse) {
             (false, _) => step,
-            (true, Some(back)) => back,
+            (true, Some(inverse)) => inverse,
             (true, None) => {
-                return self.write(
-                    plan,
-                    run,
-                    |plan, _| advance_step(plan),
-                    has_effect.then_some("has nothing that takes it back"),
-                );
+                let journal_text = if has_effect { Some("has nothing that takes it back") } else { None };
+                return self.persist(plan, run, |plan, _| advance_step(plan), journal_text);
             }
         };
         if matches!(step, PlanStep::RestoreChosen(_)) && plan.restore_point.is_none() {
             // A host of release 0.3 has answered the question with yes, or has dropped the answer.
-            let back = |plan: &mut PlanRun, _: &Status| {
+            let return_to_question = |plan: &mut PlanRun, _: &Status| {
                 plan.step_index = plan.step_index.saturating_sub(1);
                 set_step_state(plan, StepState::Pending, "");
             };
-            return self.write(plan, run, back, Some("has no time to restore to, so the plan asks again"));
+            return self.persist(
+                plan,
+                run,
+                return_to_question,
+                Some("has no time to restore to, so the plan asks again"),
+            );
         }
-        let status = self.status(run)?;
-        match work.required_host(step, &status) {
+
+        // Hand the run over if the step has to run on another host.
+        let status = self.wait_for_quorum(run)?;
+        match executor.required_host(step, &status) {
             Some(host) if host == plan.host => {}
             Some(host) if status.view.contains(&host) => {
-                return self.write(
+                return self.persist(
                     plan,
                     run,
                     |plan, _| plan.host.clone_from(&host),
@@ -117,16 +129,19 @@ impl PlanRunnerJob {
             Some(host) => return Err(format!("it has to run on {host}, which is not a member").into()),
             None => {}
         }
-        let (_, done) = rules::begun_and_ended_states(plan);
-        let end = |plan: &PlanRun, state, result: &str| {
+
+        let (_, ended_state) = rules::begun_and_ended_states(plan);
+        let finish_step = |plan: &PlanRun, state, result: &str| {
             let finish = |plan: &mut PlanRun, _: &Status| {
                 set_step_state(plan, state, result);
                 advance_step(plan);
             };
-            self.write(plan, run, finish, Some(&format!("is {state}: {result}")))
+            self.persist(plan, run, finish, Some(&format!("is {state}: {result}")))
         };
+
+        // Questions only change the state of the run.
         if let PlanStep::AskOperator(question) = step {
-            return self.write(
+            return self.persist(
                 plan,
                 run,
                 |plan, _| plan.state = PlanRunState::AwaitsAnswer(question.clone()),
@@ -141,67 +156,75 @@ impl PlanRunnerJob {
                 plan.accepts_restore_point = true;
             };
             return match &plan.restore_point {
-                Some(point) => {
-                    end(plan, done, &format!("{} has chosen {}", plan.ordered_by, point.describe()))
-                }
-                None => self.write(plan, run, ask, Some("waits for an answer")),
+                Some(point) => finish_step(
+                    plan,
+                    ended_state,
+                    &format!("{} has chosen {}", plan.ordered_by, point.describe()),
+                ),
+                None => self.persist(plan, run, ask, Some("waits for an answer")),
             };
         }
+
         if let (PlanStep::PowerOff, StepState::Begun) = (step, state) {
-            // The hosts must not be told a second time.
-            return work.wait_until_done(step).and_then(|()| end(plan, done, "the hosts have shut down"));
+            // The hosts have already been told to shut down, and must not be told a second time.
+            return executor
+                .wait_until_done(step)
+                .and_then(|()| finish_step(plan, ended_state, "the hosts have shut down"));
         }
         let begin_text = if plan.is_undoing { "is being undone" } else { "begins" };
-        match rules::next_action(plan, step, work.is_done(step)?) {
-            StepAction::FinishWithoutWork(state, result) => return end(plan, state, result),
-            StepAction::Halt(why) => return Err(why.to_owned().into()),
+        match rules::next_action(plan, step, executor.is_done(step)?) {
+            StepAction::FinishWithoutWork(state, result) => return finish_step(plan, state, result),
+            StepAction::Halt(reason) => return Err(reason.to_owned().into()),
             StepAction::Begin => {}
         }
+
         let begin = |plan: &mut PlanRun, status: &Status| {
             rules::begin_step(plan);
             StepExecutor::record_before_step(step, plan, status);
         };
-        let plan = self.write_to(rules::needs_run_once_guard(step), plan, run, begin, Some(begin_text))?;
-        match (StepExecutor { plan_run: &plan, ..work }.execute(step), step) {
-            (Ok(said), _) => end(
-                &plan,
-                done,
-                &format!("on {}{}", plan.host, said.map(|said| format!(": {said}")).unwrap_or_default()),
-            ),
-            // After a power failure, no operator may be there, and the other workloads must start. The cluster keeps trying this one.
-            (Err(JobError::Failed(why)), PlanStep::WaitUnlessStopped(_)) => {
-                end(&plan, StepState::Failed, &why.message)
+        let plan =
+            self.persist_with(rules::needs_run_once_guard(step), plan, run, begin, Some(begin_text))?;
+        match (StepExecutor { plan_run: &plan, ..executor }.execute(step), step) {
+            (Ok(last_line), _) => {
+                let detail = last_line.map(|line| format!(": {line}")).unwrap_or_default();
+                finish_step(&plan, ended_state, &format!("on {}{detail}", plan.host))
             }
-            (Err(why), _) => Err(why),
+            // This failure does not halt the plan: after a power failure no operator may be present, and the
+            // other workloads must start. The cluster keeps trying to start this one.
+            (Err(JobError::Failed(failure)), PlanStep::WaitUnlessStopped(_)) => {
+                finish_step(&plan, StepState::Failed, &failure.message)
+            }
+            (Err(error), _) => Err(error),
         }
     }
 
-    fn halt(&self, plan: &PlanRun, why: &str, run: &JobRun<'_>) -> Result<PlanRun, JobError> {
-        let why = truncate_line(why, super::MAX_RESULT_BYTES);
+    /// Halts the run. After a failed restore to a chosen time, the operator may choose another time.
+    fn halt(&self, plan: &PlanRun, reason: &str, run: &JobRun<'_>) -> Result<PlanRun, JobError> {
+        let reason = truncate_line(reason, super::MAX_RESULT_BYTES);
         let is_restore = |step: &PlanStep| {
             matches!(step, PlanStep::RestoreChosen(_))
-                && plan.steps.get(plan.step_index).is_some_and(|its| its.matches_step(step))
+                && plan.steps.get(plan.step_index).is_some_and(|step_run| step_run.matches_step(step))
         };
-        let takes_time = !plan.is_undoing
+        let accepts_restore_point = !plan.is_undoing
             && saved_steps::load_steps(&self.cluster, plan).is_some_and(|steps| steps.iter().any(is_restore));
         let halt = |plan: &mut PlanRun, _: &Status| {
-            rules::halt(plan, &why);
-            plan.accepts_restore_point = takes_time;
+            rules::halt(plan, &reason);
+            plan.accepts_restore_point = accepts_restore_point;
         };
-        self.write(plan, run, halt, Some(&format!("has halted: {why}")))
+        self.persist(plan, run, halt, Some(&format!("has halted: {reason}")))
     }
 
-    /// This host's version of the same run.
-    fn newest(&self, plan: &PlanRun) -> Result<PlanRun, String> {
+    /// Rereads the run from this host's note, because the failed step may have changed it. Falls back to
+    /// `plan` if the note is about another run, step or host.
+    fn reload_run(&self, plan: &PlanRun) -> Result<PlanRun, String> {
         Ok(notes::read::<PlanRun>(&self.note_name)?
-            .filter(|newest| {
-                (newest.number, newest.step_index, &newest.host) == (plan.number, plan.step_index, &plan.host)
+            .filter(|stored| {
+                (stored.number, stored.step_index, &stored.host) == (plan.number, plan.step_index, &plan.host)
             })
             .unwrap_or_else(|| plan.clone()))
     }
 
-    /// The status, once this host has a quorum.
-    fn status(&self, run: &JobRun<'_>) -> Result<Status, JobError> {
+    fn wait_for_quorum(&self, run: &JobRun<'_>) -> Result<Status, JobError> {
         loop {
             match agent::status() {
                 Ok(status) if status.quorate => return Ok(status),
@@ -210,42 +233,43 @@ impl PlanRunnerJob {
         }
     }
 
-    /// Changes the run on the disk of every member, unless an operator or another host has changed it. `text` follows the step in the journals.
-    fn write(
+    /// Changes the run on the disk of every member, unless an operator or another host has changed it. In the
+    /// journals, `text` follows the description of the step.
+    fn persist(
         &self,
-        known: &PlanRun,
+        last_written: &PlanRun,
         run: &JobRun<'_>,
         apply: impl Fn(&mut PlanRun, &Status),
         text: Option<&str>,
     ) -> Result<PlanRun, JobError> {
-        self.write_to(false, known, run, apply, text)
+        self.persist_with(false, last_written, run, apply, text)
     }
 
-    /// Changes the run on the disk of every member. `waits_for_suspects` is that of the [`NoteChange`].
-    fn write_to(
+    /// Like [`Self::persist`], with a choice of [`NoteChange::waits_for_unreachable`].
+    fn persist_with(
         &self,
-        waits_for_suspects: bool,
-        known: &PlanRun,
+        waits_for_unreachable: bool,
+        last_written: &PlanRun,
         run: &JobRun<'_>,
         apply: impl Fn(&mut PlanRun, &Status),
         text: Option<&str>,
     ) -> Result<PlanRun, JobError> {
-        let mut progress = RunUpdate::new(known);
+        let mut run_update = RunUpdate::new(last_written);
         loop {
             let written =
                 notes::update(&self.note_name, RequiredHosts::AllMembersPersisted, |newest, status| {
                     Ok(NoteChange {
-                        waits_for_unreachable: waits_for_suspects,
-                        ..progress.apply(newest, status, &apply, text)?
+                        waits_for_unreachable,
+                        ..run_update.apply(newest, status, &apply, text)?
                     })
                 });
             match written {
                 Ok(plan) => return Ok(plan),
-                Err(NoteError::Refused(why)) => return Err(JobError::NoLongerAssigned(why)),
-                // The result of a step must not be lost over a short fault.
-                Err(NoteError::Unreachable(why)) => {
+                Err(NoteError::Refused(reason)) => return Err(JobError::NoLongerAssigned(reason)),
+                // Keep retrying, because a brief fault must not lose the result of a step.
+                Err(NoteError::Unreachable(reason)) => {
                     eprintln!(
-                        "palisade-jobs: the plan waits until every member can take its progress: {why}"
+                        "palisade-jobs: the plan waits until every member can take its progress: {reason}"
                     );
                     run.pause(Duration::from_secs(1))?;
                 }

@@ -1,7 +1,8 @@
-//! The steps with which a run has begun, whatever is pushed meanwhile.
+//! Lets a run keep the steps with which it began, even if a new configuration is pushed in the meantime.
 //!
-//! Each host keeps a copy of its own `cluster.toml` for that, by the job `keep-plans`. The note only tells which steps are meant. It carries no
-//! program, because the key of the cluster must not be enough to run one as root.
+//! The job `keep-plans` saves a copy of each host's own `cluster.toml` for this. The run's note only
+//! identifies the steps. It never contains a program, because the cluster's key must not be enough to run one
+//! as root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,9 +20,10 @@ use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
 use crate::run::JobRun;
 use crate::{notes, with_path};
 
-const FOLDER: &str = "/var/lib/palisade/plans";
+const SAVED_CONFIG_FOLDER: &str = "/var/lib/palisade/plans";
 
-/// Tells apart steps that have the same [`PlanStep::storage_key`]. It never changes, and is empty if the key says all.
+/// Distinguishes steps that have the same [`PlanStep::storage_key`], and is empty if the key is enough. The
+/// digest is stored in notes, so its calculation must never change.
 pub(super) fn step_digest(step: &PlanStep) -> String {
     let details = if let PlanStep::RunProgram(program) = step {
         serde_json::json!([program.run, program.done_check, program.undo, program.timeout.0])
@@ -35,42 +37,54 @@ pub(super) fn step_digest(step: &PlanStep) -> String {
     digits
 }
 
-/// The steps of the run, if this configuration has them.
+/// Returns the steps of the run's plan in `cluster`, if they are those with which the run began.
 fn steps_in(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
     let steps = find_plan(cluster, &run.plan).ok()?.steps;
     let mut pairs = run.steps.iter().zip(&steps);
     let is_same = steps.len() == run.steps.len()
-        && pairs.all(|(noted, step)| {
-            noted.matches_step(step) && (noted.digest.is_empty() || noted.digest == step_digest(step))
+        && pairs.all(|(step_run, step)| {
+            step_run.matches_step(step)
+                && (step_run.digest.is_empty() || step_run.digest == step_digest(step))
         });
-    is_same.then_some(steps)
+    if is_same { Some(steps) } else { None }
 }
 
-/// `None`: the name has come from another host, and is not valid.
-fn file(run: &PlanRun) -> Option<PathBuf> {
-    palisade_client::order::is_valid_name(&run.plan)
-        .then(|| Path::new(FOLDER).join(format!("{}.toml", run.plan)))
+/// Returns `None` for an invalid plan name. The name comes from another host, so it has to be checked before
+/// it is used in a path.
+fn saved_config_path(run: &PlanRun) -> Option<PathBuf> {
+    if !palisade_client::order::is_valid_name(&run.plan) {
+        return None;
+    }
+    Some(Path::new(SAVED_CONFIG_FOLDER).join(format!("{}.toml", run.plan)))
 }
 
-fn kept(run: &PlanRun) -> Option<Vec<PlanStep>> {
-    steps_in(&config_file::load(&file(run)?).ok()?, run)
+fn saved_steps(run: &PlanRun) -> Option<Vec<PlanStep>> {
+    steps_in(&config_file::load(&saved_config_path(run)?).ok()?, run)
 }
 
-/// `None`: this host has never had them.
+/// Returns the steps with which `run` began, or `None` if this host has never had them.
 pub(super) fn load_steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
-    steps_in(cluster, run).or_else(|| kept(run)).or_else(|| earlier_power_down(cluster, run))
+    steps_in(cluster, run).or_else(|| saved_steps(run)).or_else(|| legacy_power_down_steps(cluster, run))
 }
 
-/// A host of an earlier release may have begun the run. Its steps name no program, so the note alone tells them.
-fn earlier_power_down(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
-    let names = || cluster.workloads.iter().map(|workload| workload.name.clone());
-    let step = |noted: &StepRun| {
-        let is_off =
-            noted.matches_step(&PlanStep::PowerOff) || noted.description.starts_with("shut down every host");
-        let mut others = names().map(PlanStep::Stop).chain(names().map(PlanStep::WaitUnlessStopped));
-        is_off.then_some(PlanStep::PowerOff).or_else(|| others.find(|step| noted.matches_step(step)))
+/// Reconstructs the steps of a power-down that a host of an earlier release began. They name no program, so
+/// the note alone can be trusted.
+fn legacy_power_down_steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
+    if run.plan != POWER_DOWN_PLAN {
+        return None;
+    }
+    let workloads = || cluster.workloads.iter().map(|workload| workload.name.clone());
+    let reconstruct = |step_run: &StepRun| {
+        if step_run.matches_step(&PlanStep::PowerOff)
+            || step_run.description.starts_with("shut down every host")
+        {
+            return Some(PlanStep::PowerOff);
+        }
+        let mut candidates =
+            workloads().map(PlanStep::Stop).chain(workloads().map(PlanStep::WaitUnlessStopped));
+        candidates.find(|step| step_run.matches_step(step))
     };
-    run.steps.iter().map(step).collect::<Option<_>>().filter(|_| run.plan == POWER_DOWN_PLAN)
+    run.steps.iter().map(reconstruct).collect()
 }
 
 pub(super) struct SavePlanStepsJob {
@@ -80,10 +94,10 @@ pub(super) struct SavePlanStepsJob {
 }
 
 impl SavePlanStepsJob {
-    fn not_kept(&self) -> impl Iterator<Item = PlanRun> {
+    fn runs_without_saved_steps(&self) -> impl Iterator<Item = PlanRun> {
         let runs =
             self.unfinished_run_notes.iter().filter_map(|note| notes::read::<PlanRun>(note).ok().flatten());
-        runs.filter(|run| steps_in(&self.cluster, run).is_some() && kept(run).is_none())
+        runs.filter(|run| steps_in(&self.cluster, run).is_some() && saved_steps(run).is_none())
     }
 }
 
@@ -105,14 +119,14 @@ impl Job for SavePlanStepsJob {
     }
 
     fn should_start(&self, _: bool) -> bool {
-        self.not_kept().next().is_some()
+        self.runs_without_saved_steps().next().is_some()
     }
 
     fn run(&self, _: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        let written = config_file::accepted::load_usable(Path::new(CONFIG_PATH))?.config;
-        fs::create_dir_all(FOLDER).map_err(with_path(Path::new(FOLDER)))?;
-        for path in self.not_kept().filter_map(|run| file(&run)) {
-            replace(&path, written.text().as_bytes(), FileAccess::Private, Durability::PowerFailure)
+        let config = config_file::accepted::load_usable(Path::new(CONFIG_PATH))?.config;
+        fs::create_dir_all(SAVED_CONFIG_FOLDER).map_err(with_path(Path::new(SAVED_CONFIG_FOLDER)))?;
+        for path in self.runs_without_saved_steps().filter_map(|run| saved_config_path(&run)) {
+            replace(&path, config.text().as_bytes(), FileAccess::Private, Durability::PowerFailure)
                 .map_err(with_path(&path))?;
         }
         Ok("this host has the steps of the plans that have begun".to_owned().into())

@@ -1,7 +1,9 @@
-//! Seeded histories of one plan on two to five hosts, with the real rules of notes, plans and agents.
+//! A deterministic simulation of one plan on two to five hosts, using the real rules for notes and plans.
 //!
-//! `world` has the hosts, their disks and the network. `programs` has what runs on them, and the properties. `PALISADE_HISTORIES=0..100000`
-//! chooses the seeds, and the events of a failed history are printed.
+//! Each seed gives a *history*: a period of random faults and operator orders, followed by a calm period in
+//! which the plan must end. `world` simulates the hosts, their disks and the network. `programs` has the
+//! processes that run on them, and the invariants. `PALISADE_HISTORIES=0..100000` chooses the seeds, and the
+//! events of a failed history are printed.
 
 mod programs;
 mod world;
@@ -18,11 +20,10 @@ use crate::notes;
 use world::{SimulatedHostState, SimulatedPlanCluster, SimulatedTransport};
 
 const SEEDS: std::ops::Range<u64> = 0..300;
-/// The turns of a history with faults, and the most turns in which the plan has to end afterwards.
-const STORMY_TURNS: usize = 2500;
-const CALM_TURNS: usize = 20_000;
-/// The most programs that run at once.
-const PROGRAMS_MAX: usize = 10;
+/// The length of the period with faults, and the time within which the plan has to end afterwards.
+const FAULTY_TURNS: usize = 2500;
+const MAX_CALM_TURNS: usize = 20_000;
+const MAX_PROGRAMS: usize = 10;
 
 const PLAN: &str = r#"
 [[plan]]
@@ -37,12 +38,19 @@ steps = [
 ]
 "#;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProgramKind {
+    PlanRunner,
+    Other,
+}
+
+/// A simulated process, which makes progress each time it is polled.
 struct Program<'a> {
     host: usize,
-    is_runner: bool,
-    /// The turn until which it hangs.
+    kind: ProgramKind,
+    /// The program is not polled before this turn.
     hangs_until: usize,
-    work: Pin<Box<dyn Future<Output = ()> + 'a>>,
+    future: Pin<Box<dyn Future<Output = ()> + 'a>>,
 }
 
 struct History<'a> {
@@ -58,7 +66,8 @@ fn safe_1_no_history_runs_a_step_twice() {
         let (first, end) = seeds.split_once("..").expect("PALISADE_HISTORIES is a range, such as 0..100000");
         first.parse().unwrap()..end.parse().unwrap()
     });
-    let (plan, mut steps) = (crate::backup::testing::cluster(PLAN).plans.remove(0), 0);
+    let plan = crate::backup::testing::cluster(PLAN).plans.remove(0);
+    let mut steps = 0;
     for seed in seeds.clone() {
         let world = SimulatedPlanCluster::new(seed);
         History { world: &world, plan: &plan, programs: Vec::new(), turn: 0 }.play();
@@ -68,7 +77,8 @@ fn safe_1_no_history_runs_a_step_twice() {
     assert!(steps >= 2 * seeds.count(), "the histories do too little");
 }
 
-/// Hosts that do not meet halt at the same step: of one run, after its result was lost, and of two runs with the same number.
+/// In these histories, separated hosts halt at the same step: either of one run whose result was lost, or of
+/// two runs with the same number.
 #[test]
 fn an_answer_counts_only_for_its_question_after_hosts_were_apart() {
     let plan = crate::backup::testing::cluster(PLAN).plans.remove(0);
@@ -80,18 +90,19 @@ fn an_answer_counts_only_for_its_question_after_hosts_were_apart() {
 
 impl<'a> History<'a> {
     fn play(&mut self) {
-        let fault_every = 15 + self.world.random_below(120);
-        for _ in 0..STORMY_TURNS {
-            if self.world.one_in(fault_every) {
-                self.fault();
+        let turns_per_fault = 15 + self.world.random_below(120);
+        for _ in 0..FAULTY_TURNS {
+            if self.world.one_in(turns_per_fault) {
+                self.inject_fault();
             }
             if self.world.one_in(25) {
-                self.operate();
+                self.give_operator_order();
             }
             self.next_turn();
         }
+
         self.world.end_faults();
-        for _ in 0..CALM_TURNS {
+        for _ in 0..MAX_CALM_TURNS {
             if self.programs.is_empty() {
                 match self.world.agreed_run() {
                     Some(None) => return,
@@ -108,47 +119,54 @@ impl<'a> History<'a> {
     fn next_turn(&mut self) {
         self.turn += 1;
         self.world.tick();
-        let (host, link) = self.any_host();
-        if self.world.host_state(host) == SimulatedHostState::Member && self.programs.len() < PROGRAMS_MAX {
-            let has_runner = self.programs.iter().any(|program| program.host == host && program.is_runner);
+        let (host, transport) = self.random_host();
+        if self.world.host_state(host) == SimulatedHostState::Member && self.programs.len() < MAX_PROGRAMS {
+            let has_runner = self
+                .programs
+                .iter()
+                .any(|program| program.host == host && program.kind == ProgramKind::PlanRunner);
             if self.world.one_in(150) {
-                self.start(host, false, programs::catch_up_notes(link));
-            } else if !has_runner && self.world.one_in(4) && self.is_due(host) {
-                self.start(host, true, programs::run_plan_runner(link, self.plan));
+                self.start(host, ProgramKind::Other, programs::catch_up_notes(transport));
+            } else if !has_runner && self.world.one_in(4) && self.is_runner_assigned(host) {
+                self.start(host, ProgramKind::PlanRunner, programs::run_plan_runner(transport, self.plan));
             }
         }
-        let at = self.world.random_below(self.programs.len().max(1));
-        if let Some(program) = self.programs.get_mut(at).filter(|program| program.hangs_until <= self.turn)
-            && program.work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
+
+        let index = self.world.random_below(self.programs.len().max(1));
+        if let Some(program) = self.programs.get_mut(index).filter(|program| program.hangs_until <= self.turn)
+            && program.future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
         {
-            self.programs.swap_remove(at);
+            self.programs.swap_remove(index);
         }
     }
 
-    fn is_due(&self, host: usize) -> bool {
+    fn is_runner_assigned(&self, host: usize) -> bool {
         let head = self.world.note_head(host).filter(|head| head.runs_on.is_some());
         head.is_some()
             && notes::assign_to_note_host(head.as_ref(), &self.world.status(host)) == JobAssignment::Assigned
     }
 
-    fn fault(&mut self) {
-        let (world, (host, _)) = (self.world, self.any_host());
+    fn inject_fault(&mut self) {
+        let world = self.world;
+        let (host, _) = self.random_host();
         match (world.random_below(12), world.host_state(host)) {
-            (0, SimulatedHostState::Member) => self.end_life(host, SimulatedHostState::CrashedUnnoticed),
-            // The agent says `left` only after the steps have ended.
-            (1, SimulatedHostState::Member) => self.end_life(host, SimulatedHostState::Gone),
+            (0, SimulatedHostState::Member) => {
+                self.take_host_down(host, SimulatedHostState::CrashedUnnoticed)
+            }
+            // A clean departure: the agent announces it only after the steps have ended.
+            (1, SimulatedHostState::Member) => self.take_host_down(host, SimulatedHostState::Gone),
             (2, _) => self.programs.retain(|program| program.host != host),
             (3..=5, SimulatedHostState::Member) => {
-                let (at, turns) = (world.random_below(self.programs.len().max(1)), world.random_below(600));
-                self.programs
-                    .get_mut(at)
-                    .into_iter()
-                    .for_each(|program| program.hangs_until = self.turn + turns);
+                let index = world.random_below(self.programs.len().max(1));
+                let turns = world.random_below(600);
+                if let Some(program) = self.programs.get_mut(index) {
+                    program.hangs_until = self.turn + turns;
+                }
             }
             (6, _) => world.split(),
             (7 | 8, _) => world.heal(),
             (_, SimulatedHostState::Member) if !world.status(host).quorate => {
-                self.end_life(host, SimulatedHostState::Gone)
+                self.take_host_down(host, SimulatedHostState::Gone)
             }
             (_, SimulatedHostState::Member) => world.change_loss_rate(),
             (_, SimulatedHostState::CrashedUnnoticed) => {
@@ -159,20 +177,20 @@ impl<'a> History<'a> {
         }
     }
 
-    fn end_life(&mut self, host: usize, life: SimulatedHostState) {
+    fn take_host_down(&mut self, host: usize, state: SimulatedHostState) {
         self.programs.retain(|program| program.host != host);
-        self.world.set_host_state(host, life);
+        self.world.set_host_state(host, state);
     }
 
-    /// An operator gives the order that fits the note of any host.
-    fn operate(&mut self) {
-        let (host, link) = self.any_host();
-        if self.world.host_state(host) != SimulatedHostState::Member || self.programs.len() >= PROGRAMS_MAX {
+    /// An operator on a random host gives an order that fits that host's copy of the run.
+    fn give_operator_order(&mut self) {
+        let (host, transport) = self.random_host();
+        if self.world.host_state(host) != SimulatedHostState::Member || self.programs.len() >= MAX_PROGRAMS {
             return;
         }
         match self.world.plan_run(host).map(|run| run.state) {
             None | Some(PlanRunState::Done | PlanRunState::Undone | PlanRunState::StoppedBy(_)) => {
-                self.start(host, false, programs::begin_run(link, self.plan, self.turn));
+                self.start(host, ProgramKind::Other, programs::begin_run(transport, self.plan, self.turn));
             }
             Some(_) if self.world.one_in(40) => self.answer(host, OperatorAnswer::Stop),
             Some(PlanRunState::Running) => {}
@@ -191,19 +209,16 @@ impl<'a> History<'a> {
     }
 
     fn answer(&mut self, host: usize, answer: OperatorAnswer<'static>) {
-        let Some(seen) = self.world.plan_run(host) else { return };
-        self.start(
-            host,
-            false,
-            programs::submit_answer(SimulatedTransport { world: self.world, host }, answer, seen, self.turn),
-        );
+        let Some(seen_run) = self.world.plan_run(host) else { return };
+        let transport = SimulatedTransport { world: self.world, host };
+        self.start(host, ProgramKind::Other, programs::submit_answer(transport, answer, seen_run, self.turn));
     }
 
-    fn start(&mut self, host: usize, is_runner: bool, work: impl Future<Output = ()> + 'a) {
-        self.programs.push(Program { host, is_runner, hangs_until: 0, work: Box::pin(work) });
+    fn start(&mut self, host: usize, kind: ProgramKind, future: impl Future<Output = ()> + 'a) {
+        self.programs.push(Program { host, kind, hangs_until: 0, future: Box::pin(future) });
     }
 
-    fn any_host(&self) -> (usize, SimulatedTransport<'a>) {
+    fn random_host(&self) -> (usize, SimulatedTransport<'a>) {
         let host = self.world.random_below(self.world.host_count());
         (host, SimulatedTransport { world: self.world, host })
     }

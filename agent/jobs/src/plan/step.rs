@@ -1,4 +1,7 @@
-//! What each kind of step does. Steps change the cluster by the same commands as an operator, so no step gets past a proof.
+//! Implements each kind of plan step: where it runs, how it is executed and undone, and how to tell that it
+//! is done.
+//!
+//! Steps change the cluster with the same commands as an operator, so no step can bypass a safety check.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,14 +19,14 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::{agent, notes, notify, program, truncate_line};
 
-/// The commands of Palisade end by themselves. A first backup may take days.
-const COMMAND: Duration = Duration::from_secs(31 * 24 * 3600);
-/// How long a workload may take to answer its check, and the hosts to shut down.
+/// Effectively no limit: Palisade's own commands end by themselves, and a first backup may take days.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(31 * 24 * 3600);
+/// How long a workload may take to pass its health check, or the hosts to shut down.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The longest reason that a command takes.
-const REASON_MAX: usize = 500;
+/// The longest `--reason` that a command accepts.
+const MAX_REASON_BYTES: usize = 500;
 
-/// The steps of one run.
+/// Executes the steps of one run.
 #[derive(Clone, Copy)]
 pub(super) struct StepExecutor<'a> {
     pub(super) cluster: &'a Cluster,
@@ -32,7 +35,7 @@ pub(super) struct StepExecutor<'a> {
 }
 
 impl StepExecutor<'_> {
-    /// The step that takes this one back.
+    /// Returns the step that undoes `step`, if there is one.
     pub(super) fn inverse(step: &PlanStep) -> Option<PlanStep> {
         match step {
             PlanStep::Stop(name) => Some(PlanStep::Start(name.clone())),
@@ -45,9 +48,10 @@ impl StepExecutor<'_> {
                 Some(PlanStep::UpgradePostgres(name.clone(), step.inverse()?))
             }
             PlanStep::RunProgram(program) => {
-                let mut back = program.clone();
-                (back.run, back.done_check) = (back.undo.take()?, None);
-                Some(PlanStep::RunProgram(back))
+                let mut inverse = program.clone();
+                inverse.run = inverse.undo.take()?;
+                inverse.done_check = None;
+                Some(PlanStep::RunProgram(inverse))
             }
             PlanStep::Move(..)
             | PlanStep::Backup(_)
@@ -65,7 +69,8 @@ impl StepExecutor<'_> {
         }
     }
 
-    /// Whether it does no harm to run it twice, although nothing tells whether it is done. A message is sent only once anyway.
+    /// Whether it is harmless to run the step twice, even if there is no way to check that it is done. A
+    /// repeated notification is sent only once anyway.
     pub(super) fn may_be_repeated(step: &PlanStep) -> bool {
         matches!(
             step,
@@ -78,7 +83,7 @@ impl StepExecutor<'_> {
         )
     }
 
-    /// Notes in the run what a later step, or the host that goes on, has to know.
+    /// Records in the run what a later step, or a host that takes over, needs to know.
     pub(super) fn record_before_step(step: &PlanStep, plan: &mut PlanRun, status: &Status) {
         let running = status
             .workloads
@@ -94,38 +99,46 @@ impl StepExecutor<'_> {
         }
     }
 
-    /// The host that has to run it. `None`: any.
+    /// Returns the host on which the step has to run, or `None` if any host will do.
     pub(super) fn required_host(&self, step: &PlanStep, status: &Status) -> Option<String> {
-        let of_workload = |name: &str| {
+        let workload_host = |name: &str| {
             let state = status.workload_named(name)?;
-            let last_primary = state.replication.as_ref().and_then(|copies| copies.last_primary.as_deref());
-            let last = self
+            let last_primary =
+                state.replication.as_ref().and_then(|replication| replication.last_primary.as_deref());
+            let last_host = self
                 .plan_run
                 .last_host_by_workload
                 .get(name)
                 .map(String::as_str)
                 .filter(|host| status.view.iter().any(|member| member == host));
-            // If that host is gone, the workload starts on the first member of its `hosts`.
-            let first = || state.takeover_candidates.as_ref()?.first().map(String::as_str);
-            state.running_host().or(last_primary).or(last).or_else(first).map(str::to_owned)
+            // If the last host is gone, the workload starts on the first member in its `hosts`.
+            let first_candidate = || state.takeover_candidates.as_ref()?.first().map(String::as_str);
+            state.running_host().or(last_primary).or(last_host).or_else(first_candidate).map(str::to_owned)
         };
-        if let PlanStep::RunProgram(ProgramStep { host: on, on_host_of_workload: beside, .. }) = step {
-            return on.clone().or_else(|| of_workload(beside.as_ref()?));
+
+        if let PlanStep::RunProgram(ProgramStep { host, on_host_of_workload, .. }) = step {
+            return host.clone().or_else(|| workload_host(on_host_of_workload.as_ref()?));
         }
         if let PlanStep::ReplaceHost(name) = step {
-            return status.view.iter().find(|other| *other != name).filter(|_| *name == status.host).cloned();
+            // A host cannot replace itself.
+            return if *name == status.host {
+                status.view.iter().find(|other| *other != name).cloned()
+            } else {
+                None
+            };
         }
         if let PlanStep::UpdateHost(name, step) = step {
-            return update::runs_on_updated_host(name, *step, self.plan_run, status).then(|| name.clone());
+            let must_run_there = update::runs_on_updated_host(name, *step, self.plan_run, status);
+            return if must_run_there { Some(name.clone()) } else { None };
         }
         if let PlanStep::UpgradePostgres(name, _) = step {
-            return of_workload(name);
+            return workload_host(name);
         }
-        of_workload(self.saved_workload(step)?)
+        workload_host(self.backup_workload(step)?)
     }
 
-    /// The workload of the backup that the step is about.
-    fn saved_workload(&self, step: &PlanStep) -> Option<&str> {
+    /// For a step that makes, tests or restores a backup, returns the name of the backup's workload.
+    fn backup_workload(&self, step: &PlanStep) -> Option<&str> {
         let (PlanStep::Backup(name)
         | PlanStep::RestoreTest(name)
         | PlanStep::Restore(name)
@@ -137,13 +150,15 @@ impl StepExecutor<'_> {
         Some(&self.cluster.workload(backup.workload?)?.name)
     }
 
-    /// `None`: nothing tells.
+    /// Checks whether the step's effect is present. Returns `None` if there is no way to check.
     pub(super) fn is_done(&self, step: &PlanStep) -> Result<Option<bool>, JobError> {
         if let PlanStep::RunProgram(program) = step {
-            let ask = |done| Ok(self.run_program(done, Duration::from_millis(program.timeout.0))?.is_ok());
-            return program.done_check.as_deref().map(ask).transpose();
+            let Some(done_check) = &program.done_check else { return Ok(None) };
+            let result = self.run_program(done_check, Duration::from_millis(program.timeout.0))?;
+            return Ok(Some(result.is_ok()));
         }
-        // An agent that restarts tells nothing, and an order does no harm then.
+
+        // While the agent restarts, the step counts as not done. Repeating its order is harmless.
         let has_effect = |mut effect: OrderEffect<'_>| {
             effect.read_status(Path::new(AGENT_SOCKET)).is_ok_and(|status| {
                 effect.overall_progress(&status, |host| agent::status_at(host).ok()).is_done()
@@ -151,6 +166,7 @@ impl StepExecutor<'_> {
         };
         Ok(Some(match step {
             PlanStep::Stop(name) => has_effect(OrderEffect::Stopped(name)),
+            // There is nothing to wait for if the workload was not meant to run when the plan began.
             PlanStep::WaitUnlessStopped(name)
                 if !self.plan_run.last_host_by_workload.contains_key(name) && !self.plan_run.is_undoing =>
             {
@@ -162,7 +178,8 @@ impl StepExecutor<'_> {
                 true
             }
             PlanStep::Start(name) | PlanStep::WaitUnlessStopped(name) => has_effect(OrderEffect::Runs(name)),
-            // The command waits for the answer, and rejects a move to the workload's present host.
+            // Only the placement is checked: the command itself waits for the health check, and rejects a
+            // move to the workload's current host.
             PlanStep::Move(workload, host) => agent::status()
                 .is_ok_and(|status| OrderEffect::RunsOn { workload, host }.progress(&status).is_done()),
             PlanStep::Drain(name) | PlanStep::UpdateHost(name, UpdateStep::Drain) => {
@@ -171,7 +188,7 @@ impl StepExecutor<'_> {
             PlanStep::Undrain(name) | PlanStep::UpdateHost(name, UpdateStep::Undrain) => {
                 has_effect(OrderEffect::Undrained(name))
             }
-            // Another host goes on with this step only when the host has left.
+            // Another host takes over at this step only once the rebooting host has left.
             PlanStep::UpdateHost(name, UpdateStep::Reboot) => {
                 *name != self.plan_run.host || !update::needs_reboot()
             }
@@ -180,9 +197,11 @@ impl StepExecutor<'_> {
             }
             PlanStep::PowerOff => {
                 let status = agent::status().unwrap_or_default();
-                let has_ended = |(name, life): (&String, &String)| {
+                let has_ended = |(name, incarnation): (&String, &String)| {
                     notes::is_host_dead_or_departed(name, &status)
-                        || status.host_named(name).is_some_and(|host| host.incarnation.as_ref() != Some(life))
+                        || status
+                            .host_named(name)
+                            .is_some_and(|host| host.incarnation.as_ref() != Some(incarnation))
                 };
                 status.quorate
                     && !self.plan_run.shutdown_incarnations.is_empty()
@@ -203,80 +222,90 @@ impl StepExecutor<'_> {
         }))
     }
 
-    /// Returns the last line of the program.
+    /// Executes the step, and returns the last line of its output if that is worth keeping.
     pub(super) fn execute(&self, step: &PlanStep) -> Result<Option<String>, JobError> {
-        let PlanRun { plan, number, step_index: at, ordered_by: by, reason, restore_point: restores, .. } =
-            self.plan_run;
+        let PlanRun { plan, number, step_index, ordered_by, reason, restore_point, .. } = self.plan_run;
         if let PlanStep::Notify(text) = step {
             notify::post_message(
                 self.cluster,
                 NotifyEvent::Plan,
-                &format!("plan {plan} {number} {at}"),
+                &format!("plan {plan} {number} {step_index}"),
                 &format!("plan {plan}: {text}"),
             )?;
         }
-        let reason =
-            truncate_line(&format!("step {} of plan {plan}, begun by {by}: {reason}", at + 1), REASON_MAX);
+
+        let reason = truncate_line(
+            &format!("step {} of plan {plan}, begun by {ordered_by}: {reason}", step_index + 1),
+            MAX_REASON_BYTES,
+        );
         if let PlanStep::UpdateHost(host, step) = step
-            && let Some(done) = (update::HostUpdate { executor: *self, host, reason: &reason }).execute(*step)
+            && let Some(result) =
+                (update::HostUpdate { executor: *self, host, reason: &reason }).execute(*step)
         {
-            return done;
+            return result;
         }
-        let words = if let PlanStep::RestoreChosen(name) = step {
-            let point = restores.as_ref().ok_or_else(|| "no operator has chosen a time".to_owned())?;
-            let newest = PlanStep::Restore(name.clone()).command(&reason);
-            newest.map(|words| words.into_iter().chain(point.command_option()).collect())
+
+        let argv = if let PlanStep::RestoreChosen(name) = step {
+            let point = restore_point.as_ref().ok_or_else(|| "no operator has chosen a time".to_owned())?;
+            let restore_command = PlanStep::Restore(name.clone()).command(&reason);
+            restore_command.map(|argv| argv.into_iter().chain(point.command_option()).collect())
         } else {
             step.command(&reason)
         };
-        // The job `power-off` of each host shuts it down, and the cluster starts the workloads afterwards.
-        let Some(mut words) =
-            words.filter(|_| *step != PlanStep::PowerOff && !rules::starts_with_power_off(self.plan_run))
-        else {
-            return self.wait_until_done(step).map(|()| None);
+        // A power-down needs no commands: each host's job `power-off` shuts it down, and the cluster starts
+        // the workloads afterwards.
+        let is_power_down = *step == PlanStep::PowerOff || rules::starts_with_power_off(self.plan_run);
+        let mut argv = match argv {
+            Some(argv) if !is_power_down => argv,
+            Some(_) | None => return self.wait_until_done(step).map(|()| None),
         };
+
         if let PlanStep::RunProgram(program) = step {
-            let said = self.run_program(&words, Duration::from_millis(program.timeout.0))??;
+            let last_line = self.run_program(&argv, Duration::from_millis(program.timeout.0))??;
             return match self.is_done(step)? {
                 Some(false) => Err("its program has succeeded, but its `done` says that it is not done"
                     .to_owned()
                     .into()),
-                Some(true) | None => Ok(said),
+                Some(true) | None => Ok(last_line),
             };
         }
-        // A later step starts a workload that an earlier one has stopped.
+
+        // If an earlier step has stopped the workload, starting it is left to a later step.
         if matches!(step, PlanStep::Restore(_) | PlanStep::RestoreChosen(_))
-            && self.saved_workload(step).is_some_and(is_stopped)
+            && self.backup_workload(step).is_some_and(is_stopped)
         {
-            words.push("--no-start".to_owned());
+            argv.push("--no-start".to_owned());
         }
-        let own = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");
-        words.splice(..1, [own.to_string_lossy().into_owned()]);
-        let said = self.run_program(&words, COMMAND)??;
+        let cli_path = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");
+        argv.splice(..1, [cli_path.to_string_lossy().into_owned()]);
+        let last_line = self.run_program(&argv, COMMAND_TIMEOUT)??;
         self.wait_until_done(step)?;
-        // The journal has the words of an order, and the note of a plan with hundreds of them must stay small.
-        Ok(said
-            .filter(|_| self.saved_workload(step).is_some() || matches!(step, PlanStep::UpgradePostgres(..))))
+
+        // The output of other commands is already in the journal, and the note of a plan with hundreds of
+        // steps must stay small.
+        let keeps_output =
+            self.backup_workload(step).is_some() || matches!(step, PlanStep::UpgradePostgres(..));
+        Ok(if keeps_output { last_line } else { None })
     }
 
     pub(super) fn wait_until_done(&self, step: &PlanStep) -> Result<(), JobError> {
-        let stops = self.plan_run.ups_stop_timeout_ms.map_or(MAINS_STOP_TIMEOUT, Duration::from_millis);
-        let (begun, limit) = (
-            Instant::now(),
-            if *step == PlanStep::PowerOff { stops + SETTLE_TIMEOUT } else { SETTLE_TIMEOUT },
-        );
+        let stop_timeout =
+            self.plan_run.ups_stop_timeout_ms.map_or(MAINS_STOP_TIMEOUT, Duration::from_millis);
+        let limit = if *step == PlanStep::PowerOff { stop_timeout + SETTLE_TIMEOUT } else { SETTLE_TIMEOUT };
+        let started_at = Instant::now();
         while self.is_done(step)? == Some(false) {
-            if begun.elapsed() > limit {
+            if started_at.elapsed() > limit {
                 return Err(format!(
                     "it has had no effect within {} min. See `palisade status`",
                     limit.as_secs() / 60
                 )
                 .into());
             }
-            // A host may stay on, and the power may fail again.
-            let newest = rules::starts_with_power_off(self.plan_run)
-                .then(|| notes::read::<PlanRun>(&note_name(&self.plan_run.plan)));
-            if matches!(newest, Some(Ok(Some(newest))) if newest != *self.plan_run) {
+            // Other hosts change a power-down when one of them stays on, or when the power fails again.
+            if rules::starts_with_power_off(self.plan_run)
+                && let Ok(Some(stored_run)) = notes::read::<PlanRun>(&note_name(&self.plan_run.plan))
+                && stored_run != *self.plan_run
+            {
                 return Err(JobError::NoLongerAssigned("another host has changed the run".to_owned()));
             }
             self.job_run.pause(Duration::from_millis(500))?;
@@ -284,21 +313,23 @@ impl StepExecutor<'_> {
         Ok(())
     }
 
-    /// The last line of a program that has succeeded, or why it has not. An error means that it could not be run to its end.
+    /// Runs a program. The outer error means that it could not run to its end. The inner result is the last
+    /// line of its output, or its error message if it exited with a failure.
     pub(super) fn run_program(
         &self,
-        words: &[String],
+        argv: &[String],
         limit: Duration,
     ) -> Result<Result<Option<String>, String>, JobError> {
-        let (ended, mut lines) = self.job_run.run_within(
+        let (exit, mut lines) = self.job_run.run_within(
             limit,
-            program::command_from_argv(words).env("PALISADE_PLAN", &self.plan_run.plan),
+            program::command_from_argv(argv).env("PALISADE_PLAN", &self.plan_run.plan),
             b"",
         )?;
-        if ended.status.code().is_none() {
-            ended.check_success()?;
+        // A program that was killed by a signal has given no answer.
+        if exit.status.code().is_none() {
+            exit.check_success()?;
         }
-        Ok(ended.check_success().map(|()| lines.pop()))
+        Ok(exit.check_success().map(|()| lines.pop()))
     }
 }
 

@@ -1,4 +1,8 @@
-//! The steps that update a host, as far as no command of an operator does them.
+//! The steps of a host's update that no operator command covers: the checks before and after, the
+//! installation and the reboot.
+//!
+//! Most of these steps poll until no [`UpdateObstacle`] is left, so that a rolling update takes a host out
+//! only while the rest of the cluster is healthy.
 
 mod installer;
 mod obstacles;
@@ -18,34 +22,36 @@ use palisade_os::systemd::systemctl;
 use super::step::StepExecutor;
 use crate::job::JobError;
 use crate::{agent, with_path};
-use obstacles::UpdateObstacle;
+use obstacles::{UpdateObstacle, UpdatePhase};
 
 /// The script that runs apt or dnf.
-const SCRIPT: &str = "/usr/lib/palisade/update";
+const UPDATE_SCRIPT: &str = "/usr/lib/palisade/update";
 /// This file exists from an update that needs a reboot until that reboot.
-const WANTS_REBOOT: &str = "/run/palisade/jobs/wants-reboot";
-/// After a move or a boot, the hosts need some seconds to agree, and to test their devices and workloads.
+const REBOOT_REQUIRED_FILE: &str = "/run/palisade/jobs/wants-reboot";
+/// After a move or a boot, the hosts need some time to agree, and to test their devices and workloads.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// A host that still runs this program so long after the order has not begun to reboot.
-const LEAVES: Duration = Duration::from_secs(600);
+/// If this process is still running so long after the order, the reboot has not started.
+const REBOOT_START_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The programs that this host needs for its own update.
+/// Returns the programs that a host needs for its own update.
 pub(super) fn required_programs(cluster: &Cluster) -> Vec<&str> {
-    let own = [&cluster.update.update_command, &cluster.update.check_command]
+    let configured = [&cluster.update.update_command, &cluster.update.check_command]
         .into_iter()
         .flatten()
-        .filter_map(|words| words.first());
-    own.map(String::as_str).chain(["systemd-run", SCRIPT]).collect()
+        .filter_map(|argv| argv.first());
+    configured.map(String::as_str).chain(["systemd-run", UPDATE_SCRIPT]).collect()
 }
 
 pub(super) fn needs_reboot() -> bool {
-    Path::new(WANTS_REBOOT).exists()
+    Path::new(REBOOT_REQUIRED_FILE).exists()
 }
 
-/// Whether the step has to run on the host that it is about.
+/// Whether the step has to run on the host that is being updated. A reboot that has begun is finished by
+/// another host once the updated one has left.
 pub(super) fn runs_on_updated_host(host: &str, step: UpdateStep, plan: &PlanRun, status: &Status) -> bool {
-    let has_begun = plan.steps.get(plan.step_index).is_some_and(|noted| noted.state == StepState::Begun);
+    let has_begun =
+        plan.steps.get(plan.step_index).is_some_and(|step_run| step_run.state == StepState::Begun);
     match step {
         UpdateStep::Install | UpdateStep::Verify => true,
         UpdateStep::Reboot => !has_begun || status.view.iter().any(|member| member == host),
@@ -66,90 +72,93 @@ pub(super) struct HostUpdate<'a> {
 }
 
 impl HostUpdate<'_> {
-    /// The result of a step, with words for the run. `None`: a command does the step.
+    /// Executes a step, and returns an optional line for its result. Returns `None` for steps that a CLI
+    /// command implements.
     pub(super) fn execute(&self, step: UpdateStep) -> Option<Result<Option<String>, JobError>> {
-        let done = match step {
-            UpdateStep::Check => {
-                self.until(SETTLE_TIMEOUT, || against_leaving(self.executor.cluster, self.host, true))
-            }
-            UpdateStep::Recheck => {
-                self.until(SETTLE_TIMEOUT, || against_leaving(self.executor.cluster, self.host, false))
-            }
+        let result = match step {
+            UpdateStep::Check => self.wait_until_host_may_leave(UpdatePhase::BeforeDrain),
+            UpdateStep::Recheck => self.wait_until_host_may_leave(UpdatePhase::AfterDrain),
             UpdateStep::Install => return Some(self.install()),
             UpdateStep::Reboot => self.reboot(),
             UpdateStep::AwaitRejoin => {
-                self.until(Duration::from_millis(self.executor.cluster.update.boot_timeout.0), || {
-                    Ok(pending(OrderEffect::Member(self.host))?
-                        .map(UpdateObstacle::TransientFault)
-                        .into_iter()
-                        .collect())
-                })
+                let boot_timeout = Duration::from_millis(self.executor.cluster.update.boot_timeout.0);
+                self.wait_until_clear(boot_timeout, || obstacles_to_rejoining(self.host))
             }
             UpdateStep::Verify => self.verify(),
             UpdateStep::Drain | UpdateStep::Undrain | UpdateStep::MoveWorkloadsHome => return None,
         };
-        Some(done.map(|()| None))
+        Some(result.map(|()| None))
     }
 
     fn timeout(&self) -> Duration {
         Duration::from_millis(self.executor.cluster.update.timeout.0)
     }
 
-    /// Waits until `read` finds no obstacle. A fault may last for `patience`.
-    fn until(
+    fn wait_until_host_may_leave(&self, phase: UpdatePhase) -> Result<(), JobError> {
+        self.wait_until_clear(SETTLE_TIMEOUT, || {
+            obstacles_to_leaving(self.executor.cluster, self.host, phase)
+        })
+    }
+
+    /// Polls until there is no obstacle. Fails at once if an operator is needed, and otherwise after
+    /// `fault_timeout`. That time does not count while work is going on, up to the update's own timeout.
+    fn wait_until_clear(
         &self,
-        patience: Duration,
-        read: impl Fn() -> Result<Vec<UpdateObstacle>, String>,
+        fault_timeout: Duration,
+        find_obstacles: impl Fn() -> Result<Vec<UpdateObstacle>, String>,
     ) -> Result<(), JobError> {
-        let (begun, mut worked) = (Instant::now(), Instant::now());
+        let started_at = Instant::now();
+        let mut fault_timer = Instant::now();
         loop {
-            let found = read().unwrap_or_else(|why| vec![UpdateObstacle::TransientFault(why)]);
-            if found.is_empty() {
+            let obstacles =
+                find_obstacles().unwrap_or_else(|reason| vec![UpdateObstacle::TransientFault(reason)]);
+            if obstacles.is_empty() {
                 return Ok(());
             }
-            let words = found.iter().map(UpdateObstacle::description).collect::<Vec<_>>().join(". ");
-            if found.iter().any(|one| matches!(one, UpdateObstacle::OngoingWork(_)))
-                && begun.elapsed() < self.timeout()
-            {
-                worked = Instant::now();
+
+            let description =
+                obstacles.iter().map(UpdateObstacle::description).collect::<Vec<_>>().join(". ");
+            let has_ongoing_work =
+                obstacles.iter().any(|obstacle| matches!(obstacle, UpdateObstacle::OngoingWork(_)));
+            let needs_operator =
+                obstacles.iter().any(|obstacle| matches!(obstacle, UpdateObstacle::NeedsOperator(_)));
+            if has_ongoing_work && started_at.elapsed() < self.timeout() {
+                fault_timer = Instant::now();
             }
-            if worked.elapsed() > patience
-                || found.iter().any(|one| matches!(one, UpdateObstacle::NeedsOperator(_)))
-            {
-                return Err(words.into());
+            if fault_timer.elapsed() > fault_timeout || needs_operator {
+                return Err(description.into());
             }
-            self.executor.job_run.report_step(&words);
+            self.executor.job_run.report_step(&description);
             self.executor.job_run.pause(POLL_INTERVAL)?;
         }
     }
 
     fn install(&self) -> Result<Option<String>, JobError> {
         let StepExecutor { cluster, plan_run: plan, job_run: run } = self.executor;
-        let system = [SCRIPT, "install"].map(str::to_owned);
-        let words = cluster.update.update_command.as_deref().unwrap_or(&system);
-        let said = installer::run(
-            run,
-            &format!("run {} of plan {}", plan.number, plan.plan),
-            words,
-            self.timeout(),
-        )?;
-        let is_needed = self
+        let default_command = [UPDATE_SCRIPT, "install"].map(str::to_owned);
+        let argv = cluster.update.update_command.as_deref().unwrap_or(&default_command);
+        let last_line =
+            installer::run(run, &format!("run {} of plan {}", plan.number, plan.plan), argv, self.timeout())?;
+
+        // The script prints something only if a reboot is needed.
+        let is_reboot_needed = self
             .executor
-            .run_program(&[SCRIPT, "needs-reboot"].map(str::to_owned), SETTLE_TIMEOUT)??
+            .run_program(&[UPDATE_SCRIPT, "needs-reboot"].map(str::to_owned), SETTLE_TIMEOUT)??
             .is_some();
-        match (cluster.update.reboot_policy, is_needed) {
+        match (cluster.update.reboot_policy, is_reboot_needed) {
             (RebootPolicy::Never, true) => {
                 return Ok(Some("it needs a reboot, which `reboot = \"never\"` leaves to you".to_owned()));
             }
             (RebootPolicy::Always, _) | (RebootPolicy::IfNeeded, true) => {
-                std::fs::write(WANTS_REBOOT, "").map_err(with_path(Path::new(WANTS_REBOOT)))?
+                std::fs::write(REBOOT_REQUIRED_FILE, "")
+                    .map_err(with_path(Path::new(REBOOT_REQUIRED_FILE)))?
             }
             (RebootPolicy::Never | RebootPolicy::IfNeeded, false) => {}
         }
-        Ok(said)
+        Ok(last_line)
     }
 
-    /// The shutdown ends this process, and another host goes on with the plan.
+    /// Never returns on success: the shutdown ends this process, and another host continues the plan.
     fn reboot(&self) -> Result<(), JobError> {
         let run = self.executor.job_run;
         if run.run_checked(&mut systemctl(&["is-enabled", "--quiet", "palisade"])).is_err() {
@@ -159,23 +168,28 @@ impl HostUpdate<'_> {
             )
             .into());
         }
-        // The updates may have taken an hour.
-        self.until(SETTLE_TIMEOUT, || against_leaving(self.executor.cluster, self.host, false))?;
+        // Check again, because the installation may have taken an hour.
+        self.wait_until_host_may_leave(UpdatePhase::AfterDrain)?;
         run.run_checked(&mut systemctl(&["reboot", "--no-block"]))?;
-        self.until(LEAVES, || {
+        self.wait_until_clear(REBOOT_START_TIMEOUT, || {
             Ok(vec![UpdateObstacle::TransientFault(format!("{} has not begun to reboot", self.host))])
         })
     }
 
     fn verify(&self) -> Result<(), JobError> {
         let StepExecutor { cluster, job_run: run, .. } = self.executor;
-        let is_ready =
-            || self.until(SETTLE_TIMEOUT, || Ok(obstacles::host_obstacles(cluster, &agent::status()?)));
-        is_ready()?;
-        // Without a reboot, a standby still runs the previous version of PostgreSQL.
-        let (me, status) = (cluster.host_named(self.host).map(|host| host.id), agent::status()?);
+        let wait_until_ready = || {
+            self.wait_until_clear(SETTLE_TIMEOUT, || {
+                Ok(obstacles::host_obstacles(cluster, &agent::status()?))
+            })
+        };
+        wait_until_ready()?;
+
+        // Without a reboot, a standby still runs the previous version of PostgreSQL, so restart it.
+        let host_id = cluster.host_named(self.host).map(|host| host.id);
+        let status = agent::status()?;
         let databases = cluster.workloads.iter().filter(|workload| {
-            me.is_some_and(|me| workload.hosts.contains(&me))
+            host_id.is_some_and(|host_id| workload.hosts.contains(&host_id))
                 && workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_)))
                 && status.workload_named(&workload.name).is_some_and(|state| state.should_run())
         });
@@ -192,54 +206,63 @@ impl HostUpdate<'_> {
             ]);
             run.run_within(self.timeout(), &mut restart, b"")?.0.check_success()?;
         }
+
         if let Some(check) = &cluster.update.check_command {
             self.executor.run_program(check, self.timeout())??;
         }
-        is_ready()
+        wait_until_ready()
     }
 }
 
-/// What keeps the update of a host from going on. `is_first`: the plan has not drained the host yet.
-fn against_leaving(cluster: &Cluster, host: &str, is_first: bool) -> Result<Vec<UpdateObstacle>, String> {
+/// Returns the obstacles to taking `host` out of the cluster.
+fn obstacles_to_leaving(
+    cluster: &Cluster,
+    host: &str,
+    phase: UpdatePhase,
+) -> Result<Vec<UpdateObstacle>, String> {
     let status = agent::status()?;
     let members = status.view.iter().map(|host| agent::status_at(host)).collect::<Result<Vec<_>, _>>()?;
-    let mut found = obstacles::cluster_obstacles(host, &members, is_first);
+    let mut obstacles = obstacles::cluster_obstacles(host, &members, phase);
+
     let mut forecast =
         request_forecast(Path::new(AGENT_SOCKET), HostsToLose::Host(host), DepartureKind::Leave);
-    // Only a reboot stops an unprotected guest.
+    // Unprotected guests are stopped only by a reboot.
     if let (Ok(forecast), RebootPolicy::Never) = (&mut forecast, cluster.update.reboot_policy) {
         forecast.unprotected_guests.clear();
     }
-    found.extend(
+    obstacles.extend(
         RebootVerdict::from_forecast(host, forecast)
             .objections
             .into_iter()
             .map(UpdateObstacle::TransientFault),
     );
-    // A move or a reboot would end a backup.
-    let saving = agent::send(&routes::running_backups().for_host(host))?.jobs;
-    found.extend(
-        saving.into_iter().map(|job| UpdateObstacle::OngoingWork(format!("{job} is running on {host}"))),
+
+    // A move or a reboot would interrupt a running backup.
+    let backup_jobs = agent::send(&routes::running_backups().for_host(host))?.jobs;
+    obstacles.extend(
+        backup_jobs.into_iter().map(|job| UpdateObstacle::OngoingWork(format!("{job} is running on {host}"))),
     );
-    Ok(found)
+    Ok(obstacles)
 }
 
-/// What the first step of a host's update would stop at now, a sentence each. Work that the step only waits for is left out.
+/// Describes what would currently make the first step of a host's update fail. Work that the step would
+/// merely wait for is left out.
 #[must_use]
 pub fn describe_obstacles(cluster: &Cluster, host: &str) -> Vec<String> {
-    let found =
-        against_leaving(cluster, host, true).unwrap_or_else(|why| vec![UpdateObstacle::TransientFault(why)]);
-    found
+    let obstacles = obstacles_to_leaving(cluster, host, UpdatePhase::BeforeDrain)
+        .unwrap_or_else(|reason| vec![UpdateObstacle::TransientFault(reason)]);
+    obstacles
         .iter()
-        .filter(|one| !matches!(one, UpdateObstacle::OngoingWork(_)))
-        .map(|one| one.description().to_owned())
+        .filter(|obstacle| !matches!(obstacle, UpdateObstacle::OngoingWork(_)))
+        .map(|obstacle| obstacle.description().to_owned())
         .collect()
 }
 
-/// Why an effect is not there.
-fn pending(mut effect: OrderEffect<'_>) -> Result<Option<String>, String> {
-    Ok(match effect.progress(&agent::status()?) {
-        EffectProgress::Done(_) => None,
-        EffectProgress::Failed(why) | EffectProgress::Pending(why) | EffectProgress::Stuck(why) => Some(why),
+fn obstacles_to_rejoining(host: &str) -> Result<Vec<UpdateObstacle>, String> {
+    Ok(match OrderEffect::Member(host).progress(&agent::status()?) {
+        EffectProgress::Done(_) => Vec::new(),
+        EffectProgress::Failed(reason) | EffectProgress::Pending(reason) | EffectProgress::Stuck(reason) => {
+            vec![UpdateObstacle::TransientFault(reason)]
+        }
     })
 }

@@ -1,4 +1,6 @@
-//! Whether the UPS of this host runs out, as Network UPS Tools reports it. `upsmon.conf` names the UPS, so Palisade needs no setting.
+//! Reads the state of this host's power supply from Network UPS Tools (NUT).
+//!
+//! `upsmon.conf` already names the UPSs, so Palisade needs no setting of its own.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -8,64 +10,79 @@ use palisade_config::probe::UpsStatus;
 use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
 use palisade_os::program::{TimeLimit, output};
 
-/// Debian's place, and Red Hat's.
-const UPSMON_CONF: [&str; 2] = ["/etc/nut/upsmon.conf", "/etc/ups/upsmon.conf"];
-/// `upsmon -K` takes only a file with this text for its flag.
+/// The paths on Debian and on Red Hat.
+const UPSMON_CONF_PATHS: [&str; 2] = ["/etc/nut/upsmon.conf", "/etc/ups/upsmon.conf"];
+/// `upsmon -K` accepts a file as its flag only if it contains this text.
 const FLAG_TEXT: &[u8] = b"upsmon-shutdown-file";
-/// The server of the UPS may be off already.
-const ANSWER: TimeLimit = TimeLimit::After(Duration::from_secs(2));
+/// Short, because the UPS's server may already be off.
+const QUERY_TIME_LIMIT: TimeLimit = TimeLimit::After(Duration::from_secs(2));
 
-/// The power of this host.
+/// The combined state of the UPSs that feed this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct UpsState {
-    /// `upsmon` shuts this host down. It does so also with mains, once a UPS is marked `FSD`.
+    /// `upsmon` will shut this host down. Once a UPS is marked `FSD` (forced shutdown), that happens even
+    /// with mains.
     pub(super) is_critical: bool,
     pub(super) has_mains: bool,
-    /// This host tells a UPS to switch its outlets off. A secondary does not know whether that will happen.
+    /// This host is the one that tells a UPS to switch its outlets off. A secondary does not know whether
+    /// that will happen.
     pub(super) is_primary: bool,
-    /// The `POWERDOWNFLAG`.
-    flag: Option<PathBuf>,
-    /// `upsmon` gives its order within this time after the UPS is critical.
+    /// The path of the `POWERDOWNFLAG` file.
+    powerdown_flag: Option<PathBuf>,
+    /// The longest time from a UPS becoming critical until `upsmon` orders the shutdown.
     pub(super) shutdown_order_delay: Duration,
 }
 
 impl UpsState {
-    /// Removes the flag, by which the hook of a reboot, too, would have the UPS cut its outlets. False: it is still there.
+    /// Removes the flag file, which would make the shutdown hook cut the UPS's outlets even on a reboot.
+    /// Returns `false` if the flag is still there.
     pub(super) fn remove_powerdown_flag(&self) -> bool {
-        let is_of_upsmon = KnownContent(|content: &[u8]| content.starts_with(FLAG_TEXT));
-        self.flag.as_ref().is_none_or(|flag| !is_of_upsmon.owns(flag) || is_of_upsmon.remove(flag).is_ok())
+        let upsmon_flag = KnownContent(|content: &[u8]| content.starts_with(FLAG_TEXT));
+        self.powerdown_flag.as_ref().is_none_or(|powerdown_flag| {
+            !upsmon_flag.owns(powerdown_flag) || upsmon_flag.remove(powerdown_flag).is_ok()
+        })
     }
 }
 
-/// `None`: this host monitors no UPS, or none answers.
+/// Returns `None` if this host monitors no UPS, or if none answers.
 pub(super) fn read() -> Option<UpsState> {
-    let text = UPSMON_CONF.iter().find_map(|path| std::fs::read(path).ok())?;
-    supply(&String::from_utf8_lossy(&text), |ups| {
-        let answer = output(Command::new("upsc").args([ups, "ups.status"]), ANSWER).ok()?;
-        answer.status.success().then_some(answer.stdout)
+    let text = UPSMON_CONF_PATHS.iter().find_map(|path| std::fs::read(path).ok())?;
+    evaluate_supplies(&String::from_utf8_lossy(&text), |ups| {
+        let answer = output(Command::new("upsc").args([ups, "ups.status"]), QUERY_TIME_LIMIT).ok()?;
+        if answer.status.success() { Some(answer.stdout) } else { None }
     })
 }
 
-/// As upsmon(8) counts in "Power values": each UPS feeds some power supplies, of which the host needs `MINSUPPLIES`.
-fn supply(upsmon_conf: &str, status_of: impl Fn(&str) -> Option<String>) -> Option<UpsState> {
-    let (mut needed, mut lasting, mut on_mains, mut is_known) = (1, 0_u32, 0_u32, false);
-    // The defaults of upsmon.conf(5). The primary polls, and so does each secondary.
+/// Counts as upsmon(8) does under "Power values": each UPS feeds some power supplies, and the host needs
+/// `MINSUPPLIES` of them.
+fn evaluate_supplies(upsmon_conf: &str, status_of: impl Fn(&str) -> Option<String>) -> Option<UpsState> {
+    let mut needed_supplies = 1;
+    let mut healthy_supplies = 0_u32;
+    let mut supplies_on_mains = 0_u32;
+    let mut has_any_answered = false;
+    // The defaults from upsmon.conf(5). Two polling intervals count, because the primary and each secondary
+    // poll in turn.
     let mut delays = [("POLLFREQ", 5), ("POLLFREQALERT", 5), ("HOSTSYNC", 15), ("FINALDELAY", 5_u32)];
-    let (mut flag, mut is_primary) = (None, false);
+    let mut powerdown_flag = None;
+    let mut is_primary = false;
+
     for line in upsmon_conf.lines() {
         let words = line.split('#').next().unwrap_or_default().split_whitespace();
         match words.map(|word| word.trim_matches(['"', '\u{feff}'])).collect::<Vec<_>>()[..] {
-            ["MINSUPPLIES", number, ..] => needed = number.parse().unwrap_or(needed),
+            ["MINSUPPLIES", number, ..] => needed_supplies = number.parse().unwrap_or(needed_supplies),
             ["MONITOR", ups, supplies, .., role] if let Ok(supplies @ 1..) = supplies.parse() => {
                 is_primary |= ["primary", "master"].contains(&role.to_lowercase().as_str());
                 let status = status_of(ups);
-                is_known |= status.is_some();
+                has_any_answered |= status.is_some();
                 let status = UpsStatus(status.as_deref().unwrap_or_default());
-                lasting =
-                    lasting.saturating_add(if status.failures().next().is_some() { 0 } else { supplies });
-                on_mains = on_mains.saturating_add(if status.has_mains() { supplies } else { 0 });
+                if status.failures().next().is_none() {
+                    healthy_supplies = healthy_supplies.saturating_add(supplies);
+                }
+                if status.has_mains() {
+                    supplies_on_mains = supplies_on_mains.saturating_add(supplies);
+                }
             }
-            ["POWERDOWNFLAG", path, ..] => flag = Some(path.into()),
+            ["POWERDOWNFLAG", path, ..] => powerdown_flag = Some(path.into()),
             [name, seconds, ..]
                 if let Some((_, delay)) = delays.iter_mut().find(|(known, _)| *known == name) =>
             {
@@ -74,11 +91,15 @@ fn supply(upsmon_conf: &str, status_of: impl Fn(&str) -> Option<String>) -> Opti
             _ => {}
         }
     }
-    is_known.then_some(UpsState {
-        is_critical: lasting < needed,
-        has_mains: on_mains >= needed,
+
+    if !has_any_answered {
+        return None;
+    }
+    Some(UpsState {
+        is_critical: healthy_supplies < needed_supplies,
+        has_mains: supplies_on_mains >= needed_supplies,
         is_primary,
-        flag,
+        powerdown_flag,
         shutdown_order_delay: Duration::from_secs(
             delays.iter().map(|(_, seconds)| u64::from(*seconds)).sum(),
         ),
@@ -91,39 +112,42 @@ mod tests {
 
     #[test]
     fn a_host_counts_its_power_supplies_as_upsmon_does() {
-        let one = "\u{feff}MONITOR \"one@nas\" 1 mon secret secondary # the rack\r\n";
-        let two = "# MONITOR gone 1 mon x primary\nMONITOR one@nas 1 mon x secondary\n  MONITOR two 1 mon x primary\n";
-        let (both, watched) = (format!("{two}MINSUPPLIES 2\n"), "MONITOR one@nas 0 mon x secondary\n");
-        let flagged = format!("{one}POWERDOWNFLAG /etc/killpower\nFINALDELAY 60\n");
-        let within =
-            |file: &str| supply(file, |_| Some("OL".to_owned())).unwrap().shutdown_order_delay.as_secs();
-        assert_eq!((within(one), within(&flagged)), (30, 85));
-        let read = |file: &str| {
-            supply(file, |_| Some("OL".to_owned())).map(|supply| (supply.is_primary, supply.flag))
+        let one_ups = "\u{feff}MONITOR \"one@nas\" 1 mon secret secondary # the rack\r\n";
+        let two_ups = "# MONITOR gone 1 mon x primary\nMONITOR one@nas 1 mon x secondary\n  MONITOR two 1 mon x primary\n";
+        let needs_both = format!("{two_ups}MINSUPPLIES 2\n");
+        let monitor_only = "MONITOR one@nas 0 mon x secondary\n";
+        let flagged = format!("{one_ups}POWERDOWNFLAG /etc/killpower\nFINALDELAY 60\n");
+        let order_delay = |file: &str| {
+            evaluate_supplies(file, |_| Some("OL".to_owned())).unwrap().shutdown_order_delay.as_secs()
+        };
+        assert_eq!((order_delay(one_ups), order_delay(&flagged)), (30, 85));
+        let role_and_flag = |file: &str| {
+            evaluate_supplies(file, |_| Some("OL".to_owned()))
+                .map(|state| (state.is_primary, state.powerdown_flag))
         };
         assert_eq!(
-            (read(&flagged), read(two)),
+            (role_and_flag(&flagged), role_and_flag(two_ups)),
             (Some((false, Some("/etc/killpower".into()))), Some((true, None)))
         );
         for (file, first, second, expected) in [
-            (one, "OB DISCHRG", "", Some((false, false))),
-            (one, "OB LB", "", Some((true, false))),
-            (one, "OB LB CAL", "", Some((false, false))),
-            (one, "OL LB CHRG", "", Some((false, true))),
-            (one, "FSD OL", "", Some((true, true))),
-            (one, "OL OFF", "", Some((true, false))),
-            (one, "", "", None),
-            (watched, "OB LB", "", None),
-            (two, "FSD OB LB", "OL", Some((false, true))),
-            (two, "FSD OB LB", "", Some((false, false))),
-            (&both, "FSD OB LB", "OL", Some((true, false))),
+            (one_ups, "OB DISCHRG", "", Some((false, false))),
+            (one_ups, "OB LB", "", Some((true, false))),
+            (one_ups, "OB LB CAL", "", Some((false, false))),
+            (one_ups, "OL LB CHRG", "", Some((false, true))),
+            (one_ups, "FSD OL", "", Some((true, true))),
+            (one_ups, "OL OFF", "", Some((true, false))),
+            (one_ups, "", "", None),
+            (monitor_only, "OB LB", "", None),
+            (two_ups, "FSD OB LB", "OL", Some((false, true))),
+            (two_ups, "FSD OB LB", "", Some((false, false))),
+            (&needs_both, "FSD OB LB", "OL", Some((true, false))),
         ] {
             let status_of = |ups: &str| {
                 Some(if ups == "one@nas" { first } else { second })
                     .filter(|text| !text.is_empty())
                     .map(str::to_owned)
             };
-            let found = supply(file, status_of).map(|supply| (supply.is_critical, supply.has_mains));
+            let found = evaluate_supplies(file, status_of).map(|state| (state.is_critical, state.has_mains));
             assert_eq!(found, expected, "{file} {first} {second}");
         }
     }

@@ -1,4 +1,7 @@
-//! The programs of a history, and what must hold of their steps. The runner never ends a step by itself, as if it hung.
+//! The simulated processes, and the invariants that their steps must satisfy.
+//!
+//! The simulated runner never cancels a step that it has started, as if it hung. This is the worst case for
+//! the real one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,40 +18,57 @@ use crate::plan::{advance_step, set_step_state, step};
 
 const NOTE: &str = "plan-test";
 
-/// A step of a run, in one direction. The time of its order names the run.
-type Place = (u64, usize, bool);
+/// A step of a run, in one direction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct StepId {
+    /// The time at which the run was ordered. Unlike the run's number, this is unique.
+    run: u64,
+    index: usize,
+    is_undoing: bool,
+}
 
-/// What has really happened.
+impl StepId {
+    fn current(run: &PlanRun) -> Self {
+        Self { run: run.began_ms, index: run.step_index, is_undoing: run.is_undoing }
+    }
+}
+
+/// What has really happened, regardless of what the notes say.
 #[derive(Default)]
 pub(super) struct ExecutedSteps {
-    /// The runs that have a step under way.
+    /// The runs that have a step in progress.
     running: BTreeSet<u64>,
-    begun: BTreeMap<Place, usize>,
-    done: BTreeSet<Place>,
-    /// The orders of operators to repeat a step.
-    repeats: BTreeMap<Place, BTreeSet<usize>>,
-    /// The orders to undo a run. There are two if the first one was lost with all hosts that had it.
+    start_counts: BTreeMap<StepId, usize>,
+    done: BTreeSet<StepId>,
+    /// The IDs of the operators' orders to repeat each step.
+    repeats: BTreeMap<StepId, BTreeSet<usize>>,
+    /// The IDs of the orders to undo each run. There are two if the first was lost with all hosts that had
+    /// it.
     undos: BTreeMap<u64, BTreeSet<usize>>,
     /// The number of the run that each order has begun.
     numbers: BTreeMap<u64, u32>,
-    /// For each halt, by its words: how often its step had really begun when a host first stored it.
-    halts: BTreeMap<(Place, String), usize>,
+    /// For each halt, identified by its summary: how often the step had really started when a host first
+    /// stored the halt.
+    halts: BTreeMap<(StepId, String), usize>,
 }
 
 impl ExecutedSteps {
     pub(super) fn started_count(&self) -> usize {
-        self.begun.values().sum()
+        self.start_counts.values().sum()
     }
 
-    fn begin(&mut self, place: Place, has_reading: bool) -> Result<(), &'static str> {
-        let begun = self.begun.entry(place).or_default();
-        *begun += 1;
-        let ordered = if place.2 { self.undos.get(&place.0).map_or(0, BTreeSet::len) } else { 1 };
-        if !self.running.insert(place.0) {
+    fn begin(&mut self, step_id: StepId, has_done_check: bool) -> Result<(), &'static str> {
+        let start_counts = self.start_counts.entry(step_id).or_default();
+        *start_counts += 1;
+        let ordered_starts =
+            if step_id.is_undoing { self.undos.get(&step_id.run).map_or(0, BTreeSet::len) } else { 1 };
+        if !self.running.insert(step_id.run) {
             Err("two hosts run steps of one run at once")
-        } else if has_reading && self.done.contains(&place) {
+        } else if has_done_check && self.done.contains(&step_id) {
             Err("a step that is done runs again")
-        } else if !has_reading && *begun > ordered + self.repeats.get(&place).map_or(0, BTreeSet::len) {
+        } else if !has_done_check
+            && *start_counts > ordered_starts + self.repeats.get(&step_id).map_or(0, BTreeSet::len)
+        {
             Err("a step without `done` runs twice by itself")
         } else {
             Ok(())
@@ -57,174 +77,188 @@ impl ExecutedSteps {
 
     pub(super) fn record_halt(&mut self, run: &PlanRun) {
         if matches!(run.state, PlanRunState::Halted(_)) {
-            let attempts = self.begun.get(&place(run)).copied().unwrap_or(0);
-            self.halts.entry((place(run), run.summary())).or_insert(attempts);
+            let step_id = StepId::current(run);
+            let attempts = self.start_counts.get(&step_id).copied().unwrap_or(0);
+            self.halts.entry((step_id, run.summary())).or_insert(attempts);
         }
     }
 
-    /// One attempt of a step is one question, although a host that has missed its result words it differently.
-    fn is_same_question(&self, one: &PlanRun, other: &PlanRun) -> bool {
-        let attempt = |run: &PlanRun| Some((place(run), self.halts.get(&(place(run), run.summary()))?));
-        (one.number, one.step_index, &one.state) == (other.number, other.step_index, &other.state)
-            || (attempt(one).is_some() && attempt(one) == attempt(other))
+    /// A halt after one attempt at a step is one question, even if a host that missed the step's result words
+    /// it differently.
+    fn is_same_question(&self, first: &PlanRun, second: &PlanRun) -> bool {
+        let attempt = |run: &PlanRun| {
+            let step_id = StepId::current(run);
+            Some((step_id, self.halts.get(&(step_id, run.summary()))?))
+        };
+        (first.number, first.step_index, &first.state) == (second.number, second.step_index, &second.state)
+            || (attempt(first).is_some() && attempt(first) == attempt(second))
     }
 
-    /// An order takes effect at most once.
+    /// Checks that no order has taken effect twice.
     pub(super) fn check_orders(&mut self, run: &PlanRun) -> Result<(), String> {
         if *self.numbers.entry(run.began_ms).or_insert(run.number) != run.number {
             return Err("one order has begun two runs".to_owned());
         }
         let answered =
             run.steps.iter().filter_map(|step| step.result.strip_prefix("operator-")?.split(' ').next());
-        match answered.clone().count() == answered.collect::<BTreeSet<_>>().len() {
-            true => Ok(()),
-            false => Err("one answer has counted for two steps".to_owned()),
+        if answered.clone().count() != answered.collect::<BTreeSet<_>>().len() {
+            return Err("one answer has counted for two steps".to_owned());
         }
+        Ok(())
     }
 }
 
-/// A step under way. It ends when its runner is killed.
-struct UnderWay<'a>(SimulatedTransport<'a>, u64);
+/// Marks a run as having a step in progress, until the step finishes or its runner is killed.
+struct RunningStep<'a>(SimulatedTransport<'a>, u64);
 
-impl Drop for UnderWay<'_> {
+impl Drop for RunningStep<'_> {
     fn drop(&mut self) {
         self.0.world.steps.borrow_mut().running.remove(&self.1);
     }
 }
 
-fn place(run: &PlanRun) -> Place {
-    (run.began_ms, run.step_index, run.is_undoing)
+pub(super) async fn catch_up_notes(transport: SimulatedTransport<'_>) {
+    protocol::fetch_newer_notes(&transport, &transport.world.status(transport.host)).await;
 }
 
-pub(super) async fn catch_up_notes(link: SimulatedTransport<'_>) {
-    protocol::fetch_newer_notes(&link, &link.world.status(link.host)).await;
-}
-
-pub(super) async fn begin_run(link: SimulatedTransport<'_>, plan: &Plan, id: usize) {
+pub(super) async fn begin_run(transport: SimulatedTransport<'_>, plan: &Plan, id: usize) {
     let order = PlanOrder { plan, restore_point: None, operator: "root", reason: "test", time_ms: id as u64 };
     drop(
-        protocol::update(&link, NOTE, RequiredHosts::Quorum, |last, status| order.new_run(last, status))
+        protocol::update(&transport, NOTE, RequiredHosts::Quorum, |last, status| order.new_run(last, status))
             .await,
     );
 }
 
 pub(super) async fn submit_answer(
-    link: SimulatedTransport<'_>,
+    transport: SimulatedTransport<'_>,
     answer: OperatorAnswer<'_>,
-    seen: PlanRun,
+    seen_run: PlanRun,
     id: usize,
 ) {
     let change = |run: Option<PlanRun>, status: &Status| {
         let repeated = run.as_ref().filter(|run| {
             answer == OperatorAnswer::RetryStep || (answer == OperatorAnswer::Undo && run.is_undoing)
         });
-        let repeated = repeated.map(place);
+        let repeated = repeated.map(StepId::current);
         let undone = run
             .as_ref()
             .filter(|run| answer == OperatorAnswer::Undo && !run.is_undoing)
             .map(|run| run.began_ms);
-        let is_seen = run.as_ref().is_some_and(|run| link.world.steps.borrow().is_same_question(run, &seen));
+        let is_seen =
+            run.as_ref().is_some_and(|run| transport.world.steps.borrow().is_same_question(run, &seen_run));
         let change = operator_answer::apply_answer(
             "test",
             run,
             answer,
-            seen.question(),
+            seen_run.question(),
             &format!("operator-{id}"),
             status,
         )?;
-        if seen.awaits_operator() && !is_seen {
-            link.world.fail("an answer has counted for another question than the operator has seen");
+        if seen_run.awaits_operator() && !is_seen {
+            transport.world.fail("an answer has counted for another question than the operator has seen");
         }
-        if let Some(place) = repeated {
-            link.world.steps.borrow_mut().repeats.entry(place).or_default().insert(id);
+        if let Some(step_id) = repeated {
+            transport.world.steps.borrow_mut().repeats.entry(step_id).or_default().insert(id);
         }
         if let Some(run) = undone {
-            link.world.steps.borrow_mut().undos.entry(run).or_default().insert(id);
+            transport.world.steps.borrow_mut().undos.entry(run).or_default().insert(id);
         }
         Ok(change)
     };
-    drop(protocol::update(&link, NOTE, RequiredHosts::Quorum, change).await);
+    drop(protocol::update(&transport, NOTE, RequiredHosts::Quorum, change).await);
 }
 
-/// Asks the rules in the same order as `PlanRunnerJob`.
-pub(super) async fn run_plan_runner(link: SimulatedTransport<'_>, plan: &Plan) {
+/// Applies the rules in the same order as `PlanRunnerJob`.
+pub(super) async fn run_plan_runner(transport: SimulatedTransport<'_>, plan: &Plan) {
     let take_over = |run, status: &Status| rules::take_over(run, &plan.steps, status);
-    let mut next = protocol::update(&link, NOTE, RequiredHosts::AllMembersPersisted, take_over).await.ok();
-    let me = link.world.status(link.host).host;
+    let mut next =
+        protocol::update(&transport, NOTE, RequiredHosts::AllMembersPersisted, take_over).await.ok();
+    let me = transport.world.status(transport.host).host;
     while let Some(run) = next.filter(|run| run.state == PlanRunState::Running && run.host == me) {
-        next = turn(link, &run, &plan.steps[run.step_index]).await;
+        next = run_step(transport, &run, &plan.steps[run.step_index]).await;
     }
 }
 
-async fn turn(link: SimulatedTransport<'_>, run: &PlanRun, step: &PlanStep) -> Option<PlanRun> {
-    let (world, back) = (link.world, step::StepExecutor::inverse(step));
-    let step = match back.as_ref().filter(|_| rules::needs_undo(run.steps[run.step_index].state)) {
+async fn run_step(transport: SimulatedTransport<'_>, run: &PlanRun, step: &PlanStep) -> Option<PlanRun> {
+    let world = transport.world;
+    let inverse = step::StepExecutor::inverse(step);
+    let step = match &inverse {
         _ if !run.is_undoing => step,
-        Some(back) => back,
-        None => return write(link, run, false, advance_step).await,
+        Some(inverse) if rules::needs_undo(run.steps[run.step_index].state) => inverse,
+        Some(_) | None => return persist(transport, run, false, advance_step).await,
     };
     if let PlanStep::AskOperator(question) = step {
-        return write(link, run, false, |run| run.state = PlanRunState::AwaitsAnswer(question.clone())).await;
+        return persist(transport, run, false, |run| {
+            run.state = PlanRunState::AwaitsAnswer(question.clone())
+        })
+        .await;
     }
-    // As for a step with `on` or `beside`.
-    let view = world.status(link.host).view;
+
+    // Sometimes hand the run to another host, as a step with `on` or `beside` does.
+    let view = world.status(transport.host).view;
     if world.one_in(8) {
         let host = &view[world.random_below(view.len())];
-        return write(link, run, false, |run| run.host.clone_from(host)).await;
+        return persist(transport, run, false, |run| run.host.clone_from(host)).await;
     }
-    let end = |state: StepState| {
+
+    let finish_as = |state: StepState| {
         move |run: &mut PlanRun| {
             set_step_state(run, state, "");
             advance_step(run);
         }
     };
     let runs_once = rules::needs_run_once_guard(step);
-    let is_done = (!runs_once).then(|| world.steps.borrow().done.contains(&place(run)));
+    let is_done =
+        if runs_once { None } else { Some(world.steps.borrow().done.contains(&StepId::current(run))) };
     match rules::next_action(run, step, is_done) {
-        StepAction::FinishWithoutWork(state, _) => write(link, run, false, end(state)).await,
-        StepAction::Halt(why) => write(link, run, false, |run| rules::halt(run, why)).await,
+        StepAction::FinishWithoutWork(state, _) => persist(transport, run, false, finish_as(state)).await,
+        StepAction::Halt(reason) => persist(transport, run, false, |run| rules::halt(run, reason)).await,
         StepAction::Begin => {
-            let run = write(link, run, runs_once, rules::begin_step).await?;
-            match carry_out(link, &run, !runs_once).await {
-                true => write(link, &run, false, end(rules::begun_and_ended_states(&run).1)).await,
-                false => write(link, &run, false, |run| rules::halt(run, "it has failed")).await,
+            let run = persist(transport, run, runs_once, rules::begin_step).await?;
+            if execute_step(transport, &run, !runs_once).await {
+                persist(transport, &run, false, finish_as(rules::begun_and_ended_states(&run).1)).await
+            } else {
+                persist(transport, &run, false, |run| rules::halt(run, "it has failed")).await
             }
         }
     }
 }
 
-async fn carry_out(link: SimulatedTransport<'_>, run: &PlanRun, has_reading: bool) -> bool {
-    let world = link.world;
-    link.yield_turn().await;
+/// Simulates a step of random length, and returns whether it succeeded.
+async fn execute_step(transport: SimulatedTransport<'_>, run: &PlanRun, has_done_check: bool) -> bool {
+    let world = transport.world;
+    transport.yield_turn().await;
     world.log(format!("{} BEGINS {} of run {}", run.host, run.describe_step(), run.began_ms));
-    let begun = world.steps.borrow_mut().begin(place(run), has_reading);
-    begun.unwrap_or_else(|what| world.fail(what));
-    let _under_way = UnderWay(link, run.began_ms);
+    let checked = world.steps.borrow_mut().begin(StepId::current(run), has_done_check);
+    checked.unwrap_or_else(|violation| world.fail(violation));
+    let _running_step = RunningStep(transport, run.began_ms);
     let longest = [5, 30, 200][world.random_below(3)];
     for _ in 0..world.random_below(longest) {
-        link.yield_turn().await;
+        transport.yield_turn().await;
     }
     let has_succeeded = !world.one_in(8);
-    world.steps.borrow_mut().done.extend(has_succeeded.then(|| place(run)));
+    if has_succeeded {
+        world.steps.borrow_mut().done.insert(StepId::current(run));
+    }
     has_succeeded
 }
 
-async fn write(
-    link: SimulatedTransport<'_>,
-    known: &PlanRun,
-    waits_for_suspects: bool,
+async fn persist(
+    transport: SimulatedTransport<'_>,
+    last_written: &PlanRun,
+    waits_for_unreachable: bool,
     apply: impl Fn(&mut PlanRun),
 ) -> Option<PlanRun> {
-    let mut progress = RunUpdate::new(known);
+    let mut run_update = RunUpdate::new(last_written);
     loop {
         let change = |newest, status: &Status| {
-            let change = progress.apply(newest, status, &|run, _| apply(run), None)?;
-            Ok(NoteChange { waits_for_unreachable: waits_for_suspects, ..change })
+            let change = run_update.apply(newest, status, &|run, _| apply(run), None)?;
+            Ok(NoteChange { waits_for_unreachable, ..change })
         };
-        match protocol::update(&link, NOTE, RequiredHosts::AllMembersPersisted, change).await {
+        match protocol::update(&transport, NOTE, RequiredHosts::AllMembersPersisted, change).await {
             Ok(run) => return Some(run),
             Err(NoteError::Refused(_)) => return None,
-            Err(NoteError::Unreachable(_)) => link.pause(std::time::Duration::ZERO).await,
+            Err(NoteError::Unreachable(_)) => transport.pause(std::time::Duration::ZERO).await,
         }
     }
 }

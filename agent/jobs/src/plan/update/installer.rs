@@ -1,7 +1,8 @@
-//! Runs the program that installs updates, in a unit of its own.
+//! Runs the program that installs updates in a systemd unit of its own.
 //!
-//! A package manager must never be killed half-way. But the plan's unit ends when the plan is stopped, and may end when Palisade's own package
-//! is among the updates. So the step only watches this unit, and finds it again after an interruption.
+//! A package manager must never be killed halfway. But the plan's unit ends when the plan is stopped, and may
+//! end when Palisade's own package is updated. So the step only watches the separate unit, and finds it again
+//! after an interruption.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -14,43 +15,47 @@ use crate::run::JobRun;
 const UNIT: &str = "palisade-update.service";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// `name` tells the run of the plan from earlier ones. Returns the last line of the program.
+/// Runs `argv` in the unit, and returns the last line of its output. `run_label` distinguishes this run of
+/// the plan from earlier ones, whose unit may still exist.
 pub(super) fn run(
     run: &JobRun<'_>,
-    name: &str,
-    words: &[String],
+    run_label: &str,
+    argv: &[String],
     limit: Duration,
 ) -> Result<Option<String>, JobError> {
-    let (description, begun) = (format!("Palisade update, {name}"), Instant::now());
+    let description = format!("Palisade update, {run_label}");
+    let started_at = Instant::now();
     loop {
-        // systemd does not answer while its own package is updated.
-        let shown =
+        // A failed query is retried, because systemd does not answer while its own package is updated.
+        let properties =
             run.query(&mut systemctl(&["show", "--property=ActiveState,Description,InvocationID,Job", UNIT]));
-        let shown = shown.unwrap_or_default();
-        let value = |name: &str| {
-            shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
+        let properties = properties.unwrap_or_default();
+        let property = |name: &str| {
+            properties.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
         };
-        match value("ActiveState") {
-            "inactive" if value("Job").is_empty() => start(run, &description, words)?,
+        match property("ActiveState") {
+            "inactive" if property("Job").is_empty() => start_unit(run, &description, argv)?,
+            // The program has exited. The unit remains until it is stopped or reset.
             state @ ("active" | "failed") => {
-                let said = last_line(run, value("InvocationID"));
+                let output_line = last_line(run, property("InvocationID"));
+                let has_succeeded = state == "active";
                 run.run_checked(&mut systemctl(&[
-                    if state == "active" { "stop" } else { "reset-failed" },
+                    if has_succeeded { "stop" } else { "reset-failed" },
                     UNIT,
                 ]))?;
-                match (value("Description") == description, state) {
-                    (true, "active") => return Ok(said),
-                    (true, _) => {
-                        let said = said.map(|said| format!(": {said}")).unwrap_or_default();
-                        return Err(format!(
-                            "the update has failed{said}. See `journalctl -u palisade-update` on that host"
-                        )
-                        .into());
+                // The result of an earlier run is discarded, and the next poll starts the unit again.
+                if property("Description") == description {
+                    if has_succeeded {
+                        return Ok(output_line);
                     }
-                    (false, _) => {}
+                    let detail = output_line.map(|line| format!(": {line}")).unwrap_or_default();
+                    return Err(format!(
+                        "the update has failed{detail}. See `journalctl -u palisade-update` on that host"
+                    )
+                    .into());
                 }
             }
-            _ if begun.elapsed() > limit => {
+            _ if started_at.elapsed() > limit => {
                 let minutes = limit.as_secs().div_ceil(60);
                 return Err(format!("the update has not ended within {minutes} min, and goes on. See `journalctl -u palisade-update` on that host").into());
             }
@@ -60,7 +65,7 @@ pub(super) fn run(
     }
 }
 
-fn start(run: &JobRun<'_>, description: &str, words: &[String]) -> Result<(), JobError> {
+fn start_unit(run: &JobRun<'_>, description: &str, argv: &[String]) -> Result<(), JobError> {
     let mut command = Command::new("systemd-run");
     command.args([
         "--quiet",
@@ -71,19 +76,19 @@ fn start(run: &JobRun<'_>, description: &str, words: &[String]) -> Result<(), Jo
         "--unit",
         UNIT,
     ]);
-    // systemd would replace variables.
+    // `$` is escaped, because systemd would expand variables.
     run.run_checked(
         command
             .args(["--description", description, "--"])
-            .args(words.iter().map(|word| word.replace('$', "$$"))),
+            .args(argv.iter().map(|argument| argument.replace('$', "$$"))),
     )
 }
 
 fn last_line(run: &JobRun<'_>, invocation: &str) -> Option<String> {
     drop(run.run_checked(Command::new("journalctl").arg("--sync")));
-    let of_program = format!("_SYSTEMD_INVOCATION_ID={invocation}");
+    let invocation_filter = format!("_SYSTEMD_INVOCATION_ID={invocation}");
     let line = run
-        .query(Command::new("journalctl").args(["--quiet", "--lines=1", "--output=cat", &of_program]))
+        .query(Command::new("journalctl").args(["--quiet", "--lines=1", "--output=cat", &invocation_filter]))
         .ok()?;
     Some(crate::truncate_line(&line, 160)).filter(|line| !line.is_empty())
 }

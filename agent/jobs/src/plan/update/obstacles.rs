@@ -1,73 +1,89 @@
-//! What keeps the update of a host from going on, by the statuses of the hosts. Pure.
+//! Derives from the hosts' statuses what keeps a host's update from continuing. This module does no I/O.
 
 use palisade_client::Status;
 use palisade_client::status::{CheckState, StartRefusal};
 use palisade_client::verdict::unmanaged_message;
 use palisade_config::Cluster;
 
-/// A reason to wait or to stop, in words.
+/// A reason for an update to wait or to stop, with its description.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum UpdateObstacle {
-    /// It ends by itself, and may take long.
+    /// Ends by itself, but may take a long time.
     OngoingWork(String),
-    /// It may end within seconds.
+    /// May end within seconds. The update fails if it persists.
     TransientFault(String),
-    /// Only an operator can end it.
+    /// Only an operator can remove this obstacle.
     NeedsOperator(String),
 }
 
 impl UpdateObstacle {
     pub(super) fn description(&self) -> &str {
-        let (Self::OngoingWork(words) | Self::TransientFault(words) | Self::NeedsOperator(words)) = self;
-        words
+        let (Self::OngoingWork(description)
+        | Self::TransientFault(description)
+        | Self::NeedsOperator(description)) = self;
+        description
     }
 }
 
-/// What the forecast does not tell: a workload that fails on an updated host. `is_first`: the plan has not drained `host` yet.
-pub(super) fn cluster_obstacles(host: &str, members: &[Status], is_first: bool) -> Vec<UpdateObstacle> {
-    let mut found = Vec::new();
-    match members.iter().find(|member| member.host == host).and_then(|its| its.host_named(host)) {
-        None => found.push(UpdateObstacle::TransientFault(format!("{host} is not a member"))),
-        Some(its) if its.drained && is_first => found.push(UpdateObstacle::NeedsOperator(format!(
+/// Whether the plan has drained the host yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum UpdatePhase {
+    BeforeDrain,
+    AfterDrain,
+}
+
+/// Returns the obstacles that the forecast does not cover, such as a workload that is failing on a host that
+/// was updated earlier.
+pub(super) fn cluster_obstacles(host: &str, members: &[Status], phase: UpdatePhase) -> Vec<UpdateObstacle> {
+    let mut obstacles = Vec::new();
+    match members.iter().find(|member| member.host == host).and_then(|member| member.host_named(host)) {
+        None => obstacles.push(UpdateObstacle::TransientFault(format!("{host} is not a member"))),
+        Some(host_status) if host_status.drained && phase == UpdatePhase::BeforeDrain => obstacles.push(UpdateObstacle::NeedsOperator(format!(
             "{host} is drained, and the update would end that drain. If that is right, run `palisade host undrain {host}`"
         ))),
         Some(_) => {}
     }
+
     for Status { host: member, workloads, .. } in members {
         for workload in workloads.iter().filter(|workload| workload.should_run()) {
             let name = &workload.name;
-            if let Some(why) = unmanaged_message(workload) {
-                // The reboot of its host would end it.
-                let is_there = member == host && workload.busy_hosts.contains(member);
-                found.extend(is_there.then_some(UpdateObstacle::NeedsOperator(why)));
-            } else if let Some(why) = &workload.last_failure {
-                found.push(UpdateObstacle::NeedsOperator(format!(
-                    "{name} has failed on {member} within the last 10 min: {why}"
+            if let Some(reason) = unmanaged_message(workload) {
+                // An unmanaged workload is not moved away, so a reboot of its host would stop it.
+                if member == host && workload.busy_hosts.contains(member) {
+                    obstacles.push(UpdateObstacle::NeedsOperator(reason));
+                }
+            } else if let Some(reason) = &workload.last_failure {
+                obstacles.push(UpdateObstacle::NeedsOperator(format!(
+                    "{name} has failed on {member} within the last 10 min: {reason}"
                 )));
             } else if workload.check.as_ref().is_some_and(|check| check.state != CheckState::Answers) {
-                found.push(UpdateObstacle::TransientFault(format!("{name} does not answer on {member}")));
+                obstacles.push(UpdateObstacle::TransientFault(format!("{name} does not answer on {member}")));
             }
         }
     }
-    found
+    obstacles
 }
 
-/// Why the updated host, whose status this is, could not take its workloads back.
+/// Returns the reasons why the updated host, which reported `status`, could not take its workloads back.
 pub(super) fn host_obstacles(cluster: &Cluster, status: &Status) -> Vec<UpdateObstacle> {
     let host = &status.host;
-    let mut found: Vec<UpdateObstacle> = status
+    let mut obstacles: Vec<UpdateObstacle> = status
         .not_armed_reasons
         .iter()
-        .map(|why| UpdateObstacle::TransientFault(format!("{host} is not armed: {why}")))
+        .map(|reason| UpdateObstacle::TransientFault(format!("{host} is not armed: {reason}")))
         .collect();
-    let me = cluster.host_named(host).map(|host| host.id);
-    for workload in
-        cluster.workloads.iter().filter(|workload| me.is_some_and(|me| workload.hosts.contains(&me)))
+
+    let host_id = cluster.host_named(host).map(|host| host.id);
+    for workload in cluster
+        .workloads
+        .iter()
+        .filter(|workload| host_id.is_some_and(|host_id| workload.hosts.contains(&host_id)))
     {
         let name = &workload.name;
         let Some(state) = status.workload_named(name).filter(|state| state.should_run()) else { continue };
-        // These say nothing about the host, or the copies tell more.
-        let harmless = [
+        // These refusals say nothing about the host's health, or are covered by the check of the replica
+        // below.
+        let irrelevant_refusals = [
             StartRefusal::Drained,
             StartRefusal::Moving,
             StartRefusal::Unmanaged,
@@ -75,33 +91,33 @@ pub(super) fn host_obstacles(cluster: &Cluster, status: &Status) -> Vec<UpdateOb
             StartRefusal::ReplicaOutOfSync,
             StartRefusal::NoReadableReplica,
         ];
-        if state.refusals.iter().flatten().any(|refusal| !harmless.contains(refusal)) {
-            let why = state
+        if state.refusals.iter().flatten().any(|refusal| !irrelevant_refusals.contains(refusal)) {
+            let reason = state
                 .missing_prerequisite
                 .clone()
                 .unwrap_or_else(|| format!("see `palisade status` on {host}"));
-            found.push(UpdateObstacle::TransientFault(format!("{host} could not start {name}: {why}")));
+            obstacles
+                .push(UpdateObstacle::TransientFault(format!("{host} could not start {name}: {reason}")));
         }
-        let Some(copy) = state.replication.as_ref().and_then(|copies| copies.replica_on(host)) else {
+
+        let Some(replica) = state.replication.as_ref().and_then(|replication| replication.replica_on(host))
+        else {
             continue;
         };
-        // Writes never wait for such a copy, so it is never complete.
-        let follows = copy.state.is_usable() && (workload.replicates_async || copy.data_age_ms.is_some());
-        if let Some(why) = copy
-            .server
-            .as_ref()
-            .and_then(|server| server.exit_error.as_ref())
-            .or(copy.takeover_obstacle.as_ref())
-        {
-            found.push(UpdateObstacle::TransientFault(format!(
-                "the replica of {name} on {host} cannot take over: {why}"
+        // Writes never wait for an asynchronous replica, so it is never in sync.
+        let is_following_async =
+            replica.state.is_usable() && (workload.replicates_async || replica.data_age_ms.is_some());
+        let exit_error = replica.server.as_ref().and_then(|server| server.exit_error.as_ref());
+        if let Some(reason) = exit_error.or(replica.takeover_obstacle.as_ref()) {
+            obstacles.push(UpdateObstacle::TransientFault(format!(
+                "the replica of {name} on {host} cannot take over: {reason}"
             )));
-        } else if !copy.is_in_sync && !follows {
-            found
+        } else if !replica.is_in_sync && !is_following_async {
+            obstacles
                 .push(UpdateObstacle::OngoingWork(format!("the replica of {name} on {host} is not in sync")));
         }
     }
-    found
+    obstacles
 }
 
 #[cfg(test)]
@@ -113,7 +129,7 @@ mod tests {
     use super::*;
 
     /// The initials of the obstacles' kinds before the drain, after it, and after the update.
-    fn kinds(change: fn(&mut Status)) -> [String; 3] {
+    fn obstacle_initials(change: fn(&mut Status)) -> [String; 3] {
         let cluster = crate::backup::testing::cluster(
             "[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\"]\nsystemd = \"db.service\"",
         );
@@ -129,53 +145,54 @@ mod tests {
         };
         change(&mut status);
         let members = std::slice::from_ref(&status);
-        let kind =
-            |found: Vec<UpdateObstacle>| found.iter().map(|one| format!("{one:?}").remove(0)).collect();
+        let kind = |obstacles: Vec<UpdateObstacle>| {
+            obstacles.iter().map(|obstacle| format!("{obstacle:?}").remove(0)).collect()
+        };
         [
-            cluster_obstacles("a", members, true),
-            cluster_obstacles("a", members, false),
+            cluster_obstacles("a", members, UpdatePhase::BeforeDrain),
+            cluster_obstacles("a", members, UpdatePhase::AfterDrain),
             host_obstacles(&cluster, &status),
         ]
         .map(kind)
     }
 
-    fn copy(status: &mut Status) -> &mut ReplicaStatus {
-        let copy =
+    fn add_replica(status: &mut Status) -> &mut ReplicaStatus {
+        let replica =
             ReplicaStatus { host: "a".to_owned(), state: "standby".into(), ..ReplicaStatus::default() };
         &mut status.workloads[0]
             .replication
-            .insert(ReplicationStatus { replicas: vec![copy], ..ReplicationStatus::default() })
+            .insert(ReplicationStatus { replicas: vec![replica], ..ReplicationStatus::default() })
             .replicas[0]
     }
 
     #[test]
     fn an_update_waits_for_work_and_stops_at_a_fault() {
-        assert_eq!(kinds(|_| {}), ["", "", ""]);
-        assert_eq!(kinds(|status| status.hosts[0].drained = true), ["N", "", ""]);
-        assert_eq!(kinds(|status| status.host = "b".to_owned()), ["T", "T", ""]);
+        assert_eq!(obstacle_initials(|_| {}), ["", "", ""]);
+        assert_eq!(obstacle_initials(|status| status.hosts[0].drained = true), ["N", "", ""]);
+        assert_eq!(obstacle_initials(|status| status.host = "b".to_owned()), ["T", "T", ""]);
         assert_eq!(
-            kinds(|status| status.workloads[0].last_failure = Some("it ended".to_owned())),
+            obstacle_initials(|status| status.workloads[0].last_failure = Some("it ended".to_owned())),
             ["N", "N", ""]
         );
         assert_eq!(
-            kinds(|status| status.workloads[0].check =
+            obstacle_initials(|status| status.workloads[0].check =
                 Some(CheckStatus { state: CheckState::Waiting, last_failure: None })),
             ["T", "T", ""]
         );
         assert_eq!(
-            kinds(|status| status.workloads[0].refusals = Some(vec![StartRefusal::Drained])),
+            obstacle_initials(|status| status.workloads[0].refusals = Some(vec![StartRefusal::Drained])),
             ["", "", ""]
         );
         assert_eq!(
-            kinds(|status| status.workloads[0].refusals =
+            obstacle_initials(|status| status.workloads[0].refusals =
                 Some(vec![StartRefusal::Drained, StartRefusal::MissingPrerequisite])),
             ["", "", "T"]
         );
-        assert_eq!(kinds(|status| copy(status).is_in_sync = false), ["", "", "O"]);
-        assert_eq!(kinds(|status| copy(status).is_in_sync = true), ["", "", ""]);
-        assert_eq!(kinds(|status| copy(status).data_age_ms = Some(900)), ["", "", ""]);
+        assert_eq!(obstacle_initials(|status| add_replica(status).is_in_sync = false), ["", "", "O"]);
+        assert_eq!(obstacle_initials(|status| add_replica(status).is_in_sync = true), ["", "", ""]);
+        assert_eq!(obstacle_initials(|status| add_replica(status).data_age_ms = Some(900)), ["", "", ""]);
         assert_eq!(
-            kinds(|status| copy(status).takeover_obstacle = Some("no library".to_owned())),
+            obstacle_initials(|status| add_replica(status).takeover_obstacle = Some("no library".to_owned())),
             ["", "", "T"]
         );
     }
