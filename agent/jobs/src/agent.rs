@@ -1,4 +1,4 @@
-//! Questions and orders to this host's agent, which passes those for other hosts on.
+//! Sends requests to this host's agent, which forwards those that are addressed to other hosts.
 
 use std::path::Path;
 
@@ -16,17 +16,20 @@ pub(crate) fn status_at(host: &str) -> Result<Status, String> {
     send(&routes::status().for_host(host))
 }
 
-/// What a host lacks for a plan. Without a plan: for the fault of a drill.
+/// Describes what `host` lacks to run `plan`, or to inject a drill's fault if `plan` is `None`. A failed
+/// request is reported as a missing requirement.
 pub(crate) fn missing_requirements_at(host: &str, plan: Option<&str>) -> Vec<String> {
-    let lacks = send(&routes::missing_requirements(plan).for_host(host))
-        .map_or_else(|why| vec![why], |answer| answer.missing);
-    lacks.into_iter().map(|lack| format!("{host}: {lack}")).collect()
+    let missing = match send(&routes::missing_requirements(plan).for_host(host)) {
+        Ok(answer) => answer.missing,
+        Err(error) => vec![error],
+    };
+    missing.into_iter().map(|requirement| format!("{host}: {requirement}")).collect()
 }
 
-/// Gives an order as an operator does. `at`: the host that has to take it.
-pub(crate) fn send_order(verb: OrderKind, body: &OrderBody, at: Option<&str>) -> Result<String, String> {
-    let request = routes::order(verb, body);
-    let request = match at {
+/// Gives an order as an operator would, to the agent of `host` or else to the local agent.
+pub(crate) fn send_order(kind: OrderKind, body: &OrderBody, host: Option<&str>) -> Result<String, String> {
+    let request = routes::order(kind, body);
+    let request = match host {
         Some(host) => request.for_host(host),
         None => request,
     };
@@ -38,14 +41,14 @@ pub(crate) fn send_order(verb: OrderKind, body: &OrderBody, at: Option<&str>) ->
     }
 }
 
-/// The agent's answer to one request, or the sentence that says why there is none.
 pub(crate) fn send<T>(request: &AgentRequest<T>) -> Result<T, String> {
     request.send(Path::new(AGENT_SOCKET)).map_err(|error| describe_error(&error))
 }
 
 pub(crate) fn describe_error(error: &AgentError) -> String {
-    match error.is_unknown_route() {
-        true => "the agent is of an earlier version. Upgrade Palisade on every host".to_owned(),
-        false => error.to_string(),
+    if error.is_unknown_route() {
+        "the agent is of an earlier version. Upgrade Palisade on every host".to_owned()
+    } else {
+        error.to_string()
     }
 }

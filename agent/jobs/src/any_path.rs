@@ -1,4 +1,5 @@
-//! Paths in JSON, for `#[serde(with = "any_path")]`. A path that is not UTF-8 is stored as the list of its bytes.
+//! Paths in JSON, for `#[serde(with = "any_path")]`. A path that is not UTF-8 is stored as the list of its
+//! bytes.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -6,22 +7,22 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-pub(crate) fn serialize<S: Serializer>(path: &Path, out: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize<S: Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
     match path.to_str() {
-        Some(text) => text.serialize(out),
-        None => path.as_os_str().as_bytes().serialize(out),
+        Some(text) => text.serialize(serializer),
+        None => path.as_os_str().as_bytes().serialize(serializer),
     }
 }
 
-pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<PathBuf, D::Error> {
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
-    enum Stored {
+    enum StoredPath {
         Text(String),
         Bytes(Vec<u8>),
     }
-    Ok(match Stored::deserialize(from)? {
-        Stored::Text(text) => text.into(),
-        Stored::Bytes(bytes) => OsString::from_vec(bytes).into(),
+    Ok(match StoredPath::deserialize(deserializer)? {
+        StoredPath::Text(text) => text.into(),
+        StoredPath::Bytes(bytes) => OsString::from_vec(bytes).into(),
     })
 }

@@ -1,4 +1,4 @@
-//! The job `clean-up`: removes what a job or a restore has left that was killed, or whose host lost its power.
+//! The job `clean-up`: removes the leftovers of jobs and restores that were killed or lost power.
 
 use std::time::Duration;
 
@@ -10,29 +10,31 @@ use crate::backup::LOCK_NOTE;
 use crate::job::{Job, JobAssignment, JobError, JobOutput};
 use crate::run::JobRun;
 
-/// It runs whenever there is something to remove. So this is only for how long its warning stands.
-const HOUR: Duration = Duration::from_secs(3600);
+/// The job also starts whenever there is something to remove, so the interval only decides how long its
+/// warning stays visible.
+const INTERVAL: Duration = Duration::from_secs(3600);
+const TIME_LIMIT: Duration = Duration::from_secs(3600);
 
-struct CleanUp {
+struct CleanUpJob {
     /// Only a cluster with backups has a probe that expects regular runs.
     has_probe: bool,
 }
 
 pub(crate) fn jobs(cluster: &Cluster, _: &Status) -> Vec<Box<dyn Job>> {
-    vec![Box::new(CleanUp { has_probe: !cluster.backups.is_empty() })]
+    vec![Box::new(CleanUpJob { has_probe: !cluster.backups.is_empty() })]
 }
 
-impl Job for CleanUp {
+impl Job for CleanUpJob {
     fn name(&self) -> &str {
         CLEAN_UP_JOB
     }
 
     fn interval(&self) -> Duration {
-        HOUR
+        INTERVAL
     }
 
     fn time_limit(&self) -> Duration {
-        HOUR
+        TIME_LIMIT
     }
 
     fn assignment(&self, _: &Status) -> JobAssignment {
@@ -44,24 +46,31 @@ impl Job for CleanUp {
     }
 
     fn run(&self, _: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        let (mut jobs, mut notes, mut failures) = (interrupted_jobs(), Vec::new(), Vec::new());
-        // A frozen guest or a half-done restore must not wait for a repository.
+        let mut jobs = interrupted_jobs();
+        // Repository locks come last: a frozen guest or a half-done restore must not wait for a repository.
         jobs.sort_by_key(|job| job.starts_with(LOCK_NOTE));
+
+        let mut warnings = Vec::new();
+        let mut failures = Vec::new();
         for job in &jobs {
-            // A new run of the job cleans up by itself.
+            // If the job is running again, the new run does the cleaning up.
             match JobRun::begin(job)?.map(|run| run.clean_up()) {
-                Some(Ok(said)) => notes.extend(said),
-                Some(Err(why)) => failures.push(format!("the leftovers of {job} cannot be removed: {why}")),
+                Some(Ok(messages)) => warnings.extend(messages),
+                Some(Err(error)) => {
+                    failures.push(format!("the leftovers of {job} cannot be removed: {error}"))
+                }
                 None => {}
             }
         }
         if !failures.is_empty() {
-            return Err([failures, notes].concat().join(". ").into());
+            return Err([failures, warnings].concat().join(". ").into());
         }
-        let result = match jobs.as_slice() {
+
+        let summary = match jobs.as_slice() {
             [] => "nothing was left".to_owned(),
             jobs => format!("cleaned up after {}", jobs.join(", ")),
         };
-        Ok(JobOutput { warning: (!notes.is_empty()).then(|| notes.join(". ").into()), ..result.into() })
+        let warning = if warnings.is_empty() { None } else { Some(warnings.join(". ").into()) };
+        Ok(JobOutput { warning, ..summary.into() })
     }
 }

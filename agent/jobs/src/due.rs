@@ -1,9 +1,10 @@
-//! Decides when a job is due, and which of the due ones begin now. It reads no clock and no file.
+//! Decides when a job is due, and which of the due jobs may start now. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
+use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use palisade_client::jobs::{DualTimestamp, JobRecord};
 use palisade_config::WeeklyTimes;
@@ -11,117 +12,159 @@ use palisade_os::time::from_unix_ms;
 
 use crate::job::JobLane;
 
-/// A job that failed runs again after this time, if its next run is not sooner.
+/// A failed job runs again after this time, unless its next regular run is sooner.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// So many backups, proofs and checks run on a host at a time. More would only share the same disks, and all end late.
-const AT_A_TIME: usize = 2;
-/// A backup waits at most so long for another one in the same repository, whose lock would keep it from deleting.
-const FOR_REPOSITORY: Duration = Duration::from_secs(3600);
+/// The most backups, restore tests and checks that run on a host at once. More would compete for the same
+/// disks, and all finish late. Short jobs have a separate limit of the same size.
+const MAX_CONCURRENT_JOBS: usize = 2;
+/// How long a backup waits for another one in the same repository, whose lock would keep it from deleting old
+/// backups.
+const MAX_REPOSITORY_WAIT: Duration = Duration::from_secs(3600);
 
 /// When a job runs.
 #[derive(Clone, Copy)]
 pub(crate) enum JobSchedule<'a> {
-    /// It counts the time since its last run: neither a clock that jumps nor daylight saving changes that.
+    /// At a fixed interval, which is not affected by daylight saving or by steps of the clock.
     Every(Duration),
-    /// `idle`: for how long the job has waited for its first run. `None`: that is due at once.
-    AtTimes { times: &'a WeeklyTimes, zone: &'a TimeZone, idle: Option<Duration> },
+    /// At certain times of day.
+    AtTimes {
+        times: &'a WeeklyTimes,
+        zone: &'a TimeZone,
+        /// How long the job has been waiting for its first run. With `None`, the first run is due at once.
+        first_run_wait: Option<Duration>,
+    },
 }
 
-/// For how long a job that does not run at present has been due. A host that was off runs the job once.
-pub(crate) fn overdue_by(record: &JobRecord, when: JobSchedule<'_>, now: &DualTimestamp) -> Option<Duration> {
-    let clock = from_unix_ms(now.unix_ms);
-    let passed = match (&record.last_started_at, when) {
-        (Some(begun), _) => now.since(begun),
-        (None, JobSchedule::AtTimes { times, zone, idle: Some(idle) }) => {
-            return since_time_of_day(times, idle, clock, zone);
+/// Returns how long a job that is not running has been due, or `None` if it is not due. Runs missed while the
+/// host was off are made up by a single run.
+///
+/// `Duration::MAX` means that the job is due at once, because it has never run or the time since its last run
+/// is unknown.
+pub(crate) fn overdue_by(
+    record: &JobRecord,
+    schedule: JobSchedule<'_>,
+    now: &DualTimestamp,
+) -> Option<Duration> {
+    let wall_clock = from_unix_ms(now.unix_ms);
+    let since_last_start = match (&record.last_started_at, schedule) {
+        (Some(started_at), _) => now.since(started_at),
+        (None, JobSchedule::AtTimes { times, zone, first_run_wait: Some(waited) }) => {
+            return since_earliest_scheduled_time(times, waited, wall_clock, zone);
         }
-        (None, JobSchedule::AtTimes { idle: None, .. } | JobSchedule::Every(_)) => None,
+        (None, JobSchedule::AtTimes { first_run_wait: None, .. } | JobSchedule::Every(_)) => None,
     };
-    let Some(passed) = passed else { return Some(Duration::MAX) };
-    let regular = match when {
-        JobSchedule::Every(every) => passed.checked_sub(every),
-        JobSchedule::AtTimes { times, zone, .. } => overdue_by_times(times, passed, clock, zone),
+    let Some(since_last_start) = since_last_start else { return Some(Duration::MAX) };
+
+    let regular_run = match schedule {
+        JobSchedule::Every(interval) => since_last_start.checked_sub(interval),
+        JobSchedule::AtTimes { times, zone, .. } => {
+            overdue_by_times(times, since_last_start, wall_clock, zone)
+        }
     };
-    let again = record.last_outcome(false).filter(|end| end.failure.is_some()).and_then(|end| {
-        // What has failed on another host, or before a reboot, may well succeed here.
-        let is_own = record.outcome.is_none()
-            || record.last_started_at.as_ref().is_some_and(|begun| begun.boot_id == now.boot_id);
-        passed.checked_sub(if is_own {
-            RETRY_DELAY + Duration::from_millis(end.took_ms)
-        } else {
-            Duration::ZERO
-        })
-    });
-    regular.max(again)
+    regular_run.max(retry_overdue_by(record, since_last_start, now))
 }
 
-/// For how long a job with times of day has been due, whose last run began so long ago.
+/// Returns how long the retry of a failed or interrupted run has been due.
+fn retry_overdue_by(record: &JobRecord, since_last_start: Duration, now: &DualTimestamp) -> Option<Duration> {
+    let failed_run = record.last_outcome(false).filter(|outcome| outcome.failure.is_some())?;
+    let was_interrupted = record.outcome.is_none();
+    let ran_in_this_boot = record.last_started_at.as_ref().is_some_and(|start| start.boot_id == now.boot_id);
+    if was_interrupted || ran_in_this_boot {
+        since_last_start.checked_sub(RETRY_DELAY + Duration::from_millis(failed_run.took_ms))
+    } else {
+        // A job that failed on another host or before a reboot may well succeed now, so retry at once.
+        Some(since_last_start)
+    }
+}
+
+/// Returns how long a job that runs at times of day has been due.
 pub(crate) fn overdue_by_times(
     times: &WeeklyTimes,
-    passed: Duration,
+    since_last_start: Duration,
     now: SystemTime,
     zone: &TimeZone,
 ) -> Option<Duration> {
-    // Half a day less, because the last run began a little after its time.
-    let rest = times
+    // Half a day is subtracted because the last run started a little after its scheduled time.
+    let min_gap = times
         .min_interval
-        .map_or(Duration::ZERO, |every| Duration::from_millis(every.0).saturating_sub(DAY / 2));
-    since_time_of_day(times, passed.checked_sub(rest)?, now, zone)
+        .map_or(Duration::ZERO, |interval| Duration::from_millis(interval.0).saturating_sub(DAY / 2));
+    since_earliest_scheduled_time(times, since_last_start.checked_sub(min_gap)?, now, zone)
 }
 
-/// How long ago the first of the `times` was that lies within the last stretch of time. A time that the clocks skip counts an hour later,
-/// and one that they repeat counts once.
-fn since_time_of_day(
+/// Finds the earliest of `times` within the `window` that ends now, and returns how long ago it was. The
+/// search goes back one week at most. A time that daylight saving skips counts an hour later, and one that it
+/// repeats counts once.
+fn since_earliest_scheduled_time(
     times: &WeeklyTimes,
-    within: Duration,
+    window: Duration,
     now: SystemTime,
     zone: &TimeZone,
 ) -> Option<Duration> {
     let now = Timestamp::try_from(now).ok()?;
-    let days = std::iter::successors(Some(zone.to_datetime(now).date()), |day| day.yesterday().ok()).take(8);
-    let days = days.filter(|day| {
-        times
-            .weekdays
-            .iter()
-            .any(|wanted| i16::from(*wanted) == i16::from(day.weekday().to_monday_zero_offset()))
-    });
-    let of_day = |day: jiff::civil::Date| {
-        let at = move |minute: &u16| {
-            Some(day.at((minute / 60).try_into().ok()?, (minute % 60).try_into().ok()?, 0, 0))
-        };
-        times.minutes_of_day.iter().filter_map(at).filter_map(|time| zone.to_timestamp(time).ok())
-    };
-    days.flat_map(of_day)
+    let today = zone.to_datetime(now).date();
+    std::iter::successors(Some(today), |day| day.yesterday().ok())
+        .take(8)
+        .filter(|day| is_scheduled_day(times, *day))
+        .flat_map(|day| {
+            times.minutes_of_day.iter().filter_map(move |minute| timestamp_at(day, *minute, zone))
+        })
         .filter_map(|time| Duration::try_from(now.duration_since(time)).ok())
-        .filter(|ago| *ago < within)
+        .filter(|age| *age < window)
         .max()
 }
 
-/// Of the jobs that are due, with how long, the positions of those that begin now beside the `running` ones. The most overdue one comes first.
+fn is_scheduled_day(times: &WeeklyTimes, day: Date) -> bool {
+    let weekday = i16::from(day.weekday().to_monday_zero_offset());
+    times.weekdays.iter().any(|scheduled| i16::from(*scheduled) == weekday)
+}
+
+fn timestamp_at(day: Date, minute_of_day: u16, zone: &TimeZone) -> Option<Timestamp> {
+    let hour = (minute_of_day / 60).try_into().ok()?;
+    let minute = (minute_of_day % 60).try_into().ok()?;
+    zone.to_timestamp(day.at(hour, minute, 0, 0)).ok()
+}
+
+/// Chooses the jobs that start now, and returns their indices in `due`, which has the lane of each job and
+/// how long it has been due. The most overdue job comes first, and backups win ties.
 pub(crate) fn select_next(due: &[(JobLane, Duration)], running: &[JobLane]) -> Vec<usize> {
-    let mut order: Vec<_> = due.iter().enumerate().collect();
-    order.sort_by_key(|(_, (lane, overdue))| (Reverse(*overdue), !matches!(lane, JobLane::BackupTo(_))));
-    let (mut busy, mut begin): (Vec<&JobLane>, _) = (running.iter().collect(), Vec::new());
-    for (at, (lane, overdue)) in order {
-        let count = |counts: &dyn Fn(&JobLane) -> bool| busy.iter().filter(|other| counts(other)).count();
-        let has_room = count(&|other| matches!(other, JobLane::BackupTo(_) | JobLane::HeavyRead)) < AT_A_TIME;
-        let may_begin = match lane {
-            JobLane::Immediate => true,
-            JobLane::Short => count(&|other| *other == JobLane::Short) < AT_A_TIME,
-            // Proofs take hours, and must leave room for backups.
-            JobLane::HeavyRead => has_room && count(&|other| *other == JobLane::HeavyRead) == 0,
-            JobLane::BackupTo(places) => {
-                let shares = |other: &JobLane| matches!(other, JobLane::BackupTo(others) if others.iter().any(|place| places.contains(place)));
-                has_room && (count(&shares) == 0 || (FOR_REPOSITORY..Duration::MAX).contains(overdue))
-            }
-        };
-        if may_begin {
+    let mut by_priority: Vec<_> = due.iter().enumerate().collect();
+    by_priority
+        .sort_by_key(|(_, (lane, overdue))| (Reverse(*overdue), !matches!(lane, JobLane::BackupTo(_))));
+
+    let mut busy: Vec<&JobLane> = running.iter().collect();
+    let mut selected = Vec::new();
+    for (index, (lane, overdue)) in by_priority {
+        if may_start(lane, *overdue, &busy) {
             busy.push(lane);
-            begin.push(at);
+            selected.push(index);
         }
     }
-    begin
+    selected
+}
+
+/// Whether a job in `lane` may start while jobs in the `busy` lanes are running.
+fn may_start(lane: &JobLane, overdue: Duration, busy: &[&JobLane]) -> bool {
+    let heavy_jobs = busy.iter().filter(|other| matches!(other, JobLane::BackupTo(_) | JobLane::HeavyRead));
+    let has_heavy_slot = heavy_jobs.count() < MAX_CONCURRENT_JOBS;
+    match lane {
+        JobLane::Immediate => true,
+        JobLane::Short => {
+            busy.iter().filter(|other| matches!(other, JobLane::Short)).count() < MAX_CONCURRENT_JOBS
+        }
+        // Restore tests take hours, and must leave a slot for backups.
+        JobLane::HeavyRead => has_heavy_slot && !busy.contains(&&JobLane::HeavyRead),
+        JobLane::BackupTo(locations) => {
+            let is_repository_busy = busy.iter().any(|other| writes_to_any(other, locations));
+            // `Duration::MAX` means "due at once", and says nothing about how long the job has waited.
+            let has_waited_long_enough = (MAX_REPOSITORY_WAIT..Duration::MAX).contains(&overdue);
+            has_heavy_slot && (!is_repository_busy || has_waited_long_enough)
+        }
+    }
+}
+
+fn writes_to_any(lane: &JobLane, locations: &[String]) -> bool {
+    matches!(lane, JobLane::BackupTo(targets) if targets.iter().any(|target| locations.contains(target)))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The job `evacuate`: moves the workloads away from this host, one at a time, for as long as it is about to fail.
+//! The job `evacuate`: while this host's hardware is about to fail, moves its workloads to other hosts, one
+//! at a time.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,25 +15,25 @@ use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
 use crate::run::JobRun;
 use crate::{agent, load_config};
 
-/// Each look asks every member.
+/// Fairly long, because each poll queries every member.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A move that fails within this time was rejected before anything happened.
 const REJECTED_WITHIN: Duration = Duration::from_secs(3);
-const AFTER_REJECTION: Duration = Duration::from_secs(30);
-/// Each attempt at a live migration slows the guest down.
-const AFTER_FAILED_MIGRATION: Duration = Duration::from_secs(600);
+const BACKOFF_AFTER_REJECTION: Duration = Duration::from_secs(30);
+/// Much longer, because each attempt at a live migration slows the guest down.
+const BACKOFF_AFTER_FAILED_MIGRATION: Duration = Duration::from_secs(600);
 
-struct Evacuate;
+struct EvacuateJob;
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
-    if is_needed(cluster, status) { vec![Box::new(Evacuate)] } else { Vec::new() }
+    if is_needed(cluster, status) { vec![Box::new(EvacuateJob)] } else { Vec::new() }
 }
 
 fn is_needed(cluster: &Cluster, status: &Status) -> bool {
     cluster.host_checks.drains_failing_host && status.alarm(AlarmCode::HostFailing).is_some()
 }
 
-impl Job for Evacuate {
+impl Job for EvacuateJob {
     fn name(&self) -> &str {
         "evacuate"
     }
@@ -54,26 +55,21 @@ impl Job for Evacuate {
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        // For a workload and a host: when the move failed, and for how long it is not repeated.
-        let mut failures: BTreeMap<(String, String), (Instant, Duration)> = BTreeMap::new();
+        // For each pair of workload and target host: when the move failed, and the backoff before a retry.
+        let mut failed_moves: BTreeMap<(String, String), (Instant, Duration)> = BTreeMap::new();
         loop {
-            // An agent that restarts, or a file that is being edited, must not end the run and with it the memory of its failures.
+            // A restarting agent or a half-edited file must not end the run, which would lose `failed_moves`.
             if let (Ok(cluster), Ok(status)) = (load_config(), agent::status()) {
                 if !is_needed(&cluster, &status) {
                     return Ok("this host is no longer about to fail".to_owned().into());
                 }
-                failures.retain(|_, (at, pause)| at.elapsed() < *pause);
-                let plan = evacuation::plan_moves(
-                    &cluster,
-                    &status,
-                    &evacuation::fetch_member_parts(Path::new(AGENT_SOCKET), &status),
-                );
-                let mut ways = plan.into_iter().flat_map(|EvacuationMove { workload, targets: to }| {
-                    to.unwrap_or_default().into_iter().map(move |host| (workload.clone(), host))
-                });
-                if let Some(way) = ways.find(|way| !failures.contains_key(way)) {
-                    if let Some(pause) = try_move(run, &status, &way.0, &way.1)? {
-                        failures.insert(way, (Instant::now(), pause));
+                failed_moves.retain(|_, (failed_at, backoff)| failed_at.elapsed() < *backoff);
+                let mut candidates = candidate_moves(&cluster, &status).into_iter();
+                if let Some((workload, target)) =
+                    candidates.find(|candidate| !failed_moves.contains_key(candidate))
+                {
+                    if let Some(backoff) = try_move(run, &status, &workload, &target)? {
+                        failed_moves.insert((workload, target), (Instant::now(), backoff));
                     }
                     continue;
                 }
@@ -83,34 +79,53 @@ impl Job for Evacuate {
     }
 }
 
-/// Returns for how long a move that has failed must not be repeated.
+/// Returns each workload with each host that it could move to, in order of preference.
+fn candidate_moves(cluster: &Cluster, status: &Status) -> Vec<(String, String)> {
+    let member_parts = evacuation::fetch_member_parts(Path::new(AGENT_SOCKET), status);
+    let mut candidates = Vec::new();
+    for EvacuationMove { workload, targets } in evacuation::plan_moves(cluster, status, &member_parts) {
+        for target in targets.unwrap_or_default() {
+            candidates.push((workload.clone(), target));
+        }
+    }
+    candidates
+}
+
+/// Moves a workload. If the move fails, returns how long to wait before it is tried again.
 fn try_move(
     run: &JobRun<'_>,
     status: &Status,
     workload: &str,
-    to: &str,
+    target: &str,
 ) -> Result<Option<Duration>, JobError> {
-    run.report_step(&format!("{workload} moves to {to}"));
-    let part = status
+    run.report_step(&format!("{workload} moves to {target}"));
+    let failing_part = status
         .alarm(AlarmCode::HostFailing)
         .and_then(|alarm| alarm.subject.host_part.clone())
         .unwrap_or_default();
-    let reason = format!("{} is about to fail, by its part {part}", status.host);
+    let reason = format!("{} is about to fail, by its part {failing_part}", status.host);
     let mut command = crate::palisade_command()?;
-    command.args(["workload", "move", workload, "--to", to, "--reason", &reason]);
-    let begun = Instant::now();
-    let Err(why) = run.run_within(ON_DEMAND_INTERVAL, &mut command, b"")?.0.check_success() else {
+    command.args(["workload", "move", workload, "--to", target, "--reason", &reason]);
+    let started_at = Instant::now();
+    let Err(error) = run.run_within(ON_DEMAND_INTERVAL, &mut command, b"")?.0.check_success() else {
         return Ok(None);
     };
-    eprintln!("palisade-jobs: {workload} has not moved to {to}: {why}");
-    let took = begun.elapsed();
-    let running_ms = agent::status().ok().and_then(|status| status.workload_named(workload)?.running_for_ms);
-    let migrates = load_config()
-        .is_ok_and(|cluster| cluster.workload_named(workload).is_some_and(|one| one.can_migrate()));
-    Ok(Some(match running_ms.is_some_and(|running| running > duration_ms(took)) {
-        true if took < REJECTED_WITHIN => AFTER_REJECTION,
-        _ if migrates => AFTER_FAILED_MIGRATION,
-        // Each further attempt would interrupt the workload again.
-        _ => Duration::MAX,
-    }))
+    eprintln!("palisade-jobs: {workload} has not moved to {target}: {error}");
+    Ok(Some(backoff_after_failure(workload, started_at.elapsed())))
+}
+
+fn backoff_after_failure(name: &str, attempt_duration: Duration) -> Duration {
+    let running_ms = agent::status().ok().and_then(|status| status.workload_named(name)?.running_for_ms);
+    let kept_running = running_ms.is_some_and(|running_ms| running_ms > duration_ms(attempt_duration));
+    let can_migrate = load_config()
+        .is_ok_and(|cluster| cluster.workload_named(name).is_some_and(|workload| workload.can_migrate()));
+
+    if kept_running && attempt_duration < REJECTED_WITHIN {
+        BACKOFF_AFTER_REJECTION
+    } else if can_migrate {
+        BACKOFF_AFTER_FAILED_MIGRATION
+    } else {
+        // Never retry, because each attempt would interrupt the workload again.
+        Duration::MAX
+    }
 }

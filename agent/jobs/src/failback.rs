@@ -1,6 +1,8 @@
-//! The job `failback`: moves a workload home once its home has been able to run it for the workload's `failback`.
+//! The job `failback`: moves a workload back to its home host, once that host has been able to run it for the
+//! time in the workload's `failback` setting.
 //!
-//! A run lasts while such a workload is away. Only the run knows for how long a host has been fit, so a new run waits the whole time again.
+//! One run lasts as long as any such workload is away from home. The time for which a host has been healthy
+//! is kept only in memory, so a new run starts the wait again.
 
 use std::time::{Duration, Instant};
 
@@ -9,19 +11,19 @@ use palisade_client::{Status, routes};
 use palisade_config::Cluster;
 use palisade_os::time::duration_ms;
 
-use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
+use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL, assign_to_coordinator};
 use crate::run::JobRun;
 use crate::{agent, load_config, time};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-struct Failback;
+struct FailbackJob;
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
-    if candidates(cluster, status).is_empty() { Vec::new() } else { vec![Box::new(Failback)] }
+    if candidates(cluster, status).is_empty() { Vec::new() } else { vec![Box::new(FailbackJob)] }
 }
 
-impl Job for Failback {
+impl Job for FailbackJob {
     fn name(&self) -> &str {
         "failback"
     }
@@ -35,10 +37,7 @@ impl Job for Failback {
     }
 
     fn assignment(&self, status: &Status) -> JobAssignment {
-        match status.quorate && status.coordinator.as_ref() == Some(&status.host) {
-            true => JobAssignment::Assigned,
-            false => JobAssignment::NotAssigned("this host is not the coordinator".to_owned()),
-        }
+        assign_to_coordinator(status)
     }
 
     fn should_start(&self, _: bool) -> bool {
@@ -46,64 +45,69 @@ impl Job for Failback {
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        let (mut watch, begun) = (FailbackTracker::default(), Instant::now());
+        let mut tracker = FailbackTracker::default();
+        let started_at = Instant::now();
         loop {
-            let (cluster, status) = (load_config()?, agent::status()?);
-            if candidates(&cluster, &status).is_empty() && status.workloads.iter().all(|one| !one.is_down()) {
+            let cluster = load_config()?;
+            let status = agent::status()?;
+            if candidates(&cluster, &status).is_empty()
+                && status.workloads.iter().all(|workload| !workload.is_down())
+            {
                 return Ok("no workload waits for its failback".to_owned().into());
             }
-            let due = watch.next_due(
+
+            let due_workload = tracker.next_due(
                 &cluster,
                 &status,
-                duration_ms(begun.elapsed()),
+                duration_ms(started_at.elapsed()),
                 time::local_weekday_and_minute(time::now_ms()),
             );
-            let home = due.map(|name| (read_home_state(&cluster, &name), name));
+            let home = due_workload.map(|name| (read_home_state(&cluster, &name), name));
             if let Some((HomeState::Failing, name)) = &home {
-                // It waits its whole time again.
-                watch.record_move(name, true);
-            } else if let Some((HomeState::Fit, name)) = home {
+                // Recording a successful move restarts the workload's waiting time.
+                tracker.record_move(name, true);
+            } else if let Some((HomeState::Healthy, name)) = home {
                 run.report_step(&format!("{name} fails back"));
                 let mut command = crate::palisade_command()?;
                 command.args(["workload", "home", &name, "--yes", "--reason", "failback"]);
-                let moved = run.run_within(ON_DEMAND_INTERVAL, &mut command, b"")?.0.check_success();
-                if let Err(why) = &moved {
+                let result = run.run_within(ON_DEMAND_INTERVAL, &mut command, b"")?.0.check_success();
+                if let Err(error) = &result {
                     eprintln!(
-                        "palisade-jobs: the failback of {name} is not repeated until its home has rejoined the cluster: {why}"
+                        "palisade-jobs: the failback of {name} is not repeated until its home has rejoined the cluster: {error}"
                     );
                 }
-                watch.record_move(&name, moved.is_ok());
+                tracker.record_move(&name, result.is_ok());
             }
             run.pause(POLL_INTERVAL)?;
         }
     }
 }
 
-/// What the parts of a workload's home mean for its failback.
+/// The health of the hardware of a workload's home host.
 enum HomeState {
-    Fit,
-    /// The BMC's event log has not been read since the agent started. The home itself limits this wait.
+    Healthy,
+    /// The BMC's event log has not been read since the agent started. The home host limits this wait.
     AwaitsEventLog,
-    /// The home is about to fail, was so lately, has logged a fault, has lost a network, or does not answer.
+    /// The host is or recently was about to fail, has logged a fault, has lost a network, or does not answer.
     Failing,
 }
 
 fn read_home_state(cluster: &Cluster, name: &str) -> HomeState {
     let Some(home) = cluster.workload_named(name).and_then(|workload| cluster.home_host(workload)) else {
-        return HomeState::Fit;
+        return HomeState::Healthy;
     };
     let Ok(usage) = agent::send(&routes::host_usage().for_host(&home.name)) else {
         return HomeState::Failing;
     };
-    if usage
+    let has_faulty_part = usage
         .parts
         .iter()
-        .any(|row| row.blocks_placement() || row.is_logged_fault() || row.may_break_network())
-    {
+        .any(|part| part.blocks_placement() || part.is_logged_fault() || part.may_break_network());
+    if has_faulty_part {
         HomeState::Failing
     } else if usage.awaits_event_log {
         HomeState::AwaitsEventLog
     } else {
-        HomeState::Fit
+        HomeState::Healthy
     }
 }

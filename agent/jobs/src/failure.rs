@@ -1,47 +1,50 @@
-//! A failure or a warning of a job. The code that meets it names its cause, and the words for people never decide that cause.
+//! A failure or warning of a job, with a cause for monitoring and a message for people.
+//!
+//! The code that detects a problem sets the cause. The cause is never derived from the message, so messages
+//! can be reworded freely.
 
 use std::fmt;
 
 use palisade_client::jobs::JobFailureCause;
 
-/// What is wrong.
+/// A problem that a job reports, either as its failure or as a warning.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobFailure {
-    /// For monitoring.
+    /// The category of the problem, for monitoring.
     pub cause: JobFailureCause,
-    /// The reason and the way out, for an operator.
+    /// Tells an operator what happened and how to fix it.
     pub message: String,
 }
 
 impl JobFailure {
-    pub(crate) fn new(cause: JobFailureCause, text: String) -> Self {
-        Self { cause, message: text }
+    pub(crate) fn new(cause: JobFailureCause, message: String) -> Self {
+        Self { cause, message }
     }
 
-    /// This cause in other words.
-    pub(crate) fn map_message(self, words: impl FnOnce(&str) -> String) -> Self {
-        Self { cause: self.cause, message: words(&self.message) }
+    /// Rewrites the message and keeps the cause.
+    pub(crate) fn map_message(self, rewrite: impl FnOnce(&str) -> String) -> Self {
+        Self { cause: self.cause, message: rewrite(&self.message) }
     }
 
-    /// Puts words before the reason.
-    pub(crate) fn with_prefix(self, words: &str) -> Self {
-        self.map_message(|text| format!("{words}: {text}"))
+    pub(crate) fn with_prefix(self, prefix: &str) -> Self {
+        self.map_message(|message| format!("{prefix}: {message}"))
     }
 
-    /// Adds a further trouble. The more telling of both causes counts.
+    /// Joins the messages of two failures, and keeps the more informative cause.
     pub(crate) fn combine(self, other: Self) -> Self {
-        let cause = std::cmp::min_by_key(self.cause, other.cause, |cause| rank(*cause));
+        let cause = std::cmp::min_by_key(self.cause, other.cause, |cause| cause_rank(*cause));
         Self { cause, message: format!("{}. {}", self.message, other.message) }
     }
 
-    /// Several troubles as one.
-    pub(crate) fn combine_all(all: impl IntoIterator<Item = Self>) -> Option<Self> {
-        all.into_iter().reduce(Self::combine)
+    /// Combines any number of failures. Returns `None` if there are none.
+    pub(crate) fn combine_all(failures: impl IntoIterator<Item = Self>) -> Option<Self> {
+        failures.into_iter().reduce(Self::combine)
     }
 }
 
-/// The lowest rank counts. A shrink needs an operator's decision, and a server that is full or rejects a password has answered.
-fn rank(cause: JobFailureCause) -> u8 {
+/// Lower ranks are more informative. A shrunk backup comes first because it needs an operator's decision. A
+/// server that is full or rejects a password has answered, so those causes outrank `Unreachable`.
+fn cause_rank(cause: JobFailureCause) -> u8 {
     match cause {
         JobFailureCause::BackupShrank => 0,
         JobFailureCause::Full => 1,
@@ -55,14 +58,14 @@ fn rank(cause: JobFailureCause) -> u8 {
 }
 
 impl From<String> for JobFailure {
-    fn from(text: String) -> Self {
-        Self::new(JobFailureCause::Other, text)
+    fn from(message: String) -> Self {
+        Self::new(JobFailureCause::Other, message)
     }
 }
 
 impl fmt::Display for JobFailure {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str(&self.message)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.message)
     }
 }
 
@@ -71,17 +74,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cause_outlasts_other_words_and_lesser_troubles() {
-        let all = [
+    fn combined_failures_keep_the_most_informative_cause() {
+        let failures = [
             JobFailure::from("timeout, no space left".to_owned()),
             JobFailure::new(JobFailureCause::Locked, "locked".to_owned()).with_prefix("second"),
             JobFailure::new(JobFailureCause::Unreachable, "silent".to_owned()),
         ];
-        assert_eq!(all[0].cause, JobFailureCause::Other);
+        assert_eq!(failures[0].cause, JobFailureCause::Other);
         let expected = JobFailure::new(
             JobFailureCause::Locked,
             "timeout, no space left. second: locked. silent".to_owned(),
         );
-        assert_eq!(JobFailure::combine_all(all), Some(expected));
+        assert_eq!(JobFailure::combine_all(failures), Some(expected));
     }
 }

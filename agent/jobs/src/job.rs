@@ -1,4 +1,4 @@
-//! The parts of a job that differ from job to job.
+//! The [`Job`] trait, which each kind of job implements, and the results of a run.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,50 +12,54 @@ use palisade_os::file::ReadError;
 use crate::failure::JobFailure;
 use crate::run::JobRun;
 
-/// The interval of a job that runs only when there is work for it.
+/// The interval of a job that runs only when there is work for it. A century stands in for "never".
 pub(crate) const ON_DEMAND_INTERVAL: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// Something that this host does regularly, or on demand. When it runs, how it is ended, and who learns of its result is the same for all jobs.
+/// Work that this host does regularly or on demand. Scheduling, cancellation and the reporting of results are
+/// shared by all jobs.
 pub trait Job {
-    /// Its name in messages and files: letters, digits, dots, underscores and hyphens.
+    /// The job's name in messages and file names. Only letters, digits, dots, underscores and hyphens are
+    /// allowed.
     fn name(&self) -> &str;
 
-    /// How much time passes from the begin of one run to the next. With [`Self::times_of_day`], at most so much.
+    /// The time from the start of one run to the start of the next. With [`Self::times_of_day`], this is an
+    /// upper bound.
     fn interval(&self) -> Duration;
 
-    /// The times of day at which it runs, if it has such.
+    /// The times of day at which the job runs, if it does not run at a fixed interval.
     fn times_of_day(&self) -> Option<&WeeklyTimes> {
         None
     }
 
-    /// The workload that it looks after.
+    /// The workload that the job belongs to, if any.
     fn workload(&self) -> Option<&str> {
         None
     }
 
-    /// Which other jobs it takes turns with.
+    /// Decides which other jobs this one has to wait for.
     fn lane(&self) -> JobLane {
         JobLane::Immediate
     }
 
-    /// For a job that follows a workload: fetches the record of its last run on any host.
+    /// Fetches the record of the last run on any host. Only jobs that follow a workload need this.
     fn fetch_last_record(&self) {}
 
-    /// For such a job: passes the record of a run that has ended on to the other hosts.
+    /// Sends the record of a finished run to the other hosts. Only jobs that follow a workload need this.
     fn share_record(&self, _: &mut JobRecord) {}
 
-    /// A run that takes longer is ended.
+    /// A run that takes longer than this is cancelled.
     fn time_limit(&self) -> Duration;
 
     /// Whether this host has to run the job at present.
     fn assignment(&self, status: &Status) -> JobAssignment;
 
-    /// Whether a run should begin now. `is_due`: its time has come.
+    /// Whether a run should start now. `is_due` says whether the schedule calls for one.
     fn should_start(&self, is_due: bool) -> bool {
         is_due
     }
 
-    /// A job that has not succeeded does not start twice within this time, for example if its program ends before it can leave a result.
+    /// The least time between two starts unless the first run succeeded. This prevents a tight loop if the
+    /// process exits before it can record a result.
     fn retry_delay(&self) -> Duration {
         Duration::from_secs(50)
     }
@@ -63,86 +67,85 @@ pub trait Job {
     /// Does the work, once.
     ///
     /// # Errors
-    /// Why it did not succeed, for an operator.
+    /// The run failed, or was cancelled because this host no longer has to run the job.
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError>;
 }
 
-/// The jobs of a host that take turns.
+/// A class of jobs that share a limit on how many run at once on a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobLane {
-    /// It waits for no other job.
+    /// Never waits for another job.
     Immediate,
-    /// It takes seconds, and waits only for its like.
+    /// Takes seconds, and waits only for other short jobs.
     Short,
-    /// It reads much data, as a proof does.
+    /// Reads a lot of data, as a restore test does.
     HeavyRead,
-    /// It makes a backup in the repositories at or below these places.
+    /// Makes a backup in the repositories at or below these locations.
     BackupTo(Vec<String>),
 }
 
 /// Whether a host has to run a job.
 #[derive(Debug, PartialEq, Eq)]
 pub enum JobAssignment {
-    /// It does.
+    /// This host runs the job.
     Assigned,
-    /// It does not, for this reason. A run that is under way ends.
+    /// This host does not run the job, for the given reason. A run in progress is cancelled.
     NotAssigned(String),
-    /// The agent does not know yet. No run begins, and one that is under way goes on.
+    /// The agent does not know yet. No run starts, but a run in progress continues.
     Unknown,
 }
 
 /// The result of a successful run.
 #[derive(Debug, Default)]
 pub struct JobOutput {
-    /// In words.
+    /// What the run did, for an operator.
     pub summary: String,
-    /// What is wrong all the same.
+    /// A problem that did not make the run fail.
     pub warning: Option<JobFailure>,
-    /// Another host has done the work so long ago, so the next run counts from then.
+    /// Set if another host has already done the work. The next run is then scheduled from that time.
     pub done_elsewhere_ago: Option<Duration>,
 }
 
 impl From<String> for JobOutput {
-    fn from(result: String) -> Self {
-        Self { summary: result, ..Self::default() }
+    fn from(summary: String) -> Self {
+        Self { summary, ..Self::default() }
     }
 }
 
-/// The end of a run that did not succeed.
+/// Why a run did not succeed.
 #[derive(Debug)]
 pub enum JobError {
-    /// It failed.
+    /// The work itself failed.
     Failed(JobFailure),
-    /// This host has no longer to run the job.
+    /// The run was cancelled, because this host no longer has to run the job.
     NoLongerAssigned(String),
 }
 
 impl JobError {
-    /// The end of a run by a failure with a known cause.
-    pub(crate) fn failed(cause: JobFailureCause, why: String) -> Self {
-        Self::Failed(JobFailure::new(cause, why))
+    pub(crate) fn failed(cause: JobFailureCause, message: String) -> Self {
+        Self::Failed(JobFailure::new(cause, message))
     }
 
-    /// The reason as the failure of one part of a run that goes on.
+    /// Converts the error for a run that continues after one of its parts has failed.
     pub(crate) fn into_failure(self) -> JobFailure {
         match self {
-            Self::Failed(why) => why,
-            Self::NoLongerAssigned(why) => why.into(),
+            Self::Failed(failure) => failure,
+            Self::NoLongerAssigned(reason) => reason.into(),
         }
     }
 
-    /// Puts words before the reason of a failure.
-    pub(crate) fn with_prefix(self, words: &str) -> Self {
+    /// Prefixes the message of a failure. A cancellation is left unchanged.
+    pub(crate) fn with_prefix(self, prefix: &str) -> Self {
         match self {
-            Self::Failed(why) => Self::Failed(why.with_prefix(words)),
+            Self::Failed(failure) => Self::Failed(failure.with_prefix(prefix)),
             Self::NoLongerAssigned(_) => self,
         }
     }
 }
 
 impl From<String> for JobError {
-    fn from(why: String) -> Self {
-        Self::Failed(why.into())
+    fn from(message: String) -> Self {
+        Self::Failed(message.into())
     }
 }
 
@@ -153,33 +156,42 @@ impl From<ReadError> for JobError {
 }
 
 impl From<JobFailure> for JobError {
-    fn from(why: JobFailure) -> Self {
-        Self::Failed(why)
+    fn from(failure: JobFailure) -> Self {
+        Self::Failed(failure)
     }
 }
 
 impl fmt::Display for JobError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Failed(JobFailure { message: why, .. }) | Self::NoLongerAssigned(why)) = self;
-        f.write_str(why)
+        let (Self::Failed(JobFailure { message, .. }) | Self::NoLongerAssigned(message)) = self;
+        f.write_str(message)
     }
 }
 
-/// For a job that runs where this workload runs.
+/// Assigns a job to the coordinator of a cluster that has quorum.
+pub(crate) fn assign_to_coordinator(status: &Status) -> JobAssignment {
+    if status.quorate && status.coordinator.as_ref() == Some(&status.host) {
+        JobAssignment::Assigned
+    } else {
+        JobAssignment::NotAssigned("this host is not the coordinator".to_owned())
+    }
+}
+
+/// Assigns a job to the host on which the workload `name` is running.
 pub(crate) fn assign_to_workload_host(name: &str, status: &Status) -> JobAssignment {
-    // The agent has not taken over the new configuration yet.
+    // The agent may not have loaded the new configuration yet.
     let Some(workload) = status.workload_named(name) else {
         return JobAssignment::Unknown;
     };
-    let elsewhere = workload.busy_hosts.iter().find(|host| **host != status.host);
-    match (&workload.local_state, elsewhere) {
+    let other_busy_host = workload.busy_hosts.iter().find(|host| **host != status.host);
+    match (&workload.local_state, other_busy_host) {
         (LocalWorkloadState::Running, _) => JobAssignment::Assigned,
-        // After a restart of the agent.
+        // These states occur after a restart of the agent.
         (LocalWorkloadState::Unknown | LocalWorkloadState::Unread | LocalWorkloadState::Other(_), None) => {
             JobAssignment::Unknown
         }
         (_, Some(host)) => JobAssignment::NotAssigned(format!("workload {name} runs on host {host}")),
-        // Also while it stops: its file systems are unmounted soon, which open files would prevent.
+        // This includes a workload that is stopping: the job's open files would block its unmounts.
         (_, None) => JobAssignment::NotAssigned(format!("workload {name} is not running")),
     }
 }

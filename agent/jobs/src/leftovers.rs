@@ -1,4 +1,7 @@
-//! The things that a run makes for a while. The run notes each on the disk beforehand, so that it is removed also after a kill or a power failure.
+//! Temporary things that a run creates and has to remove again.
+//!
+//! A run records each [`Leftover`] on disk before creating it, so that it can be removed even after the run
+//! is killed or the host loses power.
 
 use std::path::{Path, PathBuf};
 
@@ -15,8 +18,9 @@ use crate::backup::{LeftoverLock, guest};
 use crate::mounts::{MountLayout, exists};
 use crate::{any_path, time, with_path};
 
-/// A host waits so long for the file system of a stage. The workload may have taken it to another host.
-const STAGE_WAIT_MS: u64 = 24 * 3600 * 1000;
+/// How long to keep retrying while the file system of a staging folder is not mounted. The workload may have
+/// taken it to another host.
+const STAGING_MOUNT_WAIT_MS: u64 = 24 * 3600 * 1000;
 
 /// Something that must not outlast its run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,22 +30,23 @@ pub(crate) enum Leftover {
     PrivatePath(#[serde(with = "any_path")] PathBuf),
     /// A file that another program has made for the run, in a folder that others use too.
     File(#[serde(with = "any_path")] PathBuf, CreatedFile),
-    /// The virtual machine of a proof of release 0.3.0.
+    /// The VM of a restore test by release 0.3.0.
     #[serde(rename = "Guest")]
     RestoreTestGuest(String),
-    /// libvirt's backup job of this virtual machine, which prevents the next backup and a live migration, and its frozen file systems.
+    /// This VM's frozen file systems and its backup job in libvirt, which blocks the next backup and live
+    /// migration.
     GuestBackup(String),
-    /// Restored files that are taking the place of the present ones.
+    /// Restored files that are replacing the current ones.
     Swap(RestoreSwap),
     /// A restore has stopped this workload.
     #[serde(rename = "Stopped")]
     StoppedWorkload(String),
-    /// The firewall rules of a drill. They have no effect after their time-out.
+    /// The firewall rules of a drill. The kernel disables them after their timeout in any case.
     DrillRules,
-    /// The program `after` of a backup, which undoes what `before` has done.
+    /// A backup's `after` hook, which has to run to undo what the `before` hook did.
     #[serde(rename = "After")]
     AfterHook(AfterHook),
-    /// The lock of a command of restic, which prevents a prune and a new tag.
+    /// A lock in a restic repository, which blocks pruning and tagging.
     ResticLock(LeftoverLock),
     /// The folder into which a restore writes, on a file system that may be unmounted meanwhile.
     #[serde(rename = "Stage")]
@@ -56,13 +61,13 @@ pub(crate) enum Leftover {
 }
 
 impl Leftover {
-    /// Removes it, if it is there. Returns what an operator has to know.
+    /// Removes the leftover if it exists. Returns a warning for the operator, if there is one.
     pub(crate) fn remove(&self) -> Result<Option<String>, String> {
         match self {
             Self::PrivatePath(path) if PrivateFiles.owns(path) || !exists(path) => remove(path)?,
             Self::PrivatePath(path) => match GeneratedFiles(path.parent().unwrap_or(path)).claim(path) {
                 Ok(file) => file.remove().map_err(with_path(path))?,
-                // Release 0.3 has noted paths that an administrator may have used since.
+                // Release 0.3 recorded paths that an administrator may have reused since.
                 Err(_) => {
                     return Ok(Some(format!(
                         "an interrupted run may have left {}. If so, delete it",
@@ -70,27 +75,29 @@ impl Leftover {
                     )));
                 }
             },
-            Self::File(path, made) if made.owns(path) => made.remove(path).map_err(with_path(path))?,
+            Self::File(path, created) if created.owns(path) => {
+                created.remove(path).map_err(with_path(path))?
+            }
             Self::File(..) => {}
             Self::RestoreTestGuest(name) => guest::destroy(name)?,
             Self::GuestBackup(name) => guest::thaw_and_end_backup(name)?,
             Self::DrillRules => crate::drill::fault::remove_rules()?,
             Self::ResticLock(lock) => lock.remove(),
-            Self::AfterHook(after) => return Ok(after.run("interrupted")),
+            Self::AfterHook(hook) => return Ok(hook.run("interrupted")),
             Self::Swap(swap) => return swap.undo(),
-            Self::StagingFolder { path, mount_point: mount, since_ms } => {
-                if exists(path) || MountLayout::read()?.mount_point_of(path) == *mount {
+            Self::StagingFolder { path, mount_point, since_ms } => {
+                if exists(path) || MountLayout::read()?.mount_point_of(path) == *mount_point {
                     return remove(path).map(|()| None);
                 }
-                let said = format!(
+                let message = format!(
                     "a restore has left {} on the file system {}, which is not mounted as it was. Mount it again, or delete the folder on the host that has mounted it",
                     path.display(),
-                    mount.display()
+                    mount_point.display()
                 );
-                return if time::now_ms().abs_diff(*since_ms) < STAGE_WAIT_MS {
-                    Err(said)
+                return if time::now_ms().abs_diff(*since_ms) < STAGING_MOUNT_WAIT_MS {
+                    Err(message)
                 } else {
-                    Ok(Some(said))
+                    Ok(Some(message))
                 };
             }
             Self::StoppedWorkload(name) => {
@@ -103,15 +110,16 @@ impl Leftover {
     }
 }
 
-/// Removes a file or a whole folder from a private place, if it is there.
+/// Removes a file or a whole folder from one of Palisade's private locations, if it exists.
 pub(crate) fn remove(path: &Path) -> Result<(), String> {
     PrivateFiles.remove_all(path).map_err(with_path(path))
 }
 
-/// Kills the processes that the programs of a run have started. Under systemd they end with the job's unit, but `palisade restore` has none.
-pub(crate) fn kill_marked_processes(run: &str) {
-    for pid in job_processes::marked_pids(run).unwrap_or_default() {
-        // It may have ended by itself.
+/// Kills all processes that carry the marker of the named run. Under systemd, they end with the job's unit,
+/// but `palisade restore` has no unit.
+pub(crate) fn kill_marked_processes(run_name: &str) {
+    for pid in job_processes::marked_pids(run_name).unwrap_or_default() {
+        // The process may have exited already.
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
 }
@@ -128,18 +136,19 @@ mod tests {
     #[test]
     fn only_the_processes_of_this_run_and_this_installation_are_killed() {
         let run = format!("test-{}", std::process::id());
-        let mut children = [marker_value(&run), marker_value("another"), format!("{run}@1:1")].map(|mark| {
-            let mut shell = Command::new("/bin/sh");
-            shell
-                .args(["-c", "echo; read line"])
-                .env(MARKER_VARIABLE, mark)
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped());
-            let mut child = shell.spawn().unwrap();
-            // The kernel shows its variables only when it has started.
-            std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
-            child
-        });
+        let mut children =
+            [marker_value(&run), marker_value("another"), format!("{run}@1:1")].map(|marker| {
+                let mut shell = Command::new("/bin/sh");
+                shell
+                    .args(["-c", "echo; read line"])
+                    .env(MARKER_VARIABLE, marker)
+                    .stdin(Stdio::piped())
+                    .stdout(Stdio::piped());
+                let mut child = shell.spawn().unwrap();
+                // Wait for output, because the kernel shows the environment only once the shell has started.
+                std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+                child
+            });
         kill_marked_processes(&run);
         let signals = children.each_mut().map(|child| child.wait().unwrap().signal());
         assert_eq!(signals, [Some(Signal::SIGKILL as i32), None, None]);

@@ -1,6 +1,9 @@
-//! The program `palisade-jobs`: everything on a host that may be late, such as backups, notifications, drills and plans. It changes the
-//! cluster only by the orders that an operator can give, and no fence waits for it. The agent learns of a job by the files that each run
-//! leaves (`palisade_client::jobs`), and by the heads of the notes.
+//! `palisade-jobs` does the work on a host that is not time-critical, such as backups, notifications, drills
+//! and plans.
+//!
+//! Fencing never waits for this program, and it changes the cluster only through the orders that an operator
+//! can give. The agent learns about a job from the files that each run writes (`palisade_client::jobs`), and
+//! from the heads of the [`notes`].
 
 mod agent;
 mod any_path;
@@ -41,11 +44,10 @@ use palisade_config::Cluster;
 use palisade_os::file::with_path;
 pub use run::JobRun;
 
-/// The jobs of one kind that a cluster has on the host whose status this is.
-type JobsOfKind = fn(&Cluster, &Status) -> Vec<Box<dyn Job>>;
+/// Lists the jobs of one kind for the host that reported the status.
+type JobFactory = fn(&Cluster, &Status) -> Vec<Box<dyn Job>>;
 
-/// Every kind of job.
-const KINDS: &[JobsOfKind] = &[
+const JOB_FACTORIES: &[JobFactory] = &[
     backup::jobs,
     backup::live_restore::jobs,
     notify::jobs,
@@ -58,21 +60,21 @@ const KINDS: &[JobsOfKind] = &[
     outdated_hosts::jobs,
 ];
 
-/// Every job of this cluster on the host whose status this is.
+/// Lists all jobs for the host that reported `status`.
 fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
-    KINDS.iter().flat_map(|of_kind| of_kind(cluster, status)).collect()
+    JOB_FACTORIES.iter().flat_map(|factory| factory(cluster, status)).collect()
 }
 
-/// Without arguments, the program starts each job at its time. `run NAME` runs one job now, and `push ID` a step of a push.
-/// `clients` is for a drill of another machine.
+/// Without arguments, the program runs the scheduler. `run NAME` runs one job now, and `push ID` runs one
+/// step of `palisade push`. `clients` runs a drill's clients on a machine outside the cluster.
 #[must_use]
 pub fn main() -> ExitCode {
-    if let Some(ended) = sandbox::run_if_sandbox_process() {
-        return ended;
+    if let Some(exit_code) = sandbox::run_if_sandbox_process() {
+        return exit_code;
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let ended = match arguments.as_slice() {
+    let result = match arguments.as_slice() {
         [] => scheduler::run(),
         ["run", name] => recorded_run::run(name),
         ["push", id] => push::run(id),
@@ -82,24 +84,23 @@ pub fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("palisade-jobs: {why}");
+        Err(error) => {
+            eprintln!("palisade-jobs: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// This host's configuration. Jobs go on with the last accepted one while the file is invalid, as the agent does.
+/// Loads this host's configuration. Like the agent, jobs use the last accepted one while the file is invalid.
 fn load_config() -> Result<Cluster, String> {
     let usable = palisade_os::config_file::accepted::load_usable(Path::new(CONFIG_PATH))?;
     Ok(Cluster::clone(usable.config.cluster()))
 }
 
-/// The command line, which lies beside this program.
+/// Returns a command that runs the `palisade` CLI, which is installed next to this program.
 fn palisade_command() -> Result<std::process::Command, String> {
-    Ok(std::process::Command::new(
-        std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade"),
-    ))
+    let this_program = std::env::current_exe().map_err(|error| error.to_string())?;
+    Ok(std::process::Command::new(this_program.with_file_name("palisade")))
 }

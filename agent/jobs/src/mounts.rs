@@ -1,5 +1,7 @@
-//! Where file systems begin at and below a path. A bind mount has the same device number as its source, so the kernel is asked for the mount
-//! of each path. A subvolume of btrfs counts as a file system, because no file can be renamed into it.
+//! Finds the mount points at and below a path, which a restore needs because it cannot rename across them.
+//!
+//! A bind mount has the same device number as its source, so this module asks the kernel for the mount ID of
+//! each path. A btrfs subvolume counts as a separate file system, because files cannot be renamed into it.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -12,8 +14,9 @@ use nix::libc::{self, O_NOFOLLOW, O_PATH};
 use palisade_os::file;
 use palisade_os::host::{self, Mount};
 
-/// File systems that show the kernel's state or other directories, as in a chroot or a container. Nothing is restored into them.
-const WITHOUT_DATA: [&str; 10] = [
+/// File system types that only expose kernel state or other directories, as in a chroot or a container.
+/// Nothing is restored into them.
+const VIRTUAL_FS_TYPES: [&str; 10] = [
     "proc",
     "sysfs",
     "devtmpfs",
@@ -26,10 +29,10 @@ const WITHOUT_DATA: [&str; 10] = [
     "fuse.fuse-overlayfs",
 ];
 
-/// The mounts of one moment. All paths that it is asked about are [`resolve_path`].
+/// A snapshot of the mount table. Paths passed to its methods must have gone through [`resolve_path`].
 pub(crate) struct MountLayout(Vec<Mount>);
 
-/// A file system that begins below a path.
+/// A mount or btrfs subvolume below some path.
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) mount_point: PathBuf,
@@ -41,34 +44,34 @@ impl MountLayout {
         Ok(Self(host::mounts()?))
     }
 
-    /// The layout after the automounter has mounted its file systems at and below these paths.
+    /// Triggers the automounts at and below `paths`, and then reads the mount table.
     pub(crate) fn read_after_automount(paths: &[PathBuf]) -> Result<Self, String> {
         let mounts = host::mounts()?;
-        let asleep = mounts.iter().filter(|mount| mount.fs_type == "autofs");
-        for mount in asleep.filter(|mount| paths.iter().any(|path| mount.mount_point.starts_with(path))) {
-            // A file system that stays away fails the restore later.
+        let automounts = mounts.iter().filter(|mount| mount.fs_type == "autofs");
+        for mount in automounts.filter(|mount| paths.iter().any(|path| mount.mount_point.starts_with(path))) {
+            // Listing the folder triggers the mount. If that fails, the restore fails later.
             drop(file::entries(&mount.mount_point));
         }
         Self::read()
     }
 
-    /// The mount that holds a path, or would hold it.
+    /// Returns the mount that contains `path`, or would contain it if it existed.
     fn mount_of(&self, path: &Path) -> Option<&Mount> {
         let open = |path| File::options().read(true).custom_flags(O_PATH | O_NOFOLLOW).open(path).ok();
         let file = path.ancestors().find_map(open)?;
-        let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
-        let id: u64 = about.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim().parse().ok()?;
+        let fdinfo = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
+        let id: u64 = fdinfo.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim().parse().ok()?;
         self.0.iter().find(|mount| mount.id == id)
     }
 
-    /// Where that mount begins.
     pub(crate) fn mount_point_of(&self, path: &Path) -> PathBuf {
         self.mount_of(path).map_or_else(|| "/".into(), |mount| mount.mount_point.clone())
     }
 
-    /// Whether a file system begins at this path.
+    /// Whether `path` is the root of a mount or of a subvolume.
     pub(crate) fn is_mount_point(&self, path: &Path) -> bool {
-        let is_subvolume = || is_directory(path) && path.parent().map(device) != Some(device(path));
+        let is_subvolume =
+            || is_directory(path) && path.parent().map(device_number) != Some(device_number(path));
         self.mount_point_of(path) == path || is_subvolume()
     }
 
@@ -82,92 +85,106 @@ impl MountLayout {
         Ok(points)
     }
 
-    /// The file systems below a path, without those that lie below one of them.
+    /// Returns the outermost file systems below `path`.
     pub(crate) fn mounts_below(&self, path: &Path) -> Vec<Inner> {
         let mounts =
             self.0.iter().filter(|mount| mount.mount_point.starts_with(path) && mount.mount_point != path);
         let visible = mounts.filter(|mount| self.mount_of(&mount.mount_point) == Some(mount));
-        let mut all: Vec<Inner> = visible
+        let mut nested: Vec<Inner> = visible
             .map(|mount| Inner {
                 mount_point: mount.mount_point.clone(),
-                has_data: !WITHOUT_DATA.contains(&mount.fs_type.as_str()),
+                has_data: !VIRTUAL_FS_TYPES.contains(&mount.fs_type.as_str()),
             })
             .collect();
         if is_directory(path) && self.mount_of(path).is_some_and(|mount| mount.fs_type == "btrfs") {
-            let subvolumes = subvolumes(path, &all);
-            all.extend(subvolumes);
+            nested.extend(find_subvolumes(path, &nested));
         }
-        all.sort_by(|one, other| one.mount_point.cmp(&other.mount_point));
-        all.dedup_by(|later, earlier| later.mount_point.starts_with(&earlier.mount_point));
-        all
+        nested.sort_by(|left, right| left.mount_point.cmp(&right.mount_point));
+        nested.dedup_by(|later, earlier| later.mount_point.starts_with(&earlier.mount_point));
+        nested
     }
 
-    /// The directories at and below a path that a bind mount shows in another place. That mount would follow them if they were renamed.
+    /// Returns the directories at and below `path` that are bind-mounted elsewhere. Such a mount would follow
+    /// its directory if that were renamed.
     pub(crate) fn bind_mount_sources(&self, path: &Path) -> Vec<PathBuf> {
-        let Some(own) = self.mount_of(path) else { return Vec::new() };
-        let root = own.root.join(path.strip_prefix(&own.mount_point).unwrap_or(path));
-        let shown = |mount: &Mount| {
-            let source: PathBuf = path.join(mount.root.strip_prefix(&root).ok()?).components().collect();
-            // Each mount of NFS calls its root `/`.
+        let Some(containing_mount) = self.mount_of(path) else { return Vec::new() };
+        let path_in_file_system =
+            containing_mount.root.join(path.strip_prefix(&containing_mount.mount_point).unwrap_or(path));
+
+        let mut sources = Vec::new();
+        for mount in self.0.iter().filter(|mount| mount.device == containing_mount.device) {
+            let Ok(relative_root) = mount.root.strip_prefix(&path_in_file_system) else { continue };
+            let source: PathBuf = path.join(relative_root).components().collect();
+            // Every NFS mount reports `/` as its root, so matching paths are not enough.
             let is_source = source != mount.mount_point
                 && is_directory(&source)
                 && are_same_file(&source, &mount.mount_point);
-            (is_source && self.mount_of(&source) == Some(own)).then_some(source)
-        };
-        self.0.iter().filter(|mount| mount.device == own.device).filter_map(shown).collect()
+            if is_source && self.mount_of(&source) == Some(containing_mount) {
+                sources.push(source);
+            }
+        }
+        sources
     }
 
-    /// Whether a path lies at or below a folder, also by way of a bind mount.
+    /// Whether `path` is at or below `folder`, directly or through a bind mount.
     pub(crate) fn is_within(&self, path: &Path, folder: &Path) -> bool {
-        let inner = self.0.iter().map(|mount| &mount.mount_point).filter(|point| point.starts_with(folder));
-        let roots = inner.cloned().chain([folder.to_owned()]);
-        let mut parts = roots.flat_map(|root| self.bind_mount_sources(&root).into_iter().chain([root]));
+        let nested_mount_points =
+            self.0.iter().map(|mount| &mount.mount_point).filter(|point| point.starts_with(folder));
+        let roots = nested_mount_points.cloned().chain([folder.to_owned()]);
+        let mut directories = roots.flat_map(|root| self.bind_mount_sources(&root).into_iter().chain([root]));
         path.starts_with(folder)
-            || parts.any(|part| path.ancestors().any(|above| are_same_file(above, &part)))
+            || directories
+                .any(|directory| path.ancestors().any(|ancestor| are_same_file(ancestor, &directory)))
     }
 }
 
-fn subvolumes(path: &Path, mounts: &[Inner]) -> Vec<Inner> {
-    let (own, mut folders, mut found) = (device(path), vec![path.to_owned()], Vec::new());
+/// Finds the outermost btrfs subvolumes below `path`, without entering `mounts`.
+fn find_subvolumes(path: &Path, mounts: &[Inner]) -> Vec<Inner> {
+    let root_device = device_number(path);
+    let mut folders = vec![path.to_owned()];
+    let mut subvolumes = Vec::new();
     while let Some(folder) = folders.pop() {
-        // A restore must be able to replace damaged data. A subvolume that is missed is kept with the folder around it.
-        let entries = file::entries(&folder).flatten();
-        for point in entries
-            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
-            .map(|entry| entry.path())
-        {
-            match device(&point) {
-                _ if mounts.iter().any(|mount| mount.mount_point == point) => {}
-                Some(device) if Some(device) != own => {
-                    found.push(Inner { mount_point: point, has_data: true })
-                }
-                Some(_) | None => folders.push(point),
+        // Errors are ignored, because a restore must be able to replace damaged data. A subvolume that is
+        // missed is kept together with the folder around it.
+        for entry in file::entries(&folder).flatten() {
+            let child = entry.path();
+            let is_folder = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
+            if !is_folder || mounts.iter().any(|mount| mount.mount_point == child) {
+                continue;
+            }
+            if device_number(&child).is_some_and(|device| Some(device) != root_device) {
+                subvolumes.push(Inner { mount_point: child, has_data: true });
+            } else {
+                folders.push(child);
             }
         }
     }
-    found
+    subvolumes
 }
 
-/// Whether the directory under a mount has entries. It is read in a copy of the mount around it, which has no inner mounts (open_tree(2)).
-/// Not each host permits that, so a failure must not take a restore back.
-pub(crate) fn hides_files(point: &Path) -> bool {
-    /// `OPEN_TREE_CLONE`
-    const COPY: i32 = 1;
-    let Some((folder, name)) = point.parent().zip(point.file_name()) else { return false };
+/// Whether the directory that is covered by a mount has any entries.
+///
+/// The directory is read through a clone of the parent mount, which has no nested mounts (open_tree(2)). Some
+/// hosts forbid that, and this must not roll a restore back, so any failure gives `false`.
+pub(crate) fn hides_files(mount_point: &Path) -> bool {
+    const OPEN_TREE_CLONE: i32 = 1;
+    let Some((folder, name)) = mount_point.parent().zip(mount_point.file_name()) else { return false };
     let Ok(folder) = CString::new(folder.as_os_str().as_bytes()) else { return false };
-    // SAFETY: the name ends with a zero.
+    // SAFETY: `folder` is NUL-terminated.
     let opened = unsafe {
-        libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, folder.as_ptr(), COPY | libc::O_CLOEXEC)
+        libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, folder.as_ptr(), OPEN_TREE_CLONE | libc::O_CLOEXEC)
     };
-    let Some(number) = RawFd::try_from(opened).ok().filter(|number| *number >= 0) else { return false };
-    // SAFETY: the kernel has just opened it, and nothing else has it.
-    let _copy = unsafe { OwnedFd::from_raw_fd(number) };
-    file::entries(&Path::new(&format!("/proc/self/fd/{number}")).join(name))
+    let Some(descriptor) = RawFd::try_from(opened).ok().filter(|descriptor| *descriptor >= 0) else {
+        return false;
+    };
+    // SAFETY: the kernel has just opened the descriptor, and nothing else owns it.
+    let _cloned_mount = unsafe { OwnedFd::from_raw_fd(descriptor) };
+    file::entries(&Path::new(&format!("/proc/self/fd/{descriptor}")).join(name))
         .next()
         .is_some_and(|entry| entry.is_ok())
 }
 
-/// An absolute path without links, `.` and `..`, as far as it exists.
+/// Resolves symlinks, `.` and `..` in an absolute path, as far as the path exists.
 pub(crate) fn resolve_path(path: &Path) -> PathBuf {
     let mut resolved = PathBuf::new();
     for name in path {
@@ -181,28 +198,30 @@ pub(crate) fn resolve_path(path: &Path) -> PathBuf {
     resolved
 }
 
-/// An absolute path without links, `.` and `..`, but a link at its end stays a link.
+/// Like [`resolve_path`], but does not follow a symlink in the last component.
 pub(crate) fn resolve_parent(path: &Path) -> PathBuf {
-    path.parent()
-        .zip(path.file_name())
-        .map_or_else(|| resolve_path(path), |(way, name)| resolve_path(way).join(name))
+    match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) => resolve_path(parent).join(name),
+        _ => resolve_path(path),
+    }
 }
 
-pub(crate) fn are_same_file(one: &Path, other: &Path) -> bool {
-    let identity = |path: &Path| path.symlink_metadata().map(|found| (found.dev(), found.ino())).ok();
-    identity(one).is_some_and(|one| Some(one) == identity(other))
+pub(crate) fn are_same_file(first: &Path, second: &Path) -> bool {
+    let identity =
+        |path: &Path| path.symlink_metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
+    identity(first).is_some_and(|first_identity| Some(first_identity) == identity(second))
 }
 
-/// True also of a link that leads nowhere.
+/// Unlike [`Path::exists`], this is true for a dangling symlink.
 pub(crate) fn exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }
 
-/// False of a link to a directory.
+/// Unlike [`Path::is_dir`], this is false for a symlink to a directory.
 pub(crate) fn is_directory(path: &Path) -> bool {
-    path.symlink_metadata().is_ok_and(|found| found.is_dir())
+    path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir())
 }
 
-fn device(path: &Path) -> Option<u64> {
-    path.symlink_metadata().map(|found| found.dev()).ok()
+fn device_number(path: &Path) -> Option<u64> {
+    path.symlink_metadata().map(|metadata| metadata.dev()).ok()
 }

@@ -3,33 +3,44 @@
 use std::time::Duration;
 
 use palisade_client::{Status, join_with_and};
-use palisade_config::{Cluster, referenced_files};
+use palisade_config::{Cluster, SecretRef, referenced_files};
 
 use crate::job::{Job, JobAssignment, JobError, JobOutput};
 use crate::run::JobRun;
 use crate::secrets;
 
-/// So soon after a change, the alarm ends.
-const EVERY: Duration = Duration::from_secs(600);
-const DAY_S: u64 = 24 * 3600;
+/// Short, so that the alarm clears soon after a secret is changed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(600);
+const SECONDS_PER_DAY: u64 = 24 * 3600;
 
-struct OldSecrets(&'static str);
-
-pub(crate) fn jobs(cluster: &Cluster, _: &Status) -> Vec<Box<dyn Job>> {
-    cluster.reminders.job_name().map(|name| Box::new(OldSecrets(name)) as Box<dyn Job>).into_iter().collect()
+struct OldSecretsJob {
+    name: &'static str,
 }
 
-impl Job for OldSecrets {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SecretKind {
+    Key,
+    Password,
+}
+
+pub(crate) fn jobs(cluster: &Cluster, _: &Status) -> Vec<Box<dyn Job>> {
+    match cluster.reminders.job_name() {
+        Some(name) => vec![Box::new(OldSecretsJob { name })],
+        None => Vec::new(),
+    }
+}
+
+impl Job for OldSecretsJob {
     fn name(&self) -> &str {
-        self.0
+        self.name
     }
 
     fn interval(&self) -> Duration {
-        EVERY
+        CHECK_INTERVAL
     }
 
     fn time_limit(&self) -> Duration {
-        EVERY
+        CHECK_INTERVAL
     }
 
     fn assignment(&self, _: &Status) -> JobAssignment {
@@ -38,34 +49,51 @@ impl Job for OldSecrets {
 
     fn run(&self, _: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let cluster = crate::load_config()?;
-        let kinds = [
-            (true, cluster.reminders.max_key_age, "To change the keys, run `palisade plan run rotate-keys`"),
+        let rules = [
             (
-                false,
+                SecretKind::Key,
+                cluster.reminders.max_key_age,
+                "To change the keys, run `palisade plan run rotate-keys`",
+            ),
+            (
+                SecretKind::Password,
                 cluster.reminders.max_password_age,
                 "Change each password at its device or server and in its file, then run `palisade push`",
             ),
         ];
+
         let mut warnings = Vec::new();
-        for (is_key, most, remedy) in kinds {
-            let Some(most) = most.map(|most| Duration::from_millis(most.0)) else { continue };
-            // `palisade push` leaves a file alone whose content stays. A credential without a file has no age.
-            let age =
-                |secret| secrets::original_path(secret).metadata().ok()?.modified().ok()?.elapsed().ok();
-            let all = referenced_files::all_secrets(&cluster).into_iter().filter(|(.., key)| *key == is_key);
-            let old: Vec<String> = all
-                .filter_map(|(whose, secret, _)| {
-                    Some(format!(
-                        "{whose} ({} days)",
-                        age(secret).filter(|age| *age > most)?.as_secs() / DAY_S
-                    ))
-                })
-                .collect();
-            if !old.is_empty() {
-                warnings.push(format!("older than [reminders] allows: {}. {remedy}", join_with_and(&old)));
+        for (kind, max_age, remedy) in rules {
+            let Some(max_age) = max_age else { continue };
+            let old_secrets = describe_old_secrets(&cluster, kind, Duration::from_millis(max_age.0));
+            if !old_secrets.is_empty() {
+                warnings.push(format!(
+                    "older than [reminders] allows: {}. {remedy}",
+                    join_with_and(&old_secrets)
+                ));
             }
         }
-        let warning = (!warnings.is_empty()).then(|| warnings.join(". ").into());
+        let warning = if warnings.is_empty() { None } else { Some(warnings.join(". ").into()) };
         Ok(JobOutput { warning, ..JobOutput::from("the ages of the secrets were checked".to_owned()) })
     }
+}
+
+fn describe_old_secrets(cluster: &Cluster, kind: SecretKind, max_age: Duration) -> Vec<String> {
+    let mut descriptions = Vec::new();
+    for (label, secret, is_key) in referenced_files::all_secrets(cluster) {
+        let secret_kind = if is_key { SecretKind::Key } else { SecretKind::Password };
+        if secret_kind == kind
+            && let Some(age) = secret_age(secret)
+            && age > max_age
+        {
+            descriptions.push(format!("{label} ({} days)", age.as_secs() / SECONDS_PER_DAY));
+        }
+    }
+    descriptions
+}
+
+/// The file's modification time is a usable age, because `palisade push` does not rewrite an unchanged file.
+/// A credential without a file has no age.
+fn secret_age(secret: &SecretRef) -> Option<Duration> {
+    secrets::original_path(secret).metadata().ok()?.modified().ok()?.elapsed().ok()
 }

@@ -1,4 +1,7 @@
-//! The orders and questions that this host's agent passes on. The agent has checked who may give them, and records them.
+//! Serves the requests that this host's agent forwards to `palisade-jobs` over a Unix socket.
+//!
+//! Most are operators' orders about backups, drills, plans and notifications. The agent has already
+//! authorised and recorded them.
 
 use std::io::{self, Read};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -17,22 +20,23 @@ use crate::plan::operator_answer::OperatorAnswer;
 use crate::start::start;
 use crate::{JobAssignment, agent, drill, jobs, load_config, notify, plan};
 
-/// The longest request (SAFE-12) is a piece of a push.
-const REQUEST_MAX: u64 = palisade_client::push::REQUEST_BYTES_MAX as u64 + 1024;
+/// SAFE-12: requests are bounded. The largest one is a chunk of a push.
+const MAX_REQUEST_BYTES: u64 = palisade_client::push::REQUEST_BYTES_MAX as u64 + 1024;
 /// The agent sends its request at once.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Answers the agent from now on. `news` wakes the scheduler. Only root can enter the socket's folder.
-pub(crate) fn serve(news: SyncSender<()>) -> io::Result<()> {
-    // The caller has the scheduler's lock, so the socket is that of an earlier process.
+/// Starts a thread that serves the agent's requests. Only root can enter the socket's folder.
+pub(crate) fn serve(wake_scheduler: SyncSender<()>) -> io::Result<()> {
+    // The caller holds the scheduler's lock, so an existing socket belongs to an earlier process.
     drop(DatalessFile.remove(JOBS_SOCKET.as_ref()));
     let listener = UnixListener::bind(JOBS_SOCKET)?;
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let news = news.clone();
-            // An order asks other hosts, whose orders may be asking this host. The agent's connections limit the number of threads.
+            let wake_scheduler = wake_scheduler.clone();
+            // Each request needs its own thread: an order may query another host, whose orders may be
+            // querying this one. The agent's connection limit bounds the number of threads.
             let spawned = std::thread::Builder::new().spawn(move || {
-                if let Err(error) = answer(&stream, &news) {
+                if let Err(error) = handle_connection(&stream, &wake_scheduler) {
                     eprintln!("palisade-jobs: a request of the agent was not answered: {error}");
                 }
             });
@@ -42,53 +46,59 @@ pub(crate) fn serve(news: SyncSender<()>) -> io::Result<()> {
     Ok(())
 }
 
-fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
-    stream.set_read_timeout(Some(TIMEOUT))?;
+fn handle_connection(stream: &UnixStream, wake_scheduler: &SyncSender<()>) -> io::Result<()> {
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let mut request = Vec::new();
-    stream.take(REQUEST_MAX).read_to_end(&mut request)?;
-    let outcome = |done: Result<String, String>| {
-        serde_json::to_vec(
-            &done.map_or_else(OrderResponse::refused, |message| OrderResponse::Accepted { message }),
-        )
+    stream.take(MAX_REQUEST_BYTES).read_to_end(&mut request)?;
+
+    let encode_order_result = |result: Result<String, String>| {
+        let response = match result {
+            Ok(message) => OrderResponse::Accepted { message },
+            Err(reason) => OrderResponse::refused(reason),
+        };
+        serde_json::to_vec(&response)
     };
-    let answer = match serde_json::from_slice(&request)? {
+    let response = match serde_json::from_slice(&request)? {
         JobsRequest::NoteChanged => {
-            // If the channel is full, the scheduler is about to look.
-            let _ = news.try_send(());
+            // If the channel is full, the scheduler is about to wake anyway.
+            let _ = wake_scheduler.try_send(());
             return Ok(());
         }
-        JobsRequest::Order(order) => outcome(carry_out(&order, None, None)),
-        JobsRequest::OrderWithRestorePoint(order, point) => outcome(carry_out(&order, Some(&point), None)),
-        JobsRequest::Answer(order, point, question) => {
-            outcome(carry_out(&order, point.as_ref(), Some(question)))
+        JobsRequest::Order(order) => encode_order_result(execute_order(&order, None, None)),
+        JobsRequest::OrderWithRestorePoint(order, restore_point) => {
+            encode_order_result(execute_order(&order, Some(&restore_point), None))
+        }
+        JobsRequest::Answer(order, restore_point, question) => {
+            encode_order_result(execute_order(&order, restore_point.as_ref(), Some(question)))
         }
         JobsRequest::Preview(order) => serde_json::to_vec(&ProtectionLossesResponse {
-            losses: preview(&order).unwrap_or_else(|why| vec![why]),
+            losses: preview(&order).unwrap_or_else(|error| vec![error]),
         }),
         JobsRequest::Push(request) => serde_json::to_vec(&crate::push::handle_request(request)),
         JobsRequest::MissingRequirements(name) => {
             let missing = match name.as_str() {
+                // A request without the name of a plan is about drills.
                 "" => Ok(drill::fault::missing_requirements()),
                 plan => {
                     load_config().and_then(|cluster| plan::preflight::missing_local_programs(&cluster, plan))
                 }
             };
-            serde_json::to_vec(&MissingRequirements { missing: missing.unwrap_or_else(|why| vec![why]) })
+            serde_json::to_vec(&MissingRequirements { missing: missing.unwrap_or_else(|error| vec![error]) })
         }
     };
-    io::Write::write_all(&mut &*stream, &answer?)
+    io::Write::write_all(&mut &*stream, &response?)
 }
 
-/// Starts a job of a backup. Its result is in its files.
-fn begin(name: &str, backup: &str) -> Result<String, String> {
+/// Starts the job `name`, which belongs to `backup`, without waiting for its result.
+fn start_backup_job(name: &str, backup: &str) -> Result<String, String> {
     let status = agent::status()?;
-    let all = jobs(&load_config()?, &status);
-    let job = all.iter().find(|job| job.name() == name);
+    let all_jobs = jobs(&load_config()?, &status);
+    let job = all_jobs.iter().find(|job| job.name() == name);
     let job = job
         .ok_or_else(|| format!("there is no job {name}. Check the [[backup]] `{backup}` in cluster.toml"))?;
     match job.assignment(&status) {
-        JobAssignment::NotAssigned(why) => {
-            return Err(format!("{} does not run {name}, because {why}", status.host));
+        JobAssignment::NotAssigned(reason) => {
+            return Err(format!("{} does not run {name}, because {reason}", status.host));
         }
         JobAssignment::Unknown => {
             return Err("the agent does not know yet what this host runs. Try again".to_owned());
@@ -103,7 +113,8 @@ fn begin(name: &str, backup: &str) -> Result<String, String> {
     Ok(format!("{name} begins on {}", status.host))
 }
 
-fn fault(order: &JobsOrder) -> Option<DrillFault> {
+/// Returns the fault that `order` asks for, if it is an order to start a drill.
+fn drill_fault(order: &JobsOrder) -> Option<DrillFault> {
     let kind = DrillKind::ALL.into_iter().find(|kind| kind.order_kind() == order.kind)?;
     Some(DrillFault { kind, target: order.subject.clone() })
 }
@@ -112,40 +123,41 @@ fn fault(order: &JobsOrder) -> Option<DrillFault> {
     clippy::wildcard_enum_match_arm,
     reason = "the agent passes on only the commands that are for this program"
 )]
-fn carry_out(
+fn execute_order(
     order: &JobsOrder,
-    point: Option<&RestorePoint>,
+    restore_point: Option<&RestorePoint>,
     question: Option<QuestionId>,
 ) -> Result<String, String> {
-    let JobsOrder { kind: verb, subject: name, reason, ordered_by: by, duration_ms: length_ms } = order;
-    if let Some(fault) = fault(order) {
-        return drill::order::begin(&load_config()?, fault, by, reason);
+    let JobsOrder { kind, subject: name, reason, ordered_by, duration_ms } = order;
+    if let Some(fault) = drill_fault(order) {
+        return drill::order::begin(&load_config()?, fault, ordered_by, reason);
     }
-    if let Some(task) = verb.backup_task() {
-        return begin(&task.job_name(name), name);
+    if let Some(task) = kind.backup_task() {
+        return start_backup_job(&task.job_name(name), name);
     }
-    let answer = |answer| plan::operator_answer::submit(name, answer, question, by);
-    if let (OrderKind::PlanNext | OrderKind::PlanAgain, Some(point)) = (verb, point) {
-        return answer(OperatorAnswer::Restore(point));
+    let submit = |answer| plan::operator_answer::submit(name, answer, question, ordered_by);
+    if let (OrderKind::PlanNext | OrderKind::PlanAgain, Some(restore_point)) = (kind, restore_point) {
+        return submit(OperatorAnswer::Restore(restore_point));
     }
-    match verb {
-        OrderKind::Acknowledge => notify::acknowledge(by),
-        OrderKind::Mute => notify::mute(*length_ms, by, reason),
-        OrderKind::Unmute => notify::mute(0, by, reason),
-        OrderKind::DrillStop => drill::order::stop(by),
-        OrderKind::PlanRun => plan::begin_run(&load_config()?, name, point, by, reason),
-        OrderKind::PlanNext => answer(OperatorAnswer::ConfirmOrSkip),
-        OrderKind::PlanAgain => answer(OperatorAnswer::RetryStep),
-        OrderKind::PlanUndo => answer(OperatorAnswer::Undo),
-        OrderKind::PlanStop => answer(OperatorAnswer::Stop),
-        _ => Err(format!("palisade-jobs does not know the command `{}`", verb.name)),
+    match kind {
+        OrderKind::Acknowledge => notify::acknowledge(ordered_by),
+        OrderKind::Mute => notify::mute(*duration_ms, ordered_by, reason),
+        OrderKind::Unmute => notify::mute(0, ordered_by, reason),
+        OrderKind::DrillStop => drill::order::stop(ordered_by),
+        OrderKind::PlanRun => plan::begin_run(&load_config()?, name, restore_point, ordered_by, reason),
+        OrderKind::PlanNext => submit(OperatorAnswer::ConfirmOrSkip),
+        OrderKind::PlanAgain => submit(OperatorAnswer::RetryStep),
+        OrderKind::PlanUndo => submit(OperatorAnswer::Undo),
+        OrderKind::PlanStop => submit(OperatorAnswer::Stop),
+        _ => Err(format!("palisade-jobs does not know the command `{}`", kind.name)),
     }
 }
 
+/// Describes what a drill would do, and why it would be refused. Other orders have no preview here.
 fn preview(order: &JobsOrder) -> Result<Vec<String>, String> {
-    let Some(fault) = fault(order) else { return Ok(Vec::new()) };
-    let outlook = drill::preflight::evaluate(&load_config()?, &fault)?;
+    let Some(fault) = drill_fault(order) else { return Ok(Vec::new()) };
+    let preflight = drill::preflight::evaluate(&load_config()?, &fault)?;
     let refusals =
-        outlook.refusal_reasons().into_iter().map(|why| format!("the drill would be refused: {why}"));
-    Ok(refusals.chain(outlook.effects).collect())
+        preflight.refusal_reasons().into_iter().map(|reason| format!("the drill would be refused: {reason}"));
+    Ok(refusals.chain(preflight.effects).collect())
 }

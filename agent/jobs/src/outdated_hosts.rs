@@ -1,4 +1,5 @@
-//! The job `outdated-hosts`: sends the configuration to a host that has missed a change while it was off, and cannot join without it.
+//! The job `outdated-hosts`: sends the configuration to a host that has missed a change while it was off, and
+//! cannot join without it.
 
 use std::time::Duration;
 
@@ -6,55 +7,55 @@ use palisade_client::Status;
 use palisade_client::status::HostStatus;
 use palisade_config::Cluster;
 
-use crate::job::{Job, JobAssignment, JobError, JobOutput};
+use crate::job::{Job, JobAssignment, JobError, JobOutput, assign_to_coordinator};
 use crate::run::JobRun;
 
-/// Only ssh tells that a host is back whose keys are outdated.
-const EVERY: Duration = Duration::from_secs(60);
+/// The job has to poll, because a returning host with outdated keys can only be detected over ssh.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+const POLL_INTERVAL_WHILE_HEARD: Duration = Duration::from_secs(10);
+const TIME_LIMIT: Duration = Duration::from_secs(600);
 
-struct OutdatedHosts {
-    /// The agent of such a host is heard, so it need not wait.
-    is_back: bool,
+struct OutdatedHostsJob {
+    /// Whether an outdated host's agent is already sending heartbeats, and so is waiting to join.
+    is_outdated_host_heard: bool,
 }
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
-    let may_lack =
+    let may_be_outdated =
         |host: &&HostStatus| !status.view.contains(&host.name) && host.same_configuration != Some(true);
-    let outside: Vec<&HostStatus> = status.hosts.iter().filter(may_lack).collect();
-    if cluster.revision == 0 || outside.is_empty() {
+    let candidates: Vec<&HostStatus> = status.hosts.iter().filter(may_be_outdated).collect();
+    if cluster.revision == 0 || candidates.is_empty() {
         return Vec::new();
     }
-    vec![Box::new(OutdatedHosts { is_back: outside.iter().any(|host| host.same_configuration.is_some()) })]
+    let is_outdated_host_heard = candidates.iter().any(|host| host.same_configuration.is_some());
+    vec![Box::new(OutdatedHostsJob { is_outdated_host_heard })]
 }
 
-impl Job for OutdatedHosts {
+impl Job for OutdatedHostsJob {
     fn name(&self) -> &str {
         "outdated-hosts"
     }
 
     fn interval(&self) -> Duration {
-        if self.is_back { EVERY / 6 } else { EVERY }
+        if self.is_outdated_host_heard { POLL_INTERVAL_WHILE_HEARD } else { POLL_INTERVAL }
     }
 
     fn time_limit(&self) -> Duration {
-        10 * EVERY
+        TIME_LIMIT
     }
 
     fn assignment(&self, status: &Status) -> JobAssignment {
-        match status.quorate && status.coordinator.as_ref() == Some(&status.host) {
-            true => JobAssignment::Assigned,
-            false => JobAssignment::NotAssigned("this host is not the coordinator".to_owned()),
-        }
+        assign_to_coordinator(status)
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        // The host that joins may become the coordinator before its push has ended.
+        // The joining host may become the coordinator before the push to it has finished.
         run.keep_on_this_host();
-        let mut told = String::new();
-        let mut last = |line: &str| line.clone_into(&mut told);
-        run.run_program(crate::palisade_command()?.args(["remote", "catch-up"]), &mut last)?
+        let mut last_line = String::new();
+        let mut keep_last_line = |line: &str| line.clone_into(&mut last_line);
+        run.run_program(crate::palisade_command()?.args(["remote", "catch-up"]), &mut keep_last_line)?
             .check_success()?;
-        eprintln!("palisade-jobs: {told}");
-        Ok(told.into())
+        eprintln!("palisade-jobs: {last_line}");
+        Ok(last_line.into())
     }
 }

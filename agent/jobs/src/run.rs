@@ -1,4 +1,8 @@
-//! A run that is under way: its programs, its progress, its limits, and what it has to remove at its end.
+//! [`JobRun`], the context of a job while it is running.
+//!
+//! A job runs programs and waits through this context, which cancels it when its time is up, its disk is
+//! full, or it has been assigned to another host. The context also reports progress, and keeps the list of
+//! temporary things to remove at the end.
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
@@ -19,66 +23,70 @@ use crate::job::{Job, JobAssignment, JobError};
 use crate::leftovers::{self, Leftover};
 use crate::program::{self, JobProgramExit, ProgramTimeLimit};
 
-/// A running job asks the agent this often whether it is still to run here. A workload that stops has to wait for open files.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// A repository that needs longer for a question counts as unreachable. Some tools would try for ever.
-const QUESTION: Duration = Duration::from_secs(90);
-/// The time limit of a question whose answer is only nice to have.
-const QUICK_QUESTION: Duration = Duration::from_secs(15);
-/// How often a run looks whether its second thread has ended.
-const THREAD_POLL: Duration = Duration::from_millis(10);
-/// So many of the last lines of a program are kept for a record, with so many bytes each.
-const LINES_MAX: usize = 4;
-const LINE_MAX: usize = 200;
+/// How often a running job asks the agent whether it is still assigned here. This is short, because a
+/// stopping workload has to wait for the job's open files.
+const ASSIGNMENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A repository that takes longer than this to answer counts as unreachable. Some tools would retry forever.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(90);
+/// The timeout for a query whose answer is optional.
+const QUICK_QUERY_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often a run checks whether its second thread has finished.
+const THREAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How much of the end of a program's output is kept for a record.
+const MAX_KEPT_LINES: usize = 4;
+const MAX_KEPT_LINE_BYTES: usize = 200;
 
-/// A run of a job, or of a command such as `palisade restore`. Only one run has the same name at a time.
+/// A run of a job, or of a command such as `palisade restore`. A lock ensures that only one run with a given
+/// name exists at a time.
 pub struct JobRun<'a> {
     pub(crate) files: JobFiles<'a>,
-    /// An operator wants this run, so it does its work even if that is not due.
+    /// An operator asked for this run, so it does its work even if that is not due.
     pub(crate) is_requested_by_operator: bool,
-    /// What earlier runs have noted, and this one notes for later ones.
+    /// Data that is carried from one run of the job to the next.
     pub(crate) history: RefCell<JobHistory>,
-    /// The disk that the run fills at present.
+    /// The limit for the folder that the run is currently filling.
     pub(crate) space_budget: RefCell<Option<SpaceBudget>>,
-    /// What an earlier run has left and this one could not remove. It is left to the job `clean-up`.
-    inherited: RefCell<Vec<Leftover>>,
+    /// Leftovers of an earlier run that this one could not remove. The job `clean-up` deals with them.
+    inherited_leftovers: RefCell<Vec<Leftover>>,
     job: Option<&'a dyn Job>,
-    /// The run ends if another host has to run its job.
-    follows_job: Cell<bool>,
-    /// On the second thread of [`Self::in_parallel`]: the first one has failed.
-    is_given_up: Option<&'a AtomicBool>,
-    /// How long the answer to a question may take.
-    patience: Duration,
-    begun: Instant,
-    looked: Cell<Instant>,
-    told: RefCell<JobProgress>,
-    /// The present step reports its bytes by itself, so they are not estimated from the free space.
-    counts_bytes: Cell<bool>,
+    /// Whether the run is cancelled when its job is assigned to another host.
+    ends_on_reassignment: Cell<bool>,
+    /// Only on the second thread of [`Self::in_parallel`]. The flag is set when the first thread gives up.
+    cancel_flag: Option<&'a AtomicBool>,
+    query_timeout: Duration,
+    started_at: Instant,
+    assignment_checked_at: Cell<Instant>,
+    reported_progress: RefCell<JobProgress>,
+    /// The current step reports its own byte count, so it is not estimated from the free space.
+    step_counts_bytes: Cell<bool>,
     _lock: Option<File>,
 }
 
 impl<'a> JobRun<'a> {
-    /// Begins a run without a time limit. `None`: another one with this name is under way.
+    /// Begins a run without a time limit. Returns `None` if another run with this name is in progress.
     ///
     /// # Errors
     /// /run/palisade cannot be written to.
     pub fn begin(name: &'a str) -> Result<Option<Self>, String> {
-        let lock = JobFiles(name).try_begin_run().map_err(|error| error.to_string())?;
-        let run = lock.map(|lock| Self { _lock: Some(lock), ..Self::unlocked(name) });
-        // Instead of the progress of the run before.
-        run.iter().for_each(|run| run.report_step("beginning"));
-        Ok(run)
+        let Some(lock) = JobFiles(name).try_begin_run().map_err(|error| error.to_string())? else {
+            return Ok(None);
+        };
+        let run = Self { _lock: Some(lock), ..Self::unlocked(name) };
+        // Overwrite the progress of the previous run.
+        run.report_step("beginning");
+        Ok(Some(run))
     }
 
-    /// For questions that change nothing, of which several may be under way.
+    /// Returns a context for read-only queries. No lock is taken, so several may exist at once.
     #[must_use]
     pub fn for_queries() -> Self {
         Self::unlocked("question")
     }
 
-    /// For questions to a repository that must not hold the work up if it is away.
+    /// Like [`Self::for_queries`], with a short timeout so that an unreachable repository causes little
+    /// delay.
     pub(crate) fn for_quick_queries() -> Self {
-        Self { patience: QUICK_QUESTION, ..Self::for_queries() }
+        Self { query_timeout: QUICK_QUERY_TIMEOUT, ..Self::for_queries() }
     }
 
     fn unlocked(name: &'a str) -> Self {
@@ -88,115 +96,121 @@ impl<'a> JobRun<'a> {
             is_requested_by_operator: false,
             history: RefCell::default(),
             space_budget: RefCell::default(),
-            inherited: RefCell::default(),
+            inherited_leftovers: RefCell::default(),
             job: None,
-            follows_job: Cell::new(true),
-            is_given_up: None,
-            patience: QUESTION,
-            begun: now,
-            looked: Cell::new(now),
-            told: RefCell::default(),
-            counts_bytes: Cell::new(false),
+            ends_on_reassignment: Cell::new(true),
+            cancel_flag: None,
+            query_timeout: QUERY_TIMEOUT,
+            started_at: now,
+            assignment_checked_at: Cell::new(now),
+            reported_progress: RefCell::default(),
+            step_counts_bytes: Cell::new(false),
             _lock: None,
         }
     }
 
-    /// The run ends at the time limit of this job, or when this host no longer has to run it.
-    pub(crate) fn for_job(self, job: &'a dyn Job, memory: JobHistory) -> Self {
+    /// Ties the run to `job`, so that it is cancelled at the job's time limit or when the job is no longer
+    /// assigned to this host.
+    pub(crate) fn for_job(self, job: &'a dyn Job, history: JobHistory) -> Self {
         Self {
             job: Some(job),
             is_requested_by_operator: self.files.take_run_request(),
-            history: memory.into(),
+            history: history.into(),
             ..self
         }
     }
 
-    /// From now on, the run goes on even if another host has to run its job. Its time limit still holds.
+    /// Lets the run continue even if its job is assigned to another host. The time limit still applies.
     pub(crate) fn keep_on_this_host(&self) {
-        self.follows_job.set(false);
+        self.ends_on_reassignment.set(false);
     }
 
-    /// Does two things at a time. If both fail, the failure of the first one counts. The second one may only ask questions.
+    /// Runs `first` on this thread and `second`, which must only make queries, on another. If `first` fails,
+    /// `second` is cancelled and the error of `first` is returned.
     pub(crate) fn in_parallel<A, B: Send>(
         &self,
         first: impl FnOnce() -> Result<A, JobError>,
         second: impl FnOnce(&JobRun<'_>) -> Result<B, JobError> + Send,
     ) -> Result<(A, B), JobError> {
-        let (name, patience, flag) = (self.files.0, self.patience, &AtomicBool::new(false));
+        let name = self.files.0;
+        let query_timeout = self.query_timeout;
+        let is_cancelled = &AtomicBool::new(false);
         std::thread::scope(|scope| {
             let thread = scope.spawn(move || {
-                second(&JobRun { patience, is_given_up: Some(flag), ..JobRun::unlocked(name) })
+                second(&JobRun { query_timeout, cancel_flag: Some(is_cancelled), ..JobRun::unlocked(name) })
             });
             let first = first().and_then(|first| {
                 while !thread.is_finished() {
-                    self.pause(THREAD_POLL)?;
+                    self.pause(THREAD_POLL_INTERVAL)?;
                 }
                 Ok(first)
             });
-            flag.store(true, Relaxed);
+            is_cancelled.store(true, Relaxed);
             let second = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             Ok((first?, second?))
         })
     }
 
-    /// Runs a program to its end, and hands each line of its standard output to `line`. It ends early if the run must end.
+    /// Runs a program until it exits or the run is cancelled. `on_line` receives each line of its standard
+    /// output.
     pub(crate) fn run_program(
         &self,
         command: &mut Command,
-        line: &mut dyn FnMut(&str),
+        on_line: &mut dyn FnMut(&str),
     ) -> Result<JobProgramExit, JobError> {
-        self.run_polling(command, line, &mut || Ok(()))
+        self.run_polling(command, on_line, &mut || Ok(()))
     }
 
-    /// Runs a program to its end, and calls `look` twice a second.
+    /// Like [`Self::run_program`], and calls `on_poll` twice a second.
     pub(crate) fn run_polling(
         &self,
         command: &mut Command,
-        line: &mut dyn FnMut(&str),
-        look: &mut dyn FnMut() -> Result<(), JobError>,
+        on_line: &mut dyn FnMut(&str),
+        on_poll: &mut dyn FnMut() -> Result<(), JobError>,
     ) -> Result<JobProgramExit, JobError> {
-        self.run_with_input(command, Stdio::null(), line, look)
+        self.run_with_input(command, Stdio::null(), on_line, on_poll)
     }
 
-    /// Runs a program to its end, with a standard input.
+    /// Like [`Self::run_polling`], with `input` as the program's standard input.
     pub(crate) fn run_with_input(
         &self,
         command: &mut Command,
         input: Stdio,
-        line: &mut dyn FnMut(&str),
-        look: &mut dyn FnMut() -> Result<(), JobError>,
+        on_line: &mut dyn FnMut(&str),
+        on_poll: &mut dyn FnMut() -> Result<(), JobError>,
     ) -> Result<JobProgramExit, JobError> {
-        let mut may_go_on = || self.may_go_on().and_then(|()| look());
+        let mut check_cancelled = || self.check_cancelled().and_then(|()| on_poll());
         program::run(
             self.tag_with_run_marker(command),
             input,
             ProgramTimeLimit::SameAsRun,
-            &mut may_go_on,
+            &mut check_cancelled,
             &mut |stream, text| {
                 if stream == OutputStream::Stdout {
-                    line(text);
+                    on_line(text);
                 }
             },
         )
     }
 
-    /// Like [`Self::run_program`]. `line` also gets the lines of the standard error.
+    /// Like [`Self::run_program`], but `on_line` also receives the lines of standard error.
     pub(crate) fn run_with_stderr(
         &self,
         command: &mut Command,
-        line: &mut dyn FnMut(&str),
+        on_line: &mut dyn FnMut(&str),
     ) -> Result<JobProgramExit, JobError> {
-        let mut may_go_on = || self.may_go_on();
+        let mut check_cancelled = || self.check_cancelled();
         program::run(
             self.tag_with_run_marker(command),
             Stdio::null(),
             ProgramTimeLimit::SameAsRun,
-            &mut may_go_on,
-            &mut |_, text| line(text),
+            &mut check_cancelled,
+            &mut |_, text| on_line(text),
         )
     }
 
-    /// Runs a program with this standard input, for at most `limit`. Returns how it ended, and the last lines of its standard output.
+    /// Runs a program with the given standard input for at most `limit`. Returns its exit and the last lines
+    /// of its standard output.
     pub(crate) fn run_within(
         &self,
         limit: Duration,
@@ -204,179 +218,212 @@ impl<'a> JobRun<'a> {
         input: &[u8],
     ) -> Result<(JobProgramExit, Vec<String>), JobError> {
         let name = palisade_os::program::name(command);
-        // A file in memory: the program may read as late as it likes, and a secret in it reaches no disk (SAFE-6).
+        // The input is a file in memory, so the program may read it as late as it likes, and a secret in it
+        // never reaches a disk (SAFE-6).
         let file = memfd_create("input", MFdFlags::MFD_CLOEXEC).map(File::from).map_err(std::io::Error::from);
         let file = file
             .and_then(|file| file.write_all_at(input, 0).map(|()| file))
             .map_err(|error| format!("the input of {name}: {error}"))?;
+
         let mut lines = Vec::new();
-        let mut keep = |stream: OutputStream, line: &str| {
-            let line = crate::truncate_line(line, LINE_MAX);
-            lines.extend((stream == OutputStream::Stdout && !line.is_empty()).then_some(line));
-            lines.drain(..lines.len().saturating_sub(LINES_MAX));
+        let mut keep_last_lines = |stream: OutputStream, line: &str| {
+            let line = crate::truncate_line(line, MAX_KEPT_LINE_BYTES);
+            if stream == OutputStream::Stdout && !line.is_empty() {
+                lines.push(line);
+            }
+            lines.drain(..lines.len().saturating_sub(MAX_KEPT_LINES));
         };
-        let ended = program::run(
+        let exit = program::run(
             self.tag_with_run_marker(command),
             file.into(),
             ProgramTimeLimit::ForWork(limit),
-            &mut || self.may_go_on(),
-            &mut keep,
+            &mut || self.check_cancelled(),
+            &mut keep_last_lines,
         )?;
-        Ok((ended, lines))
+        Ok((exit, lines))
     }
 
-    /// Runs a program that has to succeed.
+    /// Runs a program, and fails unless it exits successfully.
     pub(crate) fn run_checked(&self, command: &mut Command) -> Result<(), JobError> {
         Ok(self.run_program(command, &mut |_| {})?.check_success()?)
     }
 
-    /// The standard output of a program that has to succeed, and that has only to answer a question.
+    /// Runs a program within the query timeout, and returns its standard output if it exits successfully.
     pub(crate) fn query(&self, command: &mut Command) -> Result<String, JobError> {
-        let (ended, answer) =
-            self.capture_output(ProgramTimeLimit::ForAnswer(self.patience, JobFailureCause::Other), command)?;
-        ended.check_success()?;
-        Ok(answer)
+        let (exit, stdout) = self.capture_output(
+            ProgramTimeLimit::ForAnswer(self.query_timeout, JobFailureCause::Other),
+            command,
+        )?;
+        exit.check_success()?;
+        Ok(stdout)
     }
 
-    /// Asks a repository, which counts as unreachable if it is silent. Only the module of the tool knows what a failure means.
+    /// Queries a repository, which counts as unreachable if it does not answer in time. The exit status is
+    /// left to the caller, because only the module for that tool can interpret it.
     pub(crate) fn query_repository(
         &self,
         command: &mut Command,
     ) -> Result<(JobProgramExit, String), JobError> {
-        self.capture_output(ProgramTimeLimit::ForAnswer(self.patience, JobFailureCause::Unreachable), command)
+        self.capture_output(
+            ProgramTimeLimit::ForAnswer(self.query_timeout, JobFailureCause::Unreachable),
+            command,
+        )
     }
 
-    /// How a program ended, and its standard output.
+    /// Runs a program, and returns its exit and its whole standard output.
     pub(crate) fn capture_output(
         &self,
         limit: ProgramTimeLimit,
         command: &mut Command,
     ) -> Result<(JobProgramExit, String), JobError> {
-        program::capture_output(self.tag_with_run_marker(command), limit, &mut || self.may_go_on())
+        program::capture_output(self.tag_with_run_marker(command), limit, &mut || self.check_cancelled())
     }
 
-    /// By this mark, the processes of an interrupted run are found.
+    /// Sets the environment variable by which the processes of an interrupted run can be found.
     pub(crate) fn tag_with_run_marker<'c>(&self, command: &'c mut Command) -> &'c mut Command {
         command.env(job_processes::MARKER_VARIABLE, job_processes::marker_value(self.files.0))
     }
 
-    /// Waits for something that tells nobody when it happens.
+    /// Sleeps, and then fails if the run has been cancelled. Meant for polling loops.
     pub(crate) fn pause(&self, time: Duration) -> Result<(), JobError> {
         wait::pause(time);
-        self.may_go_on()
+        self.check_cancelled()
     }
 
-    /// Tells operators what the run does now.
+    /// Shows operators what the run is doing now.
     pub fn report_step(&self, step: &str) {
-        self.tell(JobProgress { step: step.to_owned(), ..JobProgress::default() }, false);
+        self.publish_progress(JobProgress { step: step.to_owned(), ..JobProgress::default() }, false);
     }
 
-    /// Tells operators how far a step is. The step hangs if its bytes stay the same for long.
+    /// Shows operators how far a step has got. The step counts as stalled if `done_bytes` stays the same for
+    /// long.
     pub(crate) fn report_progress(&self, step: &str, done_bytes: u64, total_bytes: u64) {
-        self.tell(JobProgress { step: step.to_owned(), done_bytes, total_bytes, unchanged_ms: None }, true);
+        self.publish_progress(
+            JobProgress { step: step.to_owned(), done_bytes, total_bytes, unchanged_ms: None },
+            true,
+        );
     }
 
-    fn tell(&self, progress: JobProgress, counts: bool) {
-        self.counts_bytes.set(counts);
-        if *self.told.borrow() != progress {
-            // The run goes on without it.
-            drop(self.files.report_progress(&progress, counts));
-            self.told.replace(progress);
+    fn publish_progress(&self, progress: JobProgress, counts_bytes: bool) {
+        self.step_counts_bytes.set(counts_bytes);
+        if *self.reported_progress.borrow() != progress {
+            // Progress is only informative, so a failure to write it does not stop the run.
+            drop(self.files.report_progress(&progress, counts_bytes));
+            self.reported_progress.replace(progress);
         }
     }
 
-    /// Notes on the disk what has to be removed at the end of the run, also if the run is killed. Call this before the thing is made.
+    /// Records on disk something that must be removed when the run ends or is killed. Call this before
+    /// creating it.
     pub(crate) fn register_leftover(&self, leftover: Leftover) -> Result<(), String> {
-        self.change_leftovers(|all| all.push(leftover))
+        self.change_leftovers(|leftovers| leftovers.push(leftover))
     }
 
-    /// The thing is to stay, or is gone.
+    /// Forgets a leftover that is now meant to stay, or that has already been removed.
     pub(crate) fn unregister_leftover(&self, leftover: &Leftover) -> Result<(), String> {
-        self.change_leftovers(|all| all.retain(|one| one != leftover))
+        self.change_leftovers(|leftovers| leftovers.retain(|registered| registered != leftover))
     }
 
     fn change_leftovers(&self, change: impl FnOnce(&mut Vec<Leftover>)) -> Result<(), String> {
-        let mut all = self.files.read_leftovers().map_err(|error| error.to_string())?;
-        change(&mut all);
-        self.files.write_leftovers(&all).map_err(|error| error.to_string())
+        let mut leftovers = self.files.read_leftovers().map_err(|error| error.to_string())?;
+        change(&mut leftovers);
+        self.files.write_leftovers(&leftovers).map_err(|error| error.to_string())
     }
 
-    /// Removes what this run, or an interrupted one with the same name, has left. Returns what an operator has to know about it.
+    /// Removes the leftovers of this run, and of an interrupted run with the same name. Returns warnings for
+    /// the operator.
     ///
     /// # Errors
     /// Something could not be removed. The job `clean-up` tries again.
     pub fn clean_up(&self) -> Result<Vec<String>, String> {
         self.space_budget.take();
-        let (notes, failures) = self.remove_leftovers()?;
-        if failures.is_empty() { Ok(notes) } else { Err([failures, notes].concat().join(". ")) }
+        let CleanUpReport { warnings, failures } = self.remove_leftovers()?;
+        if failures.is_empty() { Ok(warnings) } else { Err([failures, warnings].concat().join(". ")) }
     }
 
-    /// Removes what an interrupted run has left, before a run that goes on in any case. What cannot be removed is among the returned sentences.
+    /// Removes the leftovers of an interrupted run, for a new run that continues even if some of them remain.
+    /// The returned warnings include those failures.
     ///
     /// # Errors
     /// The list of the leftovers cannot be read or written.
     pub fn clean_up_interrupted(&self) -> Result<Vec<String>, String> {
-        let (notes, failures) = self.remove_leftovers()?;
-        self.inherited.replace(self.files.read_leftovers().map_err(|error| error.to_string())?);
-        Ok([failures, notes].concat())
+        let CleanUpReport { warnings, failures } = self.remove_leftovers()?;
+        self.inherited_leftovers.replace(self.files.read_leftovers().map_err(|error| error.to_string())?);
+        Ok([failures, warnings].concat())
     }
 
-    /// Returns what an operator has to know of the removed things, and why the others are still there.
-    fn remove_leftovers(&self) -> Result<(Vec<String>, Vec<String>), String> {
-        let mut all: Vec<Leftover> = self.files.read_leftovers().map_err(|error| error.to_string())?;
-        all.retain(|leftover| !self.inherited.borrow().contains(leftover));
-        if !all.is_empty() {
+    fn remove_leftovers(&self) -> Result<CleanUpReport, String> {
+        let mut pending: Vec<Leftover> = self.files.read_leftovers().map_err(|error| error.to_string())?;
+        pending.retain(|leftover| !self.inherited_leftovers.borrow().contains(leftover));
+        if !pending.is_empty() {
             self.report_step("cleaning up");
             leftovers::kill_marked_processes(self.files.0);
         }
-        let (mut notes, mut failures) = (Vec::new(), Vec::new());
-        // The last one first: a folder is removed after the guest that uses it.
-        for leftover in all.iter().rev() {
+
+        let mut warnings = Vec::new();
+        let mut failures = Vec::new();
+        // Newest first, so that a folder is removed only after the guest that uses it.
+        for leftover in pending.iter().rev() {
             match leftover.remove() {
-                Ok(note) => {
-                    notes.extend(note);
+                Ok(warning) => {
+                    warnings.extend(warning);
                     self.unregister_leftover(leftover)?;
                 }
-                Err(why) => {
-                    failures.push(why);
+                Err(error) => {
+                    failures.push(error);
                     if matches!(leftover, Leftover::RestoreTestGuest(_)) {
                         break;
                     }
                 }
             }
         }
-        Ok((notes, failures))
+        Ok(CleanUpReport { warnings, failures })
     }
 
-    fn may_go_on(&self) -> Result<(), JobError> {
-        if self.is_given_up.is_some_and(|flag| flag.load(Relaxed)) {
+    /// Fails if the run has to stop. Also updates the progress that is estimated from the free space.
+    fn check_cancelled(&self) -> Result<(), JobError> {
+        if self.cancel_flag.is_some_and(|flag| flag.load(Relaxed)) {
             return Err("the answer is no longer needed".to_owned().into());
         }
-        if let Some(room) = &*self.space_budget.borrow() {
-            let (done_bytes, step) = (room.check_during_restore()?, self.told.borrow().step.clone());
-            if !self.counts_bytes.get() {
-                let total_bytes = room.needed_bytes;
-                self.tell(JobProgress { step, done_bytes, total_bytes, unchanged_ms: None }, false);
+        if let Some(budget) = &*self.space_budget.borrow() {
+            let done_bytes = budget.check_during_restore()?;
+            let step = self.reported_progress.borrow().step.clone();
+            if !self.step_counts_bytes.get() {
+                let total_bytes = budget.needed_bytes;
+                self.publish_progress(
+                    JobProgress { step, done_bytes, total_bytes, unchanged_ms: None },
+                    false,
+                );
             }
         }
+
         let Some(job) = self.job else { return Ok(()) };
-        if self.begun.elapsed() >= job.time_limit() {
+        if self.started_at.elapsed() >= job.time_limit() {
             let limit = format_duration(duration_ms(job.time_limit()));
             return Err(format!(
                 "the run was ended after {limit}. To allow more time, raise `timeout` in cluster.toml"
             )
             .into());
         }
-        if !self.follows_job.get() || self.looked.get().elapsed() < LOOK_AGAIN {
+        if !self.ends_on_reassignment.get()
+            || self.assignment_checked_at.get().elapsed() < ASSIGNMENT_CHECK_INTERVAL
+        {
             return Ok(());
         }
-        self.looked.set(Instant::now());
-        // An agent that restarts does not answer, and changes nothing.
+        self.assignment_checked_at.set(Instant::now());
+        // A restarting agent does not answer, which is no reason to cancel the run.
         match crate::agent::status().map(|status| job.assignment(&status)) {
-            Ok(JobAssignment::NotAssigned(why)) => Err(JobError::NoLongerAssigned(why)),
+            Ok(JobAssignment::NotAssigned(reason)) => Err(JobError::NoLongerAssigned(reason)),
             Ok(JobAssignment::Assigned | JobAssignment::Unknown) | Err(_) => Ok(()),
         }
     }
+}
+
+struct CleanUpReport {
+    /// What an operator should know about the leftovers that were removed.
+    warnings: Vec<String>,
+    /// Why the other leftovers still exist.
+    failures: Vec<String>,
 }
 
 #[cfg(test)]
@@ -386,10 +433,9 @@ mod tests {
     use super::*;
     use crate::job::JobOutput;
 
-    /// A job without time.
-    struct Late;
+    struct ZeroTimeLimitJob;
 
-    impl Job for Late {
+    impl Job for ZeroTimeLimitJob {
         fn name(&self) -> &str {
             "late-job"
         }
@@ -413,20 +459,23 @@ mod tests {
     }
 
     #[test]
-    fn the_second_of_two_programs_ends_with_a_failure_of_the_first_and_at_the_time_limit() {
-        let hangs = |run: &JobRun<'_>| run.run_checked(Command::new("/bin/sleep").arg("1000"));
-        let failed = JobRun::for_queries().in_parallel(|| Err::<(), _>("the first".to_owned().into()), hangs);
+    fn second_parallel_task_is_cancelled_by_a_failure_of_the_first_or_the_time_limit() {
+        let sleep_forever = |run: &JobRun<'_>| run.run_checked(Command::new("/bin/sleep").arg("1000"));
+        let failed =
+            JobRun::for_queries().in_parallel(|| Err::<(), _>("the first".to_owned().into()), sleep_forever);
         assert_eq!(failed.unwrap_err().to_string(), "the first");
-        let late =
-            JobRun::unlocked("late-job").for_job(&Late, JobHistory::default()).in_parallel(|| Ok(()), hangs);
-        assert!(late.unwrap_err().to_string().starts_with("the run was ended after 0 ms"));
+        let timed_out = JobRun::unlocked("late-job")
+            .for_job(&ZeroTimeLimitJob, JobHistory::default())
+            .in_parallel(|| Ok(()), sleep_forever);
+        assert!(timed_out.unwrap_err().to_string().starts_with("the run was ended after 0 ms"));
     }
 
     #[test]
     fn a_run_ends_at_its_time_limit() {
-        let ended = Late.run(&JobRun::unlocked("late-job").for_job(&Late, JobHistory::default()));
+        let result = ZeroTimeLimitJob
+            .run(&JobRun::unlocked("late-job").for_job(&ZeroTimeLimitJob, JobHistory::default()));
         assert!(
-            matches!(ended, Err(JobError::Failed(why)) if why.message.starts_with("the run was ended after 0 ms"))
+            matches!(result, Err(JobError::Failed(failure)) if failure.message.starts_with("the run was ended after 0 ms"))
         );
     }
 }

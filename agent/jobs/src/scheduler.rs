@@ -1,4 +1,8 @@
-//! Starts each job at its time and in its turn, or when a note or the state of the cluster calls for it. It runs no program of a job by itself.
+//! The scheduler: the resident process that starts each job when it is due, or when a note or the cluster's
+//! state calls for it.
+//!
+//! Each run is a separate process, so the scheduler itself never runs a job's programs. Its loop also drives
+//! the watchers for incidents, backups and scheduled drills.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,229 +23,272 @@ use crate::job::JobLane;
 use crate::start::start;
 use crate::{Job, JobAssignment, backup, drill, jobs, load_config, notes, notify, orders, time};
 
-/// How often this program looks whether a job is due. After a failover, the next host begins within this time.
+/// How often the scheduler checks whether a job is due. After a failover, the new host starts within this
+/// time.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the notes of the members are compared while the members stay the same.
-const CATCH_UP: Duration = Duration::from_secs(300);
+const NOTE_SYNC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Runs until the process is ended.
 pub(crate) fn run() -> Result<(), String> {
     let lock = become_scheduler().map_err(|error| error.to_string())?;
-    let Some(_for_ever) = lock else {
+    let Some(_held_lock) = lock else {
         return Err("another process already starts the jobs of this host".to_owned());
     };
-    let (wake, woken) = mpsc::sync_channel(1);
-    let mut starter = Starter::new(wake.clone());
-    let events = events(woken);
+    let (wake, wake_receiver) = mpsc::sync_channel(1);
+    let mut starter = JobStarter::new(wake.clone());
+    let events = spawn_wake_sources(wake_receiver);
     orders::serve(wake).map_err(|error| format!("{JOBS_SOCKET}: {error}"))?;
-    let (mut file, mut members, mut watch) =
-        (Watched::default(), Members::default(), notify::IncidentWatcher::default());
+
+    let mut config = ConfigWatcher::default();
+    let mut note_sync = NoteSync::default();
+    let mut incidents = notify::IncidentWatcher::default();
     let mut backups = backup::BackupWatcher::default();
-    let mut next_look = Instant::now();
+    let mut next_poll = Instant::now();
     loop {
         let mut pause = POLL_INTERVAL;
         // Without its agent, a host cannot know what it has to run.
-        if let Some(cluster) = file.cluster()
-            && let Ok(status) = members.status()
+        if let Some(cluster) = config.cluster()
+            && let Ok(status) = note_sync.sync_and_read_status()
         {
-            let report = |trouble: String| eprintln!("palisade-jobs: {trouble}");
-            if watch.poll(cluster, &status).map_err(report) == Ok(true) || Instant::now() >= next_look {
-                next_look = Instant::now() + POLL_INTERVAL;
+            let report = |error: String| eprintln!("palisade-jobs: {error}");
+            if incidents.poll(cluster, &status).map_err(report) == Ok(true) || Instant::now() >= next_poll {
+                next_poll = Instant::now() + POLL_INTERVAL;
                 drill::schedule::poll(cluster, &status).unwrap_or_else(report);
                 backups.poll(cluster, &status);
-                starter.look(cluster, &status);
+                starter.start_due_jobs(cluster, &status);
             }
-            pause = if watch.is_idle {
-                next_look.saturating_duration_since(Instant::now()).max(notify::POLL_INTERVAL)
+            pause = if incidents.is_idle {
+                next_poll.saturating_duration_since(Instant::now()).max(notify::POLL_INTERVAL)
             } else {
                 notify::POLL_INTERVAL
             };
         }
-        if events.recv_timeout(pause) == Ok(Event::Work) {
-            next_look = Instant::now();
+        if events.recv_timeout(pause) == Ok(WakeReason::JobsMayBeDue) {
+            next_poll = Instant::now();
         }
     }
 }
 
-/// What ends a pause.
+/// Why the scheduler wakes before its next regular poll.
 #[derive(PartialEq)]
-enum Event {
+enum WakeReason {
     /// A note has changed, or a run has ended, so a job may have to start.
-    Work,
+    JobsMayBeDue,
     /// The status has changed, so somebody may have to be notified.
-    News,
+    StatusChanged,
 }
 
-fn events(woken: mpsc::Receiver<()>) -> mpsc::Receiver<Event> {
+/// Merges wake-ups from this process and changes of the agent's status into one channel.
+fn spawn_wake_sources(wake_receiver: mpsc::Receiver<()>) -> mpsc::Receiver<WakeReason> {
     let (sender, events) = mpsc::sync_channel(0);
-    let (of_agent, mut news) = (sender.clone(), StatusWatcher::new(status_watch::TRIGGER_FILE));
-    std::thread::spawn(move || woken.iter().try_for_each(|()| sender.send(Event::Work)));
+    let status_sender = sender.clone();
+    let mut status_watcher = StatusWatcher::new(status_watch::TRIGGER_FILE);
+    std::thread::spawn(move || wake_receiver.iter().try_for_each(|()| sender.send(WakeReason::JobsMayBeDue)));
     std::thread::spawn(move || {
-        while of_agent.send(Event::News).is_ok() {
-            news.wait(Duration::MAX);
+        while status_sender.send(WakeReason::StatusChanged).is_ok() {
+            status_watcher.wait(Duration::MAX);
         }
     });
     events
 }
 
-/// The runs that this process starts.
-struct Starter {
-    /// When each job was started last.
-    started: BTreeMap<String, Instant>,
-    /// Since when each job has been known.
-    known: BTreeMap<String, Instant>,
-    /// The runs that have not ended. One that has just been started does not have its lock yet.
-    under_way: BTreeSet<String>,
-    ends: mpsc::Sender<String>,
-    ended: mpsc::Receiver<String>,
+/// Starts runs and keeps track of them. The maps and the set are keyed by job name.
+struct JobStarter {
+    last_started_at: BTreeMap<String, Instant>,
+    first_seen_at: BTreeMap<String, Instant>,
+    /// Runs that have not ended. Their locks are not enough, because a run that has just started has none
+    /// yet.
+    unfinished_runs: BTreeSet<String>,
+    end_sender: mpsc::Sender<String>,
+    end_receiver: mpsc::Receiver<String>,
 }
 
-impl Starter {
+impl JobStarter {
     fn new(wake: mpsc::SyncSender<()>) -> Self {
-        let ((ends, all_ends), (pass_on, ended)) = (mpsc::channel(), mpsc::channel());
+        let (end_sender, ended_jobs) = mpsc::channel();
+        let (forward, end_receiver) = mpsc::channel();
         std::thread::spawn(move || {
-            for job in all_ends {
-                // If the second channel is full, the scheduler is about to look.
-                let _ = (pass_on.send(job), wake.try_send(()));
+            for job in ended_jobs {
+                let _ = forward.send(job);
+                // If the channel is full, the scheduler is about to wake anyway.
+                let _ = wake.try_send(());
             }
         });
-        Self { started: BTreeMap::new(), known: BTreeMap::new(), under_way: BTreeSet::new(), ends, ended }
+        Self {
+            last_started_at: BTreeMap::new(),
+            first_seen_at: BTreeMap::new(),
+            unfinished_runs: BTreeSet::new(),
+            end_sender,
+            end_receiver,
+        }
     }
 
-    /// Starts the jobs whose turn it is.
-    fn look(&mut self, cluster: &Cluster, status: &Status) {
-        for job in self.ended.try_iter() {
-            self.under_way.remove(&job);
+    fn start_due_jobs(&mut self, cluster: &Cluster, status: &Status) {
+        for job in self.end_receiver.try_iter() {
+            self.unfinished_runs.remove(&job);
         }
-        let (mut running, mut waiting, mut overdue) = (Vec::new(), Vec::new(), Vec::new());
-        let is_drilled = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
+
+        let mut running_lanes = Vec::new();
+        let mut due_jobs = Vec::new();
+        let mut due_lanes = Vec::new();
+        let is_drill_running = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
         for job in jobs(cluster, status) {
-            // The lock before the record: a run that ends in between has a result there.
-            let runs = self.under_way.contains(job.name()) || JobFiles(job.name()).is_running();
-            running.extend(runs.then(|| job.lane()));
+            // Check the lock before reading the record, so that the result of a run that ends in between is
+            // seen.
+            let is_running = self.unfinished_runs.contains(job.name()) || JobFiles(job.name()).is_running();
+            if is_running {
+                running_lanes.push(job.lane());
+            }
             match job.assignment(status) {
-                JobAssignment::Assigned => match self.overdue(job.as_ref()).filter(|_| !runs) {
-                    // The fault of a drill would interrupt it.
-                    Some(_) if is_drilled && matches!(job.lane(), JobLane::BackupTo(_)) => {
-                        keep_plan(job.as_ref(), None, true)
+                JobAssignment::Assigned => match self.overdue_by(job.as_ref()) {
+                    Some(overdue) if !is_running => {
+                        if is_drill_running && matches!(job.lane(), JobLane::BackupTo(_)) {
+                            // The drill's fault would interrupt the backup.
+                            publish_scheduling(job.as_ref(), SchedulingState::Queued);
+                        } else {
+                            due_lanes.push((job.lane(), overdue));
+                            due_jobs.push(job);
+                        }
                     }
-                    Some(time) => {
-                        overdue.push((job.lane(), time));
-                        waiting.push(job);
-                    }
-                    None => keep_plan(job.as_ref(), None, false),
+                    Some(_) | None => publish_scheduling(job.as_ref(), SchedulingState::NotQueued),
                 },
-                JobAssignment::NotAssigned(why) => keep_plan(job.as_ref(), Some(why), false),
+                JobAssignment::NotAssigned(reason) => {
+                    publish_scheduling(job.as_ref(), SchedulingState::Skipped(reason))
+                }
                 JobAssignment::Unknown if matches!(JobFiles(job.name()).read_scheduling(), Ok(None)) => {
-                    keep_plan(
-                        job.as_ref(),
-                        Some("the agent does not know yet what this host runs".to_owned()),
-                        false,
-                    );
+                    let reason = "the agent does not know yet what this host runs".to_owned();
+                    publish_scheduling(job.as_ref(), SchedulingState::Skipped(reason));
                 }
                 JobAssignment::Unknown => {}
             }
         }
-        let next = due::select_next(&overdue, &running);
-        for (at, job) in waiting.iter().enumerate() {
-            keep_plan(job.as_ref(), None, !next.contains(&at));
-            if next.contains(&at) {
-                self.started.insert(job.name().to_owned(), Instant::now());
-                match start(job.name(), self.ends.clone()) {
-                    Ok(()) => drop(self.under_way.insert(job.name().to_owned())),
+
+        let selected = due::select_next(&due_lanes, &running_lanes);
+        for (index, job) in due_jobs.iter().enumerate() {
+            if selected.contains(&index) {
+                publish_scheduling(job.as_ref(), SchedulingState::NotQueued);
+                self.last_started_at.insert(job.name().to_owned(), Instant::now());
+                match start(job.name(), self.end_sender.clone()) {
+                    Ok(()) => drop(self.unfinished_runs.insert(job.name().to_owned())),
                     Err(error) => eprintln!("palisade-jobs: {} cannot start: {error}", job.name()),
                 }
+            } else {
+                publish_scheduling(job.as_ref(), SchedulingState::Queued);
             }
         }
     }
 
-    /// For how long a job has wanted to begin. `None`: it does not.
-    fn overdue(&mut self, job: &dyn Job) -> Option<Duration> {
-        let (files, now, zone) = (JobFiles(job.name()), DualTimestamp::now(), time::local_zone());
+    /// Returns how long a job has been waiting to start, or `None` if it should not start.
+    fn overdue_by(&mut self, job: &dyn Job) -> Option<Duration> {
+        let files = JobFiles(job.name());
+        let now = DualTimestamp::now();
+        let zone = time::local_zone();
         // A record that cannot be read is replaced by the next run.
         let record = files.read_record().unwrap_or_default();
-        // A run that has succeeded may be needed again at once.
-        let has_succeeded = |at: &Instant| {
-            record
-                .last_success_at
-                .as_ref()
-                .and_then(|begun| now.since(begun))
-                .is_some_and(|ago| ago <= at.elapsed())
-        };
-        if self
-            .started
-            .get(job.name())
-            .is_some_and(|at| at.elapsed() < job.retry_delay() && !has_succeeded(at))
+
+        if let Some(started_at) = self.last_started_at.get(job.name())
+            && started_at.elapsed() < job.retry_delay()
         {
-            return None;
+            // The delay does not apply after a success, because the job may be needed again at once.
+            let since_success = record.last_success_at.as_ref().and_then(|success| now.since(success));
+            let has_succeeded = since_success.is_some_and(|age| age <= started_at.elapsed());
+            if !has_succeeded {
+                return None;
+            }
         }
-        let idle = self.known.entry(job.name().to_owned()).or_insert_with(Instant::now).elapsed();
+
+        let known_for =
+            self.first_seen_at.entry(job.name().to_owned()).or_insert_with(Instant::now).elapsed();
         // A first backup does not wait for its time of day.
-        let idle = Some(idle).filter(|_| !matches!(job.lane(), JobLane::BackupTo(_)));
-        let when = job.times_of_day().map_or(JobSchedule::Every(job.interval()), |times| {
-            JobSchedule::AtTimes { times, zone: &zone, idle }
-        });
-        let overdue = due::overdue_by(&record, when, &now);
-        match files.is_run_requested() {
-            true => Some(Duration::MAX),
-            false => job.should_start(overdue.is_some()).then(|| overdue.unwrap_or_default()),
+        let first_run_wait = if matches!(job.lane(), JobLane::BackupTo(_)) { None } else { Some(known_for) };
+        let schedule = match job.times_of_day() {
+            Some(times) => JobSchedule::AtTimes { times, zone: &zone, first_run_wait },
+            None => JobSchedule::Every(job.interval()),
+        };
+        let overdue = due::overdue_by(&record, schedule, &now);
+
+        if files.is_run_requested() {
+            Some(Duration::MAX)
+        } else if job.should_start(overdue.is_some()) {
+            Some(overdue.unwrap_or_default())
+        } else {
+            None
         }
     }
 }
 
-/// Tells other programs whether this host runs a job, and whether the job waits for its turn.
-fn keep_plan(job: &dyn Job, not_here: Option<String>, is_queued: bool) {
-    let (files, plan) = (
-        JobFiles(job.name()),
-        JobScheduling {
-            interval_ms: duration_ms(job.interval()),
-            skip_reason: not_here,
-            is_queued,
-            workload: job.workload().map(str::to_owned),
+enum SchedulingState {
+    /// This host does not run the job, for the given reason.
+    Skipped(String),
+    /// The job is due, but has to wait for other jobs or for a drill.
+    Queued,
+    /// The job is running, starting or not due.
+    NotQueued,
+}
+
+/// Writes the job's scheduling state to the file that other programs read, if it has changed.
+fn publish_scheduling(job: &dyn Job, state: SchedulingState) {
+    let files = JobFiles(job.name());
+    let scheduling = JobScheduling {
+        interval_ms: duration_ms(job.interval()),
+        is_queued: matches!(state, SchedulingState::Queued),
+        skip_reason: match state {
+            SchedulingState::Skipped(reason) => Some(reason),
+            SchedulingState::Queued | SchedulingState::NotQueued => None,
         },
-    );
-    if files.read_scheduling().ok().flatten().as_ref() != Some(&plan)
-        && let Err(error) = files.write_scheduling(&plan)
+        workload: job.workload().map(str::to_owned),
+    };
+    if files.read_scheduling().ok().flatten().as_ref() != Some(&scheduling)
+        && let Err(error) = files.write_scheduling(&scheduling)
     {
         eprintln!("palisade-jobs: {error}");
     }
 }
 
-/// The members whose notes this host has fetched.
+/// Fetches the notes that this host has missed, at intervals and whenever the membership changes.
 #[derive(Default)]
-struct Members {
-    lives: Vec<Option<String>>,
-    next: Option<Instant>,
+struct NoteSync {
+    /// The members at the time of the last sync.
+    member_incarnations: Vec<Option<String>>,
+    next_sync_at: Option<Instant>,
 }
 
-impl Members {
-    /// The status, after this host has fetched the notes that it may have missed.
-    fn status(&mut self) -> Result<Status, String> {
-        let now = status()?;
-        let lives: Vec<_> = now.view.iter().map(|host| now.host_named(host)?.incarnation.clone()).collect();
-        if lives == self.lives && self.next.is_some_and(|next| Instant::now() < next) {
-            return Ok(now);
+impl NoteSync {
+    /// Syncs the notes if that is due, and returns a status that includes their heads.
+    fn sync_and_read_status(&mut self) -> Result<Status, String> {
+        let current = status()?;
+        let incarnations: Vec<_> =
+            current.view.iter().map(|host| current.host_named(host)?.incarnation.clone()).collect();
+        if incarnations == self.member_incarnations
+            && self.next_sync_at.is_some_and(|due_at| Instant::now() < due_at)
+        {
+            return Ok(current);
         }
-        let pause = if notes::fetch_newer_notes(&now) { CATCH_UP } else { CATCH_UP / 10 };
-        (self.lives, self.next) = (lives, Some(Instant::now() + pause));
+
+        let is_complete = notes::fetch_newer_notes(&current);
+        let delay = if is_complete { NOTE_SYNC_INTERVAL } else { NOTE_SYNC_INTERVAL / 10 };
+        self.member_incarnations = incarnations;
+        self.next_sync_at = Some(Instant::now() + delay);
         status()
     }
 }
 
 /// The configuration, which is read again when its file changes.
 #[derive(Default)]
-struct Watched {
-    seen: Option<(u64, i64, i64, u64)>,
+struct ConfigWatcher {
+    /// The inode, modification time (seconds and nanoseconds) and size of the file when it was last read.
+    file_stamp: Option<(u64, i64, i64, u64)>,
     cluster: Option<Cluster>,
 }
 
-impl Watched {
-    /// The last one that was valid.
+impl ConfigWatcher {
+    /// Returns the last valid configuration.
     fn cluster(&mut self) -> Option<&Cluster> {
-        let found = fs::metadata(CONFIG_PATH).ok();
-        let seen = found.map(|file| (file.ino(), file.mtime(), file.mtime_nsec(), file.size()));
-        if seen != self.seen {
-            self.seen = seen;
+        let metadata = fs::metadata(CONFIG_PATH).ok();
+        let file_stamp = metadata.map(|file| (file.ino(), file.mtime(), file.mtime_nsec(), file.size()));
+        if file_stamp != self.file_stamp {
+            self.file_stamp = file_stamp;
             match load_config() {
                 Ok(cluster) => self.cluster = Some(cluster),
                 Err(error) => eprintln!("palisade-jobs: still using the previous configuration: {error}"),

@@ -1,4 +1,4 @@
-//! Starts the run of a job as a process apart from the one that wants it.
+//! Starts a run of a job in a separate process.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -10,21 +10,22 @@ use palisade_client::job_processes::{MARKER_VARIABLE, marker_value, uses_systemd
 use palisade_client::notes::NoteHead;
 use palisade_os::systemd::systemctl;
 
-/// Starts a run, and sends the job's name to `ended` when the run has ended.
+/// Starts a run, and sends the job's name to `end_sender` when the run has ended. The run continues if this
+/// process exits.
 ///
-/// With systemd, the run is a unit of its own: with little weight for processor and disk, and with a cgroup, so that no process is left when
-/// the run ends or is killed. The run goes on if this process ends.
+/// Under systemd, each run is a unit of its own. The unit has a low CPU and I/O weight, and its cgroup
+/// ensures that no process is left when the run ends or is killed.
 ///
 /// # Errors
 /// The program is missing.
-pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
+pub fn start(job: &str, end_sender: Sender<String>) -> io::Result<()> {
     let mut command = if uses_systemd_units() {
         systemctl(&["start", "--wait", &unit_name(job)])
     } else {
         let mut command = Command::new(program_path()?);
         command.args(["run", job]).process_group(0);
         if job.starts_with(NoteHead::PLAN_PREFIX) {
-            // By this mark, the agent finds the run when the host leaves.
+            // The agent uses the marker to find the plan's processes when the host leaves the cluster.
             command.env(MARKER_VARIABLE, marker_value(job));
         }
         command
@@ -32,14 +33,14 @@ pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
     let job = job.to_owned();
     std::thread::spawn(move || {
-        // The run leaves its result in its record. Nobody may wait for its end any more.
+        // The result is in the run's record, and the receiver may be gone, so both errors are ignored.
         drop(child.wait());
-        drop(ended.send(job));
+        drop(end_sender.send(job));
     });
     Ok(())
 }
 
-/// The program of this crate, which lies beside the command line.
+/// The path of `palisade-jobs`. The current program may also be the CLI, which is in the same folder.
 pub(crate) fn program_path() -> io::Result<std::path::PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("palisade-jobs"))
 }

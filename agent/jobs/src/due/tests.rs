@@ -7,50 +7,59 @@ use crate::time;
 #[test]
 fn a_job_runs_once_at_its_time_and_sooner_after_a_failure() {
     const HOUR: u64 = 3_600_000;
-    let moment = |boot: &str, unix_ms: u64, up_ms: u64| DualTimestamp {
+    let timestamp = |boot: &str, unix_ms: u64, uptime_ms: u64| DualTimestamp {
         unix_ms,
         boot_id: boot.to_owned(),
-        uptime_ms: up_ms,
+        uptime_ms,
     };
-    let begun = moment("one", 100 * HOUR, HOUR);
-    let ended = |failure: Option<&str>| {
+    let started_at = timestamp("one", 100 * HOUR, HOUR);
+    let finished_record = |failure: Option<&str>| {
         let failure = failure.map(str::to_owned);
-        let end = RunOutcome { took_ms: 60_000, failure, ..RunOutcome::default() };
-        JobRecord { last_started_at: Some(begun.clone()), outcome: Some(end), ..JobRecord::default() }
+        let outcome = RunOutcome { took_ms: 60_000, failure, ..RunOutcome::default() };
+        JobRecord {
+            last_started_at: Some(started_at.clone()),
+            outcome: Some(outcome),
+            ..JobRecord::default()
+        }
     };
-    let interrupted = JobRecord { last_started_at: Some(begun.clone()), ..JobRecord::default() };
-    let after = |minutes: u64| moment("one", 7, HOUR + minutes * 60_000);
-    for (record, now, due, case) in [
-        (JobRecord::default(), after(0), true, "it has never run"),
-        (ended(None), after(59), false, "too early"),
-        (ended(None), after(60), true, "in time, whatever the clock says"),
-        (ended(None), moment("two", 100 * HOUR + 1, 5), false, "a quick reboot"),
-        (ended(None), moment("two", 900 * HOUR, 5), true, "the host was off for weeks"),
-        (ended(None), moment("two", 7, 5), true, "the clock went back over a reboot"),
-        (ended(Some("no")), after(10), false, "just failed"),
-        (ended(Some("no")), moment("two", 100 * HOUR + 1, 5), true, "it has failed on another host"),
-        (ended(Some("no")), after(11), true, "ten minutes after the failure"),
+    let interrupted = JobRecord { last_started_at: Some(started_at.clone()), ..JobRecord::default() };
+    let minutes_later = |minutes: u64| timestamp("one", 7, HOUR + minutes * 60_000);
+    for (record, now, is_due, case) in [
+        (JobRecord::default(), minutes_later(0), true, "it has never run"),
+        (finished_record(None), minutes_later(59), false, "too early"),
+        (finished_record(None), minutes_later(60), true, "in time, whatever the clock says"),
+        (finished_record(None), timestamp("two", 100 * HOUR + 1, 5), false, "a quick reboot"),
+        (finished_record(None), timestamp("two", 900 * HOUR, 5), true, "the host was off for weeks"),
+        (finished_record(None), timestamp("two", 7, 5), true, "the clock went back over a reboot"),
+        (finished_record(Some("no")), minutes_later(10), false, "just failed"),
+        (
+            finished_record(Some("no")),
+            timestamp("two", 100 * HOUR + 1, 5),
+            true,
+            "it has failed on another host",
+        ),
+        (finished_record(Some("no")), minutes_later(11), true, "ten minutes after the failure"),
         (
             interrupted.clone(),
-            moment("two", 100 * HOUR + 60_000, 5),
+            timestamp("two", 100 * HOUR + 60_000, 5),
             false,
             "the host restarted in the middle",
         ),
-        (interrupted, moment("two", 100 * HOUR + 600_000, 5), true, "ten minutes after that"),
+        (interrupted, timestamp("two", 100 * HOUR + 600_000, 5), true, "ten minutes after that"),
     ] {
         assert_eq!(
             overdue_by(&record, JobSchedule::Every(Duration::from_millis(HOUR)), &now).is_some(),
-            due,
+            is_due,
             "{case}"
         );
     }
 }
 
 #[test]
-fn a_time_of_day_comes_once_on_its_days_also_when_the_clocks_change() {
+fn time_of_day_fires_once_per_scheduled_day_across_daylight_saving() {
     let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
     // 2026-03-29 and 2026-10-25 are the Sundays on which the clocks change. The runs are in UTC.
-    for (settings, from, days, runs) in [
+    for (settings, first_day, days, expected_starts) in [
         ("at = \"02:30\"", "2026-03-27", 3, "03-28T01:30 03-29T01:30 03-30T00:30"),
         ("at = \"02:30\"", "2026-10-23", 3, "10-24T00:30 10-25T00:30 10-26T01:30"),
         (
@@ -64,41 +73,35 @@ fn a_time_of_day_comes_once_on_its_days_also_when_the_clocks_change() {
         let Schedule::At(times) = crate::backup::testing::backup(settings).settings.schedule else {
             panic!("{settings}")
         };
-        let first = time::unix_seconds(time::parse(&format!("{from}T12:00Z")).unwrap()) * 1000;
-        let (mut record, mut begun) = (JobRecord::default(), Vec::new());
-        for up_ms in (0..days * 86_400_000).step_by(1_800_000) {
+        let first_ms = time::unix_seconds(time::parse(&format!("{first_day}T12:00Z")).unwrap()) * 1000;
+        let mut record = JobRecord::default();
+        let mut starts = Vec::new();
+        for uptime_ms in (0..days * 86_400_000).step_by(1_800_000) {
             let now =
-                DualTimestamp { unix_ms: first + up_ms + 3000, boot_id: String::new(), uptime_ms: up_ms };
-            if overdue_by(
-                &record,
-                JobSchedule::AtTimes {
-                    times: &times,
-                    zone: &berlin,
-                    idle: Some(Duration::from_millis(up_ms)),
-                },
-                &now,
-            )
-            .is_some()
-            {
-                begun.push(time::format_utc_ms(now.unix_ms)[5..16].to_owned());
+                DualTimestamp { unix_ms: first_ms + uptime_ms + 3000, boot_id: String::new(), uptime_ms };
+            let first_run_wait = Some(Duration::from_millis(uptime_ms));
+            let schedule = JobSchedule::AtTimes { times: &times, zone: &berlin, first_run_wait };
+            if overdue_by(&record, schedule, &now).is_some() {
+                starts.push(time::format_utc_ms(now.unix_ms)[5..16].to_owned());
                 record =
                     JobRecord { last_started_at: Some(now), outcome: Some(RunOutcome::default()), ..record };
             }
         }
-        assert_eq!(begun.join(" "), runs, "{settings}");
+        assert_eq!(starts.join(" "), expected_starts, "{settings}");
     }
 }
 
 #[test]
 fn two_jobs_run_at_a_time_and_the_most_overdue_one_first() {
-    // A capital is a backup into the repository of that letter. `r` reads, `b` is brief, and `o` begins at once. Each has its minutes.
+    // Each letter is a lane. A capital letter is a backup to the repository of that name. The number is how
+    // many minutes the job is overdue.
     let lane = |letter: char| match letter {
         'r' => JobLane::HeavyRead,
         'b' => JobLane::Short,
         'o' => JobLane::Immediate,
-        place => JobLane::BackupTo(vec![place.to_string()]),
+        repository => JobLane::BackupTo(vec![repository.to_string()]),
     };
-    for (running, due, begin) in [
+    for (running, due, expected) in [
         ("", "A1 B3 C2", vec![1, 2]),
         ("Z", "A1 B3 C2", vec![1]),
         ("Zr", "A1 o0 b0", vec![1, 2]),
@@ -114,7 +117,7 @@ fn two_jobs_run_at_a_time_and_the_most_overdue_one_first() {
         let jobs: Vec<_> = due.split(' ').map(job).collect();
         assert_eq!(
             select_next(&jobs, &running.chars().map(lane).collect::<Vec<_>>()),
-            begin,
+            expected,
             "{running} {due}"
         );
     }
