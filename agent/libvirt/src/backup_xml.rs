@@ -1,4 +1,8 @@
-//! The XML that backups need: the disks to save, the backup job, and a restored guest that runs beside the live one.
+//! Reads and writes the libvirt XML that backups need.
+//!
+//! This module lists the disks to back up, parses the description of a running backup job, and builds the
+//! definition of an *isolated clone*: a guest that boots from restored disks while the original, *live* guest
+//! keeps running. A clone is used to test a backup, or to let an operator look into it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -6,28 +10,30 @@ use std::path::{Path, PathBuf};
 
 use roxmltree::{Document, Node};
 
-use crate::definition::{self, DiskSource, GuestDefinition, GuestDisk};
+use crate::definition::{self, DiskSource, GuestDefinition};
 use crate::xml::child_attribute;
 
-/// The parts of a description that such a guest takes over. Everything else could reach what the live guest uses.
-const MACHINE: [&str; 5] = ["memory", "vcpu", "features", "cpu", "clock"];
-const FIRMWARE: [&str; 7] = ["type", "firmware", "loader", "kernel", "initrd", "cmdline", "boot"];
-const OF_DISK: [&str; 6] = ["target", "address", "serial", "wwn", "boot", "readonly"];
+/// The children of `<domain>` that a clone copies. Other elements could refer to resources of the live guest.
+const MACHINE_ELEMENTS: [&str; 5] = ["memory", "vcpu", "features", "cpu", "clock"];
+/// The children of `<os>` that a clone copies.
+const FIRMWARE_ELEMENTS: [&str; 7] = ["type", "firmware", "loader", "kernel", "initrd", "cmdline", "boot"];
+/// The children of `<disk>` that a clone copies.
+const DISK_ELEMENTS: [&str; 6] = ["target", "address", "serial", "wwn", "boot", "readonly"];
 
 /// A disk that a guest writes to, with the file or device that holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritableDisk {
-    /// As in [`GuestDisk`].
+    /// The name of the disk in the guest, such as `vda`.
     pub target: String,
-    /// Its path on this host.
+    /// The path of the image or device on this host.
     pub file: PathBuf,
-    /// As in [`GuestDisk`].
+    /// The image format, such as `qcow2`.
     pub format: String,
-    /// As in [`GuestDisk`].
+    /// The number that libvirt has assigned to the image while the guest runs.
     pub index: String,
-    /// As in [`GuestDisk`].
+    /// Whether the image has a backing file.
     pub has_backing: bool,
-    /// As in [`GuestDisk`].
+    /// Whether QEMU encrypts the image.
     pub is_encrypted: bool,
 }
 
@@ -36,16 +42,19 @@ fn parse(xml: &str) -> Result<Document<'_>, String> {
         .map_err(|error| format!("the description of the virtual machine cannot be read: {error}"))
 }
 
-/// The children with any of these names.
+/// Returns the children of `node` that have one of these names.
 fn children<'a, 'i>(node: Node<'a, 'i>, names: &[&str]) -> Vec<Node<'a, 'i>> {
     node.children().filter(|child| names.contains(&child.tag_name().name())).collect()
 }
 
 fn devices<'a, 'i>(document: &'a Document<'i>, names: &[&str]) -> Vec<Node<'a, 'i>> {
-    children(document.root_element(), &["devices"]).into_iter().flat_map(|all| children(all, names)).collect()
+    children(document.root_element(), &["devices"])
+        .into_iter()
+        .flat_map(|devices| children(devices, names))
+        .collect()
 }
 
-/// The disks to save, and the targets of those that the guest only reads. A disk that is not a file is an error.
+/// Like [`disks_to_save`], but fails if a writable disk is not an image file.
 pub fn file_disks_to_save(xml: &str) -> Result<(Vec<WritableDisk>, Vec<String>), String> {
     disks_to_save(xml, |target, source| match source {
         DiskSource::File(file) => Ok(file.into()),
@@ -57,35 +66,35 @@ pub fn file_disks_to_save(xml: &str) -> Result<(Vec<WritableDisk>, Vec<String>),
     })
 }
 
-/// The disks to save, of any kind, and the targets of those that the guest only reads. `path` gets the target and the source of each.
+/// Returns the writable disks, which have to be backed up, and the target names of the read-only disks.
+/// `resolve_path` finds the path of a writable disk from its target name and its source.
 pub fn disks_to_save(
     xml: &str,
-    path: impl Fn(&str, &DiskSource) -> Result<PathBuf, String>,
+    resolve_path: impl Fn(&str, &DiskSource) -> Result<PathBuf, String>,
 ) -> Result<(Vec<WritableDisk>, Vec<String>), String> {
     let guest = GuestDefinition::parse(xml)
-        .map_err(|why| format!("the description of the virtual machine cannot be read: {why}"))?;
-    let (mut written, mut read) = (Vec::new(), Vec::new());
-    for GuestDisk {
-        target, source, format, index, has_backing, is_encrypted, is_writable: is_written, ..
-    } in guest.disks
-    {
-        if is_written {
-            written.push(WritableDisk {
-                file: path(&target, &source)?,
-                target,
-                format,
-                index,
-                has_backing,
-                is_encrypted,
+        .map_err(|error| format!("the description of the virtual machine cannot be read: {error}"))?;
+
+    let mut writable_disks = Vec::new();
+    let mut read_only_targets = Vec::new();
+    for disk in guest.disks {
+        if disk.is_writable {
+            writable_disks.push(WritableDisk {
+                file: resolve_path(&disk.target, &disk.source)?,
+                target: disk.target,
+                format: disk.format,
+                index: disk.index,
+                has_backing: disk.has_backing,
+                is_encrypted: disk.is_encrypted,
             });
         } else {
-            read.push(target);
+            read_only_targets.push(disk.target);
         }
     }
-    Ok((written, read))
+    Ok((writable_disks, read_only_targets))
 }
 
-/// The names of the firmware and kernel files, of which virtnbdbackup stores copies.
+/// Returns the file names of the guest's firmware and kernel, which virtnbdbackup copies into its backups.
 pub fn boot_files(xml: &str) -> Vec<String> {
     let Ok(document) = parse(xml) else { return Vec::new() };
     let files = children(document.root_element(), &["os"])
@@ -103,27 +112,30 @@ pub fn has_guest_agent(xml: &str) -> bool {
     parse(xml).is_ok_and(|document| devices(&document, &["channel"]).into_iter().any(is_agent))
 }
 
-/// The folder that libvirt has made for the sockets of a running guest, by the guest's file in [`crate::STATUS_FOLDER`].
-pub fn socket_folder(status: &str) -> Option<PathBuf> {
-    child_attribute(parse(status).ok()?.root_element(), "libDir", "path").map(PathBuf::from)
+/// Returns the folder that libvirt has created for the sockets of a running guest. `status_xml` is the guest's
+/// file in [`crate::STATUS_FOLDER`].
+pub fn socket_folder(status_xml: &str) -> Option<PathBuf> {
+    child_attribute(parse(status_xml).ok()?.root_element(), "libDir", "path").map(PathBuf::from)
 }
 
-/// The socket in the description of a backup job.
-pub fn backup_job_socket(job: &str) -> Option<String> {
-    child_attribute(parse(job).ok()?.root_element(), "server", "socket").map(str::to_owned)
+/// Returns the NBD socket from the XML of a backup job.
+pub fn backup_job_socket(job_xml: &str) -> Option<String> {
+    child_attribute(parse(job_xml).ok()?.root_element(), "server", "socket").map(str::to_owned)
 }
 
-/// The scratch file of each disk in the description of a backup job.
-pub fn scratch_files(job: &str) -> BTreeMap<String, PathBuf> {
-    let Ok(document) = parse(job) else { return BTreeMap::new() };
-    let file = |disk: Node<'_, '_>| {
+/// Returns the scratch file of each disk from the XML of a backup job.
+pub fn scratch_files(job_xml: &str) -> BTreeMap<String, PathBuf> {
+    let Ok(document) = parse(job_xml) else { return BTreeMap::new() };
+    let scratch_file_of = |disk: Node<'_, '_>| {
         Some((disk.attribute("name")?.to_owned(), child_attribute(disk, "scratch", "file")?.into()))
     };
-    document.descendants().filter_map(file).collect()
+    document.descendants().filter_map(scratch_file_of).collect()
 }
 
-/// The description of a guest like this one, with the restored `disks`. It has no network and no device of the host. Its serial console is
-/// written to `console`. libvirt creates the file with its UEFI `variables`, unless that was restored too.
+/// Builds the definition of an isolated clone for an automatic restore test.
+///
+/// The clone uses the restored `disks`, has no network and no host devices, and logs its serial console to the
+/// file `console`. libvirt creates the UEFI variable store at `variables`, unless that file was restored too.
 pub fn xml_for_restore_test(
     xml: &str,
     name: &str,
@@ -131,88 +143,105 @@ pub fn xml_for_restore_test(
     variables: &Path,
     console: &Path,
 ) -> Result<String, String> {
-    let console = format!("<serial type='file'><source{}/></serial>", with("path", console.to_str()));
-    apart(xml, name, disks, variables, &console)
+    let console =
+        format!("<serial type='file'><source{}/></serial>", optional_attribute("path", console.to_str()));
+    isolated_clone_xml(xml, name, disks, variables, &console)
 }
 
-/// The description of a restored guest for an operator, who also gets the screen. libvirt chooses the places of the variables and the TPM.
+/// Builds the definition of an isolated clone for an operator. This clone also gets a display and a TPM if
+/// the original has them. libvirt chooses where to store the clone's UEFI variables and TPM state.
 pub fn xml_for_second_guest(xml: &str, name: &str, disks: &[WritableDisk]) -> Result<String, String> {
-    let (document, mut more) = (parse(xml)?, "<serial type='pty'/>".to_owned());
+    let document = parse(xml)?;
+    let mut extra_devices = "<serial type='pty'/>".to_owned();
     if !devices(&document, &["graphics"]).is_empty() {
-        more += "<graphics type='vnc' autoport='yes' listen='127.0.0.1'/>";
+        extra_devices += "<graphics type='vnc' autoport='yes' listen='127.0.0.1'/>";
     }
     for tpm in devices(&document, &["tpm"]) {
         if child_attribute(tpm, "backend", "type") == Some("emulator") {
-            let model = with("model", tpm.attribute("model"));
-            let version = with("version", child_attribute(tpm, "backend", "version"));
-            let secret = tpm.descendants().find(|node| node.has_tag_name("encryption"));
-            let secret = secret.and_then(|secret| xml.get(secret.range())).unwrap_or_default();
-            let _ = write!(more, "<tpm{model}><backend type='emulator'{version}>{secret}</backend></tpm>");
+            let model = optional_attribute("model", tpm.attribute("model"));
+            let version = optional_attribute("version", child_attribute(tpm, "backend", "version"));
+            let encryption = tpm.descendants().find(|node| node.has_tag_name("encryption"));
+            let encryption = encryption.and_then(|node| xml.get(node.range())).unwrap_or_default();
+            let _ = write!(
+                extra_devices,
+                "<tpm{model}><backend type='emulator'{version}>{encryption}</backend></tpm>"
+            );
         }
     }
-    apart(xml, name, disks, Path::new(""), &more)
+    isolated_clone_xml(xml, name, disks, Path::new(""), &extra_devices)
 }
 
-fn apart(
+fn isolated_clone_xml(
     xml: &str,
     name: &str,
     disks: &[WritableDisk],
     variables: &Path,
-    more_devices: &str,
+    extra_devices: &str,
 ) -> Result<String, String> {
     let document = parse(xml)?;
     let root = document.root_element();
-    let copied =
+    let copy_xml =
         |nodes: Vec<Node<'_, '_>>| nodes.iter().filter_map(|node| xml.get(node.range())).collect::<String>();
     let mut text = format!(
         "<domain{}><name>{}</name>{}",
-        with("type", root.attribute("type")),
+        optional_attribute("type", root.attribute("type")),
         escape_xml(name),
-        copied(children(root, &MACHINE))
+        copy_xml(children(root, &MACHINE_ELEMENTS))
     );
+
     for os in children(root, &["os"]) {
         let _ = write!(
             text,
             "<os{}>{}",
-            with("firmware", os.attribute("firmware")),
-            copied(children(os, &FIRMWARE))
+            optional_attribute("firmware", os.attribute("firmware")),
+            copy_xml(children(os, &FIRMWARE_ELEMENTS))
         );
-        for live in children(os, &["nvram"]) {
+        for nvram in children(os, &["nvram"]) {
             let file = escape_xml(&variables.to_string_lossy());
-            let _ = write!(text, "<nvram{}>{file}</nvram>", with("template", live.attribute("template")));
+            let _ = write!(
+                text,
+                "<nvram{}>{file}</nvram>",
+                optional_attribute("template", nvram.attribute("template"))
+            );
         }
         text += "</os>";
     }
-    let _ = write!(text, "<devices>{}", copied(devices(&document, &["emulator", "controller", "video"])));
+
+    let _ = write!(text, "<devices>{}", copy_xml(devices(&document, &["emulator", "controller", "video"])));
     for disk in devices(&document, &["disk"]) {
-        let restored =
-            disks.iter().find(|one| Some(one.target.as_str()) == child_attribute(disk, "target", "dev"));
-        let only_read =
-            child_attribute(disk, "source", "file").filter(|_| !definition::parse_disk(disk).is_writable);
-        let Some(file) = restored.map_or(only_read, |disk| disk.file.to_str()) else { continue };
+        let target = child_attribute(disk, "target", "dev");
+        let restored = disks.iter().find(|restored| Some(restored.target.as_str()) == target);
+        let file = match restored {
+            Some(restored) => restored.file.to_str(),
+            // The clone may share a disk with the live guest only if the disk is read-only.
+            None if definition::parse_disk(disk).is_writable => None,
+            None => child_attribute(disk, "source", "file"),
+        };
+        let Some(file) = file else { continue };
         let _ = write!(
             text,
             "<disk type='file'{}><driver name='qemu'{}/><source{}/>{}</disk>",
             // A file cannot be passed through as a SCSI device.
-            with("device", disk.attribute("device").filter(|device| *device != "lun")),
-            with(
+            optional_attribute("device", disk.attribute("device").filter(|device| *device != "lun")),
+            optional_attribute(
                 "type",
                 restored.map(|disk| disk.format.as_str()).or(child_attribute(disk, "driver", "type"))
             ),
-            with("file", Some(file)),
-            copied(children(disk, &OF_DISK))
+            optional_attribute("file", Some(file)),
+            copy_xml(children(disk, &DISK_ELEMENTS))
         );
     }
+
     let agent = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
-    Ok(format!("{text}{more_devices}{agent}</devices></domain>"))
+    Ok(format!("{text}{extra_devices}{agent}</devices></domain>"))
 }
 
-/// An attribute, if it has a value.
-fn with(name: &str, value: Option<&str>) -> String {
+/// Formats an XML attribute with a leading space, or returns an empty string if there is no value.
+fn optional_attribute(name: &str, value: Option<&str>) -> String {
     value.map(|value| format!(" {name}='{}'", escape_xml(value))).unwrap_or_default()
 }
 
-/// A text for the content of an element, or for an attribute in single quotes.
+/// Escapes text for use as the content of an element, or as an attribute value in single quotes.
 pub fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;")
 }
@@ -221,7 +250,7 @@ pub fn escape_xml(text: &str) -> String {
 mod tests {
     use super::*;
 
-    const GUEST: &str = "<domain type='kvm' id='7'><name>vm</name><uuid>3ef2c7a8</uuid><memory unit='KiB'>1024</memory>\
+    const LIVE_GUEST_XML: &str = "<domain type='kvm' id='7'><name>vm</name><uuid>3ef2c7a8</uuid><memory unit='KiB'>1024</memory>\
         <os><type>hvm</type><nvram template='/vars'>/live/vars</nvram></os><devices>\
         <disk type='file' device='disk'><driver type='qcow2'/><source file='/live/a&amp;b'/>\
         <backingStore><source file='/live/base'/></backingStore><target dev='vda'/></disk>\
@@ -231,7 +260,7 @@ mod tests {
         <serial type='file'><source path='/live/log'/></serial></devices></domain>";
 
     #[test]
-    fn a_restored_guest_reaches_nothing_of_the_live_one() {
+    fn clone_uses_no_resource_of_the_live_guest() {
         let restored = WritableDisk {
             target: "vda".to_owned(),
             file: "/scratch/live/a&b".into(),
@@ -241,27 +270,33 @@ mod tests {
             is_encrypted: false,
         };
         let (variables, console) = (Path::new("/scratch/nvram"), Path::new("/scratch/console"));
-        let only = std::slice::from_ref(&restored);
-        let second = xml_for_second_guest(GUEST, "second", only).unwrap();
-        assert!(second.contains("<tpm model='tpm-crb'><backend type='emulator' version='2.0'>"), "{second}");
-        for text in [xml_for_restore_test(GUEST, "proof", only, variables, console).unwrap(), second] {
-            assert_eq!(file_disks_to_save(&text), Ok((only.to_vec(), vec!["sda".to_owned()])));
-            let rest = text.replace("/scratch/live/a&amp;b", "");
+        let disks = std::slice::from_ref(&restored);
+        let operator_clone = xml_for_second_guest(LIVE_GUEST_XML, "second", disks).unwrap();
+        assert!(
+            operator_clone.contains("<tpm model='tpm-crb'><backend type='emulator' version='2.0'>"),
+            "{operator_clone}"
+        );
+        for text in [
+            xml_for_restore_test(LIVE_GUEST_XML, "proof", disks, variables, console).unwrap(),
+            operator_clone,
+        ] {
+            assert_eq!(file_disks_to_save(&text), Ok((disks.to_vec(), vec!["sda".to_owned()])));
+            let without_restored_path = text.replace("/scratch/live/a&amp;b", "");
             assert!(
-                !rest.contains("live")
-                    && !rest.contains("3ef2c7a8")
-                    && rest.contains("<memory unit='KiB'>1024"),
+                !without_restored_path.contains("live")
+                    && !without_restored_path.contains("3ef2c7a8")
+                    && without_restored_path.contains("<memory unit='KiB'>1024"),
                 "{text}"
             );
         }
     }
 
     #[test]
-    fn a_disk_that_would_be_left_out_is_an_error() {
-        let why = file_disks_to_save(
-            &GUEST.replace("<source file='/live/a&amp;b'/>", "<source dev='/dev/drbd0'/>"),
+    fn block_device_is_rejected_where_only_files_are_supported() {
+        let error = file_disks_to_save(
+            &LIVE_GUEST_XML.replace("<source file='/live/a&amp;b'/>", "<source dev='/dev/drbd0'/>"),
         )
         .unwrap_err();
-        assert!(why.starts_with("disk vda is not a file"), "{why}");
+        assert!(error.starts_with("disk vda is not a file"), "{error}");
     }
 }

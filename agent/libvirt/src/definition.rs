@@ -1,7 +1,12 @@
-//! What libvirt's XML says about a guest. Nothing here reads a file or asks libvirt.
+//! Parses and edits a guest's *definition*, which is libvirt's domain XML.
+//!
+//! [`GuestDefinition`] extracts what Palisade needs to know about a guest: its disks, its firmware state, and
+//! what it requires of a host. The `xml_*` methods return edited copies of the original text, so that settings
+//! unknown to Palisade are preserved. This module does no I/O.
 
 mod network_disk;
 mod relocation;
+mod requirements;
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -9,81 +14,87 @@ use std::path::PathBuf;
 pub use network_disk::{LibvirtSecret, NetworkDisk};
 use roxmltree::{Document, Node};
 
+use crate::backup_xml::escape_xml;
 use crate::xml::{child, child_attribute, child_text, children, devices};
 
-/// SAFE-12: a definition is some ten KiB long.
+/// The size limit for a definition, which bounds the memory that bad input can take (SAFE-12). A real
+/// definition has a few tens of KiB.
 pub const MAX_XML_LEN: usize = 1 << 20;
 
-/// A definition with its text.
+/// A byte range of an XML text, and the text that replaces it.
+type XmlEdit = (Range<usize>, String);
+
+/// A parsed guest definition, together with its XML.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GuestDefinition {
-    /// The whole text.
+    /// The complete XML.
     pub xml: String,
-    /// Empty if the definition has none.
+    /// The guest's name, or an empty string if the definition has none.
     pub name: String,
-    /// As libvirt writes it: in lower case, with hyphens.
+    /// The guest's UUID in libvirt's canonical form: lower case, with hyphens.
     pub uuid: Option<String>,
-    /// In bytes.
+    /// The size of the guest's memory, or zero if the definition does not state it.
     pub memory_bytes: u64,
-    /// Whether its memory has to come from huge pages.
+    /// Whether the guest's memory is backed by huge pages.
     pub has_huge_pages: bool,
-    processors: u64,
-    /// With the drives that it only reads.
+    vcpu_count: u64,
+    /// All disks and drives, including read-only ones.
     pub disks: Vec<GuestDisk>,
-    interfaces: usize,
-    /// The file of its UEFI variables, if the definition names it.
+    interface_count: usize,
+    /// The file that stores the UEFI variables, if the definition names one.
     pub uefi_variables: Option<PathBuf>,
-    /// Whether it boots by UEFI.
+    /// Whether the guest boots with UEFI.
     pub has_uefi: bool,
-    /// The folder of its emulated TPM below the one of its UUID.
+    /// The subfolder in which libvirt stores the guest's emulated TPM, relative to `swtpm/UUID`.
     pub tpm_folder: Option<&'static str>,
-    /// Whether its firmware tries a disk that it writes to. Otherwise it boots only from a CD or from the network.
+    /// Whether the boot order includes a writable disk, as opposed to only CDs or the network.
     boots_from_disk: bool,
-    /// What it needs of a host.
+    /// What the guest requires of a host, apart from its disks.
     pub requirements: Vec<HostRequirement>,
 }
 
 /// A disk or a drive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GuestDisk {
-    /// Such as `vda`.
+    /// The name of the disk in the guest, such as `vda`.
     pub target: String,
-    /// Where its data is.
+    /// Where the disk's data is stored.
     pub source: DiskSource,
     /// How QEMU reaches a [`DiskSource::Network`].
     pub network_disk: Option<NetworkDisk>,
-    /// Such as `qcow2`.
+    /// The image format, such as `qcow2`.
     pub format: String,
-    /// libvirt numbers each image that it opens for a running guest.
+    /// The number that libvirt has assigned to the image. Empty unless the guest is running.
     pub index: String,
-    /// The image has a backing file.
+    /// Whether the image has a backing file.
     pub has_backing: bool,
-    /// The backing files that the definition names, the nearest first. That of a running guest names all of them.
+    /// The backing files that the definition names, nearest first. The list is complete for a running guest.
     pub backing_files: Vec<PathBuf>,
     /// The secret with the passphrase of an image that is encrypted with LUKS.
     pub passphrase: Option<LibvirtSecret>,
-    /// QEMU encrypts the image. A backup has the data as the guest sees it.
+    /// Whether QEMU encrypts the image. Backups contain the decrypted data.
     pub is_encrypted: bool,
     /// False for a CD-ROM, and for a disk that is read-only.
     pub is_writable: bool,
-    /// The guest also starts without it.
+    /// Whether libvirt starts the guest even if this disk is missing.
     pub is_optional: bool,
-    /// Whether it is a drive for CDs or floppy disks, which may be empty.
+    /// Whether this is a CD or floppy drive, which may be empty.
     pub is_removable: bool,
-    /// The file to which a block job writes, and which may replace the disk at any time.
+    /// The destination file of a running block job. The guest may switch to this file at any time.
     pub mirror_file: Option<PathBuf>,
-    /// The format of that file, for as long as the job has never had all data in it. Until then, the guest cannot switch to that file.
+    /// The format of the block job's destination, present only until the job first becomes ready. Before that,
+    /// the guest cannot switch to the destination.
     pub incomplete_mirror_format: Option<String>,
-    /// The file or device to which a block job copies the disk, with whether it has all data.
+    /// The destination file or device of a running block job, and whether the copy is complete.
     pub copy_destination: Option<(PathBuf, bool)>,
-    /// Why a copy of its blocks cannot take its place.
+    /// Why the disk cannot be replaced by a block-level copy, worded to follow the disk's name.
     pub copy_obstacle: Option<&'static str>,
 }
 
 /// Where a disk is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskSource {
-    /// An image.
+    /// An image file.
     File(PathBuf),
     /// A block device.
     Device(PathBuf),
@@ -91,10 +102,10 @@ pub enum DiskSource {
     Volume {
         /// The name of the pool.
         pool: String,
-        /// The name in the pool.
+        /// The name of the volume within the pool.
         volume: String,
     },
-    /// QEMU reaches it over the network.
+    /// A network disk, given as `protocol:name`.
     Network(String),
     /// A drive without a medium.
     Empty,
@@ -103,31 +114,35 @@ pub enum DiskSource {
 /// Something that the host must have, besides the disks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostRequirement {
-    /// What it is, and its path.
+    /// A file or directory, given as a description (such as "firmware") and a path.
     File(&'static str, PathBuf),
-    /// A bridge, or the interface under a macvtap.
+    /// A bridge, or the host interface that a macvtap device uses.
     Interface(String),
-    /// A virtual network of libvirt.
+    /// A libvirt virtual network.
     Network(String),
-    /// A secret of libvirt, with its value.
+    /// A libvirt secret, which must also have a value.
     Secret(LibvirtSecret),
-    /// A device that is passed through: what it is, and its path in sysfs.
+    /// A passed-through host device, given as a description and a path in `/sys` or `/dev`.
     PassthroughDevice(String, PathBuf),
-    /// A USB device that is passed through, by the ids of its vendor and its product.
+    /// A passed-through USB device, given as its vendor id and product id.
     PassthroughUsb(u64, u64),
 }
 
-/// Decimal, or hexadecimal after `0x`.
-fn number(text: &str) -> Option<u64> {
-    text.strip_prefix("0x").map_or_else(|| text.parse().ok(), |digits| u64::from_str_radix(digits, 16).ok())
+/// Parses a decimal number, or a hexadecimal one with the prefix `0x`.
+fn parse_number(text: &str) -> Option<u64> {
+    match text.strip_prefix("0x") {
+        Some(digits) => u64::from_str_radix(digits, 16).ok(),
+        None => text.parse().ok(),
+    }
 }
 
 impl GuestDefinition {
-    /// Reads a definition, also as an editor has saved it.
+    /// Parses a definition. A leading byte order mark, which some editors add, is ignored.
     pub fn parse(xml: &str) -> Result<Self, String> {
         let xml = xml.trim_start_matches('\u{feff}');
         let document = Document::parse(xml).map_err(|error| format!("not valid XML: {error}"))?;
         let root = document.root_element();
+
         let os = child(root, "os");
         let variables = os.and_then(|os| {
             child_text(os, "nvram").or_else(|| child_attribute(child(os, "nvram")?, "source", "file"))
@@ -135,166 +150,191 @@ impl GuestDefinition {
         let has_flash = os.is_some_and(|os| {
             child_attribute(os, "loader", "type") == Some("pflash") || os.attribute("firmware") == Some("efi")
         });
+        // A TPM with a `<source>` is stored at a path of the administrator's choice, outside libvirt's folder.
         let tpm = emulated_tpms(root).find(|backend| child(*backend, "source").is_none());
+
         Ok(Self {
             xml: xml.to_owned(),
             name: child_text(root, "name").unwrap_or_default().to_owned(),
             uuid: child_text(root, "uuid").and_then(canonical_uuid),
-            memory_bytes: child(root, "memory").and_then(bytes).unwrap_or(0),
+            memory_bytes: child(root, "memory").and_then(parse_memory_bytes).unwrap_or(0),
             has_huge_pages: child(root, "memoryBacking")
                 .is_some_and(|backing| child(backing, "hugepages").is_some()),
-            processors: child_text(root, "vcpu").and_then(number).unwrap_or(1),
+            vcpu_count: child_text(root, "vcpu").and_then(parse_number).unwrap_or(1),
             disks: devices(root, "disk").map(parse_disk).collect(),
-            interfaces: devices(root, "interface").count(),
+            interface_count: devices(root, "interface").count(),
             uefi_variables: variables.map(PathBuf::from),
             has_uefi: has_flash || variables.is_some(),
             tpm_folder: tpm
                 .map(|backend| if backend.attribute("version") == Some("1.2") { "tpm1.2" } else { "tpm2" }),
             boots_from_disk: boots_from_disk(root),
-            requirements: needs(root),
+            requirements: requirements::host_requirements(root),
         })
     }
 
-    /// The guest as it runs, in the file in which libvirt keeps its status.
-    pub fn from_status_xml(status: &str) -> Option<Self> {
-        Self::parse(status.get(status.find("<domain ")?..status.rfind("</domstatus>")?)?).ok()
+    /// Extracts the definition of a running guest from libvirt's status file.
+    pub fn from_status_xml(status_xml: &str) -> Option<Self> {
+        let start = status_xml.find("<domain ")?;
+        let end = status_xml.rfind("</domstatus>")?;
+        Self::parse(status_xml.get(start..end)?).ok()
     }
 
-    /// Whether both write to the same disks.
+    /// Whether both definitions have the same writable disks.
     pub fn has_same_disks(&self, other: &Self) -> bool {
         self.includes_disks_of(other) && other.includes_disks_of(self)
     }
 
-    /// Whether it writes to each disk that the other one writes to.
+    /// Whether this definition has every writable disk of `other`.
     #[must_use]
     pub fn includes_disks_of(&self, other: &Self) -> bool {
         other.disks.iter().filter(|disk| disk.is_writable).all(|disk| {
-            self.disks
-                .iter()
-                .any(|own| own.is_writable && own.target == disk.target && own.source == disk.source)
+            self.disks.iter().any(|candidate| {
+                candidate.is_writable && candidate.target == disk.target && candidate.source == disk.source
+            })
         })
     }
 
-    /// Whether this is a drive with a CD or a floppy disk without which the guest still boots.
+    /// Whether `disk` is a drive with a read-only CD or floppy disk that the guest does not need in order to boot.
     #[must_use]
     pub fn is_spare_medium(&self, disk: &GuestDisk) -> bool {
         self.boots_from_disk && disk.is_removable && !disk.is_writable && disk.source != DiskSource::Empty
     }
 
-    /// The devices of the host that are passed through.
+    /// Returns the number of host devices that are passed through to the guest.
     pub fn passthrough_device_count(&self) -> usize {
         self.requirements
             .iter()
-            .filter(|need| {
-                matches!(need, HostRequirement::PassthroughDevice(..) | HostRequirement::PassthroughUsb(..))
+            .filter(|requirement| {
+                matches!(
+                    requirement,
+                    HostRequirement::PassthroughDevice(..) | HostRequirement::PassthroughUsb(..)
+                )
             })
             .count()
     }
 
-    /// What this guest has otherwise than the `file`. libvirt completes a file, so only what an administrator changes is compared.
+    /// Describes how this guest differs from the definition in an administrator's `file`. libvirt adds many
+    /// defaults to a definition, so only the settings that administrators commonly change are compared.
     pub fn differences(&self, file: &Self) -> Vec<String> {
-        let mut found = Vec::new();
-        let source = |of: &Self, target: &str| {
-            of.disks.iter().find(|disk| disk.target == target).map(|disk| disk.source.clone())
-        };
-        for GuestDisk { target, source: own, .. } in &self.disks {
-            match source(file, target) {
-                None => found.push(format!("it has the disk {target}")),
-                Some(other) if other != *own => found.push(format!("its disk {target} is {own}")),
+        let mut differences = Vec::new();
+        for GuestDisk { target, source, .. } in &self.disks {
+            match file.disk_source(target) {
+                None => differences.push(format!("it has the disk {target}")),
+                Some(expected) if expected != source => {
+                    differences.push(format!("its disk {target} is {source}"))
+                }
                 Some(_) => {}
             }
         }
-        let lacks =
-            file.disks.iter().filter(|disk| !disk.is_optional && source(self, &disk.target).is_none());
-        found.extend(lacks.map(|disk| format!("it lacks the disk {}", disk.target)));
-        let mebibytes = |of: &Self| of.memory_bytes.div_ceil(1 << 20);
+        for disk in &file.disks {
+            if !disk.is_optional && self.disk_source(&disk.target).is_none() {
+                differences.push(format!("it lacks the disk {}", disk.target));
+            }
+        }
+
+        let memory_mib = |definition: &Self| definition.memory_bytes.div_ceil(1 << 20);
         let counts = [
-            (mebibytes(self), mebibytes(file), "MiB of memory"),
-            (self.processors, file.processors, "processors"),
-            (self.interfaces as u64, file.interfaces as u64, "network interfaces"),
+            (memory_mib(self), memory_mib(file), "MiB of memory"),
+            (self.vcpu_count, file.vcpu_count, "processors"),
+            (self.interface_count as u64, file.interface_count as u64, "network interfaces"),
             (
                 self.passthrough_device_count() as u64,
                 file.passthrough_device_count() as u64,
                 "devices of the host",
             ),
         ];
-        // libvirt works out the memory of a file that has only NUMA cells.
-        let differ = counts
-            .into_iter()
-            .filter(|(own, other, _)| own != other && (*other, file.memory_bytes) != (0, 0));
-        found.extend(differ.map(|(own, other, what)| format!("it has {own} {what} instead of {other}")));
-        found
+        for (actual, expected, unit) in counts {
+            // A file may omit the memory size and let libvirt derive it from the NUMA cells. In such a file,
+            // a count of zero is treated as unspecified.
+            let is_unspecified = expected == 0 && file.memory_bytes == 0;
+            if actual != expected && !is_unspecified {
+                differences.push(format!("it has {actual} {unit} instead of {expected}"));
+            }
+        }
+        differences
     }
 
-    /// The XML for a guest without a lasting definition. libvirt keeps its TPM only if it is told to, and finds the TPM by the UUID.
+    fn disk_source(&self, target: &str) -> Option<&DiskSource> {
+        self.disks.iter().find(|disk| disk.target == target).map(|disk| &disk.source)
+    }
+
+    /// Returns the XML for a transient guest whose TPM has to survive a shutdown. libvirt keeps the TPM of
+    /// such a guest only with `persistent_state`, and finds it again by the guest's UUID. So `uuid` is
+    /// inserted if the definition has none.
     pub fn xml_with_persistent_tpm(&self, uuid: Option<&str>) -> String {
-        edited(&self.xml, |root| {
-            let forgetful = emulated_tpms(root).filter(|backend| !backend.has_attribute("persistent_state"));
-            let after_name = |backend: Node<'_, '_>| backend.range().start + "<backend".len();
-            let mut changes: Vec<_> = forgetful
-                .map(|backend| {
-                    (after_name(backend)..after_name(backend), " persistent_state='yes'".to_owned())
-                })
-                .collect();
-            if let Some((name, uuid)) = child(root, "name").zip(uuid).filter(|_| self.uuid.is_none()) {
-                changes.push((name.range().end..name.range().end, format!("<uuid>{uuid}</uuid>")));
+        edit_xml(&self.xml, |root| {
+            let mut edits = Vec::new();
+            for backend in emulated_tpms(root).filter(|backend| !backend.has_attribute("persistent_state")) {
+                let after_tag_name = backend.range().start + "<backend".len();
+                edits.push((after_tag_name..after_tag_name, " persistent_state='yes'".to_owned()));
             }
-            changes
+            if self.uuid.is_none()
+                && let Some(uuid) = uuid
+                && let Some(name) = child(root, "name")
+            {
+                edits.push((name.range().end..name.range().end, format!("<uuid>{uuid}</uuid>")));
+            }
+            edits
         })
     }
 
-    /// The XML in which the disks with these targets are these image files.
+    /// Returns the XML with some disks replaced by image files. `images` pairs target names with their files.
     pub fn xml_with_images(&self, images: &[(String, PathBuf)]) -> String {
-        edited(&self.xml, |root| {
-            let change = |disk: Node<'_, '_>| {
+        edit_xml(&self.xml, |root| {
+            let edits_for_disk = |disk: Node<'_, '_>| {
                 let (_, image) = images
                     .iter()
                     .find(|(target, _)| child_attribute(disk, "target", "dev") == Some(target))?;
-                let source = format!("<source file='{}'/>", crate::backup_xml::escape_xml(image.to_str()?));
+                let source = format!("<source file='{}'/>", escape_xml(image.to_str()?));
                 Some([
                     (disk.attribute_node("type")?.range(), "type='file'".to_owned()),
                     (child(disk, "source")?.range(), source),
                 ])
             };
-            devices(root, "disk").filter_map(change).flatten().collect()
+            devices(root, "disk").filter_map(edits_for_disk).flatten().collect()
         })
     }
 
-    /// The XML in which the guest is paused if a read or a write fails on one of these disks, instead of getting the error.
+    /// Returns the XML with an error policy that pauses the guest when I/O fails on one of these disks, instead of
+    /// reporting the error to the guest.
     pub fn xml_pausing_at_errors(&self, targets: &[&str]) -> String {
-        edited(&self.xml, |root| {
-            let mut changes = Vec::new();
+        edit_xml(&self.xml, |root| {
+            let mut edits = Vec::new();
             for disk in devices(root, "disk") {
-                let is_named =
+                let is_selected =
                     child_attribute(disk, "target", "dev").is_some_and(|target| targets.contains(&target));
-                let Some(driver) = child(disk, "driver").filter(|_| is_named) else { continue };
-                let present = ["error_policy", "rerror_policy"].map(|name| driver.attribute_node(name));
-                changes.extend(present.into_iter().flatten().map(|policy| (policy.range(), String::new())));
+                if !is_selected {
+                    continue;
+                }
+                let Some(driver) = child(disk, "driver") else { continue };
+                let old_policies = ["error_policy", "rerror_policy"].map(|name| driver.attribute_node(name));
+                edits
+                    .extend(old_policies.into_iter().flatten().map(|policy| (policy.range(), String::new())));
                 // Without `rerror_policy`, this policy applies to reads too.
-                let after_name = driver.range().start + "<driver".len();
-                changes.push((after_name..after_name, " error_policy='stop'".to_owned()));
+                let after_tag_name = driver.range().start + "<driver".len();
+                edits.push((after_tag_name..after_tag_name, " error_policy='stop'".to_owned()));
             }
-            changes
+            edits
         })
     }
 
-    /// The XML with another name.
+    /// Returns the XML with the guest renamed to `name`.
     pub fn xml_with_name(&self, name: &str) -> String {
-        let element = format!("<name>{}</name>", crate::backup_xml::escape_xml(name));
-        edited(&self.xml, |root| {
-            child(root, "name").map(|old| (old.range(), element.clone())).into_iter().collect()
+        edit_xml(&self.xml, |root| match child(root, "name") {
+            Some(old_name) => vec![(old_name.range(), format!("<name>{}</name>", escape_xml(name)))],
+            None => Vec::new(),
         })
     }
 
-    /// The XML in which the drives with these targets are empty.
+    /// Returns the XML with the media removed from these drives.
     pub fn xml_with_empty_drives<'a>(&self, targets: impl Iterator<Item = &'a str>) -> String {
-        // libvirt takes an empty file name for an empty drive.
+        // libvirt interprets an empty file name as an empty drive.
         self.xml_with_images(&targets.map(|target| (target.to_owned(), PathBuf::new())).collect::<Vec<_>>())
     }
 
-    /// The XML for restored disks, which have all their data themselves.
+    /// Returns the XML without backing chains and block jobs, because restored images are self-contained.
     pub fn xml_without_backing_files(&self) -> String {
-        edited(&self.xml, |root| {
+        edit_xml(&self.xml, |root| {
             let backing = devices(root, "disk")
                 .flat_map(|disk| children(disk, "backingStore").chain(children(disk, "mirror")));
             backing.map(|node| (node.range(), String::new())).collect()
@@ -313,12 +353,17 @@ impl std::fmt::Display for DiskSource {
     }
 }
 
-fn edited(xml: &str, changes: impl Fn(Node<'_, '_>) -> Vec<(Range<usize>, String)>) -> String {
-    let mut changes =
-        Document::parse(xml).map(|document| changes(document.root_element())).unwrap_or_default();
-    changes.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
+/// Applies the edits that `find_edits` computes from the root element. Malformed XML is returned unchanged.
+fn edit_xml(xml: &str, find_edits: impl Fn(Node<'_, '_>) -> Vec<XmlEdit>) -> String {
+    let mut edits =
+        Document::parse(xml).map(|document| find_edits(document.root_element())).unwrap_or_default();
+    // Editing from the end keeps the earlier ranges valid.
+    edits.sort_by_key(|(range, _)| std::cmp::Reverse(range.start));
+
     let mut xml = xml.to_owned();
-    changes.into_iter().for_each(|(range, new)| xml.replace_range(range, &new));
+    for (range, replacement) in edits {
+        xml.replace_range(range, &replacement);
+    }
     xml
 }
 
@@ -331,80 +376,89 @@ fn emulated_tpms<'a, 'i>(root: Node<'a, 'i>) -> impl Iterator<Item = Node<'a, 'i
 fn canonical_uuid(text: &str) -> Option<String> {
     let digits: String =
         text.chars().filter(|digit| !matches!(digit, '-' | ' ')).collect::<String>().to_ascii_lowercase();
+    if digits.len() != 32 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
     let groups = [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| digits.get(range).unwrap_or_default());
-    (digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())).then(|| groups.join("-"))
+    Some(groups.join("-"))
 }
 
-/// The units of libvirt's `virScaleInteger`.
-fn bytes(memory: Node<'_, '_>) -> Option<u64> {
+/// Converts a `<memory>` element to bytes. As in libvirt's `virScaleInteger`, the first letter of the unit
+/// selects the power. Two-letter units such as `GB` are decimal, while `G` and `GiB` are binary.
+fn parse_memory_bytes(memory: Node<'_, '_>) -> Option<u64> {
+    const UNIT_PREFIXES: &str = "bkmgtpe";
     let unit = memory.attribute("unit").unwrap_or("k").to_ascii_lowercase();
-    let power = u32::try_from("bkmgtpe".find(unit.get(..1)?)?).ok()?;
+    let power = u32::try_from(UNIT_PREFIXES.find(unit.get(..1)?)?).ok()?;
     let base: u64 = if unit.len() == 2 { 1000 } else { 1024 };
-    number(memory.text()?.trim())?.checked_mul(base.checked_pow(power)?)
+    parse_number(memory.text()?.trim())?.checked_mul(base.checked_pow(power)?)
 }
 
-pub(crate) fn parse_disk(node: Node<'_, '_>) -> GuestDisk {
-    let of_source = |name| child_attribute(node, "source", name);
-    let source = match (
-        of_source("pool").zip(of_source("volume")),
-        of_source("file"),
-        of_source("dev"),
-        of_source("protocol"),
-    ) {
-        (Some((pool, volume)), ..) => DiskSource::Volume { pool: pool.to_owned(), volume: volume.to_owned() },
-        (None, Some(file), ..) if !file.is_empty() => DiskSource::File(file.into()),
-        (None, _, Some(device), _) => DiskSource::Device(device.into()),
-        (None, _, None, Some(protocol)) => {
-            DiskSource::Network(format!("{protocol}:{}", of_source("name").unwrap_or_default()))
-        }
-        (None, _, None, None) => DiskSource::Empty,
-    };
-    let is_written = child(node, "readonly").is_none() && node.attribute("device") != Some("cdrom");
-    let is_encrypted = node.descendants().any(|inner| inner.has_tag_name("encryption"));
+pub(crate) fn parse_disk(disk: Node<'_, '_>) -> GuestDisk {
+    let is_encrypted = disk.descendants().any(|node| node.has_tag_name("encryption"));
+    let backing_stores =
+        std::iter::successors(child(disk, "backingStore"), |store| child(*store, "backingStore"));
+    let mirror = child(disk, "mirror");
     GuestDisk {
-        target: child_attribute(node, "target", "dev").unwrap_or_default().to_owned(),
-        format: child_attribute(node, "driver", "type").unwrap_or("raw").to_owned(),
-        index: of_source("index").unwrap_or_default().to_owned(),
-        has_backing: children(node, "backingStore").any(|backing| backing.has_children()),
-        backing_files: std::iter::successors(child(node, "backingStore"), |store| {
-            child(*store, "backingStore")
-        })
-        .filter_map(|store| {
-            child_attribute(store, "source", "file").or_else(|| child_attribute(store, "source", "dev"))
-        })
-        .map(PathBuf::from)
-        .collect(),
-        passphrase: passphrase(node),
+        target: child_attribute(disk, "target", "dev").unwrap_or_default().to_owned(),
+        source: parse_disk_source(disk),
+        network_disk: NetworkDisk::parse(disk),
+        format: child_attribute(disk, "driver", "type").unwrap_or("raw").to_owned(),
+        index: child_attribute(disk, "source", "index").unwrap_or_default().to_owned(),
+        has_backing: children(disk, "backingStore").any(|store| store.has_children()),
+        backing_files: backing_stores.filter_map(source_path).collect(),
+        passphrase: passphrase(disk),
         is_encrypted,
-        is_optional: of_source("startupPolicy") == Some("optional"),
-        is_removable: matches!(node.attribute("device"), Some("cdrom" | "floppy")),
-        mirror_file: child(node, "mirror")
-            .and_then(|mirror| child_attribute(mirror, "source", "file"))
-            .map(PathBuf::from),
-        incomplete_mirror_format: child(node, "mirror")
+        is_writable: child(disk, "readonly").is_none() && disk.attribute("device") != Some("cdrom"),
+        is_optional: child_attribute(disk, "source", "startupPolicy") == Some("optional"),
+        is_removable: matches!(disk.attribute("device"), Some("cdrom" | "floppy")),
+        mirror_file: mirror.and_then(|mirror| child_attribute(mirror, "source", "file")).map(PathBuf::from),
+        incomplete_mirror_format: mirror
             .filter(|mirror| !mirror.has_attribute("ready"))
             .and_then(|mirror| child_attribute(mirror, "format", "type"))
             .map(str::to_owned),
-        copy_destination: child(node, "mirror").and_then(|mirror| {
-            let path = child_attribute(mirror, "source", "file")
-                .or_else(|| child_attribute(mirror, "source", "dev"))?;
-            Some((path.into(), mirror.attribute("ready") == Some("yes")))
-        }),
-        copy_obstacle: [
-            (child(node, "shareable").is_some(), "is shared with other guests"),
-            (node.attribute("device") == Some("lun"), "is a SCSI device that is passed through"),
-            (is_encrypted, "is encrypted by QEMU, and its copy would not be"),
-            (child(node, "transient").is_some(), "loses its changes at each start"),
-        ]
-        .into_iter()
-        .find_map(|(is, why)| is.then_some(why)),
-        is_writable: is_written,
-        source,
-        network_disk: NetworkDisk::parse(node),
+        copy_destination: mirror
+            .and_then(|mirror| Some((source_path(mirror)?, mirror.attribute("ready") == Some("yes")))),
+        copy_obstacle: copy_obstacle(disk, is_encrypted),
     }
 }
 
-/// libvirt accepts the element `encryption` in the disk and in its `source`.
+fn parse_disk_source(disk: Node<'_, '_>) -> DiskSource {
+    let attribute = |name| child_attribute(disk, "source", name);
+    if let Some((pool, volume)) = attribute("pool").zip(attribute("volume")) {
+        DiskSource::Volume { pool: pool.to_owned(), volume: volume.to_owned() }
+    } else if let Some(file) = attribute("file").filter(|file| !file.is_empty()) {
+        DiskSource::File(file.into())
+    } else if let Some(device) = attribute("dev") {
+        DiskSource::Device(device.into())
+    } else if let Some(protocol) = attribute("protocol") {
+        DiskSource::Network(format!("{protocol}:{}", attribute("name").unwrap_or_default()))
+    } else {
+        DiskSource::Empty
+    }
+}
+
+/// Returns the file or device in the `<source>` child of `element`.
+fn source_path(element: Node<'_, '_>) -> Option<PathBuf> {
+    child_attribute(element, "source", "file")
+        .or_else(|| child_attribute(element, "source", "dev"))
+        .map(PathBuf::from)
+}
+
+fn copy_obstacle(disk: Node<'_, '_>, is_encrypted: bool) -> Option<&'static str> {
+    if child(disk, "shareable").is_some() {
+        Some("is shared with other guests")
+    } else if disk.attribute("device") == Some("lun") {
+        Some("is a SCSI device that is passed through")
+    } else if is_encrypted {
+        Some("is encrypted by QEMU, and its copy would not be")
+    } else if child(disk, "transient").is_some() {
+        Some("loses its changes at each start")
+    } else {
+        None
+    }
+}
+
+/// Returns the LUKS secret of a disk. libvirt accepts `<encryption>` both in `<disk>` and in its `<source>`.
 fn passphrase(disk: Node<'_, '_>) -> Option<LibvirtSecret> {
     let encryption = child(disk, "encryption").or_else(|| child(child(disk, "source")?, "encryption"))?;
     if encryption.attribute("format") != Some("luks") {
@@ -413,10 +467,11 @@ fn passphrase(disk: Node<'_, '_>) -> Option<LibvirtSecret> {
     LibvirtSecret::parse(child(encryption, "secret")?)
 }
 
-/// The boot order is either a list in `os`, or a number at each device. Without both, the guest boots from its first disk.
+/// libvirt takes the boot order either from `<boot>` elements in the devices, or from a list in `<os>`. If
+/// neither exists, the guest boots from its first disk.
 fn boots_from_disk(root: Node<'_, '_>) -> bool {
     let disks: Vec<_> = devices(root, "disk").filter(|disk| parse_disk(*disk).is_writable).collect();
-    let mut all_devices = children(root, "devices").flat_map(|all| all.children());
+    let mut all_devices = children(root, "devices").flat_map(|devices| devices.children());
     if all_devices.any(|device| child(device, "boot").is_some()) {
         return disks.iter().any(|disk| child(*disk, "boot").is_some());
     }
@@ -424,91 +479,11 @@ fn boots_from_disk(root: Node<'_, '_>) -> bool {
     !disks.is_empty() && (order.is_empty() || order.iter().any(|boot| boot.attribute("dev") == Some("hd")))
 }
 
-fn needs(root: Node<'_, '_>) -> Vec<HostRequirement> {
-    let (os, emulator) =
-        (child(root, "os"), child(root, "devices").and_then(|all| child_text(all, "emulator")));
-    let mut files = vec![("emulator", emulator)];
-    files.extend(os.into_iter().flat_map(|os| {
-        [
-            ("firmware", child_text(os, "loader")),
-            ("kernel", child_text(os, "kernel")),
-            ("initial RAM disk", child_text(os, "initrd")),
-        ]
-    }));
-    files.extend(
-        devices(root, "filesystem")
-            .map(|shared| ("shared directory", child_attribute(shared, "source", "dir"))),
-    );
-    let files = files.into_iter().filter_map(|(what, path)| {
-        Some(HostRequirement::File(what, path.filter(|path| path.starts_with('/'))?.into()))
-    });
-    let mut needs: Vec<HostRequirement> = files.collect();
-
-    for interface in devices(root, "interface") {
-        let of_source = |name| child_attribute(interface, "source", name).map(str::to_owned);
-        needs.extend(match interface.attribute("type") {
-            Some("network") => of_source("network").map(HostRequirement::Network),
-            Some("bridge") => of_source("bridge").map(HostRequirement::Interface),
-            Some("direct") => of_source("dev").map(HostRequirement::Interface),
-            Some("hostdev") => child(interface, "source").and_then(pci_device),
-            Some(_) | None => None,
-        });
-    }
-    needs.extend(devices(root, "hostdev").filter_map(host_device));
-    let secrets = children(root, "devices").flat_map(|all| all.descendants()).filter_map(|node| {
-        match node.tag_name().name() {
-            "secret" => LibvirtSecret::parse(node),
-            "encryption" => node.attribute("secret").map(|uuid| LibvirtSecret::Uuid(uuid.to_owned())),
-            _ => None,
-        }
-    });
-    needs.extend(secrets.map(HostRequirement::Secret));
-    needs
-}
-
-fn host_device(node: Node<'_, '_>) -> Option<HostRequirement> {
-    let source =
-        child(node, "source").filter(|source| source.attribute("startupPolicy") != Some("optional"))?;
-    let id = |of, name| child_attribute(source, of, name).and_then(number);
-    match node.attribute("type")? {
-        "pci" => pci_device(source),
-        "usb" => id("vendor", "id")
-            .zip(id("product", "id"))
-            .map(|(vendor, product)| HostRequirement::PassthroughUsb(vendor, product))
-            .or_else(|| {
-                let (bus, device) = id("address", "bus").zip(id("address", "device"))?;
-                Some(HostRequirement::PassthroughDevice(
-                    format!("USB device {device} of bus {bus}"),
-                    format!("/dev/bus/usb/{bus:03}/{device:03}").into(),
-                ))
-            }),
-        "mdev" => {
-            let uuid = child_attribute(source, "address", "uuid")?;
-            Some(HostRequirement::PassthroughDevice(
-                format!("mediated device {uuid}"),
-                format!("/sys/bus/mdev/devices/{uuid}").into(),
-            ))
-        }
-        _ => None,
-    }
-}
-
-fn pci_device(source: Node<'_, '_>) -> Option<HostRequirement> {
-    let [domain, bus, slot, function] = ["domain", "bus", "slot", "function"]
-        .map(|name| child_attribute(source, "address", name).and_then(number));
-    let address =
-        format!("{:04x}:{:02x}:{:02x}.{:x}", domain.unwrap_or(0), bus?, slot?, function.unwrap_or(0));
-    Some(HostRequirement::PassthroughDevice(
-        format!("PCI device {address}"),
-        format!("/sys/bus/pci/devices/{address}").into(),
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const FILE: &str = "\u{feff}<domain type='kvm'>\r\n<name> vm </name><memory unit='G'>1</memory>\
+    const HANDWRITTEN_XML: &str = "\u{feff}<domain type='kvm'>\r\n<name> vm </name><memory unit='G'>1</memory>\
         <os firmware='efi'><type machine='q35'>hvm</type></os><cpu><model>Skylake</model></cpu><devices>\
         <disk device='disk'><driver type='qcow2'/><source file='/srv/a&amp;b'/><target dev='vda'/></disk>\
         <disk device='cdrom'><source file='/iso'/><target dev='sda'/></disk>\
@@ -518,33 +493,34 @@ mod tests {
         <tpm><backend type='emulator'/></tpm></devices></domain>";
 
     #[test]
-    fn a_file_as_people_write_it_tells_what_the_guest_needs() {
-        let guest = GuestDefinition::parse(FILE).unwrap();
+    fn handwritten_definition_is_parsed_and_gets_a_persistent_tpm() {
+        let guest = GuestDefinition::parse(HANDWRITTEN_XML).unwrap();
         assert_eq!(
             (guest.name.as_str(), guest.memory_bytes, guest.has_uefi, guest.tpm_folder),
             ("vm", 1 << 30, true, Some("tpm2"))
         );
-        let needs = [
+        let requirements = [
             HostRequirement::Interface("br0".to_owned()),
             HostRequirement::PassthroughDevice(
                 "PCI device 0000:3b:00.1".to_owned(),
                 "/sys/bus/pci/devices/0000:3b:00.1".into(),
             ),
         ];
-        assert_eq!(guest.requirements, needs);
-        let kept =
+        assert_eq!(guest.requirements, requirements);
+        let persistent =
             GuestDefinition::parse(&guest.xml_with_persistent_tpm(Some("3EF2C7A86B0B4A869A390F1C2B7D5E10")))
                 .unwrap();
-        assert_eq!(kept.uuid.as_deref(), Some("3ef2c7a8-6b0b-4a86-9a39-0f1c2b7d5e10"));
-        assert!(kept.xml.contains("<backend persistent_state='yes' type='emulator'/>"));
-        assert_eq!(kept.xml_with_persistent_tpm(Some("other")), kept.xml);
+        assert_eq!(persistent.uuid.as_deref(), Some("3ef2c7a8-6b0b-4a86-9a39-0f1c2b7d5e10"));
+        assert!(persistent.xml.contains("<backend persistent_state='yes' type='emulator'/>"));
+        assert_eq!(persistent.xml_with_persistent_tpm(Some("other")), persistent.xml);
     }
 
     #[test]
     fn a_disk_gets_exactly_one_policy_that_pauses_the_guest() {
-        for present in ["", " error_policy='report'", " rerror_policy='ignore' error_policy='stop'"] {
+        for old_policy in ["", " error_policy='report'", " rerror_policy='ignore' error_policy='stop'"] {
             let guest =
-                GuestDefinition::parse(&FILE.replace("<driver", &format!("<driver{present}"))).unwrap();
+                GuestDefinition::parse(&HANDWRITTEN_XML.replace("<driver", &format!("<driver{old_policy}")))
+                    .unwrap();
             assert_eq!(guest.xml_pausing_at_errors(&["vdb"]), guest.xml);
             let pausing = GuestDefinition::parse(&guest.xml_pausing_at_errors(&["vda"])).unwrap();
             assert!(pausing.xml.contains("<driver error_policy='stop' "), "{}", pausing.xml);
@@ -562,28 +538,33 @@ mod tests {
             ("<target dev='sda'/>", "<target dev='sda'/><boot order='1'/>", false),
             ("<target dev='vda'/>", "<target dev='vda'/><readonly/>", false),
         ] {
-            let guest = GuestDefinition::parse(&FILE.replace(old, new)).unwrap();
+            let guest = GuestDefinition::parse(&HANDWRITTEN_XML.replace(old, new)).unwrap();
             let spare: Vec<bool> = guest.disks.iter().map(|disk| guest.is_spare_medium(disk)).collect();
             assert_eq!(spare, [false, is_spare], "{new}");
         }
     }
 
     #[test]
-    fn a_disk_whose_copy_would_not_replace_it_is_named() {
-        for (disk, why) in [
+    fn special_disks_have_a_copy_obstacle() {
+        for (disk, obstacle) in [
             ("<disk device='disk'>", None),
             ("<disk device='lun'>", Some("is a SCSI device that is passed through")),
             ("<disk><shareable/>", Some("is shared with other guests")),
             ("<disk><encryption format='luks'/>", Some("is encrypted by QEMU, and its copy would not be")),
             ("<disk><transient/>", Some("loses its changes at each start")),
         ] {
-            let guest = GuestDefinition::parse(&FILE.replace("<disk device='disk'>", disk)).unwrap();
-            assert_eq!((guest.disks[0].is_writable, guest.disks[0].copy_obstacle), (true, why), "{disk}");
+            let guest =
+                GuestDefinition::parse(&HANDWRITTEN_XML.replace("<disk device='disk'>", disk)).unwrap();
+            assert_eq!(
+                (guest.disks[0].is_writable, guest.disks[0].copy_obstacle),
+                (true, obstacle),
+                "{disk}"
+            );
         }
     }
 
     #[test]
-    fn only_what_an_administrator_has_changed_is_a_difference() {
+    fn differences_ignore_defaults_that_libvirt_adds() {
         for (old, new, difference) in [
             ("<memory unit='G'>1<", "<vcpu>1</vcpu><memory unit='KiB'>1048576<", None),
             ("machine='q35'", "machine='pc-q35-7.2'", None),
@@ -597,9 +578,9 @@ mod tests {
             ),
             ("<tpm>", "<interface type='user'/><tpm>", Some("it has 2 network interfaces instead of 1")),
         ] {
-            let running = GuestDefinition::parse(&FILE.replace(old, new)).unwrap();
+            let running = GuestDefinition::parse(&HANDWRITTEN_XML.replace(old, new)).unwrap();
             assert_eq!(
-                running.differences(&GuestDefinition::parse(FILE).unwrap()),
+                running.differences(&GuestDefinition::parse(HANDWRITTEN_XML).unwrap()),
                 Vec::from_iter(difference),
                 "{new}"
             );

@@ -1,65 +1,73 @@
-//! The states of a guest and their reasons, as `virsh` names them (libvirt's `tools/virsh-domain-monitor.c`).
+//! Parses the state of a guest from the output of `virsh` and from libvirt's files.
+//!
+//! The names of the states and their reasons come from `tools/virsh-domain-monitor.c` in libvirt's source.
 
 /// The state of a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DomainState {
-    /// It has a process that may write.
+    /// The guest has a QEMU process, which may write to its disks.
     Active,
-    /// Its system has suspended itself to memory.
+    /// The guest's operating system has suspended itself to memory.
     SuspendedToMemory,
-    /// It has a process whose processors stand still.
+    /// The guest has a QEMU process, but its virtual CPUs are stopped.
     Paused(PauseReason),
-    /// It has no process, or libvirt does not know it.
+    /// The guest has no process, or is unknown to libvirt.
     Off,
-    /// It has no process, because its system has shut down.
+    /// The guest has no process, because its operating system has shut down.
     ShutDownByGuest,
-    /// It has no process, because its memory was saved to a file.
+    /// The guest has no process, because its memory was saved to a file.
     Saved,
-    /// It has no process, because it was migrated to another host.
+    /// The guest has no process, because it was migrated to another host.
     MigratedAway,
-    /// It has crashed, and executes nothing.
+    /// The guest has crashed, and executes no instructions.
     Crashed,
-    /// A state that this release does not know.
+    /// libvirt reports a state that this release of Palisade does not know.
     Other,
 }
 
 /// Why a guest is paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PauseReason {
-    /// A person or a program has paused it.
+    /// A person or a program has paused the guest.
     Manual,
     /// A disk has failed, or is full.
     StorageFailed,
-    /// Its watchdog has expired, or its kernel has reported a panic.
+    /// The guest's watchdog has expired, or its kernel has reported a panic.
     WatchdogOrPanic,
-    /// libvirt migrates, saves or starts it.
+    /// libvirt has paused the guest temporarily, for example to migrate, save or start it.
     Transient,
 }
 
 impl DomainState {
-    /// By the answer of `domstate --reason`. `None`: the answer has no state.
+    /// Parses the output of `virsh domstate --reason`. Returns `None` if the output contains no state.
     #[must_use]
-    pub fn from_domstate(answer: &str) -> Option<Self> {
-        state_and_reason(answer).map(|(state, reason)| Self::of(state, reason))
+    pub fn from_domstate(output: &str) -> Option<Self> {
+        state_and_reason(output).map(|(state, reason)| Self::classify(state, reason))
     }
 
-    /// By the table of `list --all`, which has no reasons. `None`: the guest is not listed. The name must be ASCII: in the C locale,
-    /// the table has `\xff` for any other byte.
+    /// Looks a guest up in the output of `virsh list --all`, which shows states without their reasons.
+    /// Returns `None` if the guest is not listed.
+    ///
+    /// `name` must be ASCII, because `virsh` escapes all other bytes in the C locale.
     #[must_use]
     pub fn from_list_table(table: &str, name: &str) -> Option<Self> {
-        // The columns are apart by at least two spaces. A name may have single spaces.
         table.lines().find_map(|line| {
-            let (rest, state) = line.trim().rsplit_once("  ")?;
-            (rest.split_once(' ')?.1.trim() == name).then(|| Self::of(state, ""))
+            // Columns are separated by at least two spaces, while a name may contain single spaces.
+            let (id_and_name, state) = line.trim().rsplit_once("  ")?;
+            let (_id, listed_name) = id_and_name.split_once(' ')?;
+            if listed_name.trim() == name { Some(Self::classify(state, "")) } else { None }
         })
     }
 
-    /// By the end of the last process in a guest's log (`qemuLogOperation` and `qemuProcessStop` in libvirt's source). `None`: it has not ended.
+    /// Reads from a guest's log why its most recent process ended. Returns `None` if the log shows no end of
+    /// that process. See `qemuLogOperation` and `qemuProcessStop` in libvirt's source.
     #[must_use]
     pub fn from_log(log: &str) -> Option<Self> {
-        const END: &str = ": shutting down, reason=";
-        let last = log.lines().rfind(|line| line.contains(END) || line.contains(": starting up "))?;
-        Some(Self::of("shut off", last.split_once(END)?.1))
+        const SHUTDOWN_MARKER: &str = ": shutting down, reason=";
+        let last_event =
+            log.lines().rfind(|line| line.contains(SHUTDOWN_MARKER) || line.contains(": starting up "))?;
+        let (_, reason) = last_event.split_once(SHUTDOWN_MARKER)?;
+        Some(Self::classify("shut off", reason))
     }
 
     /// Whether the guest has no process.
@@ -68,19 +76,21 @@ impl DomainState {
         matches!(self, Self::Off | Self::ShutDownByGuest | Self::Saved | Self::MigratedAway)
     }
 
-    fn of(state: &str, reason: &str) -> Self {
+    fn classify(state: &str, reason: &str) -> Self {
         match (state, reason) {
             ("running" | "idle" | "in shutdown", _) => Self::Active,
-            // After `api error`, libvirt has failed to end a pause of its own, and tries no more.
+            // `api error` means that libvirt failed to resume a guest that it had paused, and will not retry.
             ("paused", "user" | "from snapshot" | "api error") => Self::Paused(PauseReason::Manual),
             ("paused", "I/O error") => Self::Paused(PauseReason::StorageFailed),
             ("paused", "watchdog" | "crashed") => Self::Paused(PauseReason::WatchdogOrPanic),
-            // `migrating`, `post-copy`, `post-copy failed`, `saving`, `dumping`, `creating snapshot`, `starting up`, `shutting down`, `unknown`
+            // The remaining reasons are `migrating`, `post-copy`, `post-copy failed`, `saving`, `dumping`,
+            // `creating snapshot`, `starting up`, `shutting down` and `unknown`.
             ("paused", _) => Self::Paused(PauseReason::Transient),
             ("shut off", "shutdown") => Self::ShutDownByGuest,
             ("shut off", "saved") => Self::Saved,
             ("shut off", "migrated") => Self::MigratedAway,
-            // `destroyed`, `crashed`, `failed`, `from snapshot`, `daemon`, `unknown`
+            // The remaining reasons are `destroyed`, `crashed`, `failed`, `from snapshot`, `daemon` and
+            // `unknown`.
             ("shut off", _) => Self::Off,
             ("crashed", _) => Self::Crashed,
             ("pmsuspended", _) => Self::SuspendedToMemory,
@@ -89,28 +99,31 @@ impl DomainState {
     }
 }
 
-/// Whether a guest runs, by the file in which libvirt notes its status (`virDomainObjFormat` in libvirt's source).
+/// Whether libvirt's status file shows the guest as running (see `virDomainObjFormat` in libvirt's source).
 #[must_use]
-pub fn is_running_in_status_xml(file: &str) -> bool {
-    file.contains("<domstatus state='running' ")
+pub fn is_running_in_status_xml(status_xml: &str) -> bool {
+    status_xml.contains("<domstatus state='running' ")
 }
 
-/// Whether a migration has brought the guest or has taken it away, by the answer of `domstate --reason`.
+/// Whether the output of `virsh domstate --reason` shows that the guest has migrated to or from this host.
 #[must_use]
-pub fn has_migrated(answer: &str) -> bool {
-    state_and_reason(answer).is_some_and(|(_, reason)| ["migrated", "post-copy"].contains(&reason))
+pub fn has_migrated(output: &str) -> bool {
+    state_and_reason(output).is_some_and(|(_, reason)| ["migrated", "post-copy"].contains(&reason))
 }
 
-/// Whether a failed migration has ended before the other host could run the guest, by the answer of `domstate --reason`. libvirt pauses the
-/// guest before the other host may run it, and resumes it with the reason `migration canceled`.
+/// After a failed migration, tells from the output of `virsh domstate --reason` on the source whether the
+/// target certainly never ran the guest.
+///
+/// libvirt pauses the guest on the source before the target may run it. If the migration fails after that
+/// point, libvirt resumes the guest with the reason `migration canceled`.
 #[must_use]
-pub fn was_never_handed_over(answer: &str) -> bool {
-    state_and_reason(answer)
+pub fn was_never_handed_over(output: &str) -> bool {
+    state_and_reason(output)
         .is_some_and(|(state, reason)| state == "running" && reason != "migration canceled")
 }
 
-fn state_and_reason(answer: &str) -> Option<(&str, &str)> {
-    answer.lines().find_map(|line| line.trim().strip_suffix(')')?.split_once(" ("))
+fn state_and_reason(output: &str) -> Option<(&str, &str)> {
+    output.lines().find_map(|line| line.trim().strip_suffix(')')?.split_once(" ("))
 }
 
 #[cfg(test)]
@@ -118,9 +131,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_has_its_meaning() {
-        // The state, whether the guest has migrated, and whether it was never handed over.
-        for (answer, expected) in [
+    fn domstate_output_is_classified_by_state_and_reason() {
+        // Each case expects the results of `from_domstate`, `has_migrated` and `was_never_handed_over`.
+        for (output, expected) in [
             ("running (booted)\n", (Some(DomainState::Active), false, true)),
             ("a warning\nrunning (unpaused)\n", (Some(DomainState::Active), false, true)),
             ("running (migrated)", (Some(DomainState::Active), true, true)),
@@ -141,15 +154,15 @@ mod tests {
             ("", (None, false, false)),
         ] {
             assert_eq!(
-                (DomainState::from_domstate(answer), has_migrated(answer), was_never_handed_over(answer)),
+                (DomainState::from_domstate(output), has_migrated(output), was_never_handed_over(output)),
                 expected,
-                "{answer}"
+                "{output}"
             );
         }
     }
 
     #[test]
-    fn a_guest_is_found_by_its_whole_name() {
+    fn list_lookup_matches_the_whole_name() {
         let table = "a warning\n 1    db old     running\n 12   7          paused\n -    db         shut off\n 3    new        dreaming\n";
         let states = ["db", "7", "new", "1", "old"].map(|name| DomainState::from_list_table(table, name));
         assert_eq!(
@@ -165,15 +178,11 @@ mod tests {
     }
 
     #[test]
-    fn only_the_end_of_the_last_process_counts() {
-        let (start, migrated) = (
-            "2026-12-30 06:00:00.000+0000: starting up libvirt version: 9.0.0\n",
-            "2026-12-30 06:01:00.000+0000: shutting down, reason=migrated\n",
-        );
-        let (crashed, signal) = (
-            migrated.replace("migrated", "crashed"),
-            "qemu-system-x86_64: terminating on signal 15 from pid 7\n",
-        );
+    fn log_state_comes_from_the_most_recent_process() {
+        let start = "2026-12-30 06:00:00.000+0000: starting up libvirt version: 9.0.0\n";
+        let migrated = "2026-12-30 06:01:00.000+0000: shutting down, reason=migrated\n";
+        let crashed = migrated.replace("migrated", "crashed");
+        let signal = "qemu-system-x86_64: terminating on signal 15 from pid 7\n";
         let logs =
             [[start, migrated, signal], [migrated, start, ""], [migrated, start, &crashed], ["", "", ""]];
         assert_eq!(

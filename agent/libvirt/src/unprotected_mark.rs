@@ -1,25 +1,29 @@
-//! The mark of a guest that is meant to be unprotected. It is in the guest's metadata, so it moves with the guest, and ends with it.
+//! Marks a guest that an operator has deliberately left *unprotected*, so that Palisade does not fail it over.
 //!
-//! The mark repeats the guest's UUID, because a clone inherits the metadata, and must not be left unprotected by that.
+//! The mark is stored in the guest's libvirt metadata, so it migrates with the guest and is deleted with it.
+//! A clone inherits the metadata, but must not inherit the operator's decision. The mark therefore contains
+//! the guest's UUID, and is valid only while that UUID matches.
 
-/// The namespace of the mark.
+/// The XML namespace of the mark.
 const NAMESPACE: &str = "urn:palisade:ignored";
 
-/// The command of `virsh` that marks the guest with this UUID, without `--live` and `--config`.
+/// Returns the `virsh` command that marks the guest with this UUID. The caller adds `--live` or `--config`.
 #[must_use]
 pub fn set_args(uuid: &str) -> [String; 7] {
     ["metadata", "--uri", NAMESPACE, "--key", "palisade", "--set", &format!("<ignored>{uuid}</ignored>")]
         .map(str::to_owned)
 }
 
-/// The command of `virsh` that removes the mark, without `--live` and `--config`.
+/// The `virsh` command that removes the mark. The caller adds `--live` or `--config`.
 pub const REMOVE_ARGS: [&str; 4] = ["metadata", "--uri", NAMESPACE, "--remove"];
 
-/// Whether the XML that libvirt has written of a guest has the mark. Each status asks this, so the text is not parsed.
+/// Whether a guest's XML, as written by libvirt, contains a valid mark. This runs for every status request,
+/// so it searches the text instead of parsing the XML.
 #[must_use]
 pub fn is_set(xml: &str) -> bool {
     let text_after = |start: &str| Some(xml.split_once(start)?.1.split_once('<')?.0);
-    text_after(&format!("\"{NAMESPACE}\">")).is_some_and(|marked| text_after("<uuid>") == Some(marked))
+    text_after(&format!("\"{NAMESPACE}\">"))
+        .is_some_and(|marked_uuid| text_after("<uuid>") == Some(marked_uuid))
 }
 
 #[cfg(test)]

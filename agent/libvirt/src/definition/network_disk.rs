@@ -1,12 +1,14 @@
-//! A disk that QEMU reaches over the network. The options are those of `BlockdevOptions` in QEMU's `block-core.json`, as libvirt's
-//! `qemu_block.c` writes them.
+//! Parses disks that QEMU accesses over the network, so that Palisade can check whether they are reachable.
+//!
+//! The QEMU options built here follow `BlockdevOptions` in QEMU's `block-core.json`, in the form that
+//! libvirt's `qemu_block.c` generates.
 
 use roxmltree::Node;
 
 use crate::xml::{child, child_attribute, children};
 
-/// The ports of the protocols, if the definition names none. A monitor of Ceph may listen at either one.
-const PORTS: [(&str, &[u16]); 8] = [
+/// The default ports of each protocol. A Ceph monitor may listen on either of its two ports.
+const DEFAULT_PORTS: [(&str, &[u16]); 8] = [
     ("nbd", &[10809]),
     ("iscsi", &[3260]),
     ("rbd", &[3300, 6789]),
@@ -17,30 +19,31 @@ const PORTS: [(&str, &[u16]); 8] = [
     ("https", &[443]),
 ];
 
-/// The server and the name of a network disk.
+/// How to reach a network disk.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NetworkDisk {
-    /// The protocol with its server, or with the pool of Ceph.
+    /// Identifies the storage system by its protocol and its server, or by its pool in the case of Ceph.
     pub storage_label: String,
-    /// The hosts and TCP ports of which one has to answer.
+    /// The hosts and TCP ports that serve the disk. At least one of them has to be reachable.
     pub servers: Vec<(String, u16)>,
-    /// For `qemu-io --image-opts`, which gets the secret as the object `secret`. `None`: only QEMU under libvirt can open the disk.
+    /// The argument for `qemu-io --image-opts`, which expects any secret in an object with the id `secret`.
+    /// `None` if Palisade cannot open this kind of disk without libvirt.
     pub image_options: Option<String>,
-    /// Its password or key.
+    /// The secret that holds the password or key for the server.
     pub secret: Option<LibvirtSecret>,
 }
 
-/// A secret of libvirt.
+/// A reference to a secret that libvirt stores.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LibvirtSecret {
-    /// By its UUID.
+    /// The UUID of the secret.
     Uuid(String),
-    /// By its kind and its name, as `virsh secret-list` shows them.
+    /// The usage type and name of the secret, as `virsh secret-list` shows them.
     Usage(String),
 }
 
 impl LibvirtSecret {
-    /// Reads an element `secret`.
+    /// Parses a `<secret>` element.
     pub(super) fn parse(secret: Node<'_, '_>) -> Option<Self> {
         if let Some(uuid) = secret.attribute("uuid") {
             return Some(Self::Uuid(uuid.to_owned()));
@@ -63,42 +66,62 @@ impl std::fmt::Display for LibvirtSecret {
 }
 
 impl NetworkDisk {
+    /// Parses a `<disk>` element. Returns `None` if it is not a network disk.
     pub(super) fn parse(disk: Node<'_, '_>) -> Option<Self> {
         let source = child(disk, "source")?;
-        let (protocol, name) = (source.attribute("protocol")?, source.attribute("name").unwrap_or_default());
-        let usual = PORTS.iter().find(|(known, _)| *known == protocol).map_or(&[][..], |(_, ports)| ports);
-        let hosts = children(source, "host")
-            .filter_map(|host| Some((host.attribute("name")?, host.attribute("port"))));
-        let servers: Vec<(String, u16)> = hosts
-            .flat_map(|(host, port)| {
-                let ports = port.and_then(|port| port.parse().ok()).map_or(usual.to_vec(), |port| vec![port]);
-                ports.into_iter().map(move |port| (host.to_owned(), port))
-            })
-            .collect();
-        let login = child(source, "auth").or_else(|| child(disk, "auth"));
-        let secret = login.and_then(|login| child(login, "secret")).and_then(LibvirtSecret::parse);
-        let place = match servers.first() {
+        let protocol = source.attribute("protocol")?;
+        let name = source.attribute("name").unwrap_or_default();
+        let servers = parse_servers(source, protocol);
+
+        let auth = child(source, "auth").or_else(|| child(disk, "auth"));
+        let secret = auth.and_then(|auth| child(auth, "secret")).and_then(LibvirtSecret::parse);
+        let user = auth.and_then(|auth| auth.attribute("username"));
+
+        let server_or_pool = match servers.first() {
             Some((host, _)) if protocol != "rbd" => host,
             Some(_) | None => name.split('/').next().unwrap_or_default(),
         };
-        let user = login.and_then(|login| login.attribute("username"));
-        // A comma in a value is written twice.
-        let option = |(key, value): &(String, String)| format!("{key}={}", value.replace(',', ",,"));
-        let options = options(source, user, servers.first())
-            .map(|all| all.iter().map(option).collect::<Vec<_>>().join(","));
-        Some(Self { storage_label: format!("{protocol}://{place}"), servers, image_options: options, secret })
+        let storage_label = format!("{protocol}://{server_or_pool}");
+        let image_options = qemu_options(source, user, servers.first()).map(|options| join_options(&options));
+        Some(Self { storage_label, servers, image_options, secret })
     }
 }
 
-fn options(
+fn parse_servers(source: Node<'_, '_>, protocol: &str) -> Vec<(String, u16)> {
+    let default_ports =
+        DEFAULT_PORTS.iter().find(|(name, _)| *name == protocol).map_or(&[][..], |(_, ports)| ports);
+    let mut servers = Vec::new();
+    for host in children(source, "host") {
+        let Some(name) = host.attribute("name") else { continue };
+        match host.attribute("port").and_then(|port| port.parse().ok()) {
+            Some(port) => servers.push((name.to_owned(), port)),
+            None => servers.extend(default_ports.iter().map(|port| (name.to_owned(), *port))),
+        }
+    }
+    servers
+}
+
+/// Formats options in QEMU's syntax, in which a comma within a value is escaped by doubling it.
+fn join_options(options: &[(String, String)]) -> String {
+    let pairs = options.iter().map(|(key, value)| format!("{key}={}", value.replace(',', ",,")));
+    pairs.collect::<Vec<_>>().join(",")
+}
+
+/// Returns the QEMU options that open the disk, or `None` if the protocol or its settings are unsupported.
+fn qemu_options(
     source: Node<'_, '_>,
     user: Option<&str>,
     server: Option<&(String, u16)>,
 ) -> Option<Vec<(String, String)>> {
-    let (protocol, name) = (source.attribute("protocol")?, source.attribute("name"));
-    let mut all = Vec::new();
-    let mut set =
-        |key: &str, value: Option<&str>| all.extend(value.map(|value| (key.to_owned(), value.to_owned())));
+    let protocol = source.attribute("protocol")?;
+    let name = source.attribute("name");
+    let mut options = Vec::new();
+    let mut set = |key: &str, value: Option<&str>| {
+        if let Some(value) = value {
+            options.push((key.to_owned(), value.to_owned()));
+        }
+    };
+
     set("driver", Some(protocol));
     match protocol {
         "nbd" if source.attribute("tls") != Some("yes") => {
@@ -109,39 +132,42 @@ fn options(
             set("export", name);
         }
         "iscsi" => {
-            let ((host, port), (target, lun)) = (server?, name?.split_once('/').unwrap_or((name?, "0")));
+            let (host, port) = server?;
+            let name = name?;
+            let (target, lun) = name.split_once('/').unwrap_or((name, "0"));
+            let portal =
+                if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
             set("transport", Some("tcp"));
-            set(
-                "portal",
-                Some(&if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }),
-            );
+            set("portal", Some(&portal));
             set("target", Some(target));
             set("lun", Some(lun));
             set(
                 "initiator-name",
-                child(source, "initiator").and_then(|one| child_attribute(one, "iqn", "name")),
+                child(source, "initiator").and_then(|initiator| child_attribute(initiator, "iqn", "name")),
             );
             set("user", user);
             set("password-secret", user.map(|_| "secret"));
         }
         "rbd" => {
             let (pool, image) = name?.split_once('/')?;
-            let (namespace, image) =
-                image.split_once('/').map_or((None, image), |(space, image)| (Some(space), image));
+            let (namespace, image) = match image.split_once('/') {
+                Some((namespace, image)) => (Some(namespace), image),
+                None => (None, image),
+            };
             set("pool", Some(pool));
             set("namespace", namespace);
             set("image", Some(image));
             set("conf", child_attribute(source, "config", "file"));
             set("user", user);
             set("key-secret", user.map(|_| "secret"));
-            for (at, host) in children(source, "host").enumerate() {
-                set(&format!("server.{at}.host"), host.attribute("name"));
-                set(&format!("server.{at}.port"), host.attribute("port").or(Some("0")));
+            for (index, host) in children(source, "host").enumerate() {
+                set(&format!("server.{index}.host"), host.attribute("name"));
+                set(&format!("server.{index}.port"), host.attribute("port").or(Some("0")));
             }
         }
         _ => return None,
     }
-    Some(all)
+    Some(options)
 }
 
 #[cfg(test)]
@@ -149,7 +175,7 @@ mod tests {
     use super::*;
     use crate::definition::GuestDefinition;
 
-    fn remote(source: &str) -> NetworkDisk {
+    fn parse_network_disk(source: &str) -> NetworkDisk {
         let xml = format!("<domain><devices><disk type='network'>{source}</disk></devices></domain>");
         GuestDefinition::parse(&xml).unwrap().disks[0].network_disk.clone().unwrap()
     }
@@ -192,12 +218,15 @@ mod tests {
                 None,
             ),
         ] {
-            let found = remote(source);
-            assert_eq!((found.storage_label.as_str(), found.image_options.as_deref()), (storage, options));
-            assert_eq!(found.servers.iter().map(|(_, port)| *port).collect::<Vec<_>>(), ports);
+            let disk = parse_network_disk(source);
+            assert_eq!((disk.storage_label.as_str(), disk.image_options.as_deref()), (storage, options));
+            assert_eq!(disk.servers.iter().map(|(_, port)| *port).collect::<Vec<_>>(), ports);
         }
-        let login =
+        let source_with_auth =
             "<source protocol='iscsi'><auth username='u'><secret type='iscsi' usage='san'/></auth></source>";
-        assert_eq!(remote(login).secret, Some(LibvirtSecret::Usage("iscsi san".to_owned())));
+        assert_eq!(
+            parse_network_disk(source_with_auth).secret,
+            Some(LibvirtSecret::Usage("iscsi san".to_owned()))
+        );
     }
 }
