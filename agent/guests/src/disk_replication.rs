@@ -1,6 +1,8 @@
-//! The steps by which `palisade guest` gives a guest disks that DRBD keeps on two hosts. The command runs them on each host over ssh.
+//! The steps by which `palisade guest` moves a guest's disks to DRBD volumes that are replicated between two
+//! hosts.
 //!
-//! Each step reads what is there, and does only what is missing, so the command can be interrupted and run again. No step deletes a disk.
+//! The command runs these steps on each host over ssh. Each step checks what already exists and does only
+//! what is missing, so the command can be interrupted and run again. No step deletes a disk.
 
 mod disks;
 mod host;

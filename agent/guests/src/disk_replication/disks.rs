@@ -1,4 +1,4 @@
-//! The disks of a running guest in libvirt: reading them, moving them, and changing their size.
+//! Inspects, moves, attaches and resizes the disks of a running guest through libvirt.
 
 use std::fs::{self, File};
 use std::io::{Seek as _, SeekFrom};
@@ -13,136 +13,142 @@ use super::{DrbdLayout, DrbdVolume, host};
 use crate::libvirt::{self, Domain};
 use crate::with_path;
 
-/// A running guest.
+/// What `palisade guest` needs to know about a running guest in order to move its disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestFacts {
-    /// Its name.
+    /// The guest's name.
     pub name: String,
-    /// Its definition.
+    /// The live XML definition.
     pub xml: String,
-    /// Its UUID.
+    /// The guest's UUID.
     pub uuid: String,
-    /// The disks that it writes to.
+    /// The writable disks.
     pub disks: Vec<DiskFacts>,
-    /// The names of all its disks and drives.
+    /// The names of all disks and drives.
     #[serde(rename = "drives")]
     pub all_drive_names: Vec<String>,
-    /// Why its disks cannot be moved now, with the way out.
+    /// Why the disks cannot be moved now, and how to fix that.
     #[serde(rename = "objection")]
     pub disk_move_obstacle: Option<String>,
-    /// Whether devices of the host are passed through, so that it cannot migrate.
+    /// Whether host devices are passed through, which rules out live migration.
     #[serde(rename = "is_tied")]
     pub has_passthrough_devices: bool,
     #[serde(rename = "variables_bytes")]
     pub(super) uefi_variables_bytes: u64,
 }
 
-/// One disk.
+/// A writable disk of a running guest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskFacts {
-    /// Such as `vda`.
+    /// The name of the disk, such as `vda`.
     pub name: String,
-    /// Where it is, for people.
+    /// The location of the disk, for display.
     pub source: String,
-    /// The number of the DRBD device that it is, under whichever path.
+    /// The minor number, if the disk is a DRBD device under any path.
     #[serde(rename = "minor")]
     pub drbd_minor: Option<u32>,
-    /// Its size, as the guest sees it.
+    /// The size that the guest sees.
     pub bytes: u64,
 }
 
-/// How far the disks are copied.
+/// The progress of copying a guest's disks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskCopyProgress {
-    /// In bytes.
+    /// The bytes copied so far.
     #[serde(rename = "done")]
     pub copied_bytes: u64,
-    /// In bytes. It grows while the guest writes.
+    /// The bytes to copy, which grow while the guest writes.
     #[serde(rename = "total")]
     pub total_bytes: u64,
-    /// The guest uses the new disks, and so does its definition for the next start.
+    /// Whether both the running guest and its persistent definition use the new disks.
     #[serde(rename = "has_ended")]
     pub has_switched_disks: bool,
 }
 
-/// A guest, and its definition as it runs.
-fn running(name: &str) -> Result<(Domain, GuestDefinition), String> {
-    let domain = Domain::read(name)?;
-    domain
-        .and_then(|mut domain| domain.running.take().map(|running| (domain, running)))
-        .ok_or_else(|| format!("{name} does not run"))
+/// Returns a running guest and its live definition.
+fn read_running(name: &str) -> Result<(Domain, GuestDefinition), String> {
+    if let Some(mut domain) = Domain::read(name)?
+        && let Some(running) = domain.running.take()
+    {
+        return Ok((domain, running));
+    }
+    Err(format!("{name} does not run"))
 }
 
-/// A number in an answer of `virsh` such as `cur=1024`.
-fn number(answer: &str, name: &str) -> Option<u64> {
-    answer.lines().find_map(|line| line.trim().strip_prefix(name)?.trim().parse().ok())
+/// Parses a line such as `cur=1024` in the output of `virsh blockjob --raw`.
+fn parse_job_field(output: &str, prefix: &str) -> Option<u64> {
+    output.lines().find_map(|line| line.trim().strip_prefix(prefix)?.trim().parse().ok())
 }
 
-fn capacity(domain: &Domain, disk: &str) -> Result<u64, String> {
+fn disk_capacity(domain: &Domain, disk: &str) -> Result<u64, String> {
     palisade_libvirt::parse_disk_capacity(&domain.run_virsh(&["domblkinfo", "--device", disk])?)
         .ok_or_else(|| format!("libvirt does not tell the size of disk {disk}"))
 }
 
-fn minor_of(source: &DiskSource) -> Option<u32> {
+fn drbd_minor_of(source: &DiskSource) -> Option<u32> {
     let (DiskSource::File(path) | DiskSource::Device(path)) = source else { return None };
-    // The device of a resource that is down has no file.
+    // The device node does not exist while its resource is down.
     let path = path.canonicalize().unwrap_or_else(|_| path.clone());
     path.to_str()?.strip_prefix("/dev/drbd")?.parse().ok()
 }
 
-/// Each disk of a guest that is on one of these volumes, or in the file to which that volume has moved: its present name, and that file.
+/// Maps a guest's disks to the `files` to which they move off DRBD. Each file is given with the minor number
+/// of the volume that it replaces. The result pairs the current name of each disk with its file, and includes
+/// disks that have already moved.
 pub fn disk_destinations(name: &str, files: &[(u32, PathBuf)]) -> Result<Vec<(String, PathBuf)>, String> {
     let guest = Domain::read(name)?.and_then(|domain| domain.running.or(domain.persistent));
-    let place = |disk: &GuestDisk| {
-        let is_it = |(minor, file): &&(u32, PathBuf)| {
-            minor_of(&disk.source) == Some(*minor) || disk.source == DiskSource::File(file.clone())
+    let destination = |disk: &GuestDisk| {
+        let is_source_of_disk = |(minor, file): &&(u32, PathBuf)| {
+            drbd_minor_of(&disk.source) == Some(*minor) || disk.source == DiskSource::File(file.clone())
         };
-        Some((disk.target.clone(), files.iter().find(is_it)?.1.clone()))
+        Some((disk.target.clone(), files.iter().find(is_source_of_disk)?.1.clone()))
     };
     Ok(guest
         .ok_or_else(|| format!("libvirt has no guest named {name}"))?
         .disks
         .iter()
-        .filter_map(place)
+        .filter_map(destination)
         .collect())
 }
 
 /// Reads the running guest with this name.
 pub fn read_guest_facts(name: &str) -> Result<GuestFacts, String> {
-    let (domain, guest) = running(name)?;
-    let written = || guest.disks.iter().filter(|disk| disk.is_writable && disk.source != DiskSource::Empty);
+    let (domain, guest) = read_running(name)?;
+    let writable_disks =
+        || guest.disks.iter().filter(|disk| disk.is_writable && disk.source != DiskSource::Empty);
     let facts = |disk: &GuestDisk| {
         Ok(DiskFacts {
             name: disk.target.clone(),
             source: disk.source.to_string(),
-            drbd_minor: minor_of(&disk.source),
-            bytes: capacity(&domain, &disk.target)?,
+            drbd_minor: drbd_minor_of(&disk.source),
+            bytes: disk_capacity(&domain, &disk.target)?,
         })
     };
-    let special = written().find_map(|disk| {
-        Some(format!(
-            "its disk {} {}. Detach that disk, or use shared storage",
-            disk.target, disk.copy_obstacle?
-        ))
-    });
-    let objections = [
-        (written().next().is_none(), "it has no disk that it writes to. Run the command without --copy"),
-        (domain.persistent.is_none(), "libvirt forgets it when it stops. Define it with `virsh define`"),
-        (
-            domain.persistent.as_ref().is_some_and(|next| !next.has_same_disks(&guest)),
-            "it gets other disks at its next start. Shut it down and start it first",
-        ),
-        (
-            !domain.snapshots(name)?.is_empty(),
-            "it has snapshots, which its new disks would not have. Delete them with `virsh snapshot-delete`",
-        ),
-    ];
+    let has_snapshots = !domain.snapshots(name)?.is_empty();
+
+    let special_disk = writable_disks().find_map(|disk| Some((&disk.target, disk.copy_obstacle?)));
+    let disk_move_obstacle = if let Some((target, obstacle)) = special_disk {
+        Some(format!("its disk {target} {obstacle}. Detach that disk, or use shared storage"))
+    } else if writable_disks().next().is_none() {
+        Some("it has no disk that it writes to. Run the command without --copy".to_owned())
+    } else if domain.persistent.is_none() {
+        Some("libvirt forgets it when it stops. Define it with `virsh define`".to_owned())
+    } else if domain.persistent.as_ref().is_some_and(|next| !next.has_same_disks(&guest)) {
+        Some("it gets other disks at its next start. Shut it down and start it first".to_owned())
+    } else if has_snapshots {
+        Some(
+            "it has snapshots, which its new disks would not have. Delete them with `virsh snapshot-delete`"
+                .to_owned(),
+        )
+    } else {
+        None
+    };
+
     Ok(GuestFacts {
         name: name.to_owned(),
-        disks: written().map(facts).collect::<Result<_, String>>()?,
+        disks: writable_disks().map(facts).collect::<Result<_, String>>()?,
         all_drive_names: guest.disks.iter().map(|disk| disk.target.clone()).collect(),
-        disk_move_obstacle: special
-            .or_else(|| objections.into_iter().find_map(|(stands, why)| stands.then(|| why.to_owned()))),
+        disk_move_obstacle,
         has_passthrough_devices: guest.passthrough_device_count() > 0,
         uefi_variables_bytes: libvirt::nvram_file(&guest)
             .and_then(|path| fs::metadata(path).ok())
@@ -152,50 +158,56 @@ pub fn read_guest_facts(name: &str) -> Result<GuestFacts, String> {
     })
 }
 
-/// The disks that are not at their places yet.
-fn elsewhere<'a>(
+/// Returns the disks that are not at their destinations yet.
+fn disks_to_move<'a>(
     guest: &'a GuestDefinition,
-    places: &'a [(String, PathBuf)],
+    destinations: &'a [(String, PathBuf)],
 ) -> impl Iterator<Item = (&'a GuestDisk, &'a PathBuf)> {
-    let each = places
-        .iter()
-        .filter_map(|(name, place)| Some((guest.disks.iter().find(|disk| disk.target == *name)?, place)));
-    each.filter(
-        |(disk, place)| !matches!(&disk.source, DiskSource::File(path) | DiskSource::Device(path) if path == *place),
+    let disks = destinations.iter().filter_map(|(name, destination)| {
+        Some((guest.disks.iter().find(|disk| disk.target == *name)?, destination))
+    });
+    disks.filter(
+        |(disk, destination)| !matches!(&disk.source, DiskSource::File(path) | DiskSource::Device(path) if path == *destination),
     )
 }
 
-/// Goes on copying the guest's disks to these places, and lets the guest use them when all are complete. With `begins`, a disk without a job
-/// gets one. Otherwise its job has failed.
+/// Advances the copying of a guest's disks to their `destinations`, and switches the guest to them once all
+/// copies are complete. With `may_start_jobs`, a block job is started for each disk that has none. Otherwise
+/// a missing job counts as failed.
 ///
-/// libvirt does the work, and goes on with it if the command ends. Until the switch, the guest does not wait for the new disks.
+/// libvirt does the copying, and continues if the command exits. Until the switch, the guest's writes do not
+/// wait for the new disks.
 pub fn copy_disks(
     name: &str,
-    places: &[(String, PathBuf)],
-    begins: bool,
+    destinations: &[(String, PathBuf)],
+    may_start_jobs: bool,
 ) -> Result<DiskCopyProgress, String> {
-    copy_disks_in_format(name, places, begins, &["--format=qcow2"])
+    copy_disks_in_format(name, destinations, may_start_jobs, &["--format=qcow2"])
 }
 
-/// Like [`copy_disks`], where a place that is not a device is a raw file that already exists.
+/// Like [`copy_disks`], except that a destination that is not a device is an existing raw file.
 pub fn copy_disks_as_raw(
     name: &str,
-    places: &[(String, PathBuf)],
-    begins: bool,
+    destinations: &[(String, PathBuf)],
+    may_start_jobs: bool,
 ) -> Result<DiskCopyProgress, String> {
-    copy_disks_in_format(name, places, begins, &["--reuse-external", "--format=raw"])
+    copy_disks_in_format(name, destinations, may_start_jobs, &["--reuse-external", "--format=raw"])
 }
 
-/// `file_options` are the options of `virsh blockcopy` for a place that is not a device.
+/// `file_options` are the options of `virsh blockcopy` for a destination that is not a device.
 fn copy_disks_in_format(
     name: &str,
-    places: &[(String, PathBuf)],
-    begins: bool,
+    destinations: &[(String, PathBuf)],
+    may_start_jobs: bool,
     file_options: &[&str],
 ) -> Result<DiskCopyProgress, String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     // A guest with `xml` has no persistent definition.
-    if domain.persistent.iter().chain(&domain.running).all(|guest| elsewhere(guest, places).next().is_none())
+    if domain
+        .persistent
+        .iter()
+        .chain(&domain.running)
+        .all(|guest| disks_to_move(guest, destinations).next().is_none())
     {
         return Ok(DiskCopyProgress { has_switched_disks: true, ..DiskCopyProgress::default() });
     }
@@ -203,17 +215,20 @@ fn copy_disks_in_format(
         .running
         .as_ref()
         .ok_or_else(|| format!("{name} does not run. Start it, and run the command again"))?;
-    if elsewhere(guest, places).next().is_none() {
+    if disks_to_move(guest, destinations).next().is_none() {
         return Err(format!(
             "{name} uses its new disks, but its next start would not. Write them into its definition with `virsh edit {name}`"
         ));
     }
-    let (mut progress, mut is_ready) = (DiskCopyProgress::default(), true);
-    for (disk, place) in elsewhere(guest, places) {
-        let (target, path) = (disk.target.as_str(), place.display().to_string());
+
+    let mut progress = DiskCopyProgress::default();
+    let mut is_ready = true;
+    for (disk, destination) in disks_to_move(guest, destinations) {
+        let target = disk.target.as_str();
+        let path = destination.display().to_string();
         is_ready &= disk.copy_destination.as_ref().is_some_and(|(_, is_ready)| *is_ready);
         match &disk.copy_destination {
-            Some((other, _)) if other != place => {
+            Some((other, _)) if other != destination => {
                 return Err(format!(
                     "another job copies disk {target} to {}. Let it end first",
                     other.display()
@@ -221,16 +236,17 @@ fn copy_disks_in_format(
             }
             Some(_) => {
                 let job = domain.run_virsh(&["blockjob", "--raw", "--path", target])?;
-                progress.copied_bytes += number(&job, "cur=").unwrap_or(0);
-                progress.total_bytes += number(&job, "end=").unwrap_or(0);
+                progress.copied_bytes += parse_job_field(&job, "cur=").unwrap_or(0);
+                progress.total_bytes += parse_job_field(&job, "end=").unwrap_or(0);
             }
-            None if begins => {
-                let kind: &[&str] =
-                    if fs::metadata(place).is_ok_and(|found| found.file_type().is_block_device()) {
-                        &["--blockdev", "--reuse-external", "--format=raw"]
-                    } else {
-                        file_options
-                    };
+            None if may_start_jobs => {
+                let kind: &[&str] = if fs::metadata(destination)
+                    .is_ok_and(|metadata| metadata.file_type().is_block_device())
+                {
+                    &["--blockdev", "--reuse-external", "--format=raw"]
+                } else {
+                    file_options
+                };
                 domain.change_disk(
                     &[&["blockcopy", "--transient-job", "--path", target, "--dest", &path], kind].concat(),
                 )?;
@@ -242,104 +258,114 @@ fn copy_disks_in_format(
             }
         }
     }
-    for (disk, _) in elsewhere(guest, places).filter(|_| is_ready) {
-        domain.change_disk(&["blockjob", "--pivot", "--path", &disk.target])?;
+
+    if is_ready {
+        for (disk, _) in disks_to_move(guest, destinations) {
+            domain.change_disk(&["blockjob", "--pivot", "--path", &disk.target])?;
+        }
     }
     Ok(progress)
 }
 
-/// A volume of the layout, as the running guest has it.
-struct Offered<'a> {
+/// A volume of the layout, as the running guest sees it.
+struct GuestVolume<'a> {
     domain: Domain,
     number: usize,
     volume: &'a DrbdVolume,
-    /// The guest's name for the disk, and the size that it sees. `None`: the disk is not attached.
+    /// The guest's name for the disk and the size that it sees, or `None` if the disk is not attached.
     attached: Option<(String, u64)>,
 }
 
-impl<'a> Offered<'a> {
+impl<'a> GuestVolume<'a> {
     fn read(layout: &'a DrbdLayout, disk: &str) -> Result<Self, String> {
-        let (domain, guest) = running(layout.domain())?;
+        let (domain, guest) = read_running(layout.domain())?;
         let mut volumes = layout.volumes.iter().enumerate();
         let (number, volume) =
             volumes.find(|(_, volume)| volume.disk == disk).ok_or("the layout has no such disk")?;
-        let number_of = |path: &Path| fs::metadata(path).map(|file| file.rdev());
-        let own = number_of(&volume.device()).map_err(with_path(&volume.device()))?;
+        let device_number = |path: &Path| fs::metadata(path).map(|file| file.rdev());
+        let volume_device = device_number(&volume.device()).map_err(with_path(&volume.device()))?;
         let is_unused = layout.unattached_disk.as_deref() == Some(disk);
-        let is_volume = |path: &Path| number_of(path).is_ok_and(|other| other == own);
+        let is_volume = |path: &Path| device_number(path).is_ok_and(|other| other == volume_device);
         let name = attached_as(disk, is_unused, &guest, domain.persistent.as_ref(), is_volume)?;
-        let attached =
-            name.map(|name| capacity(&domain, name).map(|seen| (name.to_owned(), seen))).transpose()?;
+        let attached = name
+            .map(|name| disk_capacity(&domain, name).map(|size_in_guest| (name.to_owned(), size_in_guest)))
+            .transpose()?;
         Ok(Self { domain, number, volume, attached })
     }
 }
 
-/// Zeroes the blocks of a disk that the guest is about to get. That makes them equal on both hosts, and keeps the data of earlier volumes from
-/// the guest.
+/// Zeroes the blocks that are about to be added to a guest's disk. This makes them identical on both hosts,
+/// and hides the data of earlier volumes from the guest.
 pub fn zero_new_blocks(layout: &DrbdLayout, disk: &str) -> Result<(), String> {
-    let Offered { number, volume, attached, .. } = Offered::read(layout, disk)?;
+    let GuestVolume { number, volume, attached, .. } = GuestVolume::read(layout, disk)?;
     let device = volume.device();
     host::run_drbdadm(layout, &["primary"], Some(number))?;
-    if File::open(&device).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(with_path(&device))?
-        < volume.bytes
-    {
+    let device_bytes =
+        File::open(&device).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(with_path(&device))?;
+    if device_bytes < volume.bytes {
         host::run_drbdadm(layout, &["--", "--assume-clean", "resize"], Some(number))?;
     }
-    UnusedBlocks::find(layout, volume, attached.map(|(_, seen)| seen)).map_or(Ok(()), UnusedBlocks::zero)
+    UnusedBlocks::find(layout, volume, attached.map(|(_, size_in_guest)| size_in_guest))
+        .map_or(Ok(()), UnusedBlocks::zero)
 }
 
-/// Gives the running guest the size of this disk in the layout, or the whole disk if it is new. Returns the disk's name in the guest.
+/// Grows a disk of the running guest to its size in the layout, or attaches the disk if it is new. Returns
+/// the disk's name in the guest.
 pub fn attach_or_resize(layout: &DrbdLayout, disk: &str) -> Result<String, String> {
-    let Offered { domain, volume, attached, .. } = Offered::read(layout, disk)?;
-    let (path, size) = (volume.device().display().to_string(), format!("{}B", volume.bytes));
+    let GuestVolume { domain, volume, attached, .. } = GuestVolume::read(layout, disk)?;
+    let path = volume.device().display().to_string();
+    let size = format!("{}B", volume.bytes);
     let attach = ["attach-disk", "--persistent", "--sourcetype=block", "--subdriver=raw", "--cache=none"];
     match &attached {
-        Some((_, seen)) if *seen >= volume.bytes => {}
-        Some((name, _)) => drop(domain.change_disk(&["blockresize", "--path", name, "--size", &size])?),
-        None => drop(domain.change_disk(&[&attach[..], &["--source", &path, "--target", disk]].concat()).map_err(|why| {
+        Some((_, size_in_guest)) if *size_in_guest >= volume.bytes => {}
+        Some((name, _)) => {
+            domain.change_disk(&["blockresize", "--path", name, "--size", &size])?;
+        }
+        None => {
+            let args = [&attach[..], &["--source", &path, "--target", disk]].concat();
+            domain.change_disk(&args).map_err(|error| {
             format!(
                 "libvirt does not attach the new disk: {}. If the guest has no free PCI slot, add a controller `pcie-root-port` with `virsh edit` and restart the guest, or attach the disk with `virsh attach-disk {} {path} sdz --targetbus scsi --cache none --persistent`. Then run the same command again",
-                String::from(why),
+                String::from(error),
                 palisade_libvirt::quote_for_shell(layout.domain())
             )
-        })?),
+        })?;
+        }
     }
     let disk = attached.as_ref().map_or(disk, |(name, _)| name);
-    match capacity(&domain, disk)? {
+    match disk_capacity(&domain, disk)? {
         bytes if bytes == volume.bytes => Ok(disk.to_owned()),
         bytes => Err(format!("the guest sees {bytes} bytes of disk {disk}, instead of {}", volume.bytes)),
     }
 }
 
-/// The name under which a running guest has a volume. The name changes with the disk's bus, so only `is_drbd_volume` tells which disk that is.
-/// `None`: the volume is new, and may be attached as `disk`.
+/// Returns the name under which the running guest has a volume, or `None` if the volume is new and may be
+/// attached as `disk`. A disk's name changes with its bus, so the disk is recognised with `is_volume`.
 fn attached_as<'a>(
     disk: &str,
     is_unused: bool,
     running: &'a GuestDefinition,
-    lasting: Option<&GuestDefinition>,
+    persistent: Option<&GuestDefinition>,
     is_volume: impl Fn(&Path) -> bool,
 ) -> Result<Option<&'a str>, String> {
-    let is_on_volume = |one: &&GuestDisk| matches!(&one.source, DiskSource::File(path) | DiskSource::Device(path) if is_volume(path));
+    let is_on_volume = |candidate: &&GuestDisk| matches!(&candidate.source, DiskSource::File(path) | DiskSource::Device(path) if is_volume(path));
     if let Some(attached) = running.disks.iter().find(is_on_volume) {
         return Ok(Some(&attached.target));
     }
-    if !is_unused || lasting.is_some_and(|next| next.disks.iter().any(|one| is_on_volume(&one))) {
+    if !is_unused
+        || persistent.is_some_and(|next| next.disks.iter().any(|candidate| is_on_volume(&candidate)))
+    {
         return Err(format!(
             "the volume of disk {disk} may have data, and is not attached. Attach it with `virsh attach-disk`, or restart the guest"
         ));
     }
-    match running
-        .disks
-        .iter()
-        .chain(lasting.iter().flat_map(|next| &next.disks))
-        .any(|one| one.target == disk)
-    {
-        true => Err(format!(
+    let mut all_disks = running.disks.iter().chain(persistent.iter().flat_map(|next| &next.disks));
+    if all_disks.any(|candidate| candidate.target == disk) {
+        return Err(format!(
             "the guest has got another disk named {disk}. Give that disk another name with `virsh edit`"
-        )),
-        false => Ok(None),
+        ));
     }
+    Ok(None)
 }
 
 /// Starts the guest with this name in libvirt.
@@ -348,7 +374,7 @@ pub fn start_guest(name: &str) -> Result<(), String> {
     if domain.running.is_none() {
         domain.run_virsh(&["start"])?;
     }
-    running(name).map(drop)
+    read_running(name).map(drop)
 }
 
 #[cfg(test)]
@@ -369,7 +395,7 @@ mod tests {
         };
         let (volume, on_other_bus, other) =
             ([("vdb", "/dev/drbd7")], [("sda", "/dev/drbd7")], [("vdb", "/dev/sdx")]);
-        for (is_unused, running, lasting, expected) in [
+        for (is_unused, running, persistent, expected) in [
             (true, &[][..], &[][..], Ok(None)),
             (false, &volume, &volume, Ok(Some("vdb"))),
             (true, &on_other_bus, &on_other_bus, Ok(Some("sda"))),
@@ -377,9 +403,9 @@ mod tests {
             (false, &[], &[], Err(())),
             (true, &other, &other, Err(())),
         ] {
-            let (guest, next) = (guest(running), guest(lasting));
-            let found = attached_as("vdb", is_unused, &guest, Some(&next), |path| path == "/dev/drbd7");
-            assert_eq!(found.map_err(drop), expected, "{running:?} {lasting:?}");
+            let (guest, next) = (guest(running), guest(persistent));
+            let metadata = attached_as("vdb", is_unused, &guest, Some(&next), |path| path == "/dev/drbd7");
+            assert_eq!(metadata.map_err(drop), expected, "{running:?} {persistent:?}");
         }
     }
 }

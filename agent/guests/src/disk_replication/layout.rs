@@ -1,4 +1,9 @@
-//! Where the copies of a guest's disks lie. Nothing here asks a host.
+//! Plans the DRBD resource that replicates a guest's disks, and generates its configuration file.
+//!
+//! The resource has one DRBD volume for the guest's state and one for each disk. On both hosts, each DRBD
+//! volume consists of two LVM logical volumes: one for the data and one for DRBD's metadata. The
+//! [`DrbdLayout`] is stored as a comment in the resource's file, so that later commands can read it back.
+//! This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -9,42 +14,45 @@ use serde::{Deserialize, Serialize};
 
 use super::{GuestFacts, HostStorageFacts};
 
-/// Begins the line of a resource's file that has its layout.
-const MARK: &str = "# palisade-layout 1 ";
-/// The name of the volume for the guest's state. No disk of libvirt has it.
-const STATE: &str = "state";
+/// Starts the comment in a resource's file that stores the layout.
+const LAYOUT_PREFIX: &str = "# palisade-layout 1 ";
+/// The name of the volume for the guest's state. libvirt never gives this name to a disk.
+const STATE_VOLUME_NAME: &str = "state";
 /// Lower numbers are left to resources that administrators make.
 const FIRST_MINOR: u32 = 100;
 const FIRST_PORT: u16 = 7800;
-/// The folder that says what a copy is worth is named by all volumes, with 17 bytes for each.
-const DISKS_MAX: usize = 9;
-/// By default, DRBD slows a resynchronisation to 250 KB/s while the guest uses its disk. The guest has no second copy until that has ended.
+/// The folder that records the replica's condition is named after all volumes, with 17 bytes for each, and
+/// the length of a name is limited.
+const MAX_DISKS: usize = 9;
+/// By default, DRBD throttles a resynchronisation to 250 KB/s while the guest uses its disk. The guest has no
+/// second replica until the resynchronisation has finished.
 const MIN_RATE: &str = " c-min-rate 30M;";
 const MIB: u64 = 1 << 20;
 
 /// The DRBD resource of one guest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrbdLayout {
-    /// Of the resource and the workload.
+    /// The name of the resource and of the workload.
     pub name: String,
-    /// The guest's name, if it is another one.
+    /// The guest's name in libvirt, if that differs from `name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) domain: Option<String>,
-    /// Of the guest. Its logical volumes have it as a tag.
+    /// The guest's UUID, with which its logical volumes are tagged.
     pub uuid: String,
-    /// On both hosts.
+    /// DRBD's TCP port on both hosts.
     pub port: u16,
-    /// By this, the hosts know each other.
+    /// The shared secret with which the hosts authenticate each other.
     pub secret: String,
     /// The first host ran the guest when it was added.
     #[serde(rename = "sides")]
     pub hosts: [LayoutHost; 2],
-    /// In the order of their numbers. The first one has the guest's state.
+    /// The volumes, ordered by their number in DRBD. The first one holds the guest's state.
     pub volumes: Vec<DrbdVolume>,
-    /// The last disk, while the guest has not got it yet.
+    /// The most recently added disk, until it has been attached to the guest.
     #[serde(rename = "unused")]
     pub unattached_disk: Option<String>,
-    /// So many bytes of that disk were zeroed. Both hosts have this on their disks before the guest gets it, so it may have written them.
+    /// How many bytes of that disk have been zeroed. Both hosts store this value before the disk is attached,
+    /// so the guest may have written to these bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zeroed_bytes: Option<u64>,
 }
@@ -52,30 +60,30 @@ pub struct DrbdLayout {
 /// One host of a resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutHost {
-    /// Its name in the cluster.
+    /// The host's name in the cluster.
     pub host: String,
     /// What `uname -n` prints.
     pub node: String,
-    /// Its `replication_address`, or else its address on the first link.
+    /// The host's `replication_address`, or else its address on the first link.
     pub address: IpAddr,
-    /// Its volume group.
+    /// The LVM volume group that holds the replica.
     #[serde(rename = "group")]
     pub volume_group: String,
 }
 
-/// One disk of the guest.
+/// One DRBD volume, which holds a disk or the guest's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrbdVolume {
-    /// Such as `vda`.
+    /// The name of the disk, such as `vda`.
     pub disk: String,
-    /// The number of its device, on both hosts.
+    /// The minor number of the DRBD device on both hosts.
     pub minor: u32,
-    /// Exactly the size of the disk: QEMU copies to no other.
+    /// The exact size of the disk, because QEMU only copies to a device of the same size.
     pub bytes: u64,
 }
 
 impl DrbdVolume {
-    /// Its device.
+    /// The path of the DRBD device.
     #[must_use]
     pub fn device(&self) -> PathBuf {
         format!("/dev/drbd{}", self.minor).into()
@@ -83,10 +91,10 @@ impl DrbdVolume {
 }
 
 impl LayoutHost {
-    /// Takes the `wanted` volume group, or else the one with the most room.
+    /// Chooses the `wanted` volume group, or else the one with the most free space.
     ///
     /// # Errors
-    /// The host has no such group.
+    /// Fails if the host has no such group.
     pub fn choose(
         host: &str,
         address: IpAddr,
@@ -109,14 +117,14 @@ impl LayoutHost {
 }
 
 impl DrbdLayout {
-    /// The layout for a guest that has none yet.
+    /// Plans the layout for a guest that has none yet.
     ///
     /// # Errors
-    /// What stands against it.
+    /// Fails if DRBD cannot use the name or the hosts, or if the guest has too many disks.
     pub fn new(
         name: &str,
         guest: &GuestFacts,
-        sides: [LayoutHost; 2],
+        hosts: [LayoutHost; 2],
         facts: [&HostStorageFacts; 2],
     ) -> Result<Self, String> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
@@ -126,51 +134,52 @@ impl DrbdLayout {
         {
             return Err("DRBD and LVM cannot use its name. Rename it with `virsh domrename`".to_owned());
         }
-        if sides[0].node == sides[1].node || sides[0].address.is_ipv4() != sides[1].address.is_ipv4() {
+        if hosts[0].node == hosts[1].node || hosts[0].address.is_ipv4() != hosts[1].address.is_ipv4() {
             return Err("DRBD needs two hosts with different names in `uname -n`, whose addresses both have IPv4 or both have IPv6".to_owned());
         }
+
         let is_free = |port: &u16| facts.iter().all(|facts| !facts.used_ports.contains(port));
         let port = (FIRST_PORT..=u16::MAX).find(is_free).ok_or("no TCP port is free on both hosts")?;
-        let (uuid, secret) = (guest.uuid.clone(), crate::unique_token()? + &crate::unique_token()?);
+        let secret = crate::unique_token()? + &crate::unique_token()?;
         let mut layout = Self {
             name: name.to_owned(),
             domain: Some(guest.name.clone()).filter(|domain| domain != name),
-            uuid,
+            uuid: guest.uuid.clone(),
             port,
             secret,
-            hosts: sides,
+            hosts,
             volumes: Vec::new(),
             unattached_disk: None,
             zeroed_bytes: None,
         };
-        // Two states, in which the UEFI variables are written in Base64.
-        layout.add_volume(
-            STATE,
-            (guest.uefi_variables_bytes * 4).max(16 * MIB).next_multiple_of(16 * MIB),
-            facts,
-        )?;
-        guest.disks.iter().try_for_each(|disk| layout.add_volume(&disk.name, disk.bytes, facts))?;
+
+        // The volume has to hold two copies of the state, each with the UEFI variables in Base64.
+        let state_bytes = (guest.uefi_variables_bytes * 4).max(16 * MIB).next_multiple_of(16 * MIB);
+        layout.add_volume(STATE_VOLUME_NAME, state_bytes, facts)?;
+        for disk in &guest.disks {
+            layout.add_volume(&disk.name, disk.bytes, facts)?;
+        }
         Ok(layout)
     }
 
     /// Adds a volume with a device that neither host uses.
     ///
     /// # Errors
-    /// The guest has too many disks.
+    /// Fails if the guest has too many disks.
     pub fn add_volume(
         &mut self,
         disk: &str,
         bytes: u64,
         facts: [&HostStorageFacts; 2],
     ) -> Result<(), String> {
-        if self.disks().len() == DISKS_MAX {
+        if self.disks().len() == MAX_DISKS {
             return Err(format!(
-                "a guest can have at most {DISKS_MAX} replicated disks. Use fewer and larger ones"
+                "a guest can have at most {MAX_DISKS} replicated disks. Use fewer and larger ones"
             ));
         }
-        let own = self.volumes.iter().map(|volume| &volume.minor);
+        let own_minors = self.volumes.iter().map(|volume| &volume.minor);
         let used: BTreeSet<&u32> =
-            facts.iter().flat_map(|facts| &facts.used_drbd_minors).chain(own).collect();
+            facts.iter().flat_map(|facts| &facts.used_drbd_minors).chain(own_minors).collect();
         let minor = (FIRST_MINOR..).find(|minor| !used.contains(minor)).unwrap_or(FIRST_MINOR);
         self.volumes.push(DrbdVolume { disk: disk.to_owned(), minor, bytes });
         Ok(())
@@ -182,7 +191,7 @@ impl DrbdLayout {
         self.domain.as_ref().unwrap_or(&self.name)
     }
 
-    /// The volumes without that of the state.
+    /// The volumes that hold disks, which are all except the one for the state.
     #[must_use]
     pub fn disks(&self) -> &[DrbdVolume] {
         self.volumes.get(1..).unwrap_or_default()
@@ -194,8 +203,8 @@ impl DrbdLayout {
         self.volumes.first().map(DrbdVolume::device).unwrap_or_default()
     }
 
-    /// The name and the size of the logical volume for the data, and of the one for DRBD's own data. That has one bit for each 4 KiB, and a
-    /// log (DRBD's User's Guide, "Estimating metadata size").
+    /// Returns the name and size of the logical volumes for the data and for DRBD's metadata. The metadata
+    /// has one bit for each 4 KiB of data, plus a log (DRBD User's Guide, "Estimating metadata size").
     pub(super) fn logical_volumes(&self, volume: &DrbdVolume) -> [(String, u64); 2] {
         let name = format!("{}-{}", self.name, volume.disk);
         [
@@ -206,11 +215,11 @@ impl DrbdLayout {
 
     /// The paths of all logical volumes on one host.
     #[must_use]
-    pub fn volume_paths(&self, side: &LayoutHost) -> Vec<String> {
+    pub fn volume_paths(&self, layout_host: &LayoutHost) -> Vec<String> {
         self.volumes
             .iter()
             .flat_map(|volume| self.logical_volumes(volume))
-            .map(|(name, _)| format!("{}/{name}", side.volume_group))
+            .map(|(name, _)| format!("{}/{name}", layout_host.volume_group))
             .collect()
     }
 
@@ -218,56 +227,59 @@ impl DrbdLayout {
         format!("palisade-{}", self.uuid)
     }
 
-    /// The bytes that a host still has to allocate, and those that its volume group has free.
+    /// Returns how many bytes a host still has to allocate, and how many are free in its volume group.
     ///
     /// # Errors
-    /// The group is gone, or a logical volume of such a name belongs to something else.
+    /// Fails if the group is gone, or if the name of a logical volume is taken by something else.
     pub fn needed_and_free_bytes(
         &self,
-        side: &LayoutHost,
+        layout_host: &LayoutHost,
         facts: &HostStorageFacts,
     ) -> Result<(u64, u64), String> {
-        let LayoutHost { host, volume_group: group, .. } = side;
-        let found = facts
+        let LayoutHost { host, volume_group: group, .. } = layout_host;
+        let volume_group = facts
             .volume_groups
             .iter()
-            .find(|found| found.name == *group)
+            .find(|volume_group| volume_group.name == *group)
             .ok_or_else(|| format!("{host} has no volume group {group}"))?;
         let mut needed = 0;
         for (name, bytes) in self.volumes.iter().flat_map(|volume| self.logical_volumes(volume)) {
-            let present = facts.volumes.iter().find(|one| one.group == *group && one.name == name);
+            let present = facts.volumes.iter().find(|volume| volume.group == *group && volume.name == name);
             if present.is_some_and(|present| !present.tags.contains(&self.lvm_tag())) {
                 return Err(format!(
                     "{host} already has a logical volume {group}/{name}. Rename it with `lvrename`"
                 ));
             }
             needed += bytes
-                .next_multiple_of(found.extent_bytes.max(1))
+                .next_multiple_of(volume_group.extent_bytes.max(1))
                 .saturating_sub(present.map_or(0, |present| present.bytes));
         }
-        Ok((needed, found.free_bytes))
+        Ok((needed, volume_group.free_bytes))
     }
 
-    /// Whether a host lacks the resource, or a usable volume of it. With a `new_disk`, volumes that only fail count too.
+    /// Whether a host lacks the resource or one of its logical volumes. If the operator has provided a
+    /// `new_disk`, volumes that exist but have failed count as lost too.
     #[must_use]
     pub fn is_replica_lost_on(&self, host: &str, facts: &HostStorageFacts, new_disk: bool) -> bool {
-        let Some(side) = self.hosts.iter().find(|side| side.host == host) else { return false };
-        let is_there = |name: &String| {
-            facts
-                .volumes
-                .iter()
-                .any(|one| one.group == side.volume_group && one.name == *name && !one.is_partial)
+        let Some(layout_host) = self.hosts.iter().find(|layout_host| layout_host.host == host) else {
+            return false;
+        };
+        let is_usable = |name: &String| {
+            facts.volumes.iter().any(|volume| {
+                volume.group == layout_host.volume_group && volume.name == *name && !volume.is_partial
+            })
         };
         let mut names = self.volumes.iter().flat_map(|volume| self.logical_volumes(volume));
         facts.layout.is_none()
-            || !names.all(|(name, _)| is_there(&name))
+            || !names.all(|(name, _)| is_usable(&name))
             || (new_disk && facts.has_failed_disks)
     }
 
-    /// The layout for a host that has got other disks, or is another machine. Without a `new_group`, it keeps its group if it still has that.
+    /// Returns the layout for a host whose disks, or the whole machine, were replaced. Without a `new_group`,
+    /// the host keeps its volume group if that still exists.
     ///
     /// # Errors
-    /// The host has no group that can take the volumes.
+    /// Fails if the host has no group that can hold the volumes.
     pub fn with_new_disks(
         &self,
         host: &str,
@@ -275,60 +287,72 @@ impl DrbdLayout {
         new_group: Option<&str>,
     ) -> Result<Self, String> {
         let mut new = self.clone();
-        for side in new.hosts.iter_mut().filter(|side| side.host == host) {
-            let kept = Some(side.volume_group.as_str())
+        for layout_host in new.hosts.iter_mut().filter(|layout_host| layout_host.host == host) {
+            let current_group = Some(layout_host.volume_group.as_str())
                 .filter(|name| facts.volume_groups.iter().any(|group| group.name == *name));
-            *side = LayoutHost::choose(host, side.address, facts, new_group.or(kept))?;
-            if facts.volumes.iter().any(|one| one.group == side.volume_group && one.is_partial) {
-                return Err(format!("a disk of the volume group {} is missing on {host}", side.volume_group));
+            *layout_host = LayoutHost::choose(host, layout_host.address, facts, new_group.or(current_group))?;
+            if facts
+                .volumes
+                .iter()
+                .any(|volume| volume.group == layout_host.volume_group && volume.is_partial)
+            {
+                return Err(format!(
+                    "a disk of the volume group {} is missing on {host}",
+                    layout_host.volume_group
+                ));
             }
         }
         Ok(new)
     }
 
-    /// Takes from a host's facts what this layout is going to use there.
+    /// Marks the port, minor numbers and space of this layout as used in a host's `facts`, so that the next
+    /// layout avoids them.
     pub fn reserve(&self, host: &str, facts: &mut HostStorageFacts) {
         facts.used_ports.insert(self.port);
         facts.used_drbd_minors.extend(self.volumes.iter().map(|volume| volume.minor));
-        let Some(side) = self.hosts.iter().find(|side| side.host == host) else { return };
-        let needed = self.needed_and_free_bytes(side, facts).map_or(0, |(needed, _)| needed);
-        facts
-            .volume_groups
-            .iter_mut()
-            .filter(|group| group.name == side.volume_group)
-            .for_each(|group| group.free_bytes = group.free_bytes.saturating_sub(needed));
+        let Some(layout_host) = self.hosts.iter().find(|layout_host| layout_host.host == host) else {
+            return;
+        };
+        let needed = self.needed_and_free_bytes(layout_host, facts).map_or(0, |(needed, _)| needed);
+        for group in facts.volume_groups.iter_mut().filter(|group| group.name == layout_host.volume_group) {
+            group.free_bytes = group.free_bytes.saturating_sub(needed);
+        }
     }
 
-    /// Whether a command can go on with this layout, for a guest that runs `on` this host.
+    /// Checks that an interrupted command can continue with this layout, for a guest that runs on
+    /// `current_host`.
     ///
     /// # Errors
-    /// The guest has changed.
-    pub fn check_guest_unchanged(&self, guest: &GuestFacts, on: &str) -> Result<(), String> {
+    /// Fails if the guest's disks or its host have changed.
+    pub fn check_guest_unchanged(&self, guest: &GuestFacts, current_host: &str) -> Result<(), String> {
         let planned = self.disks().iter().map(|volume| (&volume.disk, volume.bytes));
         if self.uuid == guest.uuid
-            && self.hosts[0].host == on
+            && self.hosts[0].host == current_host
             && planned.eq(guest.disks.iter().map(|disk| (&disk.name, disk.bytes)))
         {
             return Ok(());
         }
-        let (name, host) = (&self.name, &self.hosts[0].host);
+        let name = &self.name;
+        let host = &self.hosts[0].host;
         Err(format!(
             "its disks, their sizes or its host have changed since /etc/drbd.d/{name}.res was written for it on {host}. Undo that change, and run the command again"
         ))
     }
 
-    /// `None`: Palisade has not written this file.
+    /// Reads the layout from the text of a resource's file. Returns `None` if Palisade did not write the
+    /// file.
     pub(super) fn parse(file: &str) -> Option<Self> {
-        serde_json::from_str(file.lines().find_map(|line| line.strip_prefix(MARK))?).ok()
+        serde_json::from_str(file.lines().find_map(|line| line.strip_prefix(LAYOUT_PREFIX))?).ok()
     }
 
-    /// The file for `/etc/drbd.d`. `has_common_rate`: an administrator has set `c-min-rate` for all resources.
+    /// Generates the file for `/etc/drbd.d`. `has_common_rate` tells whether an administrator has set
+    /// `c-min-rate` for all resources.
     pub(super) fn to_resource_file(&self, has_common_rate: bool) -> String {
         let rate = if has_common_rate { "" } else { MIN_RATE };
         let Self { name, port, secret, .. } = self;
         let mut text = format!(
             "# `palisade guest` writes this file anew when a disk grows or is added. Write your own settings into the section `common`.\n\
-             {MARK}{}\n\
+             {LAYOUT_PREFIX}{}\n\
              resource {name} {{\n  \
                disk {{ fencing resource-and-stonith;{rate} }}\n  \
                handlers {{ fence-peer \"/usr/bin/palisade drbd-fence-peer\"; }}\n  \
@@ -340,8 +364,9 @@ impl DrbdLayout {
             let _ =
                 writeln!(text, "  on {node} {{\n    address {family} {};", SocketAddr::new(*address, *port));
             for (number, volume) in self.volumes.iter().enumerate() {
-                let ([(data, _), (meta, _)], minor, sectors) =
-                    (self.logical_volumes(volume), volume.minor, volume.bytes / 512);
+                let [(data, _), (meta, _)] = self.logical_volumes(volume);
+                let minor = volume.minor;
+                let sectors = volume.bytes / 512;
                 let _ = writeln!(
                     text,
                     "    volume {number} {{ device minor {minor}; disk /dev/{group}/{data}; meta-disk /dev/{group}/{meta}; disk {{ size {sectors}s; }} }}"
@@ -397,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_takes_what_is_free_on_both_hosts_and_is_read_from_its_file() {
+    fn layout_uses_numbers_free_on_both_hosts_and_is_read_back_from_its_file() {
         let (a, b) = (host("a", &[100], &[7800]), host("b", &[102], &[7801]));
         let layout = layout("erp", [&a, &b]).unwrap();
         assert_eq!(
@@ -413,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_has_lost_a_volume_gets_all_of_them_in_a_whole_group() {
+    fn lost_replica_is_recreated_only_in_a_complete_volume_group() {
         let layout = DrbdLayout::for_tests();
         let volume = |(name, bytes)| LogicalVolume {
             group: "data".to_owned(),
@@ -422,7 +447,8 @@ mod tests {
             tags: Vec::new(),
             is_partial: false,
         };
-        let volumes = layout.volumes.iter().flat_map(|one| layout.logical_volumes(one)).map(volume).collect();
+        let volumes =
+            layout.volumes.iter().flat_map(|volume| layout.logical_volumes(volume)).map(volume).collect();
         let mut b = HostStorageFacts {
             layout: Some(layout.clone()),
             volumes,
@@ -440,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_against_a_layout_is_named() {
+    fn invalid_layouts_are_rejected_with_a_reason() {
         let (mut a, b) = (host("a", &[], &[]), host("b", &[], &[]));
         for name in ["all", "-x", "a b", "a/b"] {
             assert!(layout(name, [&a, &b]).unwrap_err().contains("virsh domrename"), "{name}");

@@ -1,4 +1,7 @@
-//! The blocks that may be overwritten, because no guest has ever had them. Nothing else zeroes a volume.
+//! Identifies the blocks that may be overwritten because no guest has ever used them.
+//!
+//! The two types here are proofs (SAFE-14): they can only be obtained by checking that the blocks are unused,
+//! and no other code zeroes a volume.
 
 use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{command, stdout};
@@ -6,16 +9,18 @@ use palisade_os::program::{command, stdout};
 use super::host::{LogicalVolume, run_drbdadm};
 use super::{DrbdLayout, DrbdVolume};
 
-/// A logical volume has this tag until DRBD's data is written on it. Before that, it may hold such data of an earlier volume.
+/// Tags a logical volume until DRBD's metadata has been created on it. Until then, it may contain stale
+/// metadata of an earlier volume.
 pub(super) const UNUSED_TAG: &str = "palisade-new";
 
-/// SAFE-14: the two logical volumes of a volume, which LVM lists with the guest's tag and as never used.
+/// SAFE-14: a DRBD volume whose two logical volumes both have the guest's tag, and of which at least one is
+/// tagged as unused.
 pub(super) struct UnusedVolume<'a> {
     layout: &'a DrbdLayout,
     number: usize,
-    /// Of the data, and of DRBD's own data.
+    /// The logical volumes for the data and for DRBD's metadata.
     paths: [String; 2],
-    /// If only the other one is new, the data stays.
+    /// False if only the metadata volume is new, in which case the data is kept.
     is_data_new: bool,
 }
 
@@ -28,19 +33,24 @@ impl<'a> UnusedVolume<'a> {
     ) -> Option<Self> {
         let names = layout.logical_volumes(layout.volumes.get(number)?).map(|(name, _)| name);
         let tags = names.each_ref().map(|name| {
-            let found = listed.iter().find(|one| one.group == group && one.name == *name);
-            found.map(|one| one.tags.as_slice()).unwrap_or_default()
+            let found = listed.iter().find(|volume| volume.group == group && volume.name == *name);
+            found.map(|volume| volume.tags.as_slice()).unwrap_or_default()
         });
         let [is_data_new, is_meta_new] = tags.map(|tags| tags.iter().any(|tag| tag == UNUSED_TAG));
         let paths = names.map(|name| format!("{group}/{name}"));
-        (tags.iter().all(|tags| tags.contains(&layout.lvm_tag())) && (is_data_new || is_meta_new))
-            .then_some(Self { layout, number, paths, is_data_new })
+        let belongs_to_guest = tags.iter().all(|tags| tags.contains(&layout.lvm_tag()));
+        if belongs_to_guest && (is_data_new || is_meta_new) {
+            Some(Self { layout, number, paths, is_data_new })
+        } else {
+            None
+        }
     }
 
-    /// Writes DRBD's own data.
+    /// Initializes DRBD's metadata, and removes the tag [`UNUSED_TAG`].
     pub(super) fn create_metadata(self) -> Result<(), String> {
         let [data, meta] = &self.paths;
-        // Each block of a disk is written later, through DRBD. Those of the state are not.
+        // Volume 0 holds the guest's state, and has to start out blank. The disks need no zeroing, because
+        // all of their blocks are later written through DRBD.
         if self.number == 0 && self.is_data_new {
             stdout(
                 &mut command("blkdiscard", &["--force", "--zeroout", &format!("/dev/{data}")]),
@@ -53,22 +63,31 @@ impl<'a> UnusedVolume<'a> {
     }
 }
 
-/// SAFE-14: the end of a volume, from the first byte that no guest has been offered.
+/// SAFE-14: the end of a volume, starting at the first byte that no guest has ever had access to.
 pub(super) struct UnusedBlocks<'a> {
     volume: &'a DrbdVolume,
-    first: u64,
+    first_byte: u64,
 }
 
 impl<'a> UnusedBlocks<'a> {
-    /// `seen` is the size of the disk in the guest, if it is attached.
-    pub(super) fn find(layout: &DrbdLayout, volume: &'a DrbdVolume, seen: Option<u64>) -> Option<Self> {
-        let is_unused = layout.unattached_disk.as_ref() == Some(&volume.disk);
-        let first = seen.max(is_unused.then(|| layout.zeroed_bytes.unwrap_or(0)))?;
-        (first < volume.bytes).then_some(Self { volume, first })
+    /// `size_in_guest` is `None` if the disk is not attached.
+    pub(super) fn find(
+        layout: &DrbdLayout,
+        volume: &'a DrbdVolume,
+        size_in_guest: Option<u64>,
+    ) -> Option<Self> {
+        let mut first_byte = size_in_guest;
+        if layout.unattached_disk.as_ref() == Some(&volume.disk) {
+            // The guest may have had the part that was zeroed earlier.
+            first_byte = first_byte.max(Some(layout.zeroed_bytes.unwrap_or(0)));
+        }
+        let first_byte = first_byte?;
+        if first_byte < volume.bytes { Some(Self { volume, first_byte }) } else { None }
     }
 
     pub(super) fn zero(self) -> Result<(), String> {
-        let (offset, device) = (format!("--offset={}", self.first), self.volume.device());
+        let offset = format!("--offset={}", self.first_byte);
+        let device = self.volume.device();
         stdout(
             &mut command("blkdiscard", &["--force", "--zeroout", &offset, &device.display().to_string()]),
             Unlimited,
@@ -84,7 +103,7 @@ mod tests {
     #[test]
     fn safe_14_no_block_that_the_guest_may_have_written_is_zeroed() {
         let volume = DrbdVolume { disk: "vdb".to_owned(), minor: 102, bytes: 64 };
-        for (unused, zeroed_bytes, seen, first) in [
+        for (unused, zeroed_bytes, size_in_guest, first_byte) in [
             (Some("vdb"), None, None, Some(0)),
             // The command was interrupted after the guest had got the disk, which was detached later.
             (Some("vdb"), Some(8), None, Some(8)),
@@ -98,15 +117,15 @@ mod tests {
                 zeroed_bytes,
                 ..DrbdLayout::for_tests()
             };
-            let found = UnusedBlocks::find(&layout, &volume, seen).map(|blocks| blocks.first);
-            assert_eq!(found, first, "{unused:?} {zeroed_bytes:?} {seen:?}");
+            let found = UnusedBlocks::find(&layout, &volume, size_in_guest).map(|blocks| blocks.first_byte);
+            assert_eq!(found, first_byte, "{unused:?} {zeroed_bytes:?} {size_in_guest:?}");
         }
     }
 
     #[test]
     fn safe_14_a_volume_is_new_only_by_the_tags_that_lvm_lists() {
         let layout = DrbdLayout::for_tests();
-        for (of_data, of_meta, is_data_new) in [
+        for (data_tags, meta_tags, is_data_new) in [
             ("palisade-1,palisade-new", "palisade-1,palisade-new", Some(true)),
             ("palisade-1", "palisade-1,palisade-new", Some(false)),
             ("palisade-1", "palisade-1", None),
@@ -114,7 +133,7 @@ mod tests {
             ("palisade-2,palisade-new", "palisade-2,palisade-new", None),
         ] {
             let listed =
-                [("erp-state", of_data), ("erp-state-meta", of_meta)].map(|(name, tags)| LogicalVolume {
+                [("erp-state", data_tags), ("erp-state-meta", meta_tags)].map(|(name, tags)| LogicalVolume {
                     group: "data".to_owned(),
                     name: name.to_owned(),
                     bytes: 0,
@@ -122,7 +141,7 @@ mod tests {
                     tags: tags.split(',').map(str::to_owned).collect(),
                 });
             let found = UnusedVolume::find(&layout, 0, "data", &listed);
-            assert_eq!(found.map(|new| new.is_data_new), is_data_new, "{of_data} {of_meta}");
+            assert_eq!(found.map(|new| new.is_data_new), is_data_new, "{data_tags} {meta_tags}");
         }
     }
 }
