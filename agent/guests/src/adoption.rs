@@ -1,4 +1,9 @@
-//! The steps of `palisade guest` on one host. The command runs them on each host over ssh.
+//! The steps that `palisade guest` runs over ssh on each host, to start or stop protecting a guest.
+//!
+//! To *adopt* a running guest, its host describes it as an [`AdoptionCandidate`], and the other hosts check
+//! whether they could start it. To prove that the storage is shared, the guest's host puts an empty *marker*
+//! file into each folder, which the other hosts have to see. Finally, the guest's host saves the guest's
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +20,7 @@ use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::{DomainRef, STATUS_FOLDER, unprotected_mark};
 use palisade_os::config_file::CONFIG_PATH;
 use palisade_os::config_file::accepted::load_usable;
-use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, remove_empty_folder};
+use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file;
 use serde::{Deserialize, Serialize};
 
@@ -24,28 +29,28 @@ use crate::disk_identity::{self, DiskIdentity, SharedStorage};
 use crate::libvirt::{self, Domain};
 use crate::requirements::passthrough::{self, PassthroughModels};
 use crate::requirements::{GuestHost, StartObstacle};
-use crate::state::{LocalGuestState, SHARED_STATE_FOLDER, STATE_FILE};
-use crate::trial_start::TrialStart;
+use crate::state::{LocalGuestState, SHARED_STATE_FOLDER};
+use crate::trial_start::{IfBusy, TrialResult, TrialStart};
 use crate::{unique_token, with_path};
 
-/// Begins the name of a file by which the other hosts see whether they share a folder. It is removed at once.
-const MARK: &str = ".palisade-shared-";
+/// Starts the name of a marker file.
+const MARKER_PREFIX: &str = ".palisade-shared-";
 
-/// A guest that the libvirt of a host knows.
+/// A guest that a host's libvirt knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiscoveredGuest {
-    /// Its name.
+    /// The guest's name in libvirt.
     pub name: String,
-    /// Its UUID.
+    /// The guest's UUID.
     pub uuid: String,
-    /// Whether it has a process.
+    /// Whether the guest has a QEMU process.
     pub is_active: bool,
-    /// Whether libvirt starts it at boot.
+    /// Whether libvirt starts the guest at boot.
     pub has_autostart: bool,
-    /// Whether it runs, and is marked as meant to be unprotected.
+    /// Whether the guest is running and was marked with `palisade guest ignore`.
     #[serde(rename = "is_ignored")]
     pub is_marked_unprotected: bool,
-    /// Its setting `domain`, if cluster.toml has it. That differs from its name after a rename.
+    /// The guest's setting `domain`, if it is in cluster.toml. This differs from `name` after a rename.
     #[serde(default)]
     pub configured_domain: Option<String>,
 }
@@ -53,22 +58,23 @@ pub struct DiscoveredGuest {
 /// A running guest that is to be protected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdoptionCandidate {
-    /// Its name.
+    /// The guest's name in libvirt.
     pub name: String,
-    /// Its definition.
+    /// The guest's XML definition.
     pub xml: String,
-    /// The folder for its state. `None`: it has no image file, and needs `state`.
+    /// The folder for the guest's state. `None` if the guest has no image file, and so needs the setting
+    /// `state`.
     #[serde(rename = "folder")]
     pub state_folder: Option<PathBuf>,
-    /// A new file in each folder that the other hosts must share.
+    /// A marker file in each folder that the other hosts must share.
     pub marks: Vec<PathBuf>,
-    /// Where and why its state cannot be saved, with the way out.
+    /// Where and why the state cannot be saved, and how to fix that.
     #[serde(rename = "unwritable")]
     pub state_write_problem: Option<String>,
-    /// Whether it has UEFI variables, and whether it has a TPM.
+    /// Whether the guest has UEFI variables, and whether it has a TPM.
     #[serde(rename = "has")]
     pub has_uefi_and_tpm: (bool, bool),
-    /// Whether devices of the host are passed through, so that it cannot migrate.
+    /// Whether host devices are passed through, which rules out live migration.
     #[serde(rename = "is_tied")]
     pub has_passthrough_devices: bool,
     identities: BTreeMap<String, DiskIdentity>,
@@ -76,50 +82,56 @@ pub struct AdoptionCandidate {
     passthrough_models: PassthroughModels,
 }
 
-/// What another host makes of a candidate.
+/// Whether another host could start an [`AdoptionCandidate`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostFitness {
-    /// It could start the guest.
+    /// The host could start the guest.
     #[serde(rename = "Fit")]
     CanStart,
-    /// It has the disks, but lacks this.
+    /// The host has the disks, but lacks something else, which the message describes.
     #[serde(rename = "Lacks")]
     MissingRequirement(String),
-    /// It does not have the disks, for this reason.
+    /// The host does not have the disks, for the given reason.
     #[serde(rename = "Apart")]
     DisksNotShared(String),
 }
 
-/// All guests of this host. A host without libvirt has none.
+/// Lists all guests of this host. A host without libvirt has none.
 ///
 /// # Errors
-/// libvirt does not answer.
+/// Fails if libvirt does not answer.
 pub fn discover_guests() -> Result<Vec<DiscoveredGuest>, String> {
     if palisade_os::program::find("virsh").is_none()
         || !Path::new(palisade_libvirt::DEFINITIONS_FOLDER).exists()
     {
         return Ok(Vec::new());
     }
-    let (active, autostarted) =
-        (libvirt::list_domains(&[])?, libvirt::list_domains(&["--all", "--autostart"])?);
+    let active = libvirt::list_domains(&[])?;
+    let autostarted = libvirt::list_domains(&["--all", "--autostart"])?;
     let configured = configured_domains()?;
-    let found = |guest: (DomainRef, String)| {
-        Ok(DiscoveredGuest {
-            configured_domain: configured.get(&guest.1).cloned(),
-            is_active: active.contains(&guest),
-            has_autostart: autostarted.contains(&guest),
-            is_marked_unprotected: is_ignored(&guest.1)?,
-            uuid: guest.0.to_string(),
-            name: guest.1,
-        })
-    };
-    let all = libvirt::list_domains(&["--all"])?.into_iter();
-    all.filter(|(_, name)| name != palisade_libvirt::trial_start::DOMAIN_NAME).map(found).collect()
+
+    let mut guests = Vec::new();
+    for listed in libvirt::list_domains(&["--all"])? {
+        let (uuid, name) = &listed;
+        if name == palisade_libvirt::trial_start::DOMAIN_NAME {
+            continue;
+        }
+        guests.push(DiscoveredGuest {
+            name: name.clone(),
+            uuid: uuid.to_string(),
+            is_active: active.contains(&listed),
+            has_autostart: autostarted.contains(&listed),
+            is_marked_unprotected: is_marked_unprotected(name)?,
+            configured_domain: configured.get(name).cloned(),
+        });
+    }
+    Ok(guests)
 }
 
-/// The setting `domain` of each guest in this host's configuration, by the guest's name in libvirt.
+/// Maps the libvirt name of each guest in this host's configuration to its setting `domain`.
 ///
-/// A host that was away while a guest was removed still has its UUID. That is forgotten here, before a new guest can get the same `domain`.
+/// This also forgets the UUIDs of guests that were removed while this host was down, before a new guest can
+/// get the same `domain`.
 fn configured_domains() -> Result<BTreeMap<String, String>, String> {
     if !file::exists(Path::new(CONFIG_PATH))? {
         return Ok(BTreeMap::new());
@@ -135,110 +147,117 @@ fn configured_domains() -> Result<BTreeMap<String, String>, String> {
     Ok(domains.into_iter().map(|domain| (libvirt_name(domain), domain.clone())).collect())
 }
 
-/// Records which guest the setting `domain` will mean, before that guest is added.
+/// Records which guest the setting `domain` will refer to, before that guest is added.
 ///
 /// # Errors
-/// This host's disk takes no file.
+/// Fails if the local disk cannot be written.
 pub fn record_identity(domain: &str, identity: &GuestIdentity) -> Result<(), String> {
     let _lock = LocalGuestState::for_domain(domain).lock()?;
     guest_identity::record(domain, identity)
 }
 
-fn is_ignored(name: &str) -> Result<bool, String> {
-    Ok(unprotected_mark::is_set(&file::read_text_or_empty(
-        &Path::new(STATUS_FOLDER).join(format!("{name}.xml")),
-    )?))
+fn is_marked_unprotected(name: &str) -> Result<bool, String> {
+    let status_file = Path::new(STATUS_FOLDER).join(format!("{name}.xml"));
+    Ok(unprotected_mark::is_set(&file::read_text_or_empty(&status_file)?))
 }
 
-/// Marks a guest of this host as meant to be unprotected, or removes that mark. This holds now, and after its next start.
+/// Marks a guest of this host as deliberately unprotected, or removes that mark, in both its live and its
+/// persistent definition.
 ///
 /// # Errors
-/// libvirt does not answer, or no longer has the guest.
-pub fn set_marked_unprotected(name: &str, is_ignored: bool) -> Result<(), String> {
+/// Fails if libvirt does not answer, or no longer has the guest.
+pub fn set_marked_unprotected(name: &str, is_marked: bool) -> Result<(), String> {
     let domain =
         Domain::read_by_name(name)?.ok_or_else(|| format!("libvirt no longer has the guest {name}"))?;
-    let set = unprotected_mark::set_args(&domain.uuid.to_string());
-    let mut words = if is_ignored {
-        set.iter().map(String::as_str).collect()
+    let set_args = unprotected_mark::set_args(&domain.uuid.to_string());
+    let mut args = if is_marked {
+        set_args.iter().map(String::as_str).collect()
     } else {
         unprotected_mark::REMOVE_ARGS.to_vec()
     };
-    words.extend(domain.running.as_ref().map(|_| "--live"));
-    words.extend(domain.persistent.as_ref().map(|_| "--config"));
-    Ok(domain.run_virsh(&words).map(drop)?)
+    if domain.running.is_some() {
+        args.push("--live");
+    }
+    if domain.persistent.is_some() {
+        args.push("--config");
+    }
+    domain.run_virsh(&args)?;
+    Ok(())
 }
 
-fn custody(me: &str, guest: &GuestSpec) -> GuestCustody {
-    GuestCustody::new(me, guest.clone(), Arc::default())
+fn new_custody(host_name: &str, guest: &GuestSpec) -> GuestCustody {
+    GuestCustody::new(host_name, guest.clone(), Arc::default())
 }
 
-/// Looks at a guest that runs here, and marks its folders. [`remove_markers`] must follow.
+/// Describes a guest that runs on this host, and puts markers into its folders. The caller has to call
+/// [`remove_markers`] afterwards.
 ///
 /// # Errors
-/// libvirt does not answer.
+/// Fails if libvirt does not answer.
 pub fn examine_candidate(guest: &GuestSpec) -> Result<AdoptionCandidate, String> {
-    let domain = Domain::read(&guest.domain)?.and_then(|domain| domain.persistent.or(domain.running));
-    let (custody, definition) = (
-        custody("", guest),
-        domain.ok_or_else(|| format!("libvirt no longer has the guest {}", guest.domain))?,
-    );
-    let folder = Some(custody.state_folder_for(&definition, None))
+    let definition = Domain::read(&guest.domain)?
+        .and_then(|domain| domain.persistent.or(domain.running))
+        .ok_or_else(|| format!("libvirt no longer has the guest {}", guest.domain))?;
+    let custody = new_custody("", guest);
+    let state_folder = Some(custody.state_folder_for(&definition, None))
         .filter(|folder| *folder != custody.local_state.unshared_state_folder());
-    let mut shared: Vec<PathBuf> = custody
-        .disk_images(&definition)
-        .iter()
-        .filter_map(|image| Some(image.path.parent()?.to_owned()))
-        .collect();
-    let of_state = guest.state_setting.as_deref().or_else(|| folder.as_deref()?.ancestors().nth(2));
-    shared.extend(of_state.map(Path::to_owned));
-    shared.sort();
-    shared.dedup();
-    let (name, mut marks, mut unwritable) = (format!("{MARK}{}", unique_token()?), Vec::new(), None);
-    for folder in shared {
-        let holds_state = Some(folder.as_path()) == of_state;
-        let is_beside_disks = guest.state_setting.is_none();
-        // An NFS server may keep root from the folder of the images. An administrator then makes the folder for the states.
-        let mut written = write_mark(&folder, &name);
-        if holds_state && is_beside_disks && written.is_err() && has_state_folder(&folder) {
-            written = write_mark(&folder.join(SHARED_STATE_FOLDER), &name);
+
+    let images = custody.disk_images(&definition);
+    let mut shared_folders: BTreeSet<&Path> = images.iter().filter_map(|image| image.path.parent()).collect();
+    let state_storage =
+        guest.state_setting.as_deref().or_else(|| state_folder.as_deref()?.ancestors().nth(2));
+    shared_folders.extend(state_storage);
+
+    let marker_name = format!("{MARKER_PREFIX}{}", unique_token()?);
+    let is_beside_disks = guest.state_setting.is_none();
+    let mut marks = Vec::new();
+    let mut state_write_problem = None;
+    for folder in shared_folders {
+        let holds_state = Some(folder) == state_storage;
+        let mut marker = write_marker(folder, &marker_name);
+        // An NFS server may deny root access to the folder of the images. In that case an administrator
+        // creates a writable folder for the states.
+        if holds_state && is_beside_disks && marker.is_err() && has_state_folder(folder) {
+            marker = write_marker(&folder.join(SHARED_STATE_FOLDER), &marker_name);
         }
-        match written {
-            Ok(mark) => marks.push(mark),
+        match marker {
+            Ok(path) => marks.push(path),
             Err(error) if holds_state => {
-                unwritable = Some(describe_write_problem(&folder, is_beside_disks, &error))
+                state_write_problem = Some(describe_write_problem(folder, is_beside_disks, &error));
             }
             Err(_) => {}
         }
     }
+
     let storage =
-        folder.as_deref().map_or(SharedStorage::Unknown, |folder| custody.shared_storage_of(folder));
+        state_folder.as_deref().map_or(SharedStorage::Unknown, |folder| custody.shared_storage_of(folder));
     Ok(AdoptionCandidate {
         identities: custody.host.disk_identities(&guest.domain, &definition, &storage, &BTreeMap::new()),
         passthrough_models: passthrough::read_models(&definition),
         name: guest.domain.clone(),
-        state_folder: folder,
+        state_folder,
         marks,
-        state_write_problem: unwritable,
+        state_write_problem,
         has_uefi_and_tpm: (definition.has_uefi, definition.tpm_folder.is_some()),
         has_passthrough_devices: definition.passthrough_device_count() > 0,
         xml: definition.xml,
     })
 }
 
-fn write_mark(folder: &Path, name: &str) -> io::Result<PathBuf> {
-    let mark = folder.join(name);
-    fs::write(&mark, "").map(|()| mark)
+fn write_marker(folder: &Path, name: &str) -> io::Result<PathBuf> {
+    let marker = folder.join(name);
+    fs::write(&marker, "").map(|()| marker)
 }
 
-/// The folder is listed, because an NFS client remembers for a while that a name was missing.
-fn has_state_folder(images: &Path) -> bool {
-    file::list_names(images).is_ok_and(|names| names.iter().any(|name| name == SHARED_STATE_FOLDER))
+/// Lists the folder instead of looking the name up, because an NFS client caches failed lookups.
+fn has_state_folder(image_folder: &Path) -> bool {
+    file::list_names(image_folder).is_ok_and(|names| names.iter().any(|name| name == SHARED_STATE_FOLDER))
 }
 
 /// Completes the sentence "its state cannot be saved in".
 fn describe_write_problem(folder: &Path, is_beside_disks: bool, error: &io::Error) -> String {
     let problem = with_path(folder)(error);
-    let is_nfs = statfs(folder).is_ok_and(|found| found.filesystem_type() == NFS_SUPER_MAGIC);
+    let is_nfs = statfs(folder).is_ok_and(|file_system| file_system.filesystem_type() == NFS_SUPER_MAGIC);
     if !is_nfs || error.kind() != ErrorKind::PermissionDenied {
         return format!("{problem}. Name a shared directory that root may write with --state DIR");
     }
@@ -248,108 +267,130 @@ fn describe_write_problem(folder: &Path, is_beside_disks: bool, error: &io::Erro
     )
 }
 
-/// Removes the files that [`examine_candidate`] has made.
+/// Removes the marker files that [`examine_candidate`] has created.
 pub fn remove_markers(candidate: &AdoptionCandidate) {
-    candidate.marks.iter().for_each(|mark| drop(PrivateFiles.remove(mark)));
-}
-
-impl AdoptionCandidate {
-    /// The folders in which the other hosts have to see a mark.
-    pub fn marked_folders(&self) -> impl Iterator<Item = PathBuf> {
-        self.marks.iter().filter_map(|mark| Some(mark.parent()?.to_owned()))
+    for marker in &candidate.marks {
+        drop(PrivateFiles.remove(marker));
     }
 }
 
-/// All that keeps this host from starting a guest that runs on another one.
-pub(crate) fn find_start_obstacle(host: &GuestHost, guest: &GuestDefinition) -> Option<StartObstacle> {
-    let obstacle = host.start_obstacle(&guest.name, guest, false);
-    let is_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_writable_disk);
-    let doubt = TrialStart::for_definition(guest)
-        .filter(|_| !is_storage)
-        .and_then(|attempt| attempt.cached_result().filter(Option::is_none).or_else(|| attempt.run(true))?);
-    let free = crate::memory::total_bytes_for_guests(|_| false)
-        .filter(|free| *free < guest.memory_bytes && !guest.has_huge_pages);
-    let memory = free.map(|free| {
-        format!(
-            "it needs {} of memory, and only {} are left. To overcommit, write `memory` for the host",
-            format_size(guest.memory_bytes),
-            format_size(free)
-        )
-    });
-    let all = obstacle.map(|obstacle| obstacle.reason).into_iter().chain(doubt).chain(memory);
-    all.reduce(|all, why| format!("{all}. Also, {why}"))
-        .map(|why| StartObstacle { reason: why, is_writable_disk: is_storage })
+impl AdoptionCandidate {
+    /// The folders in which the other hosts have to see a marker.
+    pub fn marked_folders(&self) -> impl Iterator<Item = PathBuf> {
+        self.marks.iter().filter_map(|marker| Some(marker.parent()?.to_owned()))
+    }
 }
 
-/// Whether this host could start the guests that run on the host `there`. An operator vouches for the `same_disks`.
+/// Collects everything that keeps this host from starting a guest that runs on another one.
+pub(crate) fn find_start_obstacle(host: &GuestHost, guest: &GuestDefinition) -> Option<StartObstacle> {
+    let obstacle = host.start_obstacle(&guest.name, guest, false);
+    let is_writable_disk = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_writable_disk);
+    let mut reasons = Vec::from_iter(obstacle.map(|obstacle| obstacle.reason));
+
+    // A cached failure is tried again, because the operator may just have fixed its cause.
+    if !is_writable_disk
+        && let Some(trial) = TrialStart::for_definition(guest)
+        && trial.cached_result() != Some(TrialResult::Passed)
+        && let Some(TrialResult::Failed(reason)) = trial.run(IfBusy::Wait)
+    {
+        reasons.push(reason);
+    }
+
+    if let Some(free_bytes) = crate::memory::total_bytes_for_guests(|_| false)
+        && free_bytes < guest.memory_bytes
+        && !guest.has_huge_pages
+    {
+        reasons.push(format!(
+            "it needs {} of memory, and only {} are left. To overcommit, write `memory` for the host",
+            format_size(guest.memory_bytes),
+            format_size(free_bytes)
+        ));
+    }
+    StartObstacle::from_reasons(reasons, is_writable_disk)
+}
+
+/// Checks whether this host could start each of the guests that run on `guest_host`. `same_disks` are the
+/// disks that an operator has declared to be shared.
 ///
 /// # Errors
-/// A definition cannot be read.
+/// Fails if a definition cannot be parsed.
 pub fn check_host_fitness(
-    there: &str,
+    guest_host: &str,
     candidates: &[AdoptionCandidate],
     same_disks: &[PathBuf],
 ) -> Result<Vec<HostFitness>, String> {
-    let (host, has_libvirt) = (GuestHost::default(), libvirt::list_domains(&[]).is_ok());
-    let judge = |candidate: &AdoptionCandidate| {
-        // NFS lists a folder anew when it is opened.
-        let is_seen = |mark: &&PathBuf| {
-            file::entries(mark.parent().unwrap_or(mark)).next().is_some_and(|entry| entry.is_ok())
-                && mark.exists()
-        };
-        if let Some(folder) =
-            candidate.marks.iter().find(|mark| !is_seen(mark)).and_then(|mark| mark.parent())
+    let host = GuestHost::default();
+    let has_libvirt = libvirt::list_domains(&[]).is_ok();
+    let check_candidate = |candidate: &AdoptionCandidate| {
+        if let Some(folder) = candidate
+            .marks
+            .iter()
+            .find(|marker| !is_marker_visible(marker))
+            .and_then(|marker| marker.parent())
         {
             return Ok(HostFitness::DisksNotShared(format!("it does not share {}", folder.display())));
         }
         let guest = GuestDefinition::parse(&candidate.xml)?;
-        let same: BTreeSet<PathBuf> = candidate.marked_folders().chain(same_disks.iter().cloned()).collect();
-        let is_vouched = |path: &Path| disk_identity::is_disk_listed(path, &same);
-        if let Some(why) =
-            host.disk_mismatch(&guest, &SharedStorage::Unknown, (there, &candidate.identities), is_vouched)
+        let shared_paths: BTreeSet<PathBuf> =
+            candidate.marked_folders().chain(same_disks.iter().cloned()).collect();
+        let is_vouched = |path: &Path| disk_identity::is_disk_listed(path, &shared_paths);
+        if let Some(reason) =
+            host.disk_mismatch(&guest, &SharedStorage::Unknown, guest_host, &candidate.identities, is_vouched)
         {
-            return Ok(HostFitness::DisksNotShared(why));
+            return Ok(HostFitness::DisksNotShared(reason));
         }
         Ok(match find_start_obstacle(&host, &guest) {
             _ if !has_libvirt => HostFitness::DisksNotShared("libvirt does not answer there".to_owned()),
             Some(obstacle) if obstacle.is_writable_disk => HostFitness::DisksNotShared(obstacle.reason),
             Some(obstacle) => HostFitness::MissingRequirement(obstacle.reason),
-            None => passthrough::model_mismatch(&guest, there, &candidate.passthrough_models)
-                .or_else(|| host.missing_device_doubt(&guest.name, &same))
+            None => passthrough::model_mismatch(&guest, guest_host, &candidate.passthrough_models)
+                .or_else(|| host.missing_device_doubt(&guest.name, &shared_paths))
                 .or_else(|| host.missing_medium_now(&guest))
                 .map_or(HostFitness::CanStart, HostFitness::MissingRequirement),
         })
     };
-    candidates.iter().map(judge).collect()
+    candidates.iter().map(check_candidate).collect()
 }
 
-/// Saves the state of a guest that runs on this host, named `me`, and switches its autostart off. `same_disks` are disks and folders
-/// that all its hosts share.
+fn is_marker_visible(marker: &Path) -> bool {
+    // Opening the folder makes an NFS client refresh its cached listing.
+    let has_entries =
+        file::entries(marker.parent().unwrap_or(marker)).next().is_some_and(|entry| entry.is_ok());
+    has_entries && marker.exists()
+}
+
+/// Saves the state of a guest that runs on this host, and disables its autostart in libvirt. `same_disks` are
+/// the disks and folders that all of its hosts share.
 ///
 /// # Errors
-/// libvirt does not answer, or the state cannot be written.
-pub fn adopt(me: &str, guest: &GuestSpec, same_disks: &[PathBuf]) -> Result<GuestStateLocation, String> {
-    let mut custody = custody(me, guest);
+/// Fails if libvirt does not answer, or if the state cannot be written.
+pub fn adopt(
+    host_name: &str,
+    guest: &GuestSpec,
+    same_disks: &[PathBuf],
+) -> Result<GuestStateLocation, String> {
+    let mut custody = new_custody(host_name, guest);
     let _lock = custody.local_state.lock()?;
     let name = libvirt_name(&guest.domain);
-    if is_ignored(&name)? {
+    if is_marked_unprotected(&name)? {
         set_marked_unprotected(&name, false)?;
     }
-    // A state that an earlier stay in the cluster has left is outdated.
-    let found = custody.read_saved_state()?;
-    let is_held = custody.holds_claim(found.as_ref())?;
-    let mut saved = match found.filter(|_| is_held) {
-        Some(saved) => custody.claim_running(Some(saved))?,
-        None => custody.claim_running(None)?,
-    };
+
+    // A state that this host has not claimed is left over from an earlier time in the cluster, and is
+    // outdated.
+    let stored = custody.read_saved_state()?;
+    let current = if custody.holds_claim(stored.as_ref())? { stored } else { None };
+    let mut saved = custody.claim_running(current)?;
     custody.save(&mut saved)?;
-    saved.state.had_autostart |= has_autostart(&guest.domain)?.is_some();
+    saved.state.had_autostart |= find_autostarted(&guest.domain)?.is_some();
     saved.state.vouched_shared_disks.extend(same_disks.iter().cloned());
     custody.write_state(&mut saved)?;
-    disable_autostart(&guest.domain).map(|()| custody.state_location(&saved))
+    disable_autostart(&guest.domain)?;
+    Ok(custody.state_location(&saved))
 }
 
-fn has_autostart(domain: &str) -> Result<Option<DomainRef>, String> {
+/// Returns the guest's UUID if libvirt starts it at boot.
+fn find_autostarted(domain: &str) -> Result<Option<DomainRef>, String> {
     let name = &libvirt_name(domain);
     Ok(libvirt::list_domains(&["--all", "--autostart"])?
         .into_iter()
@@ -358,42 +399,49 @@ fn has_autostart(domain: &str) -> Result<Option<DomainRef>, String> {
 }
 
 fn disable_autostart(name: &str) -> Result<(), String> {
-    let Some(uuid) = has_autostart(name)? else { return Ok(()) };
+    let Some(uuid) = find_autostarted(name)? else { return Ok(()) };
     libvirt::virsh(&uuid.command_args(&["autostart", "--disable"]))?;
-    has_autostart(name)?.map_or(Ok(()), |_| Err(format!("libvirt still starts {name} at boot")))
+    if find_autostarted(name)?.is_some() {
+        return Err(format!("libvirt still starts {name} at boot"));
+    }
+    Ok(())
 }
 
-/// Tells this host where another host has saved a guest. This host must not start a definition of its own at boot.
+/// Records where another host has saved a guest's state, and keeps this host from starting its own definition
+/// of the guest at boot.
 ///
 /// # Errors
-/// This host's disk takes no file, or libvirt does not answer.
-pub fn record_state_location(place: &GuestStateLocation) -> Result<(), String> {
-    let own = LocalGuestState::for_domain(&place.domain);
-    let _lock = own.lock()?;
-    own.record_state_location(place)?;
-    if libvirt::is_defined(&place.domain)? { disable_autostart(&place.domain) } else { Ok(()) }
+/// Fails if the local disk cannot be written, or if libvirt does not answer.
+pub fn record_state_location(location: &GuestStateLocation) -> Result<(), String> {
+    let local_state = LocalGuestState::for_domain(&location.domain);
+    let _lock = local_state.lock()?;
+    local_state.record_state_location(location)?;
+    if libvirt::is_defined(&location.domain)? { disable_autostart(&location.domain) } else { Ok(()) }
 }
 
-/// Defines a guest that runs nowhere in the libvirt of this host, named `me`. If the operator `trusts` the state, it needs no seal.
+/// Defines a stopped guest in this host's libvirt. With `trust_state`, its saved state needs no valid seal.
 ///
 /// # Errors
-/// This host does not have the state, or libvirt rejects it.
-pub fn define(me: &str, guest: &GuestSpec, trusts: bool) -> Result<(), String> {
-    let mut custody = custody(me, guest);
-    custody.is_state_trusted = trusts;
+/// Fails if this host does not have the state, or if libvirt rejects the definition.
+pub fn define(host_name: &str, guest: &GuestSpec, trust_state: bool) -> Result<(), String> {
+    let mut custody = new_custody(host_name, guest);
+    custody.is_state_trusted = trust_state;
     let _lock = custody.local_state.lock()?;
     custody.define().map(drop)
 }
 
-/// Saves a stopped guest now if this host, named `me`, holds its claim. The agent's program would do so only a moment after a change.
+/// Saves a stopped guest at once if this host holds the claim on its state. `palisade keep-guests` would do
+/// the same, but only a moment after a change.
 ///
 /// # Errors
-/// libvirt does not answer, or the state cannot be read or written.
-pub fn save_stopped_guest(me: &str, guest: &GuestSpec) -> Result<(), String> {
-    let mut custody = custody(me, guest);
-    let is_known =
-        custody.local_state.state_location().is_some_and(|place| !is_drbd_volume(place.folder.as_ref()));
-    if !is_known
+/// Fails if libvirt does not answer, or if the state cannot be read or written.
+pub fn save_stopped_guest(host_name: &str, guest: &GuestSpec) -> Result<(), String> {
+    let mut custody = new_custody(host_name, guest);
+    let has_state_in_folder = custody
+        .local_state
+        .state_location()
+        .is_some_and(|location| !is_drbd_volume(location.folder.as_ref()));
+    if !has_state_in_folder
         || guest.gets_disks_later
         || libvirt::is_active(&guest.domain)
         || !libvirt::is_defined(&guest.domain)?
@@ -409,39 +457,41 @@ pub fn save_stopped_guest(me: &str, guest: &GuestSpec) -> Result<(), String> {
     }
 }
 
-/// Ends what this host does for a guest that the configuration no longer has. If this host holds the claim, its libvirt keeps the guest, the
-/// saved state is removed, and the result is whether libvirt starts the guest at boot again.
+/// Stops protecting a guest that was removed from the configuration.
+///
+/// If this host runs the guest or holds the claim on its state, the guest stays in this host's libvirt, and
+/// the saved state is deleted. The result then tells whether libvirt's autostart was enabled again. Other
+/// hosts return `None`.
 ///
 /// # Errors
-/// libvirt does not answer, or rejects the guest. The saved state then stays.
-pub fn unprotect(me: &str, guest: &GuestSpec) -> Result<Option<bool>, String> {
-    let mut custody = custody(me, guest);
+/// Fails if libvirt does not answer or rejects the guest. The saved state is kept in that case.
+pub fn unprotect(host_name: &str, guest: &GuestSpec) -> Result<Option<bool>, String> {
+    let mut custody = new_custody(host_name, guest);
     let lock = custody.local_state.lock()?;
     let mut has_autostart = None;
-    let running = libvirt::is_active(&guest.domain).then(|| Domain::read(&guest.domain)).transpose()?;
-    let running = running.flatten().and_then(|domain| domain.running);
+    let domain = if libvirt::is_active(&guest.domain) { Domain::read(&guest.domain)? } else { None };
+    let running = domain.and_then(|domain| domain.running);
     if let Some(saved) = custody.read_saved_state()?
-        && let is_held = custody.local_state.holds_claim(&saved.state)?
-        && (is_held || running.is_some_and(|running| !custody.is_name_collision(&saved.state, &running)))
+        && let holds_claim = custody.local_state.holds_claim(&saved.state)?
+        && (holds_claim || running.is_some_and(|running| !custody.is_name_collision(&saved.state, &running)))
     {
-        if !is_held {
+        if !holds_claim {
             custody.claim_running(Some(saved))?;
         }
-        // The volume is closed by now, and libvirt has the guest.
+        // A DRBD volume is no longer writable at this point, and libvirt already has the guest.
         let saved = match custody.read_saved_state()?.filter(|saved| is_drbd_volume(&saved.folder)) {
             Some(saved) => saved,
             None => custody.define()?,
         };
-        if let Some(domain) = Domain::read(&guest.domain)?.filter(|_| saved.state.had_autostart) {
+        if let Some(domain) = Domain::read(&guest.domain)?
+            && saved.state.had_autostart
+        {
             domain.run_virsh(&["autostart"])?;
         }
         has_autostart = Some(saved.state.had_autostart);
         let _writing = custody.local_state.lock_writing()?;
         if !is_drbd_volume(&saved.folder) {
-            saved.remove(&saved.folder.join(STATE_FILE)).map_err(with_path(&saved.folder))?;
-            // These fail while other files are left.
-            let folders = saved.folder.ancestors().take(1 + usize::from(guest.state_setting.is_none()));
-            folders.for_each(|folder| drop(remove_empty_folder(folder)));
+            saved.delete(guest)?;
         }
     }
     custody.local_state.forget();

@@ -1,4 +1,7 @@
-//! The state of a guest in a backup. It is restored as the folder in which the state is saved, so it is swapped together with the disks.
+//! Puts a guest's state into a backup, and restores it from there.
+//!
+//! The state consists of the guest's definition, UEFI variables, TPM and snapshot list. It is restored as a
+//! complete state folder, so that a restore can swap it in together with the disks.
 
 mod destinations;
 pub mod devices;
@@ -26,22 +29,23 @@ use crate::state::seal::SealStatus;
 use crate::state::{GuestState, LocalGuestState, RestoredOnHost, StateReader, is_standby_volume};
 use crate::{unique_token, with_path};
 
-/// The file with the UEFI variables in a state that is restored to another place.
+/// The name of the file to which [`unpack_state`] writes the UEFI variables.
 pub const UEFI_VARIABLES_FILE: &str = "UEFI_VARS.fd";
 
-/// The folder in which the state of a running guest is saved, and the state as libvirt has it now.
+/// Returns the state folder of a running guest, and its current state in libvirt, encoded for a backup.
 ///
 /// # Errors
-/// libvirt does not answer.
+/// Fails if libvirt does not answer.
 pub fn capture_state(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
-    let own = LocalGuestState::for_domain(name);
-    let folder =
-        own.state_location().map_or_else(|| own.unshared_state_folder(), |place| place.folder.into());
+    let local_state = LocalGuestState::for_domain(name);
+    let folder = local_state
+        .state_location()
+        .map_or_else(|| local_state.unshared_state_folder(), |location| location.folder.into());
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     let running = domain.running.as_ref().ok_or_else(|| format!("{name} does not run"))?;
-    // The backup has the disks of the running guest.
+    // The definition has to match the backup, which contains the disks of the running guest.
     let guest =
-        domain.persistent.as_ref().filter(|lasting| lasting.has_same_disks(running)).unwrap_or(running);
+        domain.persistent.as_ref().filter(|persistent| persistent.has_same_disks(running)).unwrap_or(running);
     let mut state = GuestState {
         definition: guest.xml_without_backing_files(),
         snapshots: domain.snapshots(name)?,
@@ -50,115 +54,113 @@ pub fn capture_state(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
     state.import_firmware_files(running, SystemTime::UNIX_EPOCH)?;
     let bytes = state.encode()?;
     // Without the seal, a restore asks the operator to trust the backup.
-    Ok((folder, own.seal(&bytes).unwrap_or(bytes)))
+    Ok((folder, local_state.seal(&bytes).unwrap_or(bytes)))
 }
 
-/// The definition of a stopped guest, and its saved state as [`capture_state`] returns it.
+/// Returns the definition of a stopped guest, and its saved state in the form that [`capture_state`] returns.
 ///
 /// # Errors
-/// This host cannot read the state.
+/// Fails if this host cannot read the state.
 pub fn capture_stopped_state(name: &str) -> Result<(String, (PathBuf, Vec<u8>)), String> {
-    let own = LocalGuestState::for_domain(name);
-    let folder = own.state_location().map(|place| PathBuf::from(place.folder));
+    let local_state = LocalGuestState::for_domain(name);
+    let folder = local_state.state_location().map(|location| PathBuf::from(location.folder));
     if folder.as_deref().is_some_and(is_standby_volume) {
         return Err(format!(
             "DRBD lets no host read the disks of {name} while it is stopped. Start it first"
         ));
     }
     let (folder, saved) = folder
-        .zip(devices::read_current_state(&own)?)
+        .zip(devices::read_current_state(&local_state)?)
         .ok_or_else(|| format!("this host has no saved state of {name}. Start it first"))?;
     let definition = saved.definition()?.xml_without_backing_files();
-    let GuestState { uefi_variables: variables, tpm_files: tpm, snapshots, .. } = saved;
     let state = GuestState {
         definition,
-        uefi_variables: variables,
-        tpm_files: tpm,
-        snapshots,
+        uefi_variables: saved.uefi_variables,
+        tpm_files: saved.tpm_files,
+        snapshots: saved.snapshots,
         ..GuestState::default()
     };
     Ok((saved.definition, (folder, state.encode()?)))
 }
 
-/// The definition from which a guest starts next, if this host has its state.
+/// Returns the definition from which a guest starts next, if this host has its state.
 #[must_use]
 pub fn saved_definition(name: &str) -> Option<String> {
-    let own = LocalGuestState::for_domain(name);
-    Some(StateReader::default().read(Path::new(&own.state_location()?.folder), &own).ok()??.definition)
+    let local_state = LocalGuestState::for_domain(name);
+    let location = local_state.state_location()?;
+    let state = StateReader::default().read(Path::new(&location.folder), &local_state).ok()??;
+    Some(state.definition)
 }
 
-/// Makes the new folder `target` from a state in a backup. That folder is to become the state folder of the `placement`, whose disks the
-/// definition then names. The restored disks have no snapshots, so the list is left out.
+/// Writes a state from a backup to the new folder `target`, which later becomes the state folder of the
+/// `placement`. The definition is adapted to the placement's disks. The snapshot list is dropped, because the
+/// restored disks have no snapshots.
 ///
 /// # Errors
-/// The state is damaged, or the folder cannot be written.
+/// Fails if the state is damaged, or if the folder cannot be written.
 pub fn restore_state(
-    me: &str,
+    host_name: &str,
     placement: &GuestPlacement,
     bytes: &[u8],
     target: &Path,
-    came_with_disks: bool,
+    was_restored_with_disks: bool,
 ) -> Result<(), String> {
     let name = &placement.guest.domain;
     let folder = placement.state_folder().ok_or("the backup has changed. Run the command again")?;
-    let (own, state) = (LocalGuestState::for_domain(name), GuestState::decode(bytes)?);
-    let _lock = own.lock()?;
-    let place = match own.state_location() {
-        Some(place) => place,
-        // After the loss of a whole cluster, the other hosts learn the place from this one.
+    let local_state = LocalGuestState::for_domain(name);
+    let from_backup = GuestState::decode(bytes)?;
+    let _lock = local_state.lock()?;
+    let location = match local_state.state_location() {
+        Some(location) => location,
+        // After a whole cluster was lost, the other hosts learn the location from this one.
         None => GuestStateLocation {
             domain: name.clone(),
             folder: folder.display().to_string(),
             series_id: unique_token()?,
         },
     };
-    own.record_state_location(&place)?;
-    // What is known about the present disks still holds for those that stay at their paths.
-    let GuestState {
-        disk_identities: identities,
-        vouched_shared_disks: same_disks,
-        definition: present,
-        had_autostart,
-        ..
-    } = StateReader::default()
-        .read(Path::new(&place.folder), &own)
-        .ok()
-        .flatten()
-        .filter(|now| now.seal != SealStatus::Broken)
-        .unwrap_or_default();
-    let mut saved = placement.adapt_definition(state.definition()?)?;
-    // A guest that was renamed since the backup keeps its name. Another guest may have the former one by now.
+    local_state.record_state_location(&location)?;
+
+    // What the current state knows about the disks remains valid for those that keep their paths.
+    let current = match StateReader::default().read(Path::new(&location.folder), &local_state) {
+        Ok(Some(state)) if state.seal != SealStatus::Broken => state,
+        Ok(_) | Err(_) => GuestState::default(),
+    };
+
+    let mut guest = placement.adapt_definition(from_backup.definition()?)?;
+    // A guest that was renamed since the backup keeps its new name, because the old one may be taken by now.
     let in_libvirt = || Domain::read(name).ok()??.persistent;
-    if let Some(present) = GuestDefinition::parse(&present).ok().or_else(in_libvirt)
-        && present.uuid == saved.uuid
-        && present.name != saved.name
+    if let Some(present) = GuestDefinition::parse(&current.definition).ok().or_else(in_libvirt)
+        && present.uuid == guest.uuid
+        && present.name != guest.name
     {
-        saved = GuestDefinition::parse(&saved.xml_with_name(&present.name))?;
+        guest = GuestDefinition::parse(&guest.xml_with_name(&present.name))?;
     }
-    let ejected = preflight::missing_media(&saved).into_iter().map(|disk| disk.target.as_str());
-    let definition = saved.xml_with_empty_drives(ejected);
-    GuestState {
-        definition,
-        series: place.series_id,
-        uefi_variables: state.uefi_variables,
-        tpm_files: state.tpm_files,
-        was_restored_with_disks: came_with_disks,
+    let drives_to_empty = preflight::missing_media(&guest).into_iter().map(|disk| disk.target.as_str());
+
+    let restored = GuestState {
+        definition: guest.xml_with_empty_drives(drives_to_empty),
+        series: location.series_id,
+        uefi_variables: from_backup.uefi_variables,
+        tpm_files: from_backup.tpm_files,
+        was_restored_with_disks,
         restored_on: Some(RestoredOnHost {
-            host: me.to_owned(),
+            host: host_name.to_owned(),
             needs_move_to_devices: placement.needs_move_to_devices,
         }),
-        disk_identities: identities,
-        vouched_shared_disks: same_disks,
-        had_autostart,
+        disk_identities: current.disk_identities,
+        vouched_shared_disks: current.vouched_shared_disks,
+        had_autostart: current.had_autostart,
         ..GuestState::default()
-    }
-    .write(target, &own)
+    };
+    restored.write(target, &local_state)
 }
 
-/// Defines a guest that gets the UEFI variables and the TPM of a state in a backup. That state has been unpacked into `folder`.
+/// Defines a new guest with the UEFI variables and the TPM of a state from a backup. That state has been
+/// unpacked into `folder`.
 ///
 /// # Errors
-/// libvirt rejects the guest, for example because it has one with this name.
+/// Fails if libvirt rejects the guest, for example because the name is taken.
 pub fn define_clone(name: &str, xml: &str, bytes: &[u8], folder: &Path) -> Result<(), String> {
     let state = GuestState::decode(bytes)?;
     libvirt::define(xml, &folder.join("second-guest.xml"))?;
@@ -170,19 +172,18 @@ pub fn define_clone(name: &str, xml: &str, bytes: &[u8], folder: &Path) -> Resul
     )
 }
 
-/// Makes the new folder `target` with a file for each part of a state in a backup.
+/// Creates the folder `target`, with one file for each part of a state from a backup.
 ///
 /// # Errors
-/// The state is damaged, or the folder cannot be written.
+/// Fails if the state is damaged, or if the folder cannot be written.
 pub fn unpack_state(bytes: &[u8], target: &Path) -> Result<(), String> {
     let state = GuestState::decode(bytes)?;
     let mut files =
         state.firmware_files(Some(target.join(UEFI_VARIABLES_FILE)), Some(&target.join("tpm")))?;
     files.push((target.join("definition.xml"), state.definition.into_bytes()));
-    let numbered = state.snapshots.into_iter().zip(1..);
-    files.extend(numbered.map(|(snapshot, number)| {
-        (target.join(format!("snapshots/{number}.xml")), snapshot.xml.into_bytes())
-    }));
+    for (snapshot, number) in state.snapshots.into_iter().zip(1..) {
+        files.push((target.join(format!("snapshots/{number}.xml")), snapshot.xml.into_bytes()));
+    }
     for (path, content) in files {
         DirBuilder::new()
             .recursive(true)

@@ -1,7 +1,9 @@
-//! Decides whether a disk is still the right one after its host was lost during `virsh blockcopy` or `virsh blockcommit`.
+//! Decides whether a disk is still current after its host failed during `virsh blockcopy` or `virsh
+//! blockcommit`.
 //!
-//! Such a job copies the disk into a target, and the guest then switches ("pivots") to the target. The host may be lost before it has saved
-//! that switch. So the disk counts only with evidence that the guest has not written to the target instead:
+//! Such a block job copies the disk into a target, and the guest then switches ("pivots") to the target. The
+//! host may fail before it has saved that switch. So the disk is only used if one of these facts shows that
+//! the guest has not written to the target instead:
 //!
 //! - The target is older than the disk, or has not changed since the state was saved.
 //! - The job had not finished its copy at that time, and the target still lacks data that the disk has.
@@ -18,7 +20,7 @@ use crate::image_staleness::{DiskImage, FileStamp};
 use crate::requirements::reading::{run_as_owner_if_denied, unlocked_file_options};
 use crate::state::GuestState;
 
-/// QEMU reads only the tables of an image for its map.
+/// `qemu-img map` is fast, because it reads only the allocation tables of an image.
 const MAP_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(6));
 
 /// A block job after which either of two images may be the right one.
@@ -27,7 +29,8 @@ pub(crate) struct UndecidedJob<'a> {
     pub(crate) target: PathBuf,
 }
 
-/// `lacks_data` is [`target_lacks_data`], or a remembered result of it.
+/// Finds the first disk that a block job may have replaced. `lacks_data` is [`target_lacks_data`], or a
+/// cached version of it.
 pub(crate) fn find_undecided_job<'a>(
     disks: &'a [DiskImage],
     state: &'a GuestState,
@@ -36,8 +39,8 @@ pub(crate) fn find_undecided_job<'a>(
     disks.iter().find_map(|disk| {
         let disk_stamp = FileStamp::read(&disk.path)?;
         let may_be_in_use = |image: &Path| {
-            FileStamp::read(image).is_some_and(|now| {
-                now.may_be_newer_than(disk_stamp) && state.image_stamps.get(image) != Some(&now)
+            FileStamp::read(image).is_some_and(|stamp| {
+                stamp.may_be_newer_than(disk_stamp) && state.image_stamps.get(image) != Some(&stamp)
             })
         };
         let known_target = state.block_job_targets.get(&disk.path);
@@ -52,30 +55,36 @@ pub(crate) fn find_undecided_job<'a>(
         if state.inner_commits.get(&disk.path) == Some(&chain) {
             return None;
         }
-        let mut others = chain
+        let mut stamped_backing_files = chain
             .into_iter()
             .filter(|image| Some(image) != known_target && state.image_stamps.contains_key(image));
-        others.find(|image| may_be_in_use(image)).map(|target| UndecidedJob { disk: &disk.path, target })
+        stamped_backing_files
+            .find(|image| may_be_in_use(image))
+            .map(|target| UndecidedJob { disk: &disk.path, target })
     })
 }
 
-/// Whether the disk has data at a place where the target has none. False also if that cannot be read.
+/// Whether the disk has data in a range where the target has none. Returns false if either image is
+/// unreadable.
 pub(crate) fn target_lacks_data(disk: &DiskImage, target: &Path, target_format: &str) -> bool {
     let Some(copied) = read_map(target, target_format) else { return false };
-    let Some(needed) = read_map(&disk.path, if disk.is_qcow2 { "qcow2" } else { "raw" }) else {
+    let Some(original) = read_map(&disk.path, if disk.is_qcow2 { "qcow2" } else { "raw" }) else {
         return false;
     };
-    // The second comparison is for a target that shares backing files with the disk. Their data says nothing about the copy.
+    // The first comparison includes all backing files. The second one leaves them out, because backing files
+    // that the target shares with the disk say nothing about the progress of the copy.
     [u32::MAX, 0].into_iter().any(|max_depth| {
         let copied = data_ranges(&copied, max_depth);
-        data_ranges(&needed, max_depth).iter().any(|range| {
-            let candidate = copied.get(copied.partition_point(|one| one.end <= range.start));
-            candidate.is_none_or(|one| one.start > range.start || one.end < range.end)
+        data_ranges(&original, max_depth).iter().any(|range| {
+            let candidate =
+                copied.get(copied.partition_point(|copied_range| copied_range.end <= range.start));
+            candidate
+                .is_none_or(|copied_range| copied_range.start > range.start || copied_range.end < range.end)
         })
     })
 }
 
-/// One entry in the answer of `qemu-img map`.
+/// One entry in the output of `qemu-img map`.
 #[derive(Deserialize)]
 struct Extent {
     start: u64,
@@ -120,7 +129,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs qemu-utils"]
-    fn a_disk_counts_only_with_evidence_that_the_guest_has_not_switched_to_the_copy() {
+    fn disk_is_used_only_with_evidence_that_the_guest_has_not_pivoted() {
         // What the copy has, whether the saved job was incomplete, and whether the copy has changed since the save.
         for (copied, was_incomplete, has_changed, is_undecided) in [
             (&[0][..], true, true, false),

@@ -1,9 +1,16 @@
-//! One guest on this host: saving its state, claiming the state, and giving it to libvirt before a start.
+//! Saves and claims the state of one guest on this host, and hands the state to libvirt before a start.
 //!
-//! The claim is taken only when the agent starts the guest here, or has accepted it as running here. So a guest that somebody starts by hand
-//! from an old definition never overwrites the state.
+//! A guest's *state* (its definition, UEFI variables, TPM and snapshot list) is saved on shared storage. The
+//! host whose libvirt is authoritative holds the *claim* on the state, and only that host saves changes.
+//!
+//! A host takes the claim only when the agent is about to start the guest there, or has accepted it as running
+//! there. So a guest that somebody starts by hand from an old definition never overwrites the state.
+//!
+//! Normally, libvirt's persistent definition is authoritative. A *file-based* guest is instead started as a
+//! transient domain from the file that its setting `xml` names.
 
 mod rules;
+mod save;
 mod start;
 
 use std::path::{Path, PathBuf};
@@ -11,59 +18,81 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use palisade_client::guest_identity::{self, GuestIdentity};
-use palisade_client::guests::{GuestSpec, is_drbd_volume, status_file};
+use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
-use palisade_os::destroy::OwnershipCheck;
-use palisade_os::time::from_unix_ms;
+use palisade_os::destroy::{OwnershipCheck, remove_empty_folder};
 use rules::SupersededDomain;
 
 use crate::disk_identity::{self, SharedStorage};
-use crate::image_staleness::{self, DiskImage, FileStamp};
-use crate::libvirt::{self, Domain, DomainCache};
+use crate::image_staleness::DiskImage;
+use crate::libvirt::{self, DomainCache};
 use crate::requirements::{GuestHost, passthrough};
 use crate::state::seal::SealStatus;
-use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER, StateClaim, StateReader};
-use crate::unique_token;
+use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER, STATE_FILE, StateClaim, StateReader};
+use crate::{unique_token, with_path};
 
-/// A state is followed through so many moves, and a definition is read so often while its disks change.
-const TURNS_MAX: usize = 8;
+/// Limits how many moves of a state are followed, and how often a definition is reread while its disks change.
+const MAX_ITERATIONS: usize = 8;
 
+/// Manages the saved state of one guest on this host.
 pub(crate) struct GuestCustody {
     /// The name of this host.
     host_name: String,
     pub(crate) guest: GuestSpec,
     pub(crate) local_state: LocalGuestState,
     pub(crate) host: Arc<GuestHost>,
-    reader: StateReader,
-    answer: DomainCache,
-    /// An operator has read the state, and vouches for it.
+    state_reader: StateReader,
+    domain_cache: DomainCache,
+    /// Whether an operator has reviewed the state, so that it is accepted even without a valid seal.
     pub(crate) is_state_trusted: bool,
 }
 
-/// A state in its folder.
+/// A state, together with the folder or DRBD volume in which it is stored.
 #[derive(Clone)]
 pub(crate) struct SavedGuestState {
     pub(crate) folder: PathBuf,
     pub(crate) state: GuestState,
 }
 
-/// Owns the file that was read as the state of this guest.
+/// Permits deleting only the file from which this state was read.
 impl OwnershipCheck for SavedGuestState {
-    fn owns(&self, path: &std::path::Path) -> bool {
-        path == self.folder.join(crate::state::STATE_FILE)
+    fn owns(&self, path: &Path) -> bool {
+        path == self.folder.join(STATE_FILE)
     }
 }
 
+impl SavedGuestState {
+    /// Deletes the state file, and then the folders that Palisade created for it if they are empty.
+    pub(crate) fn delete(&self, guest: &GuestSpec) -> Result<(), String> {
+        self.remove(&self.folder.join(STATE_FILE)).map_err(with_path(&self.folder))?;
+        // The parent folder is `.palisade`, unless the administrator has chosen it with the setting `state`.
+        let own_folder_count = if guest.state_setting.is_none() { 2 } else { 1 };
+        for folder in self.folder.ancestors().take(own_folder_count) {
+            drop(remove_empty_folder(folder));
+        }
+        Ok(())
+    }
+}
+
+/// How the identities found on this host are merged with the saved ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IdentityUpdate {
+    /// This host's disks and devices are known to be the right ones, for example because the guest uses them.
+    Replace,
+    /// Saved identities take precedence, so that a swapped disk or device is still detected at the next start.
+    AddMissing,
+}
+
 impl GuestCustody {
-    pub(crate) fn new(me: &str, guest: GuestSpec, host: Arc<GuestHost>) -> Self {
+    pub(crate) fn new(host_name: &str, guest: GuestSpec, host: Arc<GuestHost>) -> Self {
         Self {
-            host_name: me.to_owned(),
+            host_name: host_name.to_owned(),
             local_state: LocalGuestState::for_domain(&guest.domain),
             guest,
             host,
-            reader: StateReader::default(),
-            answer: DomainCache::default(),
+            state_reader: StateReader::default(),
+            domain_cache: DomainCache::default(),
             is_state_trusted: false,
         }
     }
@@ -73,54 +102,58 @@ impl GuestCustody {
     }
 
     pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
-        (&self.host_name, &self.guest) == (&other.host_name, &other.guest)
+        self.host_name == other.host_name && self.guest == other.guest
     }
 
-    /// Whether its definition in libvirt counts, and not a file.
+    /// Whether libvirt's persistent definition is authoritative, which means that the guest is not file-based.
     pub(crate) fn uses_libvirt_definition(&self) -> bool {
         self.guest.xml.is_none()
     }
 
-    /// The saved state. `None`: this host knows of none.
+    /// Finds and reads the saved state. Returns `None` if this host knows of none.
     pub(crate) fn read_saved_state(&mut self) -> Result<Option<SavedGuestState>, String> {
-        let place = self.local_state.state_location();
-        let configured = self.guest.configured_state_path();
-        let of_file = self.read_xml_file().ok().flatten().map(|(file, _)| self.state_folder_for(&file, None));
-        let known = place.as_ref().map(|place| PathBuf::from(&place.folder));
-        for mut folder in [known, configured, of_file].into_iter().flatten() {
-            for _ in 0..TURNS_MAX {
-                let read = self.reader.read(&folder, &self.local_state)?;
-                let Some(state) =
-                    (if is_drbd_volume(&folder) { self.local_state.effective_state(read)? } else { read })
-                else {
-                    break;
-                };
+        let recorded = self.local_state.state_location();
+        let recorded_folder = recorded.as_ref().map(|location| PathBuf::from(&location.folder));
+        let configured_folder = self.guest.configured_state_path();
+        let xml_file = self.read_xml_file().ok().flatten();
+        let folder_for_xml_file = xml_file.map(|file| self.state_folder_for(&file.definition, None));
+
+        for mut folder in [recorded_folder, configured_folder, folder_for_xml_file].into_iter().flatten() {
+            for _ in 0..MAX_ITERATIONS {
+                let Some(state) = self.read_state_in(&folder)? else { break };
                 if state.seal == SealStatus::Broken && !self.is_state_trusted {
-                    // The state of a running guest is saved anew from libvirt.
-                    return if libvirt::is_active(self.name()) {
-                        Ok(None)
-                    } else {
-                        Err(self.distrust(&folder))
-                    };
+                    // The state of a running guest can be rebuilt from libvirt.
+                    if libvirt::is_active(self.name()) {
+                        return Ok(None);
+                    }
+                    return Err(self.describe_broken_seal(&folder));
                 }
-                if let Some(new) = state.moved_to {
-                    folder = new;
-                } else if self.uses_libvirt_definition()
-                    && place.as_ref().is_some_and(|place| place.series_id != state.series)
-                {
+                if let Some(new_folder) = state.moved_to {
+                    folder = new_folder;
+                    continue;
+                }
+                let is_unrelated =
+                    recorded.as_ref().is_some_and(|location| location.series_id != state.series);
+                if self.uses_libvirt_definition() && is_unrelated {
                     break;
-                } else {
-                    let saved = SavedGuestState { folder, state };
-                    self.local_state.record_state_location(&self.state_location(&saved))?;
-                    return Ok(Some(saved));
                 }
+
+                let saved = SavedGuestState { folder, state };
+                self.local_state.record_state_location(&self.state_location(&saved))?;
+                return Ok(Some(saved));
             }
         }
         Ok(None)
     }
 
-    fn distrust(&self, folder: &Path) -> String {
-        let (path, name) = (folder.join(crate::state::STATE_FILE), &self.guest.workload);
+    fn read_state_in(&mut self, folder: &Path) -> Result<Option<GuestState>, String> {
+        let stored = self.state_reader.read(folder, &self.local_state)?;
+        if is_drbd_volume(folder) { self.local_state.effective_state(stored) } else { Ok(stored) }
+    }
+
+    fn describe_broken_seal(&self, folder: &Path) -> String {
+        let path = folder.join(STATE_FILE);
+        let name = &self.guest.workload;
         format!(
             "{} has no valid seal, so somebody outside of the cluster may have changed it. Read its definition with `jq -r .definition`. If that is right, run `palisade workload stop {name}` and `palisade guest define {name} --trust`",
             path.display()
@@ -135,76 +168,89 @@ impl GuestCustody {
         }
     }
 
-    /// Where the state of this definition belongs.
-    pub(crate) fn state_folder_for(&self, guest: &GuestDefinition, present: Option<&Path>) -> PathBuf {
+    /// Chooses the folder for the state of `guest`: the configured one, or else one next to the disks, or
+    /// else one on this host's local disk.
+    pub(crate) fn state_folder_for(&self, guest: &GuestDefinition, current_folder: Option<&Path>) -> PathBuf {
         let images = self.host.images(guest);
-        let folders =
+        let storage_folders =
             images.iter().filter_map(|(_, image)| image.path.parent()).chain(self.guest.storage.as_deref());
-        let possible: Vec<PathBuf> =
-            folders.map(|folder| folder.join(SHARED_STATE_FOLDER).join(self.name())).collect();
-        let beside = || rules::choose_state_folder(possible, present.map(Path::to_owned));
+        let candidates: Vec<PathBuf> =
+            storage_folders.map(|folder| folder.join(SHARED_STATE_FOLDER).join(self.name())).collect();
         self.guest
             .configured_state_path()
-            .or_else(beside)
+            .or_else(|| rules::choose_state_folder(candidates, current_folder.map(Path::to_owned)))
             .unwrap_or_else(|| self.local_state.unshared_state_folder())
     }
 
-    /// What a state in this folder tells about the storage that the guest's hosts share.
-    pub(crate) fn shared_storage_of(&self, folder: &Path) -> SharedStorage {
-        match () {
-            () if is_drbd_volume(folder) => SharedStorage::Drbd,
-            () if folder == self.local_state.unshared_state_folder() => SharedStorage::Unknown,
-            () => folder
-                .ancestors()
-                .find(|one| one.exists())
-                .map_or(SharedStorage::Unknown, |one| SharedStorage::FileSystemOf(one.to_owned())),
+    /// Infers from the location of the state which storage the guest's hosts share.
+    pub(crate) fn shared_storage_of(&self, state_folder: &Path) -> SharedStorage {
+        if is_drbd_volume(state_folder) {
+            return SharedStorage::Drbd;
+        }
+        if state_folder == self.local_state.unshared_state_folder() {
+            return SharedStorage::Unknown;
+        }
+        match state_folder.ancestors().find(|folder| folder.exists()) {
+            Some(folder) => SharedStorage::FileSystemOf(folder.to_owned()),
+            None => SharedStorage::Unknown,
         }
     }
 
-    /// Why a disk on this host may not be the one that the guest has used last, or that was restored, with the way out.
+    /// Checks that this host has the disks that the guest last used, or that were restored. Otherwise returns a
+    /// message with the problem and its remedy.
     pub(crate) fn disk_mismatch(
         &self,
         guest: &GuestDefinition,
         SavedGuestState { folder, state }: &SavedGuestState,
     ) -> Option<String> {
-        let restored = state.restored_on.as_ref().filter(|_| state.claim.is_none());
-        let there = state.claim.as_ref().map(|claim| &claim.host).or(restored.map(|on| &on.host))?;
-        if *there == self.host_name {
-            let device = self
-                .host
-                .replaced_device(guest, &state.disk_identities)
-                .filter(|_| self.uses_libvirt_definition())?;
-            let (device, name) = (device.display(), &self.guest.workload);
+        let restored = if state.claim.is_none() { state.restored_on.as_ref() } else { None };
+        let last_host = match &state.claim {
+            Some(claim) => &claim.host,
+            None => &restored?.host,
+        };
+        if *last_host == self.host_name {
+            let device = self.host.replaced_device(guest, &state.disk_identities)?;
+            if !self.uses_libvirt_definition() {
+                return None;
+            }
+            let device = device.display();
+            let name = &self.guest.workload;
             return Some(format!(
                 "{device} is another disk than when the guest last ran. If you have replaced it, run `palisade workload stop {name}` and `palisade guest define {name}`"
             ));
         }
-        if restored.is_some_and(|on| on.needs_move_to_devices) {
+        if restored.is_some_and(|restored| restored.needs_move_to_devices) {
             return Some(format!(
-                "{there} restores its devices. If that was interrupted, run `palisade restore` again"
+                "{last_host} restores its devices. If that was interrupted, run `palisade restore` again"
             ));
         }
-        // With `xml`, or with a part that brings the disks, the administrator has named the guest's hosts by hand.
+
+        // If the guest is file-based, or another part of its workload provides the disks, the administrator
+        // has chosen the guest's hosts by hand, and has thereby vouched for their disks.
         let is_vouched = |path: &Path| {
             !self.uses_libvirt_definition()
                 || self.guest.gets_disks_later
                 || disk_identity::is_disk_listed(path, &state.vouched_shared_disks)
         };
-        let other = self.host.disk_mismatch(
-            guest,
-            &self.shared_storage_of(folder),
-            (there, &state.disk_identities),
-            is_vouched,
-        );
-        other.or_else(|| self.host.device_size_mismatch(self.name(), there, &state.device_sizes))
+        self.host
+            .disk_mismatch(
+                guest,
+                &self.shared_storage_of(folder),
+                last_host,
+                &state.disk_identities,
+                is_vouched,
+            )
+            .or_else(|| self.host.device_size_mismatch(self.name(), last_host, &state.device_sizes))
     }
 
-    /// Why a device that is passed through is not the one that the guest has used last, with the way out.
+    /// Checks that the passed-through devices are the same models that the guest last used. Otherwise returns a
+    /// message with the problem and its remedy.
     pub(crate) fn passthrough_mismatch(&self, guest: &GuestDefinition, state: &GuestState) -> Option<String> {
-        let why = passthrough::model_mismatch(guest, &state.claim.as_ref()?.host, &state.passthrough_models)?;
+        let mismatch =
+            passthrough::model_mismatch(guest, &state.claim.as_ref()?.host, &state.passthrough_models)?;
         let name = &self.guest.workload;
         Some(format!(
-            "{why}. Move the right device to that address. If this one is right, run `palisade workload stop {name}` and `palisade guest define {name}` on this host"
+            "{mismatch}. Move the right device to that address. If this one is right, run `palisade workload stop {name}` and `palisade guest define {name}` on this host"
         ))
     }
 
@@ -212,84 +258,86 @@ impl GuestCustody {
         self.host.images(guest).into_iter().map(|(_, image)| image).collect()
     }
 
-    /// A state for a guest that has none, or whose state is lost. The other hosts hear of it at once, so that they do not start the guest
-    /// from a definition of their own, also if the state cannot be written.
+    /// Creates a state in memory for a guest that has none, or whose state is lost. Its location is recorded
+    /// at once, so that the other hosts learn of it even if writing the state fails. They then refrain from
+    /// starting the guest from definitions of their own.
     fn create_state(&self, guest: &GuestDefinition) -> Result<SavedGuestState, String> {
-        let series =
-            self.local_state.state_location().map_or_else(unique_token, |place| Ok(place.series_id))?;
+        let series = match self.local_state.state_location() {
+            Some(location) => location.series_id,
+            None => unique_token()?,
+        };
         let state = GuestState { series, definition: guest.xml.clone(), ..GuestState::default() };
         let saved = SavedGuestState { folder: self.state_folder_for(guest, None), state };
-        self.local_state.record_state_location(&self.state_location(&saved)).map(|()| saved)
+        self.local_state.record_state_location(&self.state_location(&saved))?;
+        Ok(saved)
     }
 
-    /// Writes a state that this host has claimed, unless another host or a restore has replaced it since it was read.
+    /// Writes a state that this host has claimed. Fails if another host or a restore has replaced the state since
+    /// it was read.
     pub(crate) fn write_state(&self, saved: &mut SavedGuestState) -> Result<(), String> {
         if !is_drbd_volume(&saved.folder) {
-            let token = |state: &GuestState| state.claim.as_ref().map(|claim| claim.token.clone());
-            // A state that is missing or damaged is written anew.
+            // A missing or damaged state is simply overwritten.
             let stored = StateReader::default().read(&saved.folder, &self.local_state).unwrap_or_default();
-            let is_replaced = |stored: GuestState| {
-                stored.seal != SealStatus::Broken
-                    && stored.series == saved.state.series
-                    && token(&stored) != token(&saved.state)
-            };
-            if stored.is_some_and(is_replaced) {
+            if stored.is_some_and(|stored| saved.state.is_superseded_by(&stored)) {
                 return Err("its state was replaced while this host saved it".to_owned());
             }
         }
         self.overwrite_state(saved)
     }
 
+    /// Writes the state regardless of who holds the claim. If the disks have moved, the state follows them.
     fn overwrite_state(&self, saved: &mut SavedGuestState) -> Result<(), String> {
         let guest = saved.state.definition()?;
         let folder = self.state_folder_for(&guest, Some(&saved.folder));
-        let _writing = self.local_state.lock_writing()?;
-        // Newer files may have been saved since this state was read.
+        let _write_lock = self.local_state.lock_writing()?;
+        // Another thread may have saved newer firmware files since this state was read.
         if libvirt::is_active(self.name()) {
             saved.state.import_firmware_files(&guest, SystemTime::UNIX_EPOCH)?;
         }
         saved.state.update_save_time();
         saved.state.write(&folder, &self.local_state)?;
         saved.state.seal = SealStatus::CurrentKey;
-        let before = std::mem::replace(&mut saved.folder, folder.clone());
-        if before != folder && before.exists() {
-            // The previous storage may be gone already. The other hosts also learn the new place from the status.
-            drop(
-                GuestState { moved_to: Some(folder), ..GuestState::default() }
-                    .write(&before, &self.local_state),
-            );
+
+        let old_folder = std::mem::replace(&mut saved.folder, folder.clone());
+        if old_folder != folder && old_folder.exists() {
+            // A failure is ignored, because the old storage may already be gone, and the other hosts also
+            // learn the new location from the cluster status.
+            let pointer = GuestState { moved_to: Some(folder), ..GuestState::default() };
+            drop(pointer.write(&old_folder, &self.local_state));
         }
         self.local_state.record_state_location(&self.state_location(saved))
     }
 
-    /// Notes what the disks and the passed-through devices are on this host. What is known of a disk changes only if they `are_right`, as for a guest that runs on them.
-    fn identify_disks(&self, saved: &mut SavedGuestState, are_right: bool) -> Result<(), String> {
-        let (guest, known) = (saved.state.definition()?, std::mem::take(&mut saved.state.disk_identities));
+    /// Records the identities that the disks and the passed-through devices have on this host.
+    fn identify_disks(&self, saved: &mut SavedGuestState, update: IdentityUpdate) -> Result<(), String> {
+        let guest = saved.state.definition()?;
+        let old_identities = std::mem::take(&mut saved.state.disk_identities);
         let storage = self.shared_storage_of(&self.state_folder_for(&guest, Some(&saved.folder)));
-        saved.state.disk_identities = self.host.disk_identities(self.name(), &guest, &storage, &known);
-        if !are_right {
-            saved.state.disk_identities.extend(known);
-        }
-        let known_models =
+        saved.state.disk_identities =
+            self.host.disk_identities(self.name(), &guest, &storage, &old_identities);
+        let old_models =
             std::mem::replace(&mut saved.state.passthrough_models, passthrough::read_models(&guest));
-        if !are_right {
-            saved.state.passthrough_models.extend(known_models);
+
+        if update == IdentityUpdate::AddMissing {
+            saved.state.disk_identities.extend(old_identities);
+            saved.state.passthrough_models.extend(old_models);
         }
         Ok(())
     }
 
-    /// SAFE-14: gives the state another definition. What belongs to a guest with another UUID is set aside first.
+    /// Replaces the saved definition. A different UUID discards the firmware state and the snapshots, so a
+    /// copy of the old state is kept first (SAFE-14).
     fn redefine(&self, state: &mut GuestState, new: &GuestDefinition) -> Result<(), String> {
-        if state.is_for_other_guest(new)
-            && (state.uefi_variables.is_some() || !state.tpm_files.is_empty() || !state.snapshots.is_empty())
-        {
-            self.local_state.set_aside(crate::state::STATE_FILE, &state.encode()?)?;
+        let has_data =
+            state.uefi_variables.is_some() || !state.tpm_files.is_empty() || !state.snapshots.is_empty();
+        if state.is_for_other_guest(new) && has_data {
+            self.local_state.set_aside(STATE_FILE, &state.encode()?)?;
         }
         state.redefine(new);
         Ok(())
     }
 
-    /// Lets all programs of this host find the guest of this state by its UUID.
+    /// Records the guest's UUID locally, so that all Palisade processes on this host find the guest after a rename.
     pub(crate) fn record_identity(&self, state: &GuestState) -> Result<(), String> {
         let GuestDefinition { uuid, name, .. } = state.definition()?;
         match uuid {
@@ -301,26 +349,26 @@ impl GuestCustody {
         }
     }
 
-    /// Why the name of the guest keeps it from being defined on this host.
+    /// Returns a message if another guest on this host already has this guest's name.
     pub(crate) fn name_conflict(&self, guest: &GuestDefinition) -> Option<String> {
-        let other = guest_identity::uuid_of(&guest.name)?;
-        let is_ours =
-            guest.uuid.as_ref() == Some(&other) || guest_identity::libvirt_name(self.name()) == guest.name;
-        if is_ours || !self.uses_libvirt_definition() {
+        let existing_uuid = guest_identity::uuid_of(&guest.name)?;
+        let is_same_guest = guest.uuid.as_ref() == Some(&existing_uuid)
+            || guest_identity::libvirt_name(self.name()) == guest.name;
+        if is_same_guest || !self.uses_libvirt_definition() {
             return None;
         }
         Some(format!(
-            "this host has another guest named {}, with the UUID {other}. Shut that one down, and rename it with `virsh domrename`",
+            "this host has another guest named {}, with the UUID {existing_uuid}. Shut that one down, and rename it with `virsh domrename`",
             guest.name
         ))
     }
 
     /// Whether there is a state, and this host holds the claim on it.
-    pub(crate) fn holds_claim(&self, found: Option<&SavedGuestState>) -> Result<bool, String> {
-        found.map_or(Ok(false), |saved| self.local_state.holds_claim(&saved.state))
+    pub(crate) fn holds_claim(&self, saved: Option<&SavedGuestState>) -> Result<bool, String> {
+        saved.map_or(Ok(false), |saved| self.local_state.holds_claim(&saved.state))
     }
 
-    /// Whether a guest that runs here has only the name of the one whose state a host has claimed.
+    /// Whether the `running` guest merely shares its name with the guest whose state another host has claimed.
     pub(crate) fn is_name_collision(&self, state: &GuestState, running: &GuestDefinition) -> bool {
         self.uses_libvirt_definition()
             && state.claim.is_some()
@@ -328,9 +376,10 @@ impl GuestCustody {
             && state.is_for_other_guest(running)
     }
 
+    /// Takes the claim by writing a new token to the state, and then to this host's local disk.
     fn claim(&self, saved: &mut SavedGuestState) -> Result<(), String> {
         let token = unique_token()?;
-        self.identify_disks(saved, true)?;
+        self.identify_disks(saved, IdentityUpdate::Replace)?;
         saved.state.restored_on = None;
         saved.state.claim =
             Some(StateClaim { host: self.host_name.clone(), token: token.clone(), ..StateClaim::default() });
@@ -339,192 +388,83 @@ impl GuestCustody {
         self.record_identity(&saved.state)
     }
 
-    /// Saves the UEFI variables and the TPM of a state that this host has claimed. This needs no answer of libvirt, so it is quick.
-    pub(crate) fn save_firmware_files(&self, saved: &mut SavedGuestState) -> Result<(), String> {
-        let (guest, before) = (saved.state.definition()?, saved.state.clone());
-        let boot = palisade_os::host::boot_id()?;
-        let earlier_boot =
-            before.claim.as_ref().filter(|claim| claim.boot_id != boot && !libvirt::is_active(self.name()));
-        // After a power failure, the files of this host may lack what the state has.
-        let since = from_unix_ms(earlier_boot.map_or(0, |claim| claim.saved_ms));
-        saved.state.import_firmware_files(&guest, since)?;
-        if earlier_boot.is_some() {
-            saved.state.install_firmware_files(&guest, &saved.folder, &self.local_state)?;
-        }
-        if saved.state != before || earlier_boot.is_some() { self.write_state(saved) } else { Ok(()) }
-    }
-
-    /// Saves the sizes of the devices in a state that this host has claimed. Returns whether one has grown.
-    pub(crate) fn save_device_sizes(&self, saved: &mut SavedGuestState) -> Result<bool, String> {
-        let (before, sizes) = (saved.state.device_sizes.clone(), self.host.device_sizes(self.name()));
-        let has_grown =
-            sizes.iter().any(|(device, size)| before.get(device).is_some_and(|before| size > before));
-        // A device that cannot be read now keeps its size.
-        saved.state.device_sizes.retain(|device, _| saved.state.disk_identities.contains_key(device));
-        saved
-            .state
-            .device_sizes
-            .extend(sizes.into_iter().filter(|(device, _)| saved.state.disk_identities.contains_key(device)));
-        if saved.state.device_sizes != before {
-            self.write_state(saved)?;
-        }
-        Ok(has_grown)
-    }
-
-    /// Saves all of a state that this host has claimed. Returns the guest as it runs.
-    pub(crate) fn save(&self, saved: &mut SavedGuestState) -> Result<Option<GuestDefinition>, String> {
-        self.save_firmware_files(saved)?;
-        let before = saved.state.clone();
-        let domain = self.read_into(&mut saved.state)?;
-        let listed =
-            domain.as_ref().map_or(Ok(()), |domain| self.exchange_snapshots(domain, &mut saved.state));
-        self.identify_disks(saved, libvirt::is_active(self.name()))?;
-        let has_moved =
-            self.state_folder_for(&saved.state.definition()?, Some(&saved.folder)) != saved.folder;
-        if saved.state != before || has_moved {
-            self.write_state(saved)?;
-        }
-        listed.map(|()| domain.and_then(|domain| domain.running))
-    }
-
-    /// Takes libvirt's definition. The images around its disks are noted first, so that a later write to one of them is noticed.
-    fn read_into(&self, state: &mut GuestState) -> Result<Option<Domain>, String> {
-        for _ in 0..TURNS_MAX {
-            let noted = state.definition()?;
-            let mut around =
-                image_staleness::stamp_nearby_images(&self.disk_images(&noted), &self.host.raw_images());
-            let targets = state.block_job_targets.values();
-            around.extend(targets.filter_map(|target| Some((target.clone(), FileStamp::read(target)?))));
-            let Some(domain) = self.answer.read(self.name())? else { return Ok(None) };
-            let next = match (&domain.persistent, &domain.running) {
-                (Some(lasting), _) if self.uses_libvirt_definition() => lasting,
-                (None, Some(running)) if self.uses_libvirt_definition() => {
-                    let kept = if noted.uuid == running.uuid && noted.has_same_disks(running) {
-                        &noted
-                    } else {
-                        running
-                    };
-                    libvirt::define(&kept.xml, &self.local_state.scratch_file())?;
-                    continue;
-                }
-                (_, Some(running)) => running,
-                // An administrator's own definition of a guest with `xml` is not used.
-                (_, None) => return Ok(None),
-            };
-            self.redefine(state, next)?;
-            let targets_before = state.block_job_targets.clone();
-            self.note_block_jobs(domain.running.as_ref(), state);
-            if !next.has_same_disks(&noted) || state.block_job_targets != targets_before {
-                continue;
-            }
-            state.import_firmware_files(next, SystemTime::UNIX_EPOCH)?;
-            state.image_stamps = around;
-            if let Some((_, sum)) =
-                self.read_xml_file().ok().flatten().filter(|(file, _)| next.differences(file).is_empty())
-            {
-                state.xml_file_sha256 = Some(sum);
-            }
-            return Ok(Some(domain));
-        }
-        Err("the guest's disks change all the time".to_owned())
-    }
-
-    fn note_block_jobs(&self, running: Option<&GuestDefinition>, state: &mut GuestState) {
-        state.forget_block_jobs();
-        // Without the file, a written backing file only counts as a doubt.
-        let status = std::fs::read_to_string(status_file(self.name())).unwrap_or_default();
-        let merging = palisade_libvirt::disks_with_inner_commit(&status);
-        for (disk, image) in running.iter().flat_map(|running| self.host.images(running)) {
-            if merging.contains(&disk.target) {
-                state.inner_commits.insert(image.path.clone(), image.backing_chain());
-            }
-            let Some(target) = &disk.mirror_file else { continue };
-            if let Some(format) = &disk.incomplete_mirror_format {
-                state.incomplete_block_jobs.insert(image.path.clone(), format.clone());
-            }
-            state.block_job_targets.insert(image.path, target.clone());
-        }
-    }
-
-    fn exchange_snapshots(&self, domain: &Domain, state: &mut GuestState) -> Result<(), String> {
-        if state.needs_snapshot_restore {
-            domain.restore_snapshots(&state.snapshots, &self.local_state.scratch_file())?;
-        }
-        let snapshots = domain.snapshots(self.name())?;
-        // libvirt drops the list of a guest that has just ended, or that was undefined.
-        if libvirt::is_active(self.name())
-            || (self.uses_libvirt_definition() && libvirt::is_defined(self.name())?)
-        {
-            (state.snapshots, state.needs_snapshot_restore) = (snapshots, false);
-        }
-        Ok(())
-    }
-
-    /// Claims the state of a guest that runs here without a start by this host: it has arrived, or it is new to Palisade.
+    /// Claims the state of a guest that runs here although this host did not start it. The guest has either
+    /// arrived by live migration, or is new to Palisade.
     pub(crate) fn claim_running(&self, saved: Option<SavedGuestState>) -> Result<SavedGuestState, String> {
-        let domain = self.answer.read(self.name())?;
+        let domain = self.domain_cache.read(self.name())?;
         let running =
             domain.as_ref().and_then(|domain| domain.running.as_ref()).ok_or("the guest does not run")?;
-        let mut saved = saved.map_or_else(|| self.create_state(running), Ok)?;
+        let mut saved = match saved {
+            Some(saved) => saved,
+            None => self.create_state(running)?,
+        };
         if self.is_name_collision(&saved.state, running) {
             return Err(format!(
                 "the guest that runs here has another UUID than the protected one. Shut it down, and rename it with `virsh domrename`. To protect it instead, run `palisade guest remove {0}` and add it again",
                 self.guest.workload
             ));
         }
+
+        // libvirt's persistent definition may be left over from the last time the guest ran on this host.
         let previous = saved.state.definition()?;
-        let claimed =
-            Some(&previous).filter(|_| self.uses_libvirt_definition() && saved.state.claim.is_some());
-        if let Some(lasting) = domain.as_ref().and_then(|domain| domain.persistent.as_ref())
+        let was_claimed = self.uses_libvirt_definition() && saved.state.claim.is_some();
+        let claimed = if was_claimed { Some(&previous) } else { None };
+        if let Some(persistent) = domain.as_ref().and_then(|domain| domain.persistent.as_ref())
             && let Some(next) = rules::replacement_definition(
-                lasting,
+                persistent,
                 libvirt::is_defined_since_start(self.name()),
                 running,
                 claimed,
             )
         {
-            self.local_state.set_aside("definition.xml", lasting.xml.as_bytes())?;
+            self.local_state.set_aside("definition.xml", persistent.xml.as_bytes())?;
             libvirt::define(&next.xml, &self.local_state.scratch_file())?;
         }
+
         saved.state.needs_snapshot_restore = true;
-        self.read_into(&mut saved.state)?;
-        self.claim(&mut saved).map(|()| saved)
+        self.import_definition(&mut saved.state)?;
+        self.claim(&mut saved)?;
+        Ok(saved)
     }
 
-    /// Saves the state before a migration, and takes the snapshots out of libvirt's list. The next save or claim puts them back.
+    /// Saves the state before a live migration. libvirt refuses to migrate a guest that has snapshots, so
+    /// they are removed from its list. The next full save, on either host, registers them again.
     pub(crate) fn prepare_migration(&self, saved: &mut SavedGuestState) -> Result<(), String> {
-        let running = self.save(saved)?.filter(|_| self.uses_libvirt_definition());
-        let (storage, compared) = (self.shared_storage_of(&saved.folder), &saved.state.disk_identities);
-        let local = running.and_then(|running| self.host.unverified_disk(&running, &storage, compared));
-        if let Some(disk) =
-            local.filter(|disk| !disk_identity::is_disk_listed(disk, &saved.state.vouched_shared_disks))
+        let running = self.save(saved)?;
+        let storage = self.shared_storage_of(&saved.folder);
+        if self.uses_libvirt_definition()
+            && let Some(running) = running
+            && let Some(disk) = self.host.unverified_disk(&running, &storage, &saved.state.disk_identities)
+            && !disk_identity::is_disk_listed(&disk, &saved.state.vouched_shared_disks)
         {
             return Err(format!(
                 "only the running guest has {}, so no host has checked that it has the same disk. Attach it with `--config` too, or detach it",
                 disk.display()
             ));
         }
+
         if saved.state.snapshots.is_empty() {
             return Ok(());
         }
         saved.state.needs_snapshot_restore = true;
         self.write_state(saved)?;
-        Ok(self
-            .answer
-            .read(self.name())?
-            .map_or(Ok(()), |domain| domain.forget_snapshots(&saved.state.snapshots))?)
+        if let Some(domain) = self.domain_cache.read(self.name())? {
+            domain.forget_snapshots(&saved.state.snapshots)?;
+        }
+        Ok(())
     }
 
-    /// Removes this host's definition of a guest whose state another host has claimed. A start by hand would boot old data from it.
+    /// Removes this host's definition of a guest whose state another host has claimed. Otherwise, starting the
+    /// guest by hand could boot it from outdated disks.
     pub(crate) fn undefine_outdated(&self, state: &GuestState) -> Result<(), String> {
         if !self.uses_libvirt_definition() || libvirt::is_active(self.name()) {
             return Ok(());
         }
-        let Some(domain) = self.answer.read(self.name())? else { return Ok(()) };
+        let Some(domain) = self.domain_cache.read(self.name())? else { return Ok(()) };
         let Some(superseded) = SupersededDomain::check(&domain, state)? else { return Ok(()) };
-        superseded
-            .differing_xml
-            .map_or(Ok(()), |xml| self.local_state.set_aside("definition.xml", xml.as_bytes()))?;
+        if let Some(xml) = superseded.differing_xml {
+            self.local_state.set_aside("definition.xml", xml.as_bytes())?;
+        }
         superseded.undefine()
     }
 }

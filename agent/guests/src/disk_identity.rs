@@ -1,4 +1,9 @@
-//! Whether a path leads to the disk that a guest has used last. Of a device, only the kernel's files are read.
+//! Checks that a path leads to the same disk that the guest used last.
+//!
+//! The same path can name different disks on two hosts: `/dev/sdb` may be a shared LUN on one and a local
+//! disk on the other. So the saved state records an identity for each disk, which a host compares with its
+//! own before it starts the guest. A device is identified through sysfs, so that a hung device cannot block
+//! the check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,48 +24,50 @@ use crate::state::is_on_shared_storage;
 
 /// The major number of DRBD's devices (the kernel's `devices.txt`).
 pub(crate) const DRBD_MAJOR: u64 = 147;
-/// SAFE-12: so many devices lie on top of each other at most.
-const DEPTH_MAX: usize = 8;
-/// So much of each end of a backing file is compared. The partition tables lie there, and the last data of a qcow2 image.
+/// SAFE-12: limits how many stacked devices are followed.
+const MAX_DEVICE_DEPTH: usize = 8;
+/// How much of each end of a backing file is compared. The ends hold the partition tables, and the data that
+/// was last appended to a qcow2 image.
 const SAMPLE_BYTES: u64 = 64 << 10;
 
-/// What a disk is.
+/// Identifies a disk independently of its path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DiskIdentity {
-    /// A device with a WWID or a UUID, and the WWIDs of the disks below it. A clone of a host has the same UUIDs on other disks.
+    /// A device with a WWID or UUID, and the WWIDs of the physical disks below it. The UUID alone is not
+    /// enough, because a cloned host has the same UUIDs on different disks.
     Device {
         id: String,
         below: BTreeSet<String>,
     },
-    /// It lies on a file system of several hosts, or DRBD copies it.
+    /// The disk is on a shared file system, or is replicated by DRBD.
     Shared,
-    /// A backing file of which each host has its own copy, with its size and the checksum of its ends.
+    /// A backing file of which each host has its own copy: its size, and the SHA-256 of its two ends.
     Content(u64, String),
     Unknown,
 }
 
-/// A file or a device that has data of a disk which the guest writes to.
-struct Layer<'a> {
+/// A writable disk of a guest, or one of that disk's backing files.
+struct DiskLayer<'a> {
     target: &'a str,
-    /// Its name in the state.
+    /// The key under which the saved state stores the identity.
     key: String,
-    /// `None`: it has no path on this host.
+    /// `None` if the disk has no path on this host.
     path: Option<PathBuf>,
     is_backing: bool,
 }
 
-impl Layer<'_> {
-    /// `None`: this host lacks it.
+impl DiskLayer<'_> {
+    /// Returns `None` if the file or device does not exist on this host.
     fn identity(&self, storage: &SharedStorage) -> Option<DiskIdentity> {
         let path = self.path.as_ref()?;
-        let identity = DiskIdentity::of(path, storage)?;
+        let identity = DiskIdentity::read(path, storage)?;
         let is_local_base = identity == DiskIdentity::Unknown && self.is_backing && path.is_file();
-        if is_local_base { DiskIdentity::of_content(path) } else { Some(identity) }
+        if is_local_base { DiskIdentity::from_content(path) } else { Some(identity) }
     }
 }
 
-/// What the hosts of a guest are known to share.
+/// The storage that all hosts of a guest are known to share.
 pub(crate) enum SharedStorage {
     /// The file system of this folder.
     FileSystemOf(PathBuf),
@@ -69,26 +76,34 @@ pub(crate) enum SharedStorage {
 }
 
 impl DiskIdentity {
-    /// `None`: nothing is at this path.
-    pub(crate) fn of(path: &Path, storage: &SharedStorage) -> Option<Self> {
-        let found = fs::metadata(path).ok()?;
-        if !found.file_type().is_block_device() {
-            let beside =
+    /// Returns `None` if nothing exists at `path`.
+    pub(crate) fn read(path: &Path, storage: &SharedStorage) -> Option<Self> {
+        let metadata = fs::metadata(path).ok()?;
+        if !metadata.file_type().is_block_device() {
+            let shared_folder =
                 if let SharedStorage::FileSystemOf(folder) = storage { folder } else { Path::new("") };
-            return Some(if is_on_shared_storage(path, beside) { Self::Shared } else { Self::Unknown });
+            return Some(if is_on_shared_storage(path, shared_folder) {
+                Self::Shared
+            } else {
+                Self::Unknown
+            });
         }
-        if major(found.rdev()) == DRBD_MAJOR && matches!(storage, SharedStorage::Drbd) {
+        let device = metadata.rdev();
+        if major(device) == DRBD_MAJOR && matches!(storage, SharedStorage::Drbd) {
             return Some(Self::Shared);
         }
-        let folder = PathBuf::from(format!("/sys/dev/block/{}:{}", major(found.rdev()), minor(found.rdev())));
-        Some(Self::of_device(&folder))
+        let folder = PathBuf::from(format!("/sys/dev/block/{}:{}", major(device), minor(device)));
+        Some(Self::from_sysfs(&folder))
     }
 
-    fn of_device(folder: &Path) -> Self {
-        id_of(folder).map_or(Self::Unknown, |id| Self::Device { id, below: disks_below(folder, DEPTH_MAX) })
+    fn from_sysfs(folder: &Path) -> Self {
+        read_device_id(folder).map_or(Self::Unknown, |id| Self::Device {
+            id,
+            below: underlying_disk_ids(folder, MAX_DEVICE_DEPTH),
+        })
     }
 
-    fn of_content(path: &Path) -> Option<Self> {
+    fn from_content(path: &Path) -> Option<Self> {
         let file = fs::File::open(path).ok()?;
         let bytes = file.metadata().ok()?.len();
         let length = bytes.min(SAMPLE_BYTES);
@@ -99,18 +114,20 @@ impl DiskIdentity {
         Some(Self::Content(bytes, hex::encode(digest(&SHA256, &ends.concat()))))
     }
 
-    /// Whether this is no longer the device that the same host has had. A volume may have moved to other disks.
+    /// Whether the device that this host had `before` has been replaced. The underlying disks are ignored,
+    /// because a logical volume may be moved to other disks.
     fn replaces(&self, before: &Self) -> bool {
         let Self::Device { id: before, .. } = before else { return false };
         !matches!(self, Self::Device { id, .. } if id == before)
     }
 
-    /// `None`: they cannot be compared.
+    /// Returns `None` if the two identities cannot be compared.
     fn is_same(&self, other: &Self) -> Option<bool> {
         match (self, other) {
-            (Self::Device { id, below }, Self::Device { id: other, below: others }) => {
-                Some(id == other && (below.is_empty() || others.is_empty() || !below.is_disjoint(others)))
-            }
+            (Self::Device { id, below }, Self::Device { id: other, below: other_below }) => Some(
+                id == other
+                    && (below.is_empty() || other_below.is_empty() || !below.is_disjoint(other_below)),
+            ),
             (Self::Shared, Self::Shared) => Some(true),
             (Self::Content(..), Self::Content(..)) => Some(self == other),
             (Self::Device { .. } | Self::Shared | Self::Content(..) | Self::Unknown, _) => None,
@@ -118,7 +135,7 @@ impl DiskIdentity {
     }
 }
 
-fn id_of(folder: &Path) -> Option<String> {
+fn read_device_id(folder: &Path) -> Option<String> {
     let read = |name: &str| {
         fs::read_to_string(folder.join(name))
             .ok()
@@ -126,28 +143,39 @@ fn id_of(folder: &Path) -> Option<String> {
             .filter(|text| !text.is_empty())
     };
     if let Some(start) = read("partition").and(read("start")) {
-        return Some(format!("{} from sector {start}", id_of(&folder.join(".."))?));
+        return Some(format!("{} from sector {start}", read_device_id(&folder.join(".."))?));
     }
-    // multipath writes a WWID as `scsi_id` does, with a digit for its kind.
-    let of_mapper = read("dm/uuid").map(|uuid| {
-        let kinds =
+    // multipath writes a WWID as `scsi_id` does, with a leading digit for its type. Translate that to the
+    // kernel's notation.
+    let mapper_id = read("dm/uuid").map(|uuid| {
+        let prefixes =
             [("mpath-3", "naa."), ("mpath-2", "eui."), ("mpath-eui.", "eui."), ("mpath-uuid.", "uuid.")];
-        kinds
+        prefixes
             .iter()
-            .find_map(|(kind, name)| Some(format!("{name}{}", uuid.strip_prefix(kind)?)))
+            .find_map(|(multipath_prefix, name)| {
+                Some(format!("{name}{}", uuid.strip_prefix(multipath_prefix)?))
+            })
             .unwrap_or(uuid)
     });
-    of_mapper.or_else(|| ["wwid", "device/wwid", "md/uuid"].into_iter().find_map(read))
+    mapper_id.or_else(|| ["wwid", "device/wwid", "md/uuid"].into_iter().find_map(read))
 }
 
-fn disks_below(folder: &Path, depth: usize) -> BTreeSet<String> {
-    // A device without known disks has no identity, and so is not taken for that of another host.
-    let below = file::list(&folder.join("slaves")).unwrap_or_default().into_iter().filter(|_| depth > 0);
-    let of_one = |folder: PathBuf| match disks_below(&folder, depth - 1) {
-        lowest if lowest.is_empty() && !folder.join("dm").exists() => id_of(&folder).into_iter().collect(),
-        lowest => lowest,
-    };
-    below.flat_map(of_one).collect()
+/// Returns the ids of the physical disks at the bottom of a stack of devices.
+fn underlying_disk_ids(folder: &Path, max_depth: usize) -> BTreeSet<String> {
+    let mut ids = BTreeSet::new();
+    if max_depth == 0 {
+        return ids;
+    }
+    // If the listing fails, the device is compared by its own id alone.
+    for lower_device in file::list(&folder.join("slaves")).unwrap_or_default() {
+        let lower_ids = underlying_disk_ids(&lower_device, max_depth - 1);
+        if lower_ids.is_empty() && !lower_device.join("dm").exists() {
+            ids.extend(read_device_id(&lower_device));
+        } else {
+            ids.extend(lower_ids);
+        }
+    }
+    ids
 }
 
 /// Whether a disk, or its folder, is one of these paths.
@@ -156,112 +184,130 @@ pub(crate) fn is_disk_listed(disk: &Path, paths: &BTreeSet<PathBuf>) -> bool {
 }
 
 impl GuestHost {
-    fn layers<'a>(&self, guest: &'a GuestDefinition) -> Vec<Layer<'a>> {
-        let mut all = Vec::new();
+    fn layers<'a>(&self, guest: &'a GuestDefinition) -> Vec<DiskLayer<'a>> {
+        let mut layers = Vec::new();
         for disk in guest.disks.iter().filter(|disk| disk.is_writable) {
-            let (target, path) = (disk.target.as_str(), self.path_of(&disk.source).ok().flatten());
-            let image = path.clone().filter(|path| disk.format == "qcow2" && path.is_file());
-            all.push(Layer { target, key: disk.source.to_string(), path, is_backing: false });
-            for file in image.into_iter().flat_map(|path| DiskImage { path, is_qcow2: true }.backing_chain())
+            let target = disk.target.as_str();
+            let path = self.path_of(&disk.source).ok().flatten();
+            layers.push(DiskLayer {
+                target,
+                key: disk.source.to_string(),
+                path: path.clone(),
+                is_backing: false,
+            });
+            if let Some(path) = path
+                && disk.format == "qcow2"
+                && path.is_file()
             {
-                all.push(Layer {
-                    target,
-                    key: file.display().to_string(),
-                    path: Some(file),
-                    is_backing: true,
-                });
+                let image = DiskImage { path, is_qcow2: true };
+                for file in image.backing_chain() {
+                    layers.push(DiskLayer {
+                        target,
+                        key: file.display().to_string(),
+                        path: Some(file),
+                        is_backing: true,
+                    });
+                }
             }
         }
-        all
+        layers
     }
 
-    /// What each disk that a guest writes to is on this host, and each of its backing files. One that is away now stays as it was `before`.
-    /// So does a device while a restored image stands in for it.
+    /// Identifies the guest's writable disks and their backing files on this host. A disk keeps its
+    /// `previous` identity while it is missing, and so does a device while a restored image stands in for it.
     pub(crate) fn disk_identities(
         &self,
         domain: &str,
         guest: &GuestDefinition,
         storage: &SharedStorage,
-        before: &BTreeMap<String, DiskIdentity>,
+        previous: &BTreeMap<String, DiskIdentity>,
     ) -> BTreeMap<String, DiskIdentity> {
         let layers = self.layers(guest);
         let paths = || layers.iter().filter_map(|layer| layer.path.as_deref());
-        let mut all = before.clone();
-        all.retain(|device, _| paths().any(|path| is_restore_image(domain, Path::new(device), path)));
-        all.extend(layers.into_iter().filter_map(|layer| {
-            let identity = layer.identity(storage).or_else(|| before.get(&layer.key).cloned())?;
+        let mut identities = previous.clone();
+        identities.retain(|device, _| paths().any(|path| is_restore_image(domain, Path::new(device), path)));
+        identities.extend(layers.into_iter().filter_map(|layer| {
+            let identity = layer.identity(storage).or_else(|| previous.get(&layer.key).cloned())?;
             Some((layer.key, identity))
         }));
-        all
+        identities
     }
 
-    /// Why a disk on this host may not be the one that the host `there` has.
+    /// Explains why a disk on this host may not be the one that has the given identity on `other_host`.
     pub(crate) fn disk_mismatch(
         &self,
         guest: &GuestDefinition,
         storage: &SharedStorage,
-        (there, identities): (&str, &BTreeMap<String, DiskIdentity>),
+        other_host: &str,
+        identities: &BTreeMap<String, DiskIdentity>,
         is_vouched: impl Fn(&Path) -> bool,
     ) -> Option<String> {
         self.layers(guest).into_iter().find_map(|layer| {
-            let (expected, path) = (identities.get(&layer.key)?, layer.path.as_ref()?);
-            let (target, shown, name) = (layer.target, path.display(), palisade_libvirt::quote_for_shell(&guest.name));
+            let expected = identities.get(&layer.key)?;
+            let path = layer.path.as_ref()?;
+            let target = layer.target;
+            let location = path.display();
+            let name = palisade_libvirt::quote_for_shell(&guest.name);
             match layer.identity(storage)?.is_same(expected) {
                 Some(true) => None,
                 None if is_vouched(path) => None,
                 Some(false) if layer.is_backing => Some(format!(
-                    "the backing file {shown} of its disk {target} has another content here than on {there}. Copy it from there"
+                    "the backing file {location} of its disk {target} has another content here than on {other_host}. Copy it from there"
                 )),
                 Some(false) => Some(format!(
-                    "its disk {target}, {shown}, is another disk here than on {there}. Give the guest a path below /dev/disk/by-id, or move the disk to shared storage"
+                    "its disk {target}, {location}, is another disk here than on {other_host}. Give the guest a path below /dev/disk/by-id, or move the disk to shared storage"
                 )),
                 None => Some(format!(
-                    "its disk {target}, {shown}, may be another disk here than on {there}, because it has no WWID or UUID, and lies on no shared file system. If it is the same disk on all hosts, run `palisade guest add {name} --same-disk {shown}`"
+                    "its disk {target}, {location}, may be another disk here than on {other_host}, because it has no WWID or UUID, and lies on no shared file system. If it is the same disk on all hosts, run `palisade guest add {name} --same-disk {location}`"
                 )),
             }
         })
     }
 
-    /// Why a device is smaller on this host than on the host `there`, which has these `sizes`.
+    /// Returns a message if a device is smaller on this host than on `other_host`, which has saved the
+    /// `sizes`.
     pub(crate) fn device_size_mismatch(
         &self,
         domain: &str,
-        there: &str,
+        other_host: &str,
         sizes: &BTreeMap<String, u64>,
     ) -> Option<String> {
-        self.device_sizes(domain).into_iter().find_map(|(device, here)| {
-            let (here, full) = (format_size(here), format_size(*sizes.get(&device).filter(|full| **full > here)?));
+        self.device_sizes(domain).into_iter().find_map(|(device, local_size)| {
+            let saved_size = *sizes.get(&device).filter(|saved_size| **saved_size > local_size)?;
+            let local_size = format_size(local_size);
+            let saved_size = format_size(saved_size);
             Some(format!(
-                "its disk {device} has {here} here, and {full} on {there}. Rescan the device on this host, such as with `rescan-scsi-bus.sh -s` and `multipathd resize map`, or with `lvchange --refresh`"
+                "its disk {device} has {local_size} here, and {saved_size} on {other_host}. Rescan the device on this host, such as with `rescan-scsi-bus.sh -s` and `multipathd resize map`, or with `lvchange --refresh`"
             ))
         })
     }
 
-    /// A path that leads to another device than when this host noted the `identities`.
+    /// Finds a path that leads to a different device than when this host recorded the `identities`.
     pub(crate) fn replaced_device(
         &self,
         guest: &GuestDefinition,
         identities: &BTreeMap<String, DiskIdentity>,
     ) -> Option<PathBuf> {
-        let is_replaced = |layer: &Layer<'_>| {
-            let now = |before| Some(layer.identity(&SharedStorage::Unknown)?.replaces(before));
-            identities.get(&layer.key).and_then(now).unwrap_or(false)
+        let is_replaced = |layer: &DiskLayer<'_>| {
+            let Some(previous) = identities.get(&layer.key) else { return false };
+            layer.identity(&SharedStorage::Unknown).is_some_and(|current| current.replaces(previous))
         };
         self.layers(guest).into_iter().find(is_replaced)?.path
     }
 
-    /// A disk of the `running` guest that no other host has compared, and that only this host may have.
+    /// Finds a disk of the `running` guest that may be local to this host, and that no other host has checked
+    /// because it is not among the `saved_identities`.
     pub(crate) fn unverified_disk(
         &self,
         running: &GuestDefinition,
         storage: &SharedStorage,
-        compared: &BTreeMap<String, DiskIdentity>,
+        saved_identities: &BTreeMap<String, DiskIdentity>,
     ) -> Option<PathBuf> {
-        let is_in_doubt = |layer: &Layer<'_>| {
-            !compared.contains_key(&layer.key)
-                && layer.identity(storage).is_some_and(|one| one != DiskIdentity::Shared)
+        let is_unverified = |layer: &DiskLayer<'_>| {
+            !saved_identities.contains_key(&layer.key)
+                && layer.identity(storage).is_some_and(|identity| identity != DiskIdentity::Shared)
         };
-        self.layers(running).into_iter().find(is_in_doubt)?.path
+        self.layers(running).into_iter().find(is_unverified)?.path
     }
 }
 
@@ -269,8 +315,8 @@ impl GuestHost {
 mod tests {
     use super::*;
 
-    /// A fake of a device's folder in sysfs.
-    fn device(files: &[(&str, &str)], of: &str) -> DiskIdentity {
+    /// Identifies the device in `subfolder` of a fake sysfs folder with these files.
+    fn device(files: &[(&str, &str)], subfolder: &str) -> DiskIdentity {
         let folder = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = folder.path().join(name);
@@ -278,7 +324,7 @@ mod tests {
                 .and_then(|()| fs::write(&path, format!("{text}\n")))
                 .unwrap();
         }
-        DiskIdentity::of_device(&folder.path().join(of))
+        DiskIdentity::from_sysfs(&folder.path().join(subfolder))
     }
 
     #[test]
@@ -288,7 +334,7 @@ mod tests {
         let volume = |uuid, wwid| device(&[("dm/uuid", uuid), ("slaves/sdb/device/wwid", wwid)], "");
         let partition = |start| device(&[("wwid", "eui.01"), ("p/partition", "1"), ("p/start", start)], "p");
         let nameless = device(&[("dm/uuid", ""), ("loop/backing_file", "/run/sdb.img")], "");
-        for (one, other, is_same) in [
+        for (identity, other, is_same) in [
             (lun("naa.6001405a"), paths, Some(true)),
             (lun("naa.6001405a"), lun("naa.6001405b"), Some(false)),
             (volume("LVM-x", "naa.1"), volume("LVM-x", "naa.1"), Some(true)),
@@ -299,7 +345,7 @@ mod tests {
             (nameless.clone(), nameless, None),
             (DiskIdentity::Shared, DiskIdentity::Unknown, None),
         ] {
-            assert_eq!(one.is_same(&other), is_same, "{one:?} {other:?}");
+            assert_eq!(identity.is_same(&other), is_same, "{identity:?} {other:?}");
         }
         for (now, before, replaces) in [
             (volume("LVM-x", "naa.2"), volume("LVM-x", "naa.1"), false),
@@ -332,9 +378,9 @@ mod tests {
     #[test]
     fn a_local_backing_file_is_known_by_its_size_and_its_ends() {
         let folder = tempfile::tempdir().unwrap();
-        let of = |content: &[u8]| {
+        let identity_of = |content: &[u8]| {
             fs::write(folder.path().join("base"), content).unwrap();
-            DiskIdentity::of_content(&folder.path().join("base")).unwrap()
+            DiskIdentity::from_content(&folder.path().join("base")).unwrap()
         };
         let base = vec![1; 1 << 20];
         for (other, is_same) in [
@@ -343,7 +389,7 @@ mod tests {
             ([&base[1..], &[2][..]].concat(), false),
             (vec![1], false),
         ] {
-            assert_eq!(of(&base).is_same(&of(&other)), Some(is_same));
+            assert_eq!(identity_of(&base).is_same(&identity_of(&other)), Some(is_same));
         }
     }
 }

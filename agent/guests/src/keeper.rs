@@ -1,7 +1,12 @@
-//! `palisade keep-guests`: the program that saves the guests of an agent, and reads whether this host could start them.
+//! The program `palisade keep-guests` (the *keeper*), which saves the state of this host's guests and checks
+//! whether this host could start each of them.
 //!
-//! A guest has a thread while there is work for it, so a storage that hangs holds up only its own guests. A second one saves its UEFI
-//! variables and its TPM, which must not wait while the first one asks libvirt. The program ends with the agent's end of its input.
+//! This work can hang on storage or libvirt, so it runs outside the agent. The agent sends commands on
+//! standard input and receives results on standard output. The keeper exits when its input is closed.
+//!
+//! Each guest gets a thread while there is work for it, so hung storage blocks only the guests that use it. A
+//! second thread saves the guest's UEFI variables and TPM, which must not wait while the first one is calling
+//! libvirt.
 
 mod bystanders;
 mod cluster;
@@ -36,72 +41,81 @@ use crate::requirements::disks::UsedStorage;
 use crate::requirements::reading::{SERVER_ERROR_REASON, StorageLocation, StorageReading};
 use crate::state::{StateReader, seal};
 
-/// How often the work that is due begins, and a question is repeated that has had no answer.
+/// How often the keeper starts the work that is due, and repeats a query that got no answer.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The memory of about so many guests is measured in a second.
-const MEASURED_AT_ONCE: usize = 15;
-/// A guest whose thread is busy for so long has a storage that hangs.
-const HANGS: Duration = Duration::from_secs(15);
-/// Smaller changes of the memory are not reported.
-const MEMORY_STEP: u64 = 64 << 20;
+/// Memory is measured less often on a host with more guests than this.
+const MEMORY_READINGS_PER_SECOND: usize = 15;
+/// A guest thread that is busy for this long is assumed to hang on storage or libvirt.
+const HANG_TIMEOUT: Duration = Duration::from_secs(15);
+/// Smaller changes in the available memory are not reported.
+const MEMORY_REPORT_STEP: u64 = 64 << 20;
 
-/// What the threads share.
+/// The state that all threads of the keeper share.
 struct GuestKeeper {
     host: Arc<GuestHost>,
-    guests: Mutex<BTreeMap<String, KeptGuest>>,
+    guests: Mutex<BTreeMap<String, GuestEntry>>,
     cluster_view: Mutex<ClusterGuestView>,
     watches: FileWatches,
-    /// The memory for guests, as the agent knows it.
-    memory: Mutex<Option<u64>>,
-    /// When a guest was last prepared for its start.
+    /// The memory available to guests, as last reported to the agent.
+    reported_memory: Mutex<Option<u64>>,
+    /// When the keeper last prepared any guest for a start.
     last_start: Mutex<Option<Instant>>,
     /// An unprotected guest that still has its disks while a protected one has lost them.
     working_bystander: Mutex<Option<String>>,
 }
 
-/// One guest. Its threads end when this is dropped.
-struct KeptGuest {
+/// The shared state of one guest. Dropping it ends the guest's threads.
+struct GuestEntry {
     workload: String,
     messages: Sender<GuestThreadMessage>,
-    /// Until when it needs no thread, unless a message comes.
-    idle_thread: Option<(Instant, Box<GuestThread>, Receiver<GuestThreadMessage>)>,
-    /// `None`: a thread saves its files.
-    files: Option<StateReader>,
-    /// A file has changed since that thread last looked.
-    has_changed: bool,
+    /// `None` while the guest's thread is running.
+    idle_thread: Option<IdleThread>,
+    /// `None` while a thread is using the reader to save the guest's firmware files.
+    firmware_reader: Option<StateReader>,
+    /// Whether a file has changed since that thread last saved them.
+    has_unsaved_file_change: bool,
     busy_since: Option<Instant>,
-    /// The last result of its thread, and what the agent has heard.
+    /// The latest result of the guest's thread.
     reading: Option<GuestReading>,
-    told: Option<GuestReading>,
-    /// Its thread has found that this host lacks one of its disks, or its state.
+    /// The reading that was last sent to the agent, which also includes storage faults.
+    published_reading: Option<GuestReading>,
+    /// Whether the guest's thread has found that this host lacks one of the guest's disks, or its state.
     lacks_storage: bool,
     /// The disks that an operator has declared to be on all hosts.
     vouched_disks: BTreeSet<PathBuf>,
-    /// A thread follows the writes that have not reached its storage.
-    is_unwritten: bool,
-    /// Whether this host has run the guest last.
+    /// Whether a thread is tracking writes that have not reached the guest's storage.
+    has_pending_writes: bool,
+    /// Whether the guest runs on this host, or ran here last.
     holds_claim: bool,
 }
 
-impl KeptGuest {
+/// A guest that has nothing to do until `next_poll`, and so needs no thread unless a message arrives.
+struct IdleThread {
+    next_poll: Instant,
+    thread: Box<GuestThread>,
+    messages: Receiver<GuestThreadMessage>,
+}
+
+impl GuestEntry {
     fn send(&mut self, message: GuestThreadMessage) {
         drop(self.messages.send(message));
-        self.rouse();
+        self.resume_thread();
     }
 
-    fn rouse(&mut self) {
-        if let Some((next, thread, messages)) = self.idle_thread.take() {
-            spawn("guest", move || thread.serve(next, messages));
+    fn resume_thread(&mut self) {
+        if let Some(IdleThread { next_poll, thread, messages }) = self.idle_thread.take() {
+            spawn("guest", move || thread.serve(next_poll, messages));
         }
     }
 }
 
 fn send_to_agent(message: &GuestKeeperMessage) {
-    // The agent has ended if this fails, and so does this program.
+    // A failure means that the agent has exited, so this process is about to exit too.
     drop(writeln!(std::io::stdout().lock(), "{}", serde_json::to_string(message).unwrap_or_default()));
 }
 
-/// Work that is left undone would leave a guest unsaved without a word. So this program ends then, and the agent starts it again.
+/// Starts a thread, and aborts the process if the thread cannot start or panics. A missing thread would
+/// silently leave a guest unsaved, whereas the agent restarts a keeper that has exited.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(|| {
         if std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).is_err() {
@@ -114,26 +128,23 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Serves the agent on standard input and output until it ends.
+/// Serves the agent on standard input and output until the agent exits.
 ///
 /// # Errors
-/// The system has no watches left, or the agent is of another release.
+/// Fails if inotify is unavailable, or if the agent belongs to another release.
 pub fn run() -> Result<(), String> {
-    // A TPM holds keys.
+    // A core dump could contain the keys in a guest's TPM.
     palisade_os::disable_core_dumps();
     let keeper = Arc::new(GuestKeeper {
         host: Arc::new(GuestHost::with_disk_polling()),
         guests: Mutex::default(),
         cluster_view: Mutex::default(),
         watches: FileWatches::new()?,
-        memory: Mutex::default(),
+        reported_memory: Mutex::default(),
         last_start: Mutex::default(),
         working_bystander: Mutex::default(),
     });
-    let [watching, polling, asking] = [(); 3].map(|()| Arc::clone(&keeper));
-    spawn("files", move || watching.watches.forward_events(|domain| watching.wake(domain)));
-    spawn("hosts", move || cluster::follow_cluster_status(&asking));
-    spawn("poll", move || (0..usize::MAX).for_each(|round| polling.poll(round)));
+    keeper.spawn_background_threads();
     for line in std::io::stdin().lock().lines() {
         let message = serde_json::from_str(&line.map_err(|error| error.to_string())?);
         match message.map_err(|error| {
@@ -143,18 +154,12 @@ pub fn run() -> Result<(), String> {
                 seal::set_keys(keys);
                 keeper.configure(&host, guests);
             }
-            GuestKeeperCommand::RunStep { request_number: number, domain, step, timeout_ms: within_ms } => {
-                let deadline = Instant::now() + Duration::from_millis(within_ms);
-                if keeper
-                    .with_guest(&domain, |kept| {
-                        kept.send(GuestThreadMessage::RunStep(number, step, deadline))
-                    })
-                    .is_none()
-                {
-                    send_to_agent(&GuestKeeperMessage::StepResult(
-                        number,
-                        Err(format!("{domain} may not run on this host")),
-                    ));
+            GuestKeeperCommand::RunStep { request_number, domain, step, timeout_ms } => {
+                let deadline = Instant::now() + Duration::from_millis(timeout_ms);
+                let message = GuestThreadMessage::RunStep { request_number, step, deadline };
+                if keeper.with_guest(&domain, |entry| entry.send(message)).is_none() {
+                    let error = format!("{domain} may not run on this host");
+                    send_to_agent(&GuestKeeperMessage::StepResult(request_number, Err(error)));
                 }
             }
         }
@@ -163,171 +168,218 @@ pub fn run() -> Result<(), String> {
 }
 
 impl GuestKeeper {
-    fn with_guest<T>(&self, domain: &str, change: impl FnOnce(&mut KeptGuest) -> T) -> Option<T> {
+    fn spawn_background_threads(self: &Arc<Self>) {
+        let keeper = Arc::clone(self);
+        spawn("files", move || keeper.watches.forward_events(|domain| keeper.on_file_change(domain)));
+        let keeper = Arc::clone(self);
+        spawn("hosts", move || cluster::follow_cluster_status(&keeper));
+        let keeper = Arc::clone(self);
+        spawn("poll", move || {
+            for round in 0..usize::MAX {
+                keeper.poll(round);
+            }
+        });
+    }
+
+    fn with_guest<T>(&self, domain: &str, change: impl FnOnce(&mut GuestEntry) -> T) -> Option<T> {
         lock(&self.guests).get_mut(domain).map(change)
     }
 
-    fn configure(self: &Arc<Self>, me: &str, guests: Vec<GuestSpec>) {
-        let is_ours = |domain: &str| guests.iter().any(|guest| guest.domain == domain);
-        // The agent starts a guest as soon as it is read, so it needs the memory first.
+    fn configure(self: &Arc<Self>, host_name: &str, guests: Vec<GuestSpec>) {
+        let is_configured = |domain: &str| guests.iter().any(|guest| guest.domain == domain);
+        // The agent may start a guest as soon as it has a reading, so it needs to know the memory first.
         self.measure_memory(guests.iter().map(|guest| guest.domain.clone()).collect());
-        let mut all = lock(&self.guests);
-        all.retain(|domain, _| is_ours(domain));
-        self.host.disks.retain(is_ours);
+        let mut entries = lock(&self.guests);
+        entries.retain(|domain, _| is_configured(domain));
+        self.host.disks.retain(is_configured);
         for guest in guests {
-            let (domain, workload) = (guest.domain.clone(), guest.workload.clone());
-            let custody = GuestCustody::new(me, guest, Arc::clone(&self.host));
-            if let Some(kept) = all.get_mut(&domain) {
-                // The agent forgets the reading of a workload that has got another id.
-                (kept.workload, kept.told) = (workload, None);
-                kept.send(GuestThreadMessage::Configure(Box::new(custody)));
+            let domain = guest.domain.clone();
+            let workload = guest.workload.clone();
+            let custody = GuestCustody::new(host_name, guest, Arc::clone(&self.host));
+            if let Some(entry) = entries.get_mut(&domain) {
+                entry.workload = workload;
+                // Publish the reading again, because the agent forgets it if the workload's id has changed.
+                entry.published_reading = None;
+                entry.send(GuestThreadMessage::Configure(Box::new(custody)));
                 continue;
             }
-            let ((messages, received), thread) =
-                (mpsc::channel(), GuestThread::new(Arc::clone(self), custody));
-            let mut kept = KeptGuest {
+
+            let (messages, receiver) = mpsc::channel();
+            let thread = Box::new(GuestThread::new(Arc::clone(self), custody));
+            let mut entry = GuestEntry {
                 workload,
                 messages,
-                idle_thread: Some((Instant::now(), Box::new(thread), received)),
-                files: Some(StateReader::default()),
-                has_changed: false,
+                idle_thread: Some(IdleThread { next_poll: Instant::now(), thread, messages: receiver }),
+                firmware_reader: Some(StateReader::default()),
+                has_unsaved_file_change: false,
                 busy_since: None,
                 reading: None,
-                told: None,
+                published_reading: None,
                 lacks_storage: false,
                 vouched_disks: BTreeSet::new(),
-                is_unwritten: false,
+                has_pending_writes: false,
                 holds_claim: false,
             };
-            self.follow_writes(&domain, &mut kept, PendingWrites::load(&domain));
-            kept.rouse();
-            all.insert(domain, kept);
+            self.track_pending_writes(&domain, &mut entry, PendingWrites::load(&domain));
+            entry.resume_thread();
+            entries.insert(domain, entry);
         }
     }
 
     fn poll(self: &Arc<Self>, round: usize) {
         wait::pause(POLL_INTERVAL);
         let count = lock(&self.guests).len();
-        if round.is_multiple_of(count / MEASURED_AT_ONCE + 1) {
+        if round.is_multiple_of(count / MEMORY_READINGS_PER_SECOND + 1) {
             let domains = lock(&self.guests).keys().cloned().collect();
             self.measure_memory(domains);
         }
         self.check_bystanders();
-        let (readers, mut changed) = self.host.disks.schedule_readings();
-        for keeper in std::iter::repeat_n(self, readers).map(Arc::clone) {
+
+        let (reader_count, mut to_publish) = self.host.disks.schedule_readings();
+        for _ in 0..reader_count {
+            let keeper = Arc::clone(self);
             spawn("disks", move || {
                 keeper.host.disks.read_due(|domain| {
                     keeper.publish_reading(domain);
-                    keeper.with_guest(domain, |kept| kept.send(GuestThreadMessage::ReadAgain));
+                    keeper.with_guest(domain, |entry| entry.send(GuestThreadMessage::ReadAgain));
                 });
             });
         }
-        for (domain, kept) in lock(&self.guests).iter_mut() {
-            if kept.idle_thread.as_ref().is_some_and(|(next, ..)| *next <= Instant::now() + POLL_INTERVAL) {
-                kept.rouse();
+
+        for (domain, entry) in lock(&self.guests).iter_mut() {
+            if entry.idle_thread.as_ref().is_some_and(|idle| idle.next_poll <= Instant::now() + POLL_INTERVAL)
+            {
+                entry.resume_thread();
             }
-            if kept.busy_since.take_if(|since| since.elapsed() > HANGS).is_some() {
-                let reading = kept.reading.get_or_insert_default();
-                reading.start_obstacle =
-                    Some(format!("its storage, or libvirt, has not answered for {} s", HANGS.as_secs()));
-                kept.lacks_storage = true;
-                changed.push(domain.clone());
+            if entry.busy_since.take_if(|since| since.elapsed() > HANG_TIMEOUT).is_some() {
+                let reading = entry.reading.get_or_insert_default();
+                reading.start_obstacle = Some(format!(
+                    "its storage, or libvirt, has not answered for {} s",
+                    HANG_TIMEOUT.as_secs()
+                ));
+                entry.lacks_storage = true;
+                to_publish.push(domain.clone());
             }
         }
-        changed.iter().for_each(|domain| self.publish_reading(domain));
+        for domain in &to_publish {
+            self.publish_reading(domain);
+        }
     }
 
-    /// A file of the guest has changed.
-    fn wake(self: &Arc<Self>, domain: &str) {
-        let reader = self.with_guest(domain, |kept| {
-            kept.has_changed = true;
-            kept.send(GuestThreadMessage::Changed);
-            kept.files.take()
+    /// Notifies the guest's thread, and starts saving the firmware files unless a thread is already doing so.
+    fn on_file_change(self: &Arc<Self>, domain: &str) {
+        let reader = self.with_guest(domain, |entry| {
+            entry.has_unsaved_file_change = true;
+            entry.send(GuestThreadMessage::Changed);
+            entry.firmware_reader.take()
         });
         if let Some(reader) = reader.flatten() {
-            let (keeper, domain) = (Arc::clone(self), domain.to_owned());
-            spawn("guest files", move || keeper.save_files(&domain, reader));
+            let keeper = Arc::clone(self);
+            let domain = domain.to_owned();
+            spawn("guest files", move || keeper.save_firmware_files(&domain, reader));
         }
     }
 
-    fn save_files(&self, domain: &str, mut reader: StateReader) {
-        let goes_on = |kept: &mut KeptGuest, reader: &mut StateReader| {
-            kept.files = (!kept.has_changed).then(|| std::mem::take(reader));
-            std::mem::take(&mut kept.has_changed)
+    fn save_firmware_files(&self, domain: &str, mut reader: StateReader) {
+        // The reader is returned under the same lock as the last check, so that no change can be missed.
+        let take_change = |entry: &mut GuestEntry, reader: &mut StateReader| {
+            let has_changed = std::mem::take(&mut entry.has_unsaved_file_change);
+            entry.firmware_reader = if has_changed { None } else { Some(std::mem::take(reader)) };
+            has_changed
         };
-        while self.with_guest(domain, |kept| goes_on(kept, &mut reader)) == Some(true) {
+        while self.with_guest(domain, |entry| take_change(entry, &mut reader)) == Some(true) {
             if !is_waiting_in_migration(domain) {
-                // The guest's first thread also saves them, and reports what fails.
+                // The guest's main thread also saves these files, and reports any error.
                 drop(reader.save_firmware_files(domain));
             }
         }
     }
 
-    /// Tells the agent the reading of a guest with the faults of its disks, if that has changed.
+    /// Adds the guest's storage faults to its reading, and sends the result to the agent if it has changed.
     fn publish_reading(self: &Arc<Self>, domain: &str) {
-        let mut all = lock(&self.guests);
-        let Some(KeptGuest { reading: Some(reading), lacks_storage, vouched_disks, .. }) = all.get(domain)
-        else {
-            return;
-        };
-        let mut reading = reading.clone();
-        let answers = self.host.disks.guest_readings(domain);
-        let most = |used: &UsedStorage, answer: &StorageReading| match &used.location {
-            // The server may only refuse a further connection.
-            StorageLocation::Network(remote)
-                if *answer != StorageReading::Failed(SERVER_ERROR_REASON.to_owned())
-                    && connections::is_connected_to(domain, remote) =>
-            {
-                StorageFaultImpact::PreventsStart
-            }
-            // The other hosts count as able without this device, so they cannot show that the storage still works.
-            StorageLocation::Path(device) if used.is_created_by_hook && vouched_disks.contains(device) => {
-                StorageFaultImpact::IoStalled
-            }
-            place if !self.host.disks.is_long_standing_fault(place) => StorageFaultImpact::IoStalled,
-            StorageLocation::Path(_) | StorageLocation::Network(_) | StorageLocation::StateFile(_) => {
-                StorageFaultImpact::IoHangs
-            }
-        };
+        let mut entries = lock(&self.guests);
+        let Some(entry) = entries.get_mut(domain) else { return };
+        let Some(mut reading) = entry.reading.clone() else { return };
+
+        let disk_readings = self.host.disks.guest_readings(domain);
         storage::add_worst_fault(
             &mut reading,
-            *lacks_storage,
+            entry.lacks_storage,
             domain,
-            &answers,
+            &disk_readings,
             || libvirt::running_definition(domain),
-            most,
+            |used, disk_reading| self.max_fault_impact(domain, &entry.vouched_disks, used, disk_reading),
         );
         if let Some(fault) = &mut reading.storage_fault {
             fault.unprotected_guest.clone_from(&lock(&self.working_bystander));
         }
-        let Some(kept) = all.get_mut(domain) else { return };
-        let has_returned = kept.told.as_ref().is_some_and(|told| told.storage_fault.is_some())
-            && answers.iter().all(|(_, answer)| answer.fault().is_none());
-        if has_returned && kept.lacks_storage {
-            // The guest's thread has not looked since. Its obstacle would raise an alarm of its own for a moment.
+
+        let had_fault =
+            entry.published_reading.as_ref().is_some_and(|published| published.storage_fault.is_some());
+        let has_recovered =
+            had_fault && disk_readings.iter().all(|(_, disk_reading)| disk_reading.fault().is_none());
+        if has_recovered && entry.lacks_storage {
+            // The guest's thread has not checked again yet. Its outdated obstacle would briefly raise an
+            // alarm.
             reading.start_obstacle = None;
         }
-        if has_lost_disk(&reading) && !kept.is_unwritten {
-            self.follow_writes(
-                domain,
-                kept,
-                PendingWrites::begin(domain, answers.iter().map(|(used, _)| used)),
-            );
+        if has_lost_disk(&reading) && !entry.has_pending_writes {
+            let pending_writes = PendingWrites::begin(domain, disk_readings.iter().map(|(used, _)| used));
+            self.track_pending_writes(domain, entry, pending_writes);
         }
-        if kept.told.replace(reading.clone()).is_none_or(|told| told != reading) {
+
+        if entry.published_reading.as_ref() != Some(&reading) {
+            entry.published_reading = Some(reading.clone());
             send_to_agent(&GuestKeeperMessage::NewReading(domain.to_owned(), Box::new(reading)));
         }
     }
 
-    fn follow_writes(self: &Arc<Self>, domain: &str, kept: &mut KeptGuest, unwritten: Option<PendingWrites>) {
-        let Some(unwritten) = unwritten else { return };
-        kept.is_unwritten = true;
-        let (keeper, domain) = (Arc::clone(self), domain.to_owned());
+    /// Limits the impact that is reported for a fault, if other evidence speaks against a drastic reaction.
+    fn max_fault_impact(
+        &self,
+        domain: &str,
+        vouched_disks: &BTreeSet<PathBuf>,
+        used: &UsedStorage,
+        reading: &StorageReading,
+    ) -> StorageFaultImpact {
+        match &used.location {
+            // The guest's own connection still works, so the server may only be refusing an additional one.
+            StorageLocation::Network(disk)
+                if *reading != StorageReading::Failed(SERVER_ERROR_REASON.to_owned())
+                    && connections::is_connected_to(domain, disk) =>
+            {
+                StorageFaultImpact::PreventsStart
+            }
+            // The other hosts count as able to start the guest without having this device, so their readings
+            // do not show that the storage still works.
+            StorageLocation::Path(device) if used.is_created_by_hook && vouched_disks.contains(device) => {
+                StorageFaultImpact::IoStalled
+            }
+            location if !self.host.disks.is_long_standing_fault(location) => StorageFaultImpact::IoStalled,
+            StorageLocation::Path(_) | StorageLocation::Network(_) | StorageLocation::StateFile(_) => {
+                StorageFaultImpact::IoHangs
+            }
+        }
+    }
+
+    fn track_pending_writes(
+        self: &Arc<Self>,
+        domain: &str,
+        entry: &mut GuestEntry,
+        pending_writes: Option<PendingWrites>,
+    ) {
+        let Some(pending_writes) = pending_writes else { return };
+        entry.has_pending_writes = true;
+        let keeper = Arc::clone(self);
+        let domain = domain.to_owned();
         spawn("unwritten", move || {
-            let is_well =
-                |kept: &mut KeptGuest| kept.told.as_ref().is_some_and(|told| told.storage_fault.is_none());
-            unwritten.wait_until_settled(&domain, || keeper.with_guest(&domain, is_well).unwrap_or(true));
-            keeper.with_guest(&domain, |kept| kept.is_unwritten = false);
+            let has_working_storage = |entry: &mut GuestEntry| {
+                entry.published_reading.as_ref().is_some_and(|published| published.storage_fault.is_none())
+            };
+            pending_writes.wait_until_settled(&domain, || {
+                keeper.with_guest(&domain, has_working_storage).unwrap_or(true)
+            });
+            keeper.with_guest(&domain, |entry| entry.has_pending_writes = false);
             send_to_agent(&GuestKeeperMessage::StateChanged(domain));
         });
     }
@@ -335,18 +387,19 @@ impl GuestKeeper {
     fn measure_memory(&self, domains: Vec<String>) {
         let names: BTreeSet<String> = domains.into_iter().map(|domain| libvirt_name(&domain)).collect();
         let Some(bytes) = crate::memory::total_bytes_for_guests(|name| names.contains(name)) else { return };
-        // libvirt alone would start the guests again that this host has run together, also if they overcommit its memory.
+
+        // Report at least enough for the guests that this host has already run together. Without Palisade, libvirt
+        // would start them again even if they overcommit the memory.
         let stopped = lock(&self.cluster_view).stopped.clone();
-        let held = |kept: &KeptGuest| {
-            kept.reading
-                .as_ref()
-                .filter(|_| kept.holds_claim && !stopped.contains(&kept.workload))
-                .map(|reading| reading.memory_bytes)
-        };
-        let bytes = bytes.max(lock(&self.guests).values().filter_map(held).sum());
-        let mut known = lock(&self.memory);
-        if known.is_none_or(|known| known.abs_diff(bytes) >= MEMORY_STEP) {
-            *known = Some(bytes);
+        let claimed_bytes = lock(&self.guests)
+            .values()
+            .filter(|entry| entry.holds_claim && !stopped.contains(&entry.workload))
+            .filter_map(|entry| Some(entry.reading.as_ref()?.memory_bytes))
+            .sum();
+        let bytes = bytes.max(claimed_bytes);
+        let mut reported = lock(&self.reported_memory);
+        if reported.is_none_or(|reported| reported.abs_diff(bytes) >= MEMORY_REPORT_STEP) {
+            *reported = Some(bytes);
             send_to_agent(&GuestKeeperMessage::MemoryForGuests(bytes));
         }
     }

@@ -1,8 +1,12 @@
-//! The state of virtual machines besides their disks: the definition, the UEFI variables, the TPM and the list of snapshots.
+//! Preserves everything that a virtual machine (a *guest*) needs for a failover, apart from its disks.
 //!
-//! The state is one file beside the disks, so a host that has the disks has the state. One host holds the claim on it: the host that runs the
-//! guest, or has run it last. That host's libvirt is the truth, and every change there is saved. Any other host replaces what it has with the
-//! saved state before it starts the guest. Which host starts a guest is decided by the agent alone.
+//! A guest's *state* consists of its libvirt definition, UEFI variables, TPM and list of snapshots. The state
+//! is saved in one file next to the disks, so every host that can reach the disks can also reach the state.
+//!
+//! One host holds the *claim* on the state: the host that runs the guest, or that ran it last. That host's
+//! libvirt is authoritative, and every change there is saved. Any other host replaces its local copy with the
+//! saved state before it starts the guest. This crate never decides where a guest runs. That is the job of the
+//! *agent*, Palisade's main daemon.
 
 pub mod adoption;
 pub mod backup;
@@ -23,13 +27,13 @@ mod trial_start;
 pub use keeper::run;
 use palisade_os::file::with_path;
 
-/// A text that no other host makes.
+/// Returns a random token that is unique across hosts.
 fn unique_token() -> Result<String, String> {
     let bytes = ring::rand::generate::<[u8; 8]>(&ring::rand::SystemRandom::new());
     Ok(hex::encode(bytes.map_err(|_| "the kernel gives no random numbers")?.expose()))
 }
 
-/// A file by which another program gets a text from this process.
+/// Returns the path of a temporary file for passing input to another program.
 fn scratch_file(extension: &str) -> std::path::PathBuf {
     format!("/run/.palisade-guest-{}.{extension}", std::process::id()).into()
 }

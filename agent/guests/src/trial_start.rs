@@ -1,6 +1,11 @@
-//! Lets this host's libvirt try a guest's definition, without its disks and its network. A failure is only a doubt.
+//! Tests whether this host's libvirt accepts a guest's definition.
 //!
-//! Results lie in files, so guests with the same machine share a trial, and so do `palisade guest add` and the regular check.
+//! A *trial start* creates a paused copy of the guest without its disks and its network, and destroys it at
+//! once. That reveals problems such as an unsupported machine type before a failover does. A failed trial is
+//! only a warning sign, because the real start may still succeed.
+//!
+//! Results are cached in files, so that guests with the same virtual hardware share a trial, and so do
+//! `palisade guest add` and the periodic check.
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -18,123 +23,165 @@ use ring::digest::{SHA256, digest};
 
 use crate::libvirt::{self, VirshError};
 
-const RESULTS: &str = "/run/palisade/guest-trials";
-/// A change of one of these repeats the trials.
-const OF_HOST: [&str; 4] = [
+const RESULTS_FOLDER: &str = "/run/palisade/guest-trials";
+/// Modifying one of these files invalidates all results: libvirt was restarted or reconfigured, or packages
+/// have changed.
+const HOST_CHANGE_INDICATORS: [&str; 4] = [
     "/run/libvirt/qemu/driver.pid",
     "/etc/libvirt/qemu.conf",
     "/var/log/dpkg.log",
     "/var/lib/rpm/rpmdb.sqlite",
 ];
-/// For so long a result counts. A failure is tried again sooner, so that a repair counts soon.
-const SUCCESS_LASTS: Duration = Duration::from_secs(3600);
-const FAILURE_LASTS: Duration = Duration::from_secs(30);
+/// How long a result is cached. A failure expires sooner, so that a repair is noticed quickly.
+const SUCCESS_LIFETIME: Duration = Duration::from_secs(3600);
+const FAILURE_LIFETIME: Duration = Duration::from_secs(30);
 /// libvirt ends a trial within this time after `virsh` has ended.
 const END_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Of the stand-in for the UEFI variables. An ARM machine takes no other size.
+/// The size of the dummy file for the UEFI variables. An ARM machine accepts no other size.
 const FLASH_BYTES: u64 = if cfg!(target_arch = "aarch64") { 64 << 20 } else { 128 << 10 };
 
-/// `Some`: libvirt's reason against the start.
-pub(crate) type TrialFailure = Option<String>;
+/// The outcome of a trial start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum TrialResult {
+    Passed,
+    /// libvirt refused the start with this message.
+    Failed(String),
+}
 
-/// The trial of one definition on this host as it is now.
+impl TrialResult {
+    pub(crate) fn into_failure(self) -> Option<String> {
+        match self {
+            Self::Passed => None,
+            Self::Failed(message) => Some(message),
+        }
+    }
+
+    /// A result file contains the message of a failure, and is empty after a success.
+    fn read(path: &Path) -> Option<Self> {
+        let message = fs::read_to_string(path).ok()?;
+        Some(if message.is_empty() { Self::Passed } else { Self::Failed(message) })
+    }
+
+    fn write(&self, path: &Path) {
+        let message = self.clone().into_failure().unwrap_or_default();
+        // Without the file, the trial is only repeated sooner.
+        drop(file::replace(path, message.as_bytes(), FileAccess::Private, Durability::ProcessCrash));
+    }
+}
+
+/// What to do while another trial is running on this host.
+#[derive(Clone, Copy)]
+pub(crate) enum IfBusy {
+    Wait,
+    Skip,
+}
+
+/// A trial start of one definition on this host in its current condition.
 pub(crate) struct TrialStart {
-    trial: TrialStartDefinition,
-    result: PathBuf,
-    /// Has the last result for this guest, whatever has changed on the host since.
-    guest_result: PathBuf,
+    definition: TrialStartDefinition,
+    result_file: PathBuf,
+    /// Holds the last result for this guest, regardless of what has changed on the host since.
+    guest_result_file: PathBuf,
 }
 
 impl TrialStart {
     pub(crate) fn for_definition(guest: &GuestDefinition) -> Option<Self> {
-        let trial = TrialStartDefinition::from_guest_xml(&guest.xml, Path::new(libvirt::NVRAM_FOLDER))?;
-        let changed = OF_HOST.map(|path| fs::metadata(path).and_then(|file| file.modified()).ok());
-        let folders: Vec<bool> =
-            trial.created_files.iter().map(|file| file.parent().is_some_and(Path::is_dir)).collect();
-        let mut network = Vec::new();
-        if trial.has_listener {
-            let addresses = getifaddrs().into_iter().flatten().filter_map(|one| one.address);
-            network.extend(addresses.filter(|one| one.as_link_addr().is_none()).map(|one| one.to_string()));
-            // A failure gives the result another name, and so only repeats the trial.
-            let files = file::list_names(Path::new(STATUS_FOLDER)).unwrap_or_default().into_iter();
-            network.extend(files.filter(|name| name.ends_with(".pid") && !name.starts_with(DOMAIN_NAME)));
-            network.sort();
+        let definition = TrialStartDefinition::from_guest_xml(&guest.xml, Path::new(libvirt::NVRAM_FOLDER))?;
+
+        // The name of the result file is a hash of everything that can affect the result.
+        let modified_times =
+            HOST_CHANGE_INDICATORS.map(|path| fs::metadata(path).and_then(|file| file.modified()).ok());
+        let folders_exist: Vec<bool> =
+            definition.created_files.iter().map(|file| file.parent().is_some_and(Path::is_dir)).collect();
+        let network = if definition.has_listener { addresses_and_running_guests() } else { Vec::new() };
+        let cache_key = format!("{} {modified_times:?} {folders_exist:?} {network:?}", definition.xml);
+
+        let file_for =
+            |key: &str| Path::new(RESULTS_FOLDER).join(hex::encode(digest(&SHA256, key.as_bytes())));
+        Some(Self { result_file: file_for(&cache_key), guest_result_file: file_for(&guest.name), definition })
+    }
+
+    /// Returns the result of the guest's last trial, such as the one by `palisade guest add`. A guest that
+    /// was never tried counts as passed.
+    pub(crate) fn last_result_of_guest(&self) -> TrialResult {
+        TrialResult::read(&self.guest_result_file).unwrap_or(TrialResult::Passed)
+    }
+
+    /// Returns `None` if the trial has to be run.
+    pub(crate) fn cached_result(&self) -> Option<TrialResult> {
+        let result = TrialResult::read(&self.result_file)?;
+        let lifetime = if result == TrialResult::Passed { SUCCESS_LIFETIME } else { FAILURE_LIFETIME };
+        if age(&self.result_file)? < lifetime { Some(result) } else { None }
+    }
+
+    /// Returns `None` if the trial was skipped or could not be set up, or if libvirt did not answer.
+    pub(crate) fn run(&self, if_busy: IfBusy) -> Option<TrialResult> {
+        let folder = Path::new(RESULTS_FOLDER);
+        DirBuilder::new().recursive(true).mode(0o700).create(folder).ok()?;
+        let folder_lock = File::open(folder).ok()?;
+        match if_busy {
+            IfBusy::Wait => folder_lock.lock().ok()?,
+            IfBusy::Skip => folder_lock.try_lock().ok()?,
         }
-        let all = format!("{} {changed:?} {folders:?} {network:?}", trial.xml);
-        let file_for = |key: &str| Path::new(RESULTS).join(hex::encode(digest(&SHA256, key.as_bytes())));
-        Some(Self { result: file_for(&all), guest_result: file_for(&guest.name), trial })
-    }
-
-    /// Why the last trial of this guest has failed, such as the one of `palisade guest add`.
-    pub(crate) fn last_failure_of_guest(&self) -> TrialFailure {
-        fs::read_to_string(&self.guest_result).ok().filter(|why| !why.is_empty())
-    }
-
-    /// `None`: the trial is due.
-    pub(crate) fn cached_result(&self) -> Option<TrialFailure> {
-        let doubt = Some(fs::read_to_string(&self.result).ok()?).filter(|why| !why.is_empty());
-        (age(&self.result)? < if doubt.is_some() { FAILURE_LASTS } else { SUCCESS_LASTS }).then_some(doubt)
-    }
-
-    /// `None`: libvirt has not answered, or another trial is under way and the caller does not `wait` for it.
-    pub(crate) fn run(&self, waits: bool) -> Option<TrialFailure> {
-        let folder = Path::new(RESULTS);
-        let turn = DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(folder)
-            .and_then(|()| File::open(folder))
-            .ok()?;
-        if waits {
-            turn.lock().ok()?
-        } else {
-            turn.try_lock().ok()?
+        if !wait_for_trial_guest_to_exit() {
+            return None;
         }
-        let has_ended = || wait::until_true(END_TIMEOUT, POLL_INTERVAL, || !libvirt::is_active(DOMAIN_NAME));
-        has_ended().then_some(())?;
-        let xml = libvirt::write_scratch_file(&folder.join("trial.xml"), &self.trial.xml).ok()?;
-        if let Some(variables) = &self.trial.uefi_variables {
+
+        let xml_file = libvirt::write_scratch_file(&folder.join("trial.xml"), &self.definition.xml).ok()?;
+        if let Some(variables) = &self.definition.uefi_variables {
             drop(File::create(variables).and_then(|file| file.set_len(FLASH_BYTES)));
         }
-        let created = libvirt::virsh(&["create", "--paused", "--autodestroy", "--file", &xml]);
-        has_ended();
-        // The next trial removes what is left.
-        let results = file::list(folder).unwrap_or_default().into_iter();
-        let outdated = results.filter(|path| age(path).is_some_and(|age| age > SUCCESS_LASTS));
+        let created = libvirt::virsh(&["create", "--paused", "--autodestroy", "--file", &xml_file]);
+        wait_for_trial_guest_to_exit();
+
+        // If the cleanup fails, the next trial removes what is left.
+        let result_files = file::list(folder).unwrap_or_default().into_iter();
+        let expired = result_files.filter(|path| age(path).is_some_and(|age| age > SUCCESS_LIFETIME));
         let log = PathBuf::from(format!("/var/log/libvirt/qemu/{DOMAIN_NAME}.log"));
-        self.trial
-            .created_files
-            .iter()
-            .cloned()
-            .chain([log])
-            .chain(outdated)
-            .for_each(|path| drop(PrivateFiles.remove(&path)));
-        let doubt = match created {
-            Ok(_) => None,
-            Err(VirshError::NoAnswer(_)) => return None,
-            Err(VirshError::Refused(why)) => Some(format!("a trial start has failed: {}", reason(&why))),
-        };
-        for path in [&self.result, &self.guest_result] {
-            // Without the file, the trial is only repeated sooner.
-            drop(file::replace(
-                path,
-                doubt.as_deref().unwrap_or_default().as_bytes(),
-                FileAccess::Private,
-                Durability::ProcessCrash,
-            ));
+        for path in self.definition.created_files.iter().cloned().chain([log]).chain(expired) {
+            drop(PrivateFiles.remove(&path));
         }
-        Some(doubt)
+
+        let result = match created {
+            Ok(_) => TrialResult::Passed,
+            Err(VirshError::NoAnswer(_)) => return None,
+            Err(VirshError::Refused(errors)) => {
+                TrialResult::Failed(format!("a trial start has failed: {}", stable_reason(&errors)))
+            }
+        };
+        result.write(&self.result_file);
+        result.write(&self.guest_result_file);
+        Some(result)
     }
+}
+
+/// Lists what determines whether a guest can listen on a fixed address and port.
+fn addresses_and_running_guests() -> Vec<String> {
+    let addresses = getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
+    let mut names: Vec<String> = addresses
+        .filter(|address| address.as_link_addr().is_none())
+        .map(|address| address.to_string())
+        .collect();
+    // A failed listing changes the cache key, which only repeats the trial.
+    let files = file::list_names(Path::new(STATUS_FOLDER)).unwrap_or_default().into_iter();
+    names.extend(files.filter(|name| name.ends_with(".pid") && !name.starts_with(DOMAIN_NAME)));
+    names.sort();
+    names
+}
+
+/// Returns false after a timeout.
+fn wait_for_trial_guest_to_exit() -> bool {
+    wait::until_true(END_TIMEOUT, POLL_INTERVAL, || !libvirt::is_active(DOMAIN_NAME))
 }
 
 fn age(path: &Path) -> Option<Duration> {
     fs::metadata(path).and_then(|file| file.modified()).ok()?.elapsed().ok()
 }
 
-/// Without the name of the file for `virsh`, and without QEMU's times, by which each trial would be a new alarm.
-fn reason(errors: &str) -> String {
-    let is_time = |word: &&str| word.starts_with("20") && word.ends_with('Z') && word.contains('T');
-    let why = errors.split_once("trial.xml; ").map_or(errors, |(_, why)| why);
-    why.split(' ').filter(|word| !is_time(word)).collect::<Vec<_>>().join(" ")
+/// Strips the name of the XML file and QEMU's timestamps, which would make each trial raise a new alarm.
+fn stable_reason(errors: &str) -> String {
+    let is_timestamp = |word: &&str| word.starts_with("20") && word.ends_with('Z') && word.contains('T');
+    let reason = errors.split_once("trial.xml; ").map_or(errors, |(_, reason)| reason);
+    reason.split(' ').filter(|word| !is_timestamp(word)).collect::<Vec<_>>().join(" ")
 }

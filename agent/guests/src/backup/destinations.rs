@@ -1,5 +1,7 @@
-//! Decides where each disk of a backup is restored. Disks are matched by their target name, such as `vda`, because their paths change when
-//! a guest moves to other storage. Nothing here reads a file or asks libvirt.
+//! Decides where each disk of a backup is restored.
+//!
+//! Saved disks are matched with the guest's present disks by their target name, such as `vda`, because paths
+//! change when a guest moves to other storage. This module does no I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +13,7 @@ pub(super) struct SavedDisk {
     pub(super) path: PathBuf,
 }
 
-/// A disk that the guest writes to now.
+/// A writable disk that the guest has at present.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PresentDisk {
     pub(super) disk: GuestDisk,
@@ -33,7 +35,7 @@ impl PresentDisk {
 /// Where a disk of a backup is restored, and in which format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskDestination {
-    /// Such as `vda`.
+    /// The name of the disk, such as `vda`.
     pub target: String,
     /// The path of the disk in the backup.
     pub saved_path: PathBuf,
@@ -66,11 +68,12 @@ pub(super) fn matching_disk<'a>(
     all_saved: &[SavedDisk],
     present: &'a [PresentDisk],
 ) -> Option<&'a PresentDisk> {
-    let has_new_target = |now: &PresentDisk| all_saved.iter().all(|one| one.disk.target != now.disk.target);
+    let has_new_target =
+        |current: &PresentDisk| all_saved.iter().all(|other| other.disk.target != current.disk.target);
     present
         .iter()
-        .find(|now| now.disk.target == saved.disk.target)
-        .or_else(|| present.iter().find(|now| has_new_target(now) && now.depends_on(&saved.path)))
+        .find(|current| current.disk.target == saved.disk.target)
+        .or_else(|| present.iter().find(|current| has_new_target(current) && current.depends_on(&saved.path)))
 }
 
 /// Maps a saved disk to the place where the guest has it now. `is_whole` means that all disks and the definition are restored together.
@@ -81,38 +84,38 @@ pub(super) fn destination_in_place(
     is_whole: bool,
 ) -> Result<DiskDestination, String> {
     let target = &saved.disk.target;
-    let unmoved = DiskDestination::at_saved_path(saved);
-    let Some(now) = matching_disk(saved, all_saved, present) else {
-        if let Some(other) = present.iter().find(|now| now.depends_on(&saved.path)) {
+    let at_saved_path = DiskDestination::at_saved_path(saved);
+    let Some(current) = matching_disk(saved, all_saved, present) else {
+        if let Some(other) = present.iter().find(|current| current.depends_on(&saved.path)) {
             return Err(format!(
                 "the guest no longer has disk {target}, and its disk {} now uses {}. Restore with --to DIR or --as DIR",
                 other.disk.target,
                 saved.path.display()
             ));
         }
-        return Ok(unmoved);
+        return Ok(at_saved_path);
     };
     // The restore gives up the snapshots that are newer than the backup, so the guest returns to the image below them.
-    let is_on_snapshot = now.backing_chain.contains(&saved.path);
+    let is_on_snapshot = current.backing_chain.contains(&saved.path);
     if is_whole && is_on_snapshot && !matches!(saved.disk.source, DiskSource::Device(_)) {
-        return Ok(unmoved);
+        return Ok(at_saved_path);
     }
-    let Some(path) = &now.path else {
+    let Some(path) = &current.path else {
         // A pool may be stopped together with its guest.
-        if now.disk.source == saved.disk.source {
-            return Ok(unmoved);
+        if current.disk.source == saved.disk.source {
+            return Ok(at_saved_path);
         }
         return Err(format!(
             "disk {target} is now {}, which has no path on this host. Restore with --to DIR or --as DIR",
-            now.disk.source
+            current.disk.source
         ));
     };
     Ok(DiskDestination {
         path: path.clone(),
-        format: now.disk.format.clone(),
-        source: Some(now.disk.source.clone()),
-        has_backing: now.disk.has_backing || saved.disk.has_backing,
-        ..unmoved
+        format: current.disk.format.clone(),
+        source: Some(current.disk.source.clone()),
+        has_backing: current.disk.has_backing || saved.disk.has_backing,
+        ..at_saved_path
     })
 }
 
@@ -126,9 +129,9 @@ pub(super) fn destinations_in_folder(
 ) -> Vec<DiskDestination> {
     let mut destinations: Vec<DiskDestination> = Vec::new();
     for saved in all_saved {
-        let now = matching_disk(saved, all_saved, present);
-        let (disk, last_path) = match now {
-            Some(now) => (&now.disk, now.path.as_ref()),
+        let current = matching_disk(saved, all_saved, present);
+        let (disk, last_path) = match current {
+            Some(current) => (&current.disk, current.path.as_ref()),
             None => (&saved.disk, Some(&saved.path)),
         };
         let format = if disk.format == "raw" { "raw" } else { "qcow2" };
@@ -137,8 +140,8 @@ pub(super) fn destinations_in_folder(
                 && !path.starts_with("/dev")
                 && disk.format == format
         };
-        let is_own_file = |path: &Path| match now {
-            Some(now) => now.is_at(path),
+        let is_own_file = |path: &Path| match current {
+            Some(current) => current.is_at(path),
             None => present.is_empty() && path == saved.path,
         };
         let is_free = |path: &PathBuf| {
@@ -163,7 +166,8 @@ pub(super) fn destinations_in_folder(
     destinations
 }
 
-/// The saved paths of the disks that an operator may mean by `name`: a target, a saved path or a present path.
+/// Returns the saved paths of the disks that `name` may refer to. An operator can give a target, a saved path
+/// or a present path.
 pub(super) fn disks_named<'a>(
     name: &Path,
     all_saved: &'a [SavedDisk],
@@ -172,7 +176,7 @@ pub(super) fn disks_named<'a>(
     let is_named = |saved: &&SavedDisk| {
         name == Path::new(&saved.disk.target)
             || name == saved.path
-            || matching_disk(saved, all_saved, present).is_some_and(|now| now.is_at(name))
+            || matching_disk(saved, all_saved, present).is_some_and(|current| current.is_at(name))
     };
     all_saved.iter().filter(is_named).map(|saved| saved.path.as_path()).collect()
 }
@@ -206,21 +210,23 @@ mod tests {
     }
 
     fn saved(disks: &str) -> Vec<SavedDisk> {
-        let convert = |one: PresentDisk| SavedDisk {
-            disk: one.disk,
-            path: one.path.unwrap_or_else(|| "/dev/network/disk".into()),
+        let convert = |disk: PresentDisk| SavedDisk {
+            disk: disk.disk,
+            path: disk.path.unwrap_or_else(|| "/dev/network/disk".into()),
         };
         present(disks).into_iter().map(convert).collect()
     }
 
     fn describe(destinations: &[DiskDestination]) -> String {
-        let words = destinations.iter().map(|one| format!("{} {}", one.format, one.path.display()));
-        words.collect::<Vec<_>>().join(", ")
+        let descriptions = destinations
+            .iter()
+            .map(|destination| format!("{} {}", destination.format, destination.path.display()));
+        descriptions.collect::<Vec<_>>().join(", ")
     }
 
     #[test]
     fn each_disk_is_restored_where_the_guest_has_it_now() {
-        for (then, now, is_whole, expected) in [
+        for (in_backup, current, is_whole, expected) in [
             ("vda qcow2 /old/a", "vda qcow2 /old/a", true, Some("qcow2 /old/a")),
             ("vda qcow2 /old/a", "vda raw /new/b", true, Some("raw /new/b")),
             ("vda qcow2 /old/a", "vda raw /dev/vg/a", true, Some("raw /dev/vg/a")),
@@ -244,17 +250,23 @@ mod tests {
             ("vda raw nbd", "vda raw nbd", true, Some("raw /dev/network/disk")),
             ("vda raw /a", "vda raw nbd", true, None),
         ] {
-            let all = saved(then);
-            let mapped: Result<Vec<_>, _> =
-                all.iter().map(|one| destination_in_place(one, &all, &present(now), is_whole)).collect();
-            assert_eq!(mapped.ok().map(|all| describe(&all)).as_deref(), expected, "{then} -> {now}");
+            let disks = saved(in_backup);
+            let mapped: Result<Vec<_>, _> = disks
+                .iter()
+                .map(|disk| destination_in_place(disk, &disks, &present(current), is_whole))
+                .collect();
+            assert_eq!(
+                mapped.ok().map(|disks| describe(&disks)).as_deref(),
+                expected,
+                "{in_backup} -> {current}"
+            );
         }
     }
 
     #[test]
     fn safe_14_a_disk_in_a_new_folder_never_takes_the_place_of_another_file() {
         let exists = |path: &Path| path == Path::new("/new/taken") || path == Path::new("/new/vm-vdb.raw");
-        for (then, now, expected) in [
+        for (in_backup, current, expected) in [
             ("vda qcow2 /old/a", "", "qcow2 /new/a"),
             ("vda qcow2 /old/a", "vda raw /other/b", "raw /new/b"),
             ("vda raw /one/a, vdc raw /two/a", "", "raw /new/a, raw /new/vm-vdc.raw"),
@@ -264,16 +276,17 @@ mod tests {
             ("vda raw /old/a", "vda raw /new/taken", "raw /new/taken"),
             ("vda raw /new/taken", "", "raw /new/taken"),
         ] {
-            let mapped = destinations_in_folder("vm", &saved(then), &present(now), Path::new("/new"), exists);
-            assert_eq!(describe(&mapped), expected, "{then} -> {now}");
+            let mapped =
+                destinations_in_folder("vm", &saved(in_backup), &present(current), Path::new("/new"), exists);
+            assert_eq!(describe(&mapped), expected, "{in_backup} -> {current}");
         }
     }
 
     #[test]
     fn a_disk_is_named_by_its_target_or_by_either_path() {
-        let all = saved("vda raw /a, vdb raw /b");
+        let disks = saved("vda raw /a, vdb raw /b");
         for (name, expected) in [("vdb", 1), ("/a", 1), ("/c", 1), ("/b", 2), ("vdc", 0)] {
-            let found = disks_named(Path::new(name), &all, &present("vda raw /b, vdb raw /c"));
+            let found = disks_named(Path::new(name), &disks, &present("vda raw /b, vdb raw /c"));
             assert_eq!(found.len(), expected, "{name}");
         }
     }

@@ -1,8 +1,9 @@
-//! Recognises a disk that `palisade restore --live` has not filled yet.
+//! Recognises a disk that `palisade restore --live` has not finished filling.
 //!
-//! Such a disk is a qcow2 overlay whose backing file is an NBD server on the restoring host. The name of that server's socket stands in the
-//! header of the overlay, and contains the name of the host. QEMU removes it when the copy is complete. So the disk itself says where its
-//! guest can run, and no other record has to be kept in step with it.
+//! Such a disk is a qcow2 overlay whose backing file is an NBD server on the restoring host. The overlay's
+//! header stores the path of that server's socket, which contains the name of the host. QEMU removes the
+//! backing file from the header when the copy is complete. So the disk itself tells where its guest can run,
+//! and no other record has to be kept consistent with it.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -15,11 +16,11 @@ use crate::image_staleness::backing_name;
 use crate::requirements::GuestHost;
 use crate::unique_token;
 
-/// QEMU's user has to reach the sockets, and they have to stay when the agent stops.
+/// The folder for the sockets. QEMU's user must be able to reach it, and it must outlive the agent.
 pub const SOCKETS_FOLDER: &str = "/run/palisade-restore";
 const URI_PREFIX: &str = "nbd+unix:///";
 const SOCKET_PARAMETER: &str = "?socket=";
-/// Follows the name of a raw file in the name of its overlay.
+/// Appended to the name of a raw file to form the name of its overlay.
 const RAW_OVERLAY_SUFFIX: &str = ".restoring.qcow2";
 
 /// A disk of a guest that still reads from a backup.
@@ -28,15 +29,16 @@ pub(crate) struct DiskOnBackup<'a> {
     socket: PathBuf,
 }
 
-/// The path for the socket of a new live restore on this host. No other restore gets the same one.
+/// Returns a unique path for the socket of a new live restore on this host.
 ///
 /// # Errors
-/// The kernel gives no random numbers.
+/// Fails if the kernel provides no random numbers.
 pub fn new_socket_path(host: &str) -> Result<PathBuf, String> {
     Ok(Path::new(SOCKETS_FOLDER).join(format!("{}.{host}", unique_token()?)))
 }
 
-/// A new file beside a raw image, from which the guest runs until it can move to that image.
+/// Returns an unused path next to a raw image, for the overlay on which the guest runs until it can move to
+/// that image.
 #[must_use]
 pub fn overlay_beside(raw_file: &Path) -> PathBuf {
     let mut name = raw_file.as_os_str().to_owned();
@@ -49,24 +51,25 @@ pub fn overlay_beside(raw_file: &Path) -> PathBuf {
 pub fn raw_file_of(overlay: &Path) -> Option<PathBuf> {
     let (name, number) = overlay.file_name()?.to_str()?.rsplit_once(RAW_OVERLAY_SUFFIX)?;
     let is_overlay = number.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit());
-    is_overlay.then(|| overlay.with_file_name(name))
+    if is_overlay { Some(overlay.with_file_name(name)) } else { None }
 }
 
-/// The backing file of an overlay on the disk with this target, which the server at `socket` offers.
+/// Returns the URI under which the server at `socket` offers the disk `target`.
 #[must_use]
 pub fn backing_uri(target: &str, socket: &Path) -> String {
     format!("{URI_PREFIX}{target}{SOCKET_PARAMETER}{}", socket.display())
 }
 
-/// The socket of the live restore that a qcow2 image reads from. `None`: the image needs no such restore.
+/// Returns the socket of the live restore that a qcow2 image reads from, if any.
 ///
 /// # Errors
-/// The image cannot be read.
+/// Fails if the image cannot be read.
 pub fn needed_socket(image: &Path) -> io::Result<Option<PathBuf>> {
-    Ok(backing_name(image)?.as_deref().and_then(socket_in))
+    Ok(backing_name(image)?.as_deref().and_then(parse_socket_path))
 }
 
-/// The files that a guest writes to, and their backing files, both as its definition and as their headers name them.
+/// Lists a guest's writable images and their backing files, according to both the definition and the image
+/// headers.
 #[must_use]
 pub fn image_layers(guest: &GuestDefinition) -> Vec<PathBuf> {
     let mut layers = Vec::new();
@@ -83,17 +86,19 @@ pub fn is_served(socket: &Path) -> bool {
     UnixStream::connect(socket).is_ok()
 }
 
-fn socket_in(uri: &str) -> Option<PathBuf> {
+fn parse_socket_path(uri: &str) -> Option<PathBuf> {
     let (_, socket) = uri.strip_prefix(URI_PREFIX)?.split_once(SOCKET_PARAMETER)?;
     let socket = Path::new(socket);
-    (socket.parent() == Some(Path::new(SOCKETS_FOLDER))).then(|| socket.to_owned())
+    if socket.parent() == Some(Path::new(SOCKETS_FOLDER)) { Some(socket.to_owned()) } else { None }
 }
 
-/// An image that cannot be read is left out, because that is an obstacle of its own.
+/// Finds the disks that still read from a backup. An unreadable image is left out, because it is reported as
+/// an obstacle of its own.
 pub(crate) fn disks_on_backup<'a>(host: &GuestHost, guest: &'a GuestDefinition) -> Vec<DiskOnBackup<'a>> {
     let mut disks = Vec::new();
     for (disk, image) in host.images(guest) {
-        // A snapshot may lie on top of the overlay. The guest itself writes the first bytes of a raw image, so they are no header.
+        // A snapshot may have been taken on top of the overlay. A raw image is not parsed, because the guest
+        // controls its first bytes.
         let lowest = image.lowest_layer();
         if lowest.is_qcow2
             && let Ok(Some(socket)) = needed_socket(&lowest.path)
@@ -104,7 +109,7 @@ pub(crate) fn disks_on_backup<'a>(host: &GuestHost, guest: &'a GuestDefinition) 
     disks
 }
 
-/// Why the guest cannot start here, if a disk needs a backup that this host does not serve.
+/// Returns a message if a disk needs a backup that this host does not serve.
 pub(crate) fn start_obstacle(host: &GuestHost, guest: &GuestDefinition) -> Option<String> {
     let disk = disks_on_backup(host, guest).into_iter().find(|disk| !is_served(&disk.socket))?;
     let (_, restoring_host) = disk.socket.file_name()?.to_str()?.split_once('.')?;
@@ -128,9 +133,9 @@ mod tests {
     #[test]
     fn only_a_socket_of_a_live_restore_is_recognised() {
         let socket = new_socket_path("a.example").unwrap();
-        assert_eq!(socket_in(&backing_uri("vda", &socket)), Some(socket));
+        assert_eq!(parse_socket_path(&backing_uri("vda", &socket)), Some(socket));
         for other in ["base.qcow2", "nbd://nas/vda", "nbd+unix:///vda?socket=/run/nbd", "nbd+unix:///vda"] {
-            assert_eq!(socket_in(other), None, "{other}");
+            assert_eq!(parse_socket_path(other), None, "{other}");
         }
     }
 }

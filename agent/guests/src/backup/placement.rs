@@ -1,4 +1,9 @@
-//! Plans where the disks, the UEFI variables and the state of a guest's backup are restored, and adapts the saved definition to that.
+//! Plans where a restore puts a guest's disks, UEFI variables and state, and adapts the saved definition to
+//! those locations.
+//!
+//! The guest may have moved to other storage since the backup, so the plan compares the *saved* guest in the
+//! backup with the *present* guest in the cluster. A restore is *whole* if it replaces the definition and all
+//! disks.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +20,7 @@ use crate::libvirt::NVRAM_FOLDER;
 use crate::requirements::GuestHost;
 use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER};
 
-/// Ends each message about storage that cannot take a restored guest.
+/// The hint at the end of each message about storage to which a guest cannot be restored.
 pub const NEW_FOLDER_HINT: &str = "To restore the guest into a directory of your choice, add --to DIR";
 
 /// What a backup says about its guest.
@@ -24,7 +29,7 @@ pub struct SavedGuest {
     pub domain_xml: String,
     /// The disks, with their paths in the backup.
     pub disks: Vec<WritableDisk>,
-    /// The path of the state in the backup, and the state. A backup of release 0.3.0 has none.
+    /// The path of the state in the backup, and its content. Backups made by release 0.3.0 have none.
     pub state: Option<(PathBuf, Vec<u8>)>,
 }
 
@@ -34,25 +39,26 @@ impl SavedGuest {
     }
 
     fn saved_disks(&self, definition: &GuestDefinition) -> Result<Vec<SavedDisk>, String> {
-        let with_path = |saved: &WritableDisk| {
+        let to_saved_disk = |saved: &WritableDisk| {
             let disk = definition.disks.iter().find(|disk| disk.target == saved.target);
             let disk =
                 disk.ok_or_else(|| format!("the backup does not describe its disk {}", saved.target))?;
             Ok(SavedDisk { disk: disk.clone(), path: saved.file.clone() })
         };
-        self.disks.iter().map(with_path).collect()
+        self.disks.iter().map(to_saved_disk).collect()
     }
 }
 
-/// Where the parts of a guest's backup replace the present ones.
+/// The plan for where each part of a guest's backup is restored.
 pub struct GuestPlacement {
-    /// The guest, as the configuration has it.
+    /// The guest's configuration.
     pub guest: GuestSpec,
-    /// The path in the backup of the only part that is restored. `None`: all parts are restored.
+    /// The path in the backup of the only part to restore, or `None` to restore all parts.
     pub only_path: Option<PathBuf>,
     /// All disks if the state is restored, because its definition names them. Otherwise only the restored ones.
     pub disks: Vec<DiskDestination>,
-    /// The path of the state in the backup, and the folder that gets it. `None`: the state is not restored.
+    /// The path of the state in the backup, and the folder to which it is restored. `None` if the state is
+    /// not restored.
     pub state_folders: Option<(PathBuf, PathBuf)>,
     /// Whether the restored definition names images from which the guest has yet to move to its devices.
     pub needs_move_to_devices: bool,
@@ -62,33 +68,36 @@ pub struct GuestPlacement {
     pub disks_seen_by_state: Vec<PathBuf>,
     /// The read-only disks that have moved since the backup.
     moved_read_only_disks: Vec<GuestDisk>,
-    /// The file for UEFI variables that the backup has outside of libvirt's folder.
+    /// The destination of the UEFI variables, if the saved definition keeps them outside libvirt's folder.
     uefi_variables: Option<PathBuf>,
-    /// The inputs and the result of the reading on which this plan rests.
+    /// This field and the next two let [`Self::check_disks_unchanged`] read the present guest again and
+    /// compare it.
     saved_uuid: Option<String>,
     is_whole: bool,
     present_paths: Vec<Option<PathBuf>>,
 }
 
 impl GuestPlacement {
-    /// `only` names a disk or the state. With a `new_folder`, the whole guest is restored into that directory.
+    /// Plans a restore. `only` selects a single disk or the state. With a `new_folder`, the whole guest is
+    /// restored into that directory.
     ///
     /// # Errors
-    /// A disk has no safe destination, or the guest would not start from it.
+    /// Fails if a disk has no safe destination, or if the guest would not start from the restored disk.
     pub fn plan(
         guest: GuestSpec,
         saved: &SavedGuest,
         only: Option<&Path>,
         new_folder: Option<&Path>,
     ) -> Result<Self, String> {
-        let described = GuestDefinition::parse(&saved.domain_xml)?;
-        let saved_disks = saved.saved_disks(&described)?;
+        let saved_definition = GuestDefinition::parse(&saved.domain_xml)?;
+        let saved_disks = saved.saved_disks(&saved_definition)?;
         let is_whole = only.is_none() && saved.state.is_some();
-        let mut present = PresentGuest::read(&guest, described.uuid.as_deref(), is_whole)?;
+        let mut present = PresentGuest::read(&guest, saved_definition.uuid.as_deref(), is_whole)?;
         let present_paths = paths_of(&present.disks);
         if only.is_none() {
             present.look_past_restore_images(&guest.domain, &saved_disks);
         }
+
         let only_path = only.map(|only| resolve_only(only, saved, &saved_disks, &present)).transpose()?;
         let is_restored = |path: &Path| only_path.as_deref().is_none_or(|only| only == path);
         let state = saved.state.as_ref().filter(|(folder, _)| is_restored(folder));
@@ -114,9 +123,14 @@ impl GuestPlacement {
                     .collect::<Result<_, _>>()?
             }
         };
+
         for disk in saved_disks.iter().filter(|disk| is_restored(&disk.path)) {
-            let now = destinations::matching_disk(disk, &saved_disks, &present.disks);
-            check_not_encrypted(disk, now.filter(|_| new_folder.is_none()))?;
+            let replaced = if new_folder.is_none() {
+                destinations::matching_disk(disk, &saved_disks, &present.disks)
+            } else {
+                None
+            };
+            check_not_encrypted(disk, replaced)?;
         }
         for disk in disks.iter().filter(|disk| is_restored(&disk.saved_path)) {
             check_xml_file_names(&guest, &present, disk, &saved_disks)?;
@@ -127,6 +141,7 @@ impl GuestPlacement {
                 ));
             }
         }
+
         let mut placement = Self {
             guest,
             only_path,
@@ -137,7 +152,7 @@ impl GuestPlacement {
             disks_seen_by_state: present.disks_seen_by_state(),
             moved_read_only_disks: Vec::new(),
             uefi_variables: None,
-            saved_uuid: described.uuid,
+            saved_uuid: saved_definition.uuid,
             is_whole,
             present_paths,
         };
@@ -156,10 +171,13 @@ impl GuestPlacement {
         new_folder: Option<&Path>,
     ) -> Result<(), String> {
         let saved = GuestState::decode(bytes)?.definition()?;
-        let now = present.definition.as_ref();
-        self.moved_read_only_disks = now.map(|now| moved_read_only_disks(&saved, now)).unwrap_or_default();
-        // The file `xml` has to name the variables itself.
-        self.uefi_variables = uefi_destination(&saved, now, new_folder.filter(|_| self.guest.xml.is_none()));
+        let current = present.definition.as_ref();
+        self.moved_read_only_disks =
+            current.map(|current| moved_read_only_disks(&saved, current)).unwrap_or_default();
+        // A restore does not change the file that the setting `xml` names, so the variables of such a guest cannot
+        // move.
+        let uefi_folder = if self.guest.xml.is_none() { new_folder } else { None };
+        self.uefi_variables = uefi_destination(&saved, current, uefi_folder);
         let preferred = match new_folder {
             Some(_) => None,
             None => Some(present.state_folder.as_deref().unwrap_or(saved_folder)),
@@ -170,7 +188,7 @@ impl GuestPlacement {
         Ok(())
     }
 
-    /// The folder that gets the state, if the state is restored.
+    /// The folder to which the state is restored, if it is restored.
     #[must_use]
     pub fn state_folder(&self) -> Option<&Path> {
         self.state_folders.as_ref().map(|(_, folder)| folder.as_path())
@@ -182,7 +200,7 @@ impl GuestPlacement {
         self.disks.iter().find(|disk| disk.saved_path == saved_path)
     }
 
-    /// The file, folder or device that gets this path of the backup.
+    /// The file, folder or device to which this path of the backup is restored.
     #[must_use]
     pub fn live_path<'a>(&'a self, saved_path: &'a Path) -> &'a Path {
         match &self.state_folders {
@@ -191,7 +209,8 @@ impl GuestPlacement {
         }
     }
 
-    /// The directory that must be on the right storage for a [live path](Self::live_path). `None`: Palisade owns that directory.
+    /// Returns the directory whose storage has to be mounted for a [live path](Self::live_path), or `None` if
+    /// the path is in Palisade's own directory.
     #[must_use]
     pub fn storage_folder<'a>(&self, live_path: &'a Path) -> Option<&'a Path> {
         if live_path == LocalGuestState::for_domain(&self.guest.domain).unshared_state_folder() {
@@ -217,10 +236,11 @@ impl GuestPlacement {
         }
     }
 
-    /// Checks that no snapshot or block copy has overtaken the plan. Fetching the disks can take hours.
+    /// Checks that no snapshot or block copy has outdated the plan while the disks were fetched, which can
+    /// take hours.
     ///
     /// # Errors
-    /// The guest has other disks by now.
+    /// Fails if the guest has other disks by now.
     pub fn check_disks_unchanged(&self) -> Result<(), String> {
         let present = PresentGuest::read(&self.guest, self.saved_uuid.as_deref(), self.is_whole)?;
         if paths_of(&present.disks) == self.present_paths {
@@ -291,24 +311,25 @@ fn check_can_relocate(guest: &GuestSpec, saved: &SavedGuest) -> Result<(), Strin
     Ok(())
 }
 
-/// A guest whose state has moved has left the paths of the backup, so these are no fallback for a lost definition.
+/// Refuses a restore in place if the guest has moved since the backup and its present definition is unknown.
+/// The paths in the backup are outdated in that case.
 fn check_disks_are_known(
     guest: &GuestSpec,
     saved: &SavedGuest,
     present: &PresentGuest,
 ) -> Result<(), String> {
     match (&present.definition, present.state_folder.as_deref(), saved.state_folder()) {
-        (None, Some(now), Some(then)) if now != then => Err(format!(
+        (None, Some(current), Some(original)) if current != original => Err(format!(
             "{} has moved since the backup, and this host cannot read its state in {}. Mount that storage, or run the command on the host that has run the guest last. {NEW_FOLDER_HINT}",
             guest.domain,
-            now.display()
+            current.display()
         )),
         _ => Ok(()),
     }
 }
 
-fn check_not_encrypted(saved: &SavedDisk, now: Option<&PresentDisk>) -> Result<(), String> {
-    if saved.disk.is_encrypted || now.is_some_and(|now| now.disk.is_encrypted) {
+fn check_not_encrypted(saved: &SavedDisk, current: Option<&PresentDisk>) -> Result<(), String> {
+    if saved.disk.is_encrypted || current.is_some_and(|current| current.disk.is_encrypted) {
         return Err(format!(
             "disk {} is encrypted, and a restored image is not. Restore with `--as`, and encrypt the image with `qemu-img convert`",
             saved.disk.target
@@ -343,24 +364,30 @@ fn check_xml_file_names(
     ))
 }
 
-/// No backup has the data of a read-only disk. If its file is gone, the restored guest uses the one that it has now.
-fn moved_read_only_disks(saved: &GuestDefinition, now: &GuestDefinition) -> Vec<GuestDisk> {
+/// Finds the read-only disks whose saved file is gone. A backup does not contain such disks, so the restored
+/// guest uses the present ones.
+fn moved_read_only_disks(saved: &GuestDefinition, current: &GuestDefinition) -> Vec<GuestDisk> {
     let is_read_only = |disk: &&GuestDisk| !disk.is_writable && !disk.is_removable;
     let is_gone = |disk: &GuestDisk| matches!(&disk.source, DiskSource::File(path) if !path.exists());
     let has_moved = |disk: &&GuestDisk| {
-        saved.disks.iter().filter(is_read_only).any(|then| then.target == disk.target && is_gone(then))
+        saved
+            .disks
+            .iter()
+            .filter(is_read_only)
+            .any(|original| original.target == disk.target && is_gone(original))
     };
-    now.disks.iter().filter(is_read_only).filter(has_moved).cloned().collect()
+    current.disks.iter().filter(is_read_only).filter(has_moved).cloned().collect()
 }
 
-/// UEFI variables outside of libvirt's folder usually lie beside the disks, and move with them.
+/// Chooses the file for UEFI variables that are outside libvirt's folder. Those are usually next to the
+/// disks, and move with them.
 fn uefi_destination(
     saved: &GuestDefinition,
-    now: Option<&GuestDefinition>,
+    current: Option<&GuestDefinition>,
     new_folder: Option<&Path>,
 ) -> Option<PathBuf> {
-    let then = saved.uefi_variables.as_ref().filter(|file| !file.starts_with(NVRAM_FOLDER))?;
-    let file = now.and_then(|now| now.uefi_variables.as_ref()).unwrap_or(then);
+    let original = saved.uefi_variables.as_ref().filter(|file| !file.starts_with(NVRAM_FOLDER))?;
+    let file = current.and_then(|current| current.uefi_variables.as_ref()).unwrap_or(original);
     match new_folder {
         Some(folder) if !file.starts_with(NVRAM_FOLDER) && file.parent() != Some(folder) => {
             Some(unused_path(&folder.join(file.file_name()?)))

@@ -30,8 +30,9 @@ pub(super) struct PresentGuest {
 }
 
 impl PresentGuest {
-    /// `saved_uuid` is the UUID in the backup. A restore that `is_whole` replaces the definition, so the running guest's disks count.
-    /// Otherwise those of the next start count.
+    /// Reads the present guest. `saved_uuid` is the UUID in the backup. A restore that `is_whole` also
+    /// replaces the definition, so it goes to the disks of the running guest. Any other restore goes to the
+    /// disks of the next start.
     pub(super) fn read(guest: &GuestSpec, saved_uuid: Option<&str>, is_whole: bool) -> Result<Self, String> {
         let mut custody = GuestCustody::new("", guest.clone(), Arc::default());
         let _lock = custody.local_state.lock()?;
@@ -42,8 +43,8 @@ impl PresentGuest {
         let mut xml_file = None;
         let definition = match &guest.xml {
             Some(path) if file::exists(path)? => {
-                let unreadable = |why| format!("{why}. Correct that first, or restore with --as DIR");
-                xml_file = custody.read_xml_file().map_err(unreadable)?.map(|(definition, _)| definition);
+                let add_hint = |error| format!("{error}. Correct that first, or restore with --as DIR");
+                xml_file = custody.read_xml_file().map_err(add_hint)?.map(|file| file.definition);
                 custody.next_definition(state).ok().or_else(|| xml_file.clone())
             }
             Some(_) => in_state,
@@ -52,17 +53,19 @@ impl PresentGuest {
                 if custody.holds_claim(stored.as_ref())? {
                     in_libvirt.or(in_state)
                 } else {
-                    // Without a state, only the UUID tells the guest from another one with its name.
-                    in_state.or(in_libvirt.filter(|found| found.uuid.as_deref() == saved_uuid))
+                    // Without a state, only the UUID distinguishes the guest from another one with the same
+                    // name.
+                    in_state.or(in_libvirt.filter(|definition| definition.uuid.as_deref() == saved_uuid))
                 }
             }
         };
-        let written = definition.iter().flat_map(|found| &found.disks).filter(|disk| disk.is_writable);
+        let writable_disks =
+            definition.iter().flat_map(|definition| &definition.disks).filter(|disk| disk.is_writable);
         Ok(Self {
-            disks: written.map(|disk| locate(&custody.host, disk)).collect(),
+            disks: writable_disks.map(|disk| locate(&custody.host, disk)).collect(),
             definition,
             xml_file,
-            state_folder: custody.local_state.state_location().map(|place| place.folder.into()),
+            state_folder: custody.local_state.state_location().map(|location| location.folder.into()),
             identified_sources: state
                 .iter()
                 .flat_map(|state| state.disk_identities.keys())
@@ -71,25 +74,28 @@ impl PresentGuest {
         })
     }
 
-    /// The paths of the disks that the state has seen. A state that was written anew into a bare mount point has not seen those there.
+    /// Returns the paths of the disks that the state has identified. If the state was recreated in an empty
+    /// mount point, that excludes the disks on the unmounted storage.
     pub(super) fn disks_seen_by_state(&self) -> Vec<PathBuf> {
-        let is_seen =
-            |now: &&PresentDisk| self.identified_sources.contains(&now.disk.source.to_string().into());
-        self.disks.iter().filter(is_seen).filter_map(|now| now.path.clone()).collect()
+        let is_seen = |current: &&PresentDisk| {
+            self.identified_sources.contains(&current.disk.source.to_string().into())
+        };
+        self.disks.iter().filter(is_seen).filter_map(|current| current.path.clone()).collect()
     }
 
-    /// An interrupted restore leaves the guest on images that stand in for its devices or raw files. A new restore has to reach those.
+    /// An interrupted restore leaves the guest on images that stand in for its devices or raw files. This
+    /// replaces each such image with the disk that it stands in for.
     pub(super) fn look_past_restore_images(&mut self, name: &str, saved: &[SavedDisk]) {
-        for now in &mut self.disks {
-            let Some(image) = &now.path else { continue };
+        for current in &mut self.disks {
+            let Some(image) = &current.path else { continue };
             let mut devices = self.identified_sources.iter().chain(saved.iter().map(|disk| &disk.path));
             if let Some(device) = devices.find(|device| is_restore_image(name, device, image)) {
-                now.disk.source = DiskSource::Device(device.clone());
-                now.path = Some(device.clone());
+                current.disk.source = DiskSource::Device(device.clone());
+                current.path = Some(device.clone());
             } else if let Some(raw_file) = raw_file_of(image) {
-                now.disk.source = DiskSource::File(raw_file.clone());
-                "raw".clone_into(&mut now.disk.format);
-                now.path = Some(raw_file);
+                current.disk.source = DiskSource::File(raw_file.clone());
+                "raw".clone_into(&mut current.disk.format);
+                current.path = Some(raw_file);
             }
         }
     }
@@ -111,10 +117,14 @@ pub(super) fn locate(host: &GuestHost, disk: &GuestDisk) -> PresentDisk {
     PresentDisk { disk: disk.clone(), path, backing_chain }
 }
 
-/// Whether the running guest has an image open that no path leads to any more, although it was not deleted. That is so after
-/// `umount --lazy`, and the directory of `path` is then a bare mount point, whatever was written to it since.
+/// Whether the running guest has an image open that is no longer reachable by its path, although it was not
+/// deleted. This happens after `umount --lazy`. The directory of `path` is then a bare mount point, even if
+/// files were written to it since.
 pub(super) fn is_on_detached_storage(domain: &str, path: &Path) -> bool {
-    let Some(pid) = libvirt::qemu_pid(domain).filter(|_| !path.exists()) else { return false };
+    let Some(pid) = libvirt::qemu_pid(domain) else { return false };
+    if path.exists() {
+        return false;
+    }
     // The process may have ended meanwhile.
     let descriptors = file::list(Path::new(&format!("/proc/{pid}/fd"))).unwrap_or_default();
     let mut open_files = descriptors.iter().filter_map(|descriptor| file::link_target(descriptor).ok()?);

@@ -1,7 +1,8 @@
-//! Lets a guest use a state that was restored into another folder than its present one, and takes that back.
+//! Switches a guest to a state that was restored into a different folder, and can undo that switch.
 //!
-//! The other hosts learn the new folder when the guest runs. Until then they look into the previous folder. If that still exists, it gets
-//! a pointer to the new one, so that no host starts the guest from its previous disks.
+//! The other hosts learn of the new folder only when the guest runs, and look in the previous folder until
+//! then. So if the previous folder still exists, its state is replaced with a pointer to the new one. That
+//! keeps other hosts from starting the guest from its previous disks.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,15 +36,17 @@ enum PreviousState {
 }
 
 impl StateMove {
-    /// Returns `None` if the guest uses `folder` already. The workload must be stopped.
+    /// Switches the guest to the state in `folder`. Returns `None` if the guest already uses that folder. The
+    /// workload must be stopped.
     ///
     /// # Errors
-    /// This host's disk takes no file. The guest then keeps its previous folder.
+    /// Fails if the local disk cannot be written. The guest then keeps its previous folder.
     pub fn apply(guest: &GuestSpec, folder: &Path) -> Result<Option<Self>, String> {
         let custody = GuestCustody::new("", guest.clone(), Arc::default());
-        let own = &custody.local_state;
-        let _lock = own.lock()?;
-        let Some(previous_location) = own.state_location().filter(|place| Path::new(&place.folder) != folder)
+        let local_state = &custody.local_state;
+        let _lock = local_state.lock()?;
+        let Some(previous_location) =
+            local_state.state_location().filter(|location| Path::new(&location.folder) != folder)
         else {
             return Ok(None);
         };
@@ -51,23 +54,26 @@ impl StateMove {
         // A failed reading means that the storage is lost, which is the usual reason for the move.
         let stored = file::read_if_exists(&previous_folder.join(STATE_FILE)).unwrap_or_default();
         let in_libvirt = capture_from_libvirt(&custody);
-        // SAFE-14: the next start replaces the definition, the UEFI variables and the TPM in libvirt.
+        // SAFE-14: keep a copy, because the next start replaces the definition, the UEFI variables and the
+        // TPM in libvirt.
         match (&stored, &in_libvirt) {
-            (Some(bytes), _) => own.set_aside(STATE_FILE, bytes)?,
-            (None, Some(state)) => own.set_aside(STATE_FILE, &state.encode()?)?,
+            (Some(bytes), _) => local_state.set_aside(STATE_FILE, bytes)?,
+            (None, Some(state)) => local_state.set_aside(STATE_FILE, &state.encode()?)?,
             (None, None) => {}
         }
+
         let location =
             GuestStateLocation { folder: folder.display().to_string(), ..previous_location.clone() };
-        own.record_state_location(&location)?;
+        local_state.record_state_location(&location)?;
+
         let mut previous =
             in_libvirt.map_or(PreviousState::Unknown, |state| PreviousState::InLibvirt(state.into()));
         if let Some(bytes) = stored {
             let pointer = GuestState { moved_to: Some(folder.to_owned()), ..GuestState::default() };
-            match pointer.write(previous_folder, own) {
+            match pointer.write(previous_folder, local_state) {
                 Ok(()) => previous = PreviousState::Replaced(bytes),
-                Err(why) => eprintln!(
-                    "warning: the previous state cannot be marked as outdated: {why}. Unmount that storage on all hosts"
+                Err(error) => eprintln!(
+                    "warning: the previous state cannot be marked as outdated: {error}. Unmount that storage on all hosts"
                 ),
             }
         }
@@ -77,28 +83,28 @@ impl StateMove {
     /// Lets the guest use its previous folder again. The workload must be stopped, and the restored state must still be in its place.
     ///
     /// # Errors
-    /// A file cannot be written, or libvirt rejects the previous definition.
+    /// Fails if a file cannot be written, or if libvirt rejects the previous definition.
     pub fn roll_back(self) -> Result<(), String> {
-        let own = &self.custody.local_state;
-        let _lock = own.lock()?;
+        let local_state = &self.custody.local_state;
+        let _lock = local_state.lock()?;
         let previous_folder = Path::new(&self.previous_location.folder);
         if let PreviousState::Replaced(bytes) = &self.previous {
             let path = previous_folder.join(STATE_FILE);
             file::replace(&path, bytes, FileAccess::Private, Durability::PowerFailure)
                 .map_err(with_path(&path))?;
         }
-        own.record_state_location(&self.previous_location)?;
+        local_state.record_state_location(&self.previous_location)?;
         match &self.previous {
             // The next start takes everything from that state.
             PreviousState::Replaced(_) => Ok(()),
             PreviousState::InLibvirt(state) => {
-                libvirt::define(&state.definition, &own.scratch_file())?;
-                state.install_firmware_files(&state.definition()?, previous_folder, own)
+                libvirt::define(&state.definition, &local_state.scratch_file())?;
+                state.install_firmware_files(&state.definition()?, previous_folder, local_state)
             }
             PreviousState::Unknown => {
                 // The failed start may have left a definition that names the restored disks.
-                let restored = StateReader::default().read(&self.new_folder, own)?;
-                match restored.filter(|state| own.holds_claim(state) == Ok(true)) {
+                let restored = StateReader::default().read(&self.new_folder, local_state)?;
+                match restored.filter(|state| local_state.holds_claim(state) == Ok(true)) {
                     Some(state) => self.custody.undefine_outdated(&state),
                     None => Ok(()),
                 }

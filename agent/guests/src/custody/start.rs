@@ -1,4 +1,8 @@
-//! The definition from which a guest starts on this host, and what holds the start back.
+//! Prepares the start of a guest on this host.
+//!
+//! This module chooses the definition to start from, checks that starting is safe, installs the guest's saved
+//! state in libvirt, and takes the *claim*, which makes this host responsible for saving that state. A
+//! *file-based* guest starts as a transient domain from the file that its setting `xml` names.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -9,7 +13,7 @@ use palisade_client::guests::GuestStartMethod;
 use palisade_libvirt::definition::{GuestDefinition, MAX_XML_LEN};
 use ring::digest::{SHA256, digest};
 
-use super::{GuestCustody, SavedGuestState, rules};
+use super::{GuestCustody, IdentityUpdate, SavedGuestState, rules};
 use crate::backup::overlay;
 use crate::block_jobs::{self, UndecidedJob};
 use crate::image_staleness::DiskImage;
@@ -18,9 +22,15 @@ use crate::state::GuestState;
 use crate::state::seal::SealStatus;
 use crate::{image_staleness, with_path};
 
+/// The definition file of a file-based guest.
+pub(crate) struct XmlFile {
+    pub(crate) definition: GuestDefinition,
+    pub(crate) sha256: String,
+}
+
 impl GuestCustody {
-    /// The file `xml`, and its SHA-256. `None`: the guest has no such file.
-    pub(crate) fn read_xml_file(&self) -> Result<Option<(GuestDefinition, String)>, String> {
+    /// Reads the guest's definition file. Returns `None` if the guest is not file-based.
+    pub(crate) fn read_xml_file(&self) -> Result<Option<XmlFile>, String> {
         let Some(path) = &self.guest.xml else { return Ok(None) };
         let mut text = String::new();
         File::open(path)
@@ -29,39 +39,33 @@ impl GuestCustody {
         if text.len() > MAX_XML_LEN {
             return Err(with_path(path)("not the definition of a guest: larger than 1 MiB"));
         }
-        let file = GuestDefinition::parse(&text).map_err(with_path(path))?;
-        if file.name != self.name() {
-            // Under another name it would run unseen.
-            return Err(with_path(path)(format!(
-                "expected the domain name {:?}, found {:?}",
-                self.name(),
-                file.name
-            )));
+
+        let definition = GuestDefinition::parse(&text).map_err(with_path(path))?;
+        // The agent would not notice a guest that runs under another name.
+        if definition.name != self.name() {
+            let problem = format!("expected the domain name {:?}, found {:?}", self.name(), definition.name);
+            return Err(with_path(path)(problem));
         }
-        Ok(Some((file, hex::encode(digest(&SHA256, text.as_bytes())))))
+        Ok(Some(XmlFile { definition, sha256: hex::encode(digest(&SHA256, text.as_bytes())) }))
     }
 
-    /// The definition for the next start on this host.
+    /// Returns the definition from which the guest would start on this host.
     pub(crate) fn next_definition(&self, state: Option<&GuestState>) -> Result<GuestDefinition, String> {
         let saved = state.map(GuestState::definition).transpose()?;
-        if let Some((file, sum)) = self.read_xml_file()? {
-            let has_gone_on = |saved: &GuestDefinition| {
-                let (own, of_file) = (self.disk_images(saved), self.disk_images(&file));
-                let is_on_snapshot = own
-                    .iter()
-                    .flat_map(|disk| disk.backing_chain())
-                    .any(|base| of_file.iter().any(|disk| disk.path == base));
-                state.is_some_and(|state| {
-                    rules::prefers_saved_definition(state, saved, (&file, &sum), is_on_snapshot)
-                })
-            };
-            return Ok(saved.filter(has_gone_on).unwrap_or(file));
+        if let Some(file) = self.read_xml_file()? {
+            if let Some((state, saved)) = state.zip(saved) {
+                let is_on_snapshot = self.is_on_snapshot_of(&saved, &file.definition);
+                if rules::prefers_saved_definition(state, &saved, &file, is_on_snapshot) {
+                    return Ok(saved);
+                }
+            }
+            return Ok(file.definition);
         }
         match (saved, self.local_state.state_location()) {
             (Some(saved), _) => Ok(saved),
-            (None, Some(place)) => Err(format!(
+            (None, Some(location)) => Err(format!(
                 "this host does not have the guest's saved state in {0}. Mount that storage here, or copy that folder along with the images. If the state is lost, run `palisade workload stop {1}`, and then `palisade guest define {1}` on the host that has run the guest last. If the guest's disks are not files on shared storage, write a shared directory as `state` into its table `libvirt`",
-                place.folder, self.guest.workload
+                location.folder, self.guest.workload
             )),
             (None, None) => {
                 Domain::read(self.name())?.and_then(|domain| domain.persistent).ok_or_else(|| {
@@ -74,35 +78,45 @@ impl GuestCustody {
         }
     }
 
-    /// Why the definition may be older than the disks, with the way out.
+    /// Whether a disk of `original` has become a backing file of one of the disks of `guest`.
+    fn is_on_snapshot_of(&self, guest: &GuestDefinition, original: &GuestDefinition) -> bool {
+        let disks = self.disk_images(guest);
+        let original_disks = self.disk_images(original);
+        let mut backing_files = disks.iter().flat_map(DiskImage::backing_chain);
+        backing_files.any(|backing_file| original_disks.iter().any(|disk| disk.path == backing_file))
+    }
+
+    /// Checks whether a snapshot or a block job that was never saved may have outdated the definition. If
+    /// so, returns a message with the problem and its remedy.
     pub(crate) fn staleness_reason(
         &self,
         guest: &GuestDefinition,
         state: Option<&GuestState>,
     ) -> Option<String> {
-        let none = GuestState::default();
-        let GuestState { image_stamps: images, claim, was_restored_with_disks: came_with_disks, .. } =
-            state.unwrap_or(&none);
-        // The operator has given up the newer images.
-        if claim.is_none() && *came_with_disks {
+        let empty_state = GuestState::default();
+        let state = state.unwrap_or(&empty_state);
+        // By restoring all disks, the operator has deliberately given up any newer images.
+        if state.claim.is_none() && state.was_restored_with_disks {
             return None;
         }
+
         let disks = self.disk_images(guest);
-        // An image that a guest runs on is not a forgotten snapshot, and a look at it would make that guest wait on NFS.
-        let mut foreign = self.host.raw_images();
-        foreign.extend(libvirt::images_in_use());
-        let last = claim
-            .as_ref()
-            .filter(|claim| claim.host != self.host_name)
-            .map(|claim| format!("Start {}, which may have a newer one. Otherwise ", claim.host));
-        let last = last.as_deref().unwrap_or("To go on, ");
-        if let Some(job) =
-            block_jobs::find_undecided_job(&disks, state.unwrap_or(&none), block_jobs::target_lacks_data)
-        {
-            return Some(self.describe_undecided_job(&job, last));
+        // An image that a guest is running on is not a forgotten snapshot, and on NFS, examining the image
+        // would stall that guest.
+        let mut ignored_images = self.host.raw_images();
+        ignored_images.extend(libvirt::images_in_use());
+        let introduction = match &state.claim {
+            Some(claim) if claim.host != self.host_name => {
+                format!("Start {}, which may have a newer one. Otherwise ", claim.host)
+            }
+            Some(_) | None => "To go on, ".to_owned(),
+        };
+
+        if let Some(job) = block_jobs::find_undecided_job(&disks, state, block_jobs::target_lacks_data) {
+            return Some(self.describe_undecided_job(&job, &introduction));
         }
-        let why = image_staleness::staleness_reason(&disks, images, &foreign)?;
-        let way_out = match &self.guest.xml {
+        let reason = image_staleness::staleness_reason(&disks, &state.image_stamps, &ignored_images)?;
+        let remedy = match &self.guest.xml {
             Some(file) => {
                 format!("write the newest image into {}, or move the other image away", file.display())
             }
@@ -113,13 +127,15 @@ impl GuestCustody {
                 )
             }
         };
-        Some(format!("its definition may be older than its disks: {why}. {last}{way_out}"))
+        Some(format!("its definition may be older than its disks: {reason}. {introduction}{remedy}"))
     }
 
-    /// `introduction` begins the sentence with the way out.
+    /// `introduction` is the beginning of the sentence that gives the remedy.
     fn describe_undecided_job(&self, job: &UndecidedJob<'_>, introduction: &str) -> String {
-        let (disk, target, name) = (job.disk.display(), job.target.display(), &self.guest.workload);
-        let way_out = match &self.guest.xml {
+        let disk = job.disk.display();
+        let target = job.target.display();
+        let name = &self.guest.workload;
+        let remedy = match &self.guest.xml {
             Some(file) => {
                 format!("move {target} away, or write it into {} if the job was pivoted", file.display())
             }
@@ -128,18 +144,19 @@ impl GuestCustody {
             ),
         };
         format!(
-            "a block job may have replaced its disk {disk} with {target}. Unless that job was pivoted, {disk} is the right image, and {target} may be incomplete. {introduction}{way_out}"
+            "a block job may have replaced its disk {disk} with {target}. Unless that job was pivoted, {disk} is the right image, and {target} may be incomplete. {introduction}{remedy}"
         )
     }
 
-    /// Why this host could not tell the right image if the guest's host were lost now, during a block job.
+    /// Returns a warning if the guest's host is running a block job such that this host could not tell which image
+    /// is current if that host failed now.
     pub(crate) fn block_job_doubt(&self, guest: &GuestDefinition, state: &GuestState) -> Option<String> {
         if state.block_job_targets.is_empty() {
             return None;
         }
         let lacks_data = |disk: &DiskImage, target: &Path, format: &str| {
-            let question = format!("block job {} {}", disk.path.display(), target.display());
-            self.host.remembered_flag(&question, || block_jobs::target_lacks_data(disk, target, format))
+            let cache_key = format!("block job {} {}", disk.path.display(), target.display());
+            self.host.cached_flag(&cache_key, || block_jobs::target_lacks_data(disk, target, format))
         };
         let disks = self.disk_images(guest);
         let job = block_jobs::find_undecided_job(&disks, state, lacks_data)?;
@@ -150,57 +167,54 @@ impl GuestCustody {
         ))
     }
 
-    /// A restore may have given the guest other disks since the last regular reading.
+    /// Updates the set of monitored disks, because a restore may have changed them since the last periodic check.
     fn watch_disks_of_next_start(&mut self) {
-        // The start fails anyway if the state or the definition cannot be read.
-        let Ok(found) = self.read_saved_state() else { return };
-        if let Ok(guest) = self.next_definition(found.as_ref().map(|saved| &saved.state)) {
+        // Errors are ignored here, because the start reads the state and the definition again.
+        let Ok(stored) = self.read_saved_state() else { return };
+        if let Ok(guest) = self.next_definition(stored.as_ref().map(|saved| &saved.state)) {
             drop(self.host.start_obstacle(self.name(), &guest, self.guest.gets_disks_later));
         }
     }
 
-    /// Gives libvirt the state of a guest that the agent is about to start, and claims the state. The agent waits until `deadline`.
+    /// Installs the saved state in libvirt and claims it, just before the agent starts the guest. After
+    /// `deadline`, the agent has stopped waiting and another host may start the guest, so no claim is taken.
     pub(crate) fn prepare_start(&mut self, deadline: Instant) -> Result<GuestStartMethod, String> {
-        // The last regular reading may be older than the deletion of the guest.
-        if self.host.find_unreadable_disk(self.name()).is_some() {
-            self.watch_disks_of_next_start();
-            self.host.find_unreadable_disk(self.name()).map_or(Ok(()), Err)?;
-        }
-        let mut found = self.read_saved_state()?;
-        if let Some(saved) = &found {
+        self.check_disks_readable()?;
+
+        let mut stored = self.read_saved_state()?;
+        if let Some(saved) = &stored {
             self.record_identity(&saved.state)?;
         }
-        let is_held = self.holds_claim(found.as_ref())?;
-        // This host's libvirt has all of the guest, so it also starts while the storage takes no state, with an alarm.
-        let is_at_home = is_held && self.uses_libvirt_definition() && libvirt::is_defined(self.name())?;
-        if let Some(saved) = found.as_mut().filter(|_| is_held) {
-            // A snapshot that libvirt rejects has an alarm, and does not keep the guest from starting.
-            self.save(saved).map(drop).or_else(|why| {
-                if is_at_home || saved.state.needs_snapshot_restore { Ok(()) } else { Err(why) }
-            })?;
-        }
-        let state = found.as_ref().map(|saved| &saved.state);
-        let mut guest = self.next_definition(state)?;
-        self.name_conflict(&guest).map_or(Ok(()), Err)?;
-        self.staleness_reason(&guest, state).map_or(Ok(()), Err)?;
-        overlay::start_obstacle(&self.host, &guest).map_or(Ok(()), Err)?;
-        found.as_ref().and_then(|saved| self.disk_mismatch(&guest, saved)).map_or(Ok(()), Err)?;
-        state.and_then(|state| self.passthrough_mismatch(&guest, state)).map_or(Ok(()), Err)?;
-        if let Some(state) = state.filter(|_| !is_held) {
-            self.undefine_outdated(state)?;
-        }
-        let is_new = found.is_none();
-        let mut saved = found.map_or_else(|| self.create_state(&guest), Ok)?;
-        if let Some((file, sum)) = self.read_xml_file()? {
-            let before = saved.state.definition()?;
-            if !before.has_same_disks(&guest) {
-                saved.state.snapshots.clear();
+        let holds_claim = self.holds_claim(stored.as_ref())?;
+        // If this host's libvirt already has the complete guest, an unwritable state only raises an alarm.
+        let is_libvirt_current =
+            holds_claim && self.uses_libvirt_definition() && libvirt::is_defined(self.name())?;
+        if holds_claim
+            && let Some(saved) = &mut stored
+            && let Err(error) = self.save(saved)
+        {
+            // A snapshot that libvirt rejects also raises an alarm without preventing the start.
+            let is_tolerable = is_libvirt_current || saved.state.needs_snapshot_restore;
+            if !is_tolerable {
+                return Err(error);
             }
-            saved.state.xml_file_sha256 = if guest == file { Some(sum) } else { saved.state.xml_file_sha256 };
-            let keeps_uuid = guest.tpm_folder.is_some() || !saved.state.snapshots.is_empty();
-            guest = GuestDefinition::parse(
-                &guest.xml_with_persistent_tpm(before.uuid.as_deref().filter(|_| keeps_uuid)),
-            )?;
+        }
+
+        let mut guest = self.next_definition(stored.as_ref().map(|saved| &saved.state))?;
+        if let Some(reason) = self.reason_to_refuse_start(&guest, stored.as_ref()) {
+            return Err(reason);
+        }
+        if !holds_claim && let Some(saved) = &stored {
+            self.undefine_outdated(&saved.state)?;
+        }
+
+        let is_new_state = stored.is_none();
+        let mut saved = match stored {
+            Some(saved) => saved,
+            None => self.create_state(&guest)?,
+        };
+        if let Some(file) = self.read_xml_file()? {
+            guest = adapt_file_based_guest(&guest, file, &mut saved.state)?;
         }
         let is_defined = self.uses_libvirt_definition() && libvirt::is_defined(self.name())?;
         self.redefine(&mut saved.state, &guest)?;
@@ -208,33 +222,69 @@ impl GuestCustody {
         saved.state.forget_block_jobs();
         saved.state.install_firmware_files(&guest, &saved.folder, &self.local_state)?;
         let empty_drives = self.host.drives_to_empty(self.name(), &guest);
-        let overlays = overlay::disks_on_backup(&self.host, &guest);
+        let disks_on_backup = overlay::disks_on_backup(&self.host, &guest);
+
         if Instant::now() > deadline {
             return Err("another host may have started the guest meanwhile".to_owned());
         }
-        // A guest with `xml` also starts from a storage that takes no state, unless it would lose something.
-        let has_more = saved.state.uefi_variables.is_some() || !saved.state.tpm_files.is_empty();
-        let may_go_unclaimed = is_at_home || (!self.uses_libvirt_definition() && (is_new || !has_more));
-        self.claim(&mut saved).or_else(|why| if may_go_unclaimed { Ok(()) } else { Err(why) })?;
-        if !empty_drives.is_empty() || !overlays.is_empty() {
-            // libvirt starts a guest that is defined from other XML too, and keeps the definition for its next start.
+        // A file-based guest may also start while its state is unwritable, unless it has firmware state to lose.
+        let has_firmware_state = saved.state.uefi_variables.is_some() || !saved.state.tpm_files.is_empty();
+        let may_start_unclaimed =
+            is_libvirt_current || (!self.uses_libvirt_definition() && (is_new_state || !has_firmware_state));
+        if let Err(error) = self.claim(&mut saved)
+            && !may_start_unclaimed
+        {
+            return Err(error);
+        }
+
+        if !empty_drives.is_empty() || !disks_on_backup.is_empty() {
+            // libvirt can start a defined guest from modified XML, and keeps the definition for later starts.
             if self.uses_libvirt_definition() && !is_defined {
                 libvirt::define(&guest.xml, &self.local_state.scratch_file())?;
             }
             let for_this_start =
                 GuestDefinition::parse(&guest.xml_with_empty_drives(empty_drives.into_iter()))?;
-            // If the server of the backup has to restart, the guest waits instead of seeing its disk fail. The agent resumes it.
-            let targets: Vec<&str> = overlays.iter().map(|disk| disk.target).collect();
+            // If the server of a live restore has to restart, the guest is paused instead of getting I/O
+            // errors, and the agent resumes it afterwards.
+            let targets: Vec<&str> = disks_on_backup.iter().map(|disk| disk.target).collect();
             return Ok(GuestStartMethod::CreateTransient(for_this_start.xml_pausing_at_errors(&targets)));
         }
+        if !self.uses_libvirt_definition() {
+            return Ok(GuestStartMethod::CreateTransient(guest.xml));
+        }
         Ok(match guest.uuid {
-            _ if !self.uses_libvirt_definition() => GuestStartMethod::CreateTransient(guest.xml),
             Some(uuid) if is_defined => GuestStartMethod::AlreadyDefined(uuid),
             Some(_) | None => GuestStartMethod::DefineAndStart(guest.xml),
         })
     }
 
-    /// Defines a guest that runs nowhere on this host, whose libvirt is the truth from now on. That ends any doubt about its disks.
+    /// Reads the guest's disks now, because they may have been deleted since the last periodic check.
+    fn check_disks_readable(&mut self) -> Result<(), String> {
+        if self.host.find_unreadable_disk(self.name()).is_none() {
+            return Ok(());
+        }
+        self.watch_disks_of_next_start();
+        match self.host.find_unreadable_disk(self.name()) {
+            Some(reason) => Err(reason),
+            None => Ok(()),
+        }
+    }
+
+    fn reason_to_refuse_start(
+        &self,
+        guest: &GuestDefinition,
+        saved: Option<&SavedGuestState>,
+    ) -> Option<String> {
+        let state = saved.map(|saved| &saved.state);
+        self.name_conflict(guest)
+            .or_else(|| self.staleness_reason(guest, state))
+            .or_else(|| overlay::start_obstacle(&self.host, guest))
+            .or_else(|| self.disk_mismatch(guest, saved?))
+            .or_else(|| self.passthrough_mismatch(guest, state?))
+    }
+
+    /// Defines a stopped guest in this host's libvirt and claims its state, so that an operator can edit it here.
+    /// The disks that this host has are accepted as the right ones.
     pub(crate) fn define(&mut self) -> Result<SavedGuestState, String> {
         let mut saved = match self.read_saved_state()? {
             Some(saved) if self.local_state.holds_claim(&saved.state)? => saved,
@@ -250,10 +300,15 @@ impl GuestCustody {
                 saved
             }
             None => match Domain::read(self.name())?.and_then(|domain| domain.persistent) {
-                Some(lasting) => self.create_state(&lasting)?,
-                None => return self.next_definition(None).and(Err("the guest has no definition".to_owned())),
+                Some(persistent) => self.create_state(&persistent)?,
+                None => {
+                    // `next_definition` usually has a more specific error.
+                    self.next_definition(None)?;
+                    return Err("the guest has no definition".to_owned());
+                }
             },
         };
+
         if !self.local_state.holds_claim(&saved.state)? || saved.state.seal == SealStatus::Broken {
             self.claim(&mut saved)?;
         }
@@ -266,8 +321,30 @@ impl GuestCustody {
             saved.state.needs_snapshot_restore = true;
             libvirt::define(&saved.state.definition, &self.local_state.scratch_file())?;
         }
+
         self.save(&mut saved)?;
-        self.identify_disks(&mut saved, true)?;
-        self.write_state(&mut saved).map(|()| saved)
+        self.identify_disks(&mut saved, IdentityUpdate::Replace)?;
+        self.write_state(&mut saved)?;
+        Ok(saved)
     }
+}
+
+/// Updates `state` for the start of a file-based guest, and returns the definition to start it from.
+fn adapt_file_based_guest(
+    guest: &GuestDefinition,
+    file: XmlFile,
+    state: &mut GuestState,
+) -> Result<GuestDefinition, String> {
+    let previous = state.definition()?;
+    if !previous.has_same_disks(guest) {
+        state.snapshots.clear();
+    }
+    if *guest == file.definition {
+        state.xml_file_sha256 = Some(file.sha256);
+    }
+
+    // The TPM and the snapshots are tied to the UUID, which libvirt would otherwise generate at each start.
+    let needs_stable_uuid = guest.tpm_folder.is_some() || !state.snapshots.is_empty();
+    let uuid = if needs_stable_uuid { previous.uuid.as_deref() } else { None };
+    GuestDefinition::parse(&guest.xml_with_persistent_tpm(uuid))
 }

@@ -1,7 +1,8 @@
-//! Finds the unprotected guests that a fence of this host would harm.
+//! Finds the *bystanders*: unprotected guests that would be harmed by fencing this host.
 //!
-//! While a protected guest is without its disks, the disks of all unprotected guests are read too. A guest that hangs as well loses
-//! nothing by a fence, and neither does one that an operator has marked with `palisade guest ignore`.
+//! While a protected guest has lost a disk, the disks of all unprotected guests are monitored too. A guest
+//! that hangs as well loses nothing by a fence. A guest that an operator has marked with `palisade guest
+//! ignore` does not count either.
 
 use palisade_client::unprotected_guests;
 use palisade_os::sync::lock;
@@ -12,7 +13,8 @@ use crate::libvirt;
 impl GuestKeeper {
     pub(super) fn check_bystanders(&self) {
         let guests = lock(&self.guests);
-        let is_any_disk_lost = guests.values().any(|kept| kept.told.as_ref().is_some_and(has_lost_disk));
+        let is_any_disk_lost =
+            guests.values().any(|entry| entry.published_reading.as_ref().is_some_and(has_lost_disk));
         let protected: Vec<&str> = guests.keys().map(String::as_str).collect();
         if !is_any_disk_lost {
             self.host.disks.retain(|domain| guests.contains_key(domain));
@@ -34,13 +36,13 @@ impl GuestKeeper {
     }
 
     fn has_bystander_lost_disk(&self, name: &str) -> bool {
-        // No domain has a slash in its name, so this key is not that of a protected guest.
+        // A domain name cannot contain a slash, so this key never collides with that of a protected guest.
         let key = format!("unprotected/{name}");
         let readings = self.host.disks.guest_readings(&key);
         if readings.is_empty() {
             let running = libvirt::running_definition_by_name(name);
             self.host.watch_running_disks(&key, running);
         }
-        readings.iter().any(|(_, answer)| answer.is_lost())
+        readings.iter().any(|(_, reading)| reading.is_lost())
     }
 }

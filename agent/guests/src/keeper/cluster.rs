@@ -1,5 +1,6 @@
-//! What the agents know about the guests: where each one runs, and where its host saves the state. A thread of its own asks, because a lost
-//! host answers late.
+//! Follows what the agents know about the guests: where each one runs, and where its state is saved.
+//!
+//! The queries run in a thread of their own, because a query to a failed host takes a long time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,122 +15,183 @@ use palisade_os::sync::lock;
 use super::guest::GuestThreadMessage;
 use super::{GuestKeeper, POLL_INTERVAL};
 
-/// How often the other hosts are asked while no guest moves, and while this host knows the place of each state.
-const ASK_INTERVAL: Duration = Duration::from_secs(15);
-/// And while guests move, one after the other.
-const ASK_INTERVAL_IN_MOVES: Duration = Duration::from_secs(5);
+/// How often the other hosts are queried while no guest moves, and this host knows the location of every
+/// state.
+const PEER_QUERY_INTERVAL: Duration = Duration::from_secs(15);
+/// How often the other hosts are queried while guests are moving.
+const PEER_QUERY_INTERVAL_DURING_MOVES: Duration = Duration::from_secs(5);
+
+/// The location of a guest's state according to another host.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct ReportedLocation {
+    pub(super) location: GuestStateLocation,
+    /// Whether the reporting host runs the guest.
+    pub(super) is_from_running_host: bool,
+}
 
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct ClusterGuestView {
-    /// The workloads with which another host is busy.
+    /// The workloads that another host is starting, running or stopping.
     pub(super) active_elsewhere: BTreeSet<String>,
     /// The workloads that the agent has accepted as running on this host.
-    here: BTreeSet<String>,
+    accepted_here: BTreeSet<String>,
     /// The workloads that run on any host.
     pub(super) running: BTreeSet<String>,
     /// The workloads that an operator has stopped.
     pub(super) stopped: BTreeSet<String>,
     /// The workloads that are down, each with whether another host could start it.
     pub(super) down_with_can_start_elsewhere: BTreeMap<String, bool>,
-    /// The places of states by their guests, each with whether its host runs the guest.
-    pub(super) state_locations: BTreeMap<String, (bool, GuestStateLocation)>,
+    /// The state locations that other hosts have reported, by domain.
+    pub(super) state_locations: BTreeMap<String, ReportedLocation>,
 }
 
-fn status() -> Option<Status> {
+fn read_local_status() -> Option<Status> {
     routes::status().send(Path::new(AGENT_SOCKET)).ok()
 }
 
 /// Whether the agent has accepted a workload as running on this host, and on no other.
-fn is_accepted(one: &WorkloadStatus) -> bool {
-    let runners = one.busy_hosts.iter().filter(|host| !one.transitioning_hosts.contains(host));
-    matches!(one.local_state, LocalWorkloadState::Running | LocalWorkloadState::Paused)
-        && runners.count() == 1
-        && one.awaits_fencing_of.is_empty()
+fn is_accepted(workload: &WorkloadStatus) -> bool {
+    let settled_hosts =
+        workload.busy_hosts.iter().filter(|host| !workload.transitioning_hosts.contains(host));
+    matches!(workload.local_state, LocalWorkloadState::Running | LocalWorkloadState::Paused)
+        && settled_hosts.count() == 1
+        && workload.awaits_fencing_of.is_empty()
 }
 
-/// Whether the agent says so now. It is asked only after it has said so in its news, because a status of many guests is long.
+/// Whether the agent confirms right now that the workload runs on this host. The cached view is checked
+/// first, because the status of many guests is expensive to fetch.
 pub(super) fn is_running_locally(keeper: &GuestKeeper, workload: &str) -> bool {
-    let was_told = lock(&keeper.cluster_view).here.contains(workload);
-    was_told && status().is_some_and(|status| status.workload_named(workload).is_some_and(is_accepted))
+    let is_cached_as_accepted = lock(&keeper.cluster_view).accepted_here.contains(workload);
+    is_cached_as_accepted
+        && read_local_status().is_some_and(|status| status.workload_named(workload).is_some_and(is_accepted))
 }
 
+/// Keeps [`GuestKeeper::cluster_view`] up to date. Never returns.
 pub(super) fn follow_cluster_status(keeper: &GuestKeeper) {
-    let (mut asked, mut interval, mut places) = (None::<Instant>, ASK_INTERVAL, BTreeMap::new());
-    let mut news = StatusWatcher::new(status_watch::TRIGGER_FILE);
+    let mut follower = StatusFollower {
+        queried_peers_at: None,
+        query_interval: PEER_QUERY_INTERVAL,
+        state_locations: BTreeMap::new(),
+    };
+    let mut status_changes = StatusWatcher::new(status_watch::TRIGGER_FILE);
     loop {
-        let mut pause = POLL_INTERVAL;
-        if let Some(status) = status() {
-            let guests = || status.workloads.iter().filter(|workload| workload.guest.is_some());
-            let elsewhere: BTreeSet<String> = guests()
-                .filter(|one| one.busy_hosts.iter().any(|host| *host != status.host))
-                .map(|one| one.name.clone())
-                .collect();
-            let is_lacking = |one: &WorkloadStatus| {
-                one.guest.as_ref().is_some_and(|guest| guest.state_locations.is_empty())
-                    && one.running_host().is_some()
-            };
-            let moved: BTreeSet<String> = &elsewhere ^ &lock(&keeper.cluster_view).active_elsewhere;
-            lock(&keeper.cluster_view).active_elsewhere.clone_from(&elsewhere);
-            let here = guests().filter(|one| is_accepted(one)).map(|one| one.name.clone()).collect();
-            lock(&keeper.cluster_view).here.clone_from(&here);
-            interval = if moved.is_empty() { interval } else { ASK_INTERVAL_IN_MOVES };
-            if guests().any(is_lacking) || asked.is_none_or(|asked| asked.elapsed() >= interval) {
-                interval = ASK_INTERVAL;
-                (asked, places) = (Some(Instant::now()), places_of_others(&status));
-            }
-            if let Some(asked) = asked.filter(|_| !guests().any(is_lacking)) {
-                pause = pause.max(interval.saturating_sub(asked.elapsed()));
-            }
-            let stopped = guests().filter(|one| !one.should_run()).map(|one| one.name.clone()).collect();
-            let has_other = |one: &WorkloadStatus| {
-                one.takeover_candidates.iter().flatten().any(|host| *host != status.host)
-            };
-            let down = guests()
-                .filter(|one| one.is_down() && status.quorate)
-                .map(|one| (one.name.clone(), has_other(one)))
-                .collect();
-            let running =
-                guests().filter(|one| one.running_host().is_some()).map(|one| one.name.clone()).collect();
-            let now = ClusterGuestView {
-                active_elsewhere: elsewhere,
-                here,
-                running,
-                stopped,
-                down_with_can_start_elsewhere: down,
-                state_locations: places.clone(),
-            };
-            let down = now.down_with_can_start_elsewhere.clone();
-            let before = std::mem::replace(&mut *lock(&keeper.cluster_view), now);
-            for (domain, kept) in lock(&keeper.guests).iter_mut() {
-                if moved.contains(&kept.workload) || places.get(domain) != before.state_locations.get(domain)
-                {
-                    kept.send(GuestThreadMessage::Changed);
-                }
-                // A host with a doubt offers itself only while the guest is down.
-                if before.down_with_can_start_elsewhere.contains_key(&kept.workload)
-                    && !down.contains_key(&kept.workload)
-                {
-                    kept.send(GuestThreadMessage::ReadAgain);
-                }
-            }
-        }
-        news.wait(pause);
+        let pause = match read_local_status() {
+            Some(status) => follower.update(keeper, &status),
+            None => POLL_INTERVAL,
+        };
+        status_changes.wait(pause);
     }
 }
 
-fn places_of_others(own: &Status) -> BTreeMap<String, (bool, GuestStateLocation)> {
-    let mut places = BTreeMap::<String, (bool, GuestStateLocation)>::new();
-    let others = own.view.iter().filter(|host| **host != own.host);
-    for there in others.filter_map(|host| routes::status().for_host(host).send(Path::new(AGENT_SOCKET)).ok())
-    {
-        for workload in &there.workloads {
-            let runs_it = workload.running_host() == Some(&there.host);
-            for place in workload.guest.iter().flat_map(|guest| &guest.state_locations) {
-                if runs_it || !places.contains_key(&place.domain) {
-                    places.insert(place.domain.clone(), (runs_it, place.clone()));
+struct StatusFollower {
+    queried_peers_at: Option<Instant>,
+    query_interval: Duration,
+    state_locations: BTreeMap<String, ReportedLocation>,
+}
+
+impl StatusFollower {
+    /// Updates the keeper's view from `status`, and returns how long to wait for the next change.
+    fn update(&mut self, keeper: &GuestKeeper, status: &Status) -> Duration {
+        // These two sets are published first, because querying the other hosts can take long.
+        let active_elsewhere =
+            guest_names(status, |workload| workload.busy_hosts.iter().any(|host| *host != status.host));
+        let moved: BTreeSet<String> = &active_elsewhere ^ &lock(&keeper.cluster_view).active_elsewhere;
+        lock(&keeper.cluster_view).active_elsewhere.clone_from(&active_elsewhere);
+        let accepted_here = guest_names(status, is_accepted);
+        lock(&keeper.cluster_view).accepted_here.clone_from(&accepted_here);
+
+        if !moved.is_empty() {
+            self.query_interval = PEER_QUERY_INTERVAL_DURING_MOVES;
+        }
+        let pause = self.query_peers_if_due(status);
+
+        let down = down_guests(status);
+        let view = ClusterGuestView {
+            active_elsewhere,
+            accepted_here,
+            running: guest_names(status, |workload| workload.running_host().is_some()),
+            stopped: guest_names(status, |workload| !workload.should_run()),
+            down_with_can_start_elsewhere: down.clone(),
+            state_locations: self.state_locations.clone(),
+        };
+        let previous = std::mem::replace(&mut *lock(&keeper.cluster_view), view);
+
+        for (domain, entry) in lock(&keeper.guests).iter_mut() {
+            if moved.contains(&entry.workload)
+                || self.state_locations.get(domain) != previous.state_locations.get(domain)
+            {
+                entry.send(GuestThreadMessage::Changed);
+            }
+            // A failed trial start is withheld only while the guest is down, so it has to be reported again.
+            if previous.down_with_can_start_elsewhere.contains_key(&entry.workload)
+                && !down.contains_key(&entry.workload)
+            {
+                entry.send(GuestThreadMessage::ReadAgain);
+            }
+        }
+        pause
+    }
+
+    /// Returns the time until the next query is due.
+    fn query_peers_if_due(&mut self, status: &Status) -> Duration {
+        let lacks_a_location = status.workloads.iter().any(|workload| {
+            workload.guest.as_ref().is_some_and(|guest| guest.state_locations.is_empty())
+                && workload.running_host().is_some()
+        });
+        if lacks_a_location || self.queried_peers_at.is_none_or(|time| time.elapsed() >= self.query_interval)
+        {
+            self.query_interval = PEER_QUERY_INTERVAL;
+            self.queried_peers_at = Some(Instant::now());
+            self.state_locations = query_state_locations(status);
+        }
+        match self.queried_peers_at {
+            Some(time) if !lacks_a_location => {
+                POLL_INTERVAL.max(self.query_interval.saturating_sub(time.elapsed()))
+            }
+            Some(_) | None => POLL_INTERVAL,
+        }
+    }
+}
+
+fn guest_workloads(status: &Status) -> impl Iterator<Item = &WorkloadStatus> {
+    status.workloads.iter().filter(|workload| workload.guest.is_some())
+}
+
+fn guest_names(status: &Status, is_selected: impl Fn(&WorkloadStatus) -> bool) -> BTreeSet<String> {
+    guest_workloads(status)
+        .filter(|workload| is_selected(workload))
+        .map(|workload| workload.name.clone())
+        .collect()
+}
+
+/// Returns the guests that are down, each with whether another host could start it.
+fn down_guests(status: &Status) -> BTreeMap<String, bool> {
+    let can_start_elsewhere = |workload: &WorkloadStatus| {
+        workload.takeover_candidates.iter().flatten().any(|host| *host != status.host)
+    };
+    guest_workloads(status)
+        .filter(|workload| workload.is_down() && status.quorate)
+        .map(|workload| (workload.name.clone(), can_start_elsewhere(workload)))
+        .collect()
+}
+
+/// Asks the other hosts where each state is saved. The answer of the host that runs the guest takes
+/// precedence.
+fn query_state_locations(local_status: &Status) -> BTreeMap<String, ReportedLocation> {
+    let mut locations = BTreeMap::new();
+    for peer in local_status.view.iter().filter(|host| **host != local_status.host) {
+        let Ok(peer_status) = routes::status().for_host(peer).send(Path::new(AGENT_SOCKET)) else { continue };
+        for workload in &peer_status.workloads {
+            let is_from_running_host = workload.running_host() == Some(&peer_status.host);
+            for location in workload.guest.iter().flat_map(|guest| &guest.state_locations) {
+                if is_from_running_host || !locations.contains_key(&location.domain) {
+                    locations.insert(
+                        location.domain.clone(),
+                        ReportedLocation { location: location.clone(), is_from_running_host },
+                    );
                 }
             }
         }
     }
-    places
+    locations
 }

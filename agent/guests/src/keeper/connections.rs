@@ -1,4 +1,4 @@
-//! The TCP connections of a guest to the servers of its disks, by `/proc/net/tcp`.
+//! Finds a guest's TCP connections to the servers of its network disks, by reading `/proc/net/tcp`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use palisade_os::file;
 use crate::libvirt;
 
 const ESTABLISHED: &str = "01";
-/// The states FIN-WAIT-1, LAST-ACK and CLOSING. In them, a closed connection still sends.
+/// The states FIN-WAIT-1, LAST-ACK and CLOSING, in which a closed connection still sends data.
 const CLOSING: [&str; 3] = ["04", "09", "0B"];
 
 /// The local and the remote end.
@@ -21,25 +21,25 @@ pub(super) type TcpConnection = (SocketAddr, SocketAddr);
 struct Socket {
     ends: TcpConnection,
     inode: String,
-    /// It is closed, and has more to send than the end of the connection.
-    sends_on: bool,
-    /// It is established, and has not had to send anything again.
-    works: bool,
+    /// Whether the socket is closed, but has more left to send than its FIN.
+    is_still_sending: bool,
+    /// Whether the connection is established and is not retransmitting.
+    is_healthy: bool,
 }
 
 impl Socket {
     fn parse(line: &str) -> Option<Self> {
-        let &[_, local, remote, state, queues, _, repeated, _, _, inode, ..] =
+        let &[_, local, remote, state, queues, _, retransmissions, _, _, inode, ..] =
             line.split_whitespace().collect::<Vec<_>>().as_slice()
         else {
             return None;
         };
         let unsent = u64::from_str_radix(queues.split_once(':')?.0, 16).ok()?;
         Some(Self {
-            ends: (address(local)?, address(remote)?),
+            ends: (parse_address(local)?, parse_address(remote)?),
             inode: inode.to_owned(),
-            sends_on: CLOSING.contains(&state) && unsent > 1,
-            works: state == ESTABLISHED && u64::from_str_radix(repeated, 16) == Ok(0),
+            is_still_sending: CLOSING.contains(&state) && unsent > 1,
+            is_healthy: state == ESTABLISHED && u64::from_str_radix(retransmissions, 16) == Ok(0),
         })
     }
 
@@ -52,9 +52,10 @@ impl Socket {
 }
 
 /// The kernel prints an address as words of 32 bits in the processor's order.
-fn address(text: &str) -> Option<SocketAddr> {
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
-    let word = |at: usize| u32::from_str_radix(words.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let word =
+        |offset: usize| u32::from_str_radix(words.get(offset..offset + 8)?, 16).ok().map(u32::to_ne_bytes);
     let bytes = (0..words.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
     let ip = <[u8; 4]>::try_from(bytes.as_slice())
         .map(IpAddr::from)
@@ -65,28 +66,30 @@ fn address(text: &str) -> Option<SocketAddr> {
 fn sockets_of(pid: u32) -> Vec<Socket> {
     // A process that has ended opens no further connection.
     let links = file::list(Path::new(&format!("/proc/{pid}/fd"))).unwrap_or_default();
-    let open: BTreeSet<PathBuf> = links.iter().filter_map(|link| fs::read_link(link).ok()).collect();
-    let own = Socket::all()
+    let open_files: BTreeSet<PathBuf> = links.iter().filter_map(|link| fs::read_link(link).ok()).collect();
+    let process_sockets = Socket::all()
         .into_iter()
-        .filter(|socket| open.contains(Path::new(&format!("socket:[{}]", socket.inode))));
-    own.collect()
+        .filter(|socket| open_files.contains(Path::new(&format!("socket:[{}]", socket.inode))));
+    process_sockets.collect()
 }
 
 pub(super) fn connections_of(pid: u32) -> Vec<TcpConnection> {
     sockets_of(pid).into_iter().map(|socket| socket.ends).collect()
 }
 
-/// Whether a running guest has a connection that works to the port of this disk.
+/// Whether a running guest has a healthy connection to one of this disk's server ports.
 pub(super) fn is_connected_to(domain: &str, disk: &NetworkDisk) -> bool {
-    let is_its = |socket: &Socket| disk.servers.iter().any(|(_, port)| *port == socket.ends.1.port());
-    libvirt::qemu_pid(domain)
-        .is_some_and(|pid| sockets_of(pid).iter().any(|socket| socket.works && is_its(socket)))
+    let is_to_disk_server =
+        |socket: &Socket| disk.servers.iter().any(|(_, port)| *port == socket.ends.1.port());
+    libvirt::qemu_pid(domain).is_some_and(|pid| {
+        sockets_of(pid).iter().any(|socket| socket.is_healthy && is_to_disk_server(socket))
+    })
 }
 
 pub(super) fn find_still_sending(connections: &BTreeSet<TcpConnection>) -> Option<TcpConnection> {
     Socket::all()
         .into_iter()
-        .find(|socket| socket.sends_on && connections.contains(&socket.ends))
+        .find(|socket| socket.is_still_sending && connections.contains(&socket.ends))
         .map(|socket| socket.ends)
 }
 
@@ -107,7 +110,7 @@ mod tests {
         let mut client = TcpStream::connect(server.local_addr().unwrap()).unwrap();
         let ends = (client.local_addr().unwrap(), client.peer_addr().unwrap());
         assert!(connections_of(std::process::id()).contains(&ends));
-        assert!(sockets_of(std::process::id()).iter().any(|socket| socket.ends == ends && socket.works));
+        assert!(sockets_of(std::process::id()).iter().any(|socket| socket.ends == ends && socket.is_healthy));
         client.set_nonblocking(true).unwrap();
         while client.write(&[0; 1 << 16]).is_ok() {}
         drop(client);

@@ -1,4 +1,5 @@
-//! Wakes the thread of a guest when libvirt, QEMU or swtpm writes one of its files. This also works while libvirt's daemon restarts.
+//! Uses inotify to notice when libvirt, QEMU or swtpm writes one of a guest's files. Unlike libvirt's events,
+//! this also works while libvirt's daemon restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -7,52 +8,64 @@ use std::sync::Mutex;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use palisade_os::sync::lock;
 
+/// The files in a folder that a guest is interested in.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Subscription {
+    /// `None` stands for all files.
+    file_name: Option<String>,
+    domain: String,
+}
+
 pub(super) struct FileWatches {
     inotify: Inotify,
-    /// For each folder: the name of a file, or none for all files, with its guest.
-    wanted: Mutex<BTreeMap<WatchDescriptor, BTreeSet<(String, String)>>>,
+    /// The subscriptions for each watched folder.
+    subscriptions: Mutex<BTreeMap<WatchDescriptor, BTreeSet<Subscription>>>,
 }
 
 impl FileWatches {
     pub(super) fn new() -> Result<Self, String> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC)
             .map_err(|error| format!("cannot watch files: {error}. Raise fs.inotify.max_user_instances"))?;
-        Ok(Self { inotify, wanted: Mutex::default() })
+        Ok(Self { inotify, subscriptions: Mutex::default() })
     }
 
-    /// A folder that does not exist yet is not watched. The guest's thread also looks regularly, and asks again.
-    pub(super) fn add(&self, domain: &str, folder: &Path, file: &str) {
+    /// Watches one file in `folder`, or all files if `file_name` is `None`. A folder that does not exist yet is
+    /// skipped. The guest's thread calls this again at each periodic check.
+    pub(super) fn add(&self, domain: &str, folder: &Path, file_name: Option<&str>) {
         let events = AddWatchFlags::IN_MODIFY
             | AddWatchFlags::IN_MOVED_TO
             | AddWatchFlags::IN_CREATE
             | AddWatchFlags::IN_DELETE;
         if let Ok(watch) = self.inotify.add_watch(folder, events) {
-            lock(&self.wanted).entry(watch).or_default().insert((file.to_owned(), domain.to_owned()));
+            let subscription =
+                Subscription { file_name: file_name.map(str::to_owned), domain: domain.to_owned() };
+            lock(&self.subscriptions).entry(watch).or_default().insert(subscription);
         }
     }
 
-    pub(super) fn forward_events(&self, wake: impl Fn(&str)) {
+    /// Calls `on_change` for each guest whose files change. Never returns.
+    pub(super) fn forward_events(&self, on_change: impl Fn(&str)) {
         loop {
-            let (events, mut woken) = (self.inotify.read_events().unwrap_or_default(), BTreeSet::new());
-            let mut wanted = lock(&self.wanted);
+            let events = self.inotify.read_events().unwrap_or_default();
+            let mut changed_guests = BTreeSet::new();
+            let mut subscriptions = lock(&self.subscriptions);
             for event in events {
-                let is_meant = |(file, _): &&(String, String)| {
-                    file.is_empty() || event.name.as_ref().is_some_and(|name| name == file.as_str())
-                };
-                woken.extend(
-                    wanted
-                        .get(&event.wd)
-                        .into_iter()
-                        .flatten()
-                        .filter(is_meant)
-                        .map(|(_, domain)| domain.clone()),
-                );
+                for Subscription { file_name, domain } in subscriptions.get(&event.wd).into_iter().flatten() {
+                    let is_changed_file =
+                        |file_name: &str| event.name.as_ref().is_some_and(|name| name == file_name);
+                    if file_name.as_deref().is_none_or(is_changed_file) {
+                        changed_guests.insert(domain.clone());
+                    }
+                }
                 if event.mask.contains(AddWatchFlags::IN_IGNORED) {
-                    wanted.remove(&event.wd);
+                    subscriptions.remove(&event.wd);
                 }
             }
-            drop(wanted);
-            woken.iter().for_each(|domain| wake(domain));
+            drop(subscriptions);
+
+            for domain in &changed_guests {
+                on_change(domain);
+            }
         }
     }
 }

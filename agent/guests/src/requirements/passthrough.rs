@@ -1,5 +1,7 @@
-//! Compares the devices that a guest gets by their address. Another host may have its RAID controller at that address, which libvirt would
-//! take away from it.
+//! Checks that a passed-through device is the same model on every host.
+//!
+//! A definition names such a device by its bus address. Another host may have its RAID controller at that
+//! address, and libvirt would detach the controller from the host in order to give it to the guest.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,27 +11,29 @@ use std::path::{Path, PathBuf};
 use nix::sys::stat::{major, minor};
 use palisade_libvirt::definition::{GuestDefinition, HostRequirement};
 
-/// The ids of vendor and product, such as `10de:25b6`, by the description of the address.
+/// The vendor and product id of each device, such as `10de:25b6`, by the description of its address.
 pub(crate) type PassthroughModels = BTreeMap<String, String>;
 
-/// The models of those devices that this host has.
+/// Reads the models of the guest's passed-through devices. Devices that this host lacks are left out.
 pub(crate) fn read_models(guest: &GuestDefinition) -> PassthroughModels {
-    let model = |need: &HostRequirement| {
-        let HostRequirement::PassthroughDevice(address, path) = need else { return None };
+    let model = |requirement: &HostRequirement| {
+        let HostRequirement::PassthroughDevice(address, path) = requirement else { return None };
         Some((address.clone(), read_model(path)?))
     };
     guest.requirements.iter().filter_map(model).collect()
 }
 
-/// Why a device of this host is not the one that the guest has had on the host `there`.
+/// Returns a message if a device on this host is not the model that the guest used on `other_host`.
 pub(crate) fn model_mismatch(
     guest: &GuestDefinition,
-    there: &str,
+    other_host: &str,
     expected: &PassthroughModels,
 ) -> Option<String> {
-    read_models(guest).into_iter().find_map(|(address, here)| {
-        let expected = expected.get(&address).filter(|expected| **expected != here)?;
-        Some(format!("the {address} is a {here} here, but the guest has used a {expected} on {there}"))
+    read_models(guest).into_iter().find_map(|(address, local_model)| {
+        let expected = expected.get(&address).filter(|expected| **expected != local_model)?;
+        Some(format!(
+            "the {address} is a {local_model} here, but the guest has used a {expected} on {other_host}"
+        ))
     })
 }
 

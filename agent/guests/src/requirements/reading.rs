@@ -1,4 +1,8 @@
-//! One reading of a disk: a block and the size, past this host's cache. It may hang for as long as the storage does.
+//! Tests whether a disk is readable, by reading one block without this host's page cache.
+//!
+//! Only errors that indicate a storage failure count against a disk. If this process cannot read a disk for
+//! any other reason, QEMU may still be able to, so the result is [`StorageReading::Unknown`]. A reading can
+//! block for as long as the storage hangs.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek as _, SeekFrom};
@@ -26,11 +30,12 @@ use crate::libvirt::virsh;
 use crate::state::SHARED_STATE_FOLDER;
 
 /// No device has larger sectors.
-const BLOCK: usize = 4096;
-/// For a server of a network disk.
-const ANSWER: Duration = Duration::from_secs(10);
-/// The errors of a storage. Any other one, such as a reservation that the guest itself holds, says nothing about the disk.
-const FAULTS: [Errno; 14] = {
+const BLOCK_BYTES: usize = 4096;
+/// How long to wait for the server of a network disk.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The errors that indicate a storage failure. Any other error, such as a SCSI reservation held by the guest
+/// itself, says nothing about the disk.
+const STORAGE_ERRORS: [Errno; 14] = {
     use Errno::*;
     [
         EIO,
@@ -54,7 +59,7 @@ pub(crate) const SERVER_ERROR_REASON: &str = "its server reports an error";
 /// QEMU locks the first byte while it writes an image, and the second one while no other program may (`block/file-posix.c`).
 const LOCKED_BYTES: [libc::off_t; 2] = [101, 201];
 
-/// What is read.
+/// A disk or file whose availability is monitored.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StorageLocation {
     /// An image or a device.
@@ -64,45 +69,54 @@ pub(crate) enum StorageLocation {
     StateFile(PathBuf),
 }
 
+/// Whether a guest on this host has a disk open.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Usage {
+    Idle,
+    InUse,
+}
+
+/// The result of reading a [`StorageLocation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StorageReading {
     Readable,
-    /// With its size in bytes.
+    /// A block device is readable, and has this size in bytes.
     DeviceSize(u64),
     StateStamp(FileStamp),
-    /// This program cannot read it, which says nothing about QEMU.
+    /// This process cannot read the disk, which does not mean that QEMU cannot.
     Unknown,
     Missing,
     Failed(String),
-    /// For so long.
+    /// The storage has not answered for this long.
     NoAnswerFor(Duration),
 }
 
 impl StorageLocation {
-    /// The name that all disks on its storage share.
+    /// Returns a name for the storage, which is the same for all disks on it.
     pub(crate) fn storage_name(&self) -> String {
         let folder = match self {
-            Self::Network(remote) => return remote.storage_label.clone(),
+            Self::Network(disk) => return disk.storage_label.clone(),
             Self::Path(path) => path.parent(),
-            Self::StateFile(path) => path.ancestors().nth(2).map(|above| {
-                above.parent().filter(|_| above.ends_with(SHARED_STATE_FOLDER)).unwrap_or(above)
-            }),
+            Self::StateFile(path) => match path.ancestors().nth(2) {
+                Some(folder) if folder.ends_with(SHARED_STATE_FOLDER) => folder.parent(),
+                folder => folder,
+            },
         };
         folder.unwrap_or(Path::new("/")).display().to_string()
     }
 
-    /// `is_writable`: a guest on this host has it open.
-    pub(crate) fn read(&self, is_written: bool) -> StorageReading {
+    pub(crate) fn read(&self, usage: Usage) -> StorageReading {
         match self {
             Self::Path(path) => {
-                judged(is_written.then(|| ask_nfs(path)).flatten().unwrap_or_else(|| read_block(path)))
+                let nfs_result = if usage == Usage::InUse { probe_nfs_server(path) } else { None };
+                classify_result(nfs_result.unwrap_or_else(|| read_block(path)))
             }
-            Self::StateFile(path) => judged(
+            Self::StateFile(path) => classify_result(
                 open(path)
                     .and_then(|file| file.metadata())
-                    .map(|found| StorageReading::StateStamp(FileStamp::from_metadata(&found))),
+                    .map(|metadata| StorageReading::StateStamp(FileStamp::from_metadata(&metadata))),
             ),
-            Self::Network(remote) => read_remote(remote).unwrap_or_else(|| connect(remote)),
+            Self::Network(disk) => read_network_disk(disk).unwrap_or_else(|| connect(disk)),
         }
     }
 }
@@ -111,7 +125,7 @@ impl std::fmt::Display for StorageLocation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Path(path) | Self::StateFile(path) => write!(f, "{}", path.display()),
-            Self::Network(remote) => write!(f, "on {}", remote.storage_label),
+            Self::Network(disk) => write!(f, "on {}", disk.storage_label),
         }
     }
 }
@@ -122,54 +136,61 @@ impl StorageReading {
         matches!(self, Self::Failed(_) | Self::NoAnswerFor(_))
     }
 
-    /// What is wrong with the disk, to follow its name.
+    /// Describes what is wrong, as a phrase that follows the name of the disk.
     pub(crate) fn fault(&self) -> Option<String> {
         match self {
             Self::Readable | Self::DeviceSize(_) | Self::StateStamp(_) | Self::Unknown => None,
             Self::Missing => Some("does not exist".to_owned()),
-            Self::Failed(why) => Some(format!("cannot be read ({why})")),
+            Self::Failed(reason) => Some(format!("cannot be read ({reason})")),
             Self::NoAnswerFor(_) => Some("does not answer".to_owned()),
         }
     }
 }
 
-fn judged(read: io::Result<StorageReading>) -> StorageReading {
+fn classify_result(read: io::Result<StorageReading>) -> StorageReading {
     read.unwrap_or_else(|error| match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOENT | Errno::ENOTDIR) => StorageReading::Missing,
-        Some(errno) if FAULTS.contains(&errno) => StorageReading::Failed(errno.desc().to_owned()),
+        Some(errno) if STORAGE_ERRORS.contains(&errno) => StorageReading::Failed(errno.desc().to_owned()),
         Some(_) | None => StorageReading::Unknown,
     })
 }
 
-/// An NFS server may keep root from a file that QEMU's user owns. Then this thread alone acts as the owner.
+/// Opens a file for reading, with direct I/O if possible. An NFS server may deny root access to a file that
+/// QEMU's user owns. In that case this thread opens the file as its owner.
 pub(crate) fn open(path: &Path) -> io::Result<File> {
-    let with =
-        |flags: OFlag| File::options().read(true).custom_flags((flags | OFlag::O_NONBLOCK).bits()).open(path);
-    let open = || {
-        with(OFlag::O_DIRECT).or_else(|error| {
-            if error.kind() == ErrorKind::InvalidInput { with(OFlag::empty()) } else { Err(error) }
-        })
-    };
-    open().or_else(|error| {
-        if error.kind() != ErrorKind::PermissionDenied {
-            return Err(error);
-        }
-        let owner = fs::metadata(path)?;
-        let (group, user) = (setfsgid(Gid::from_raw(owner.gid())), setfsuid(Uid::from_raw(owner.uid())));
-        let opened = open();
-        (setfsuid(user), setfsgid(group), opened).2
-    })
+    match open_direct(path) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+        opened => return opened,
+    }
+    let metadata = fs::metadata(path)?;
+    let previous_group = setfsgid(Gid::from_raw(metadata.gid()));
+    let previous_user = setfsuid(Uid::from_raw(metadata.uid()));
+    let opened = open_direct(path);
+    setfsuid(previous_user);
+    setfsgid(previous_group);
+    opened
 }
 
-/// The options with which QEMU's tools read an image although a guest, or a lost host, holds its locks.
+/// Falls back to buffered I/O on a file system that does not support direct I/O.
+fn open_direct(path: &Path) -> io::Result<File> {
+    let open_with =
+        |flags: OFlag| File::options().read(true).custom_flags((flags | OFlag::O_NONBLOCK).bits()).open(path);
+    match open_with(OFlag::O_DIRECT) {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => open_with(OFlag::empty()),
+        opened => opened,
+    }
+}
+
+/// Returns the options with which QEMU's tools can read an image while a guest, or a failed host, holds its
+/// locks.
 pub(crate) fn unlocked_file_options(image: &Path) -> String {
     let driver = if image.starts_with("/dev") && !image.is_file() { "host_device" } else { "file" };
-    // QEMU's options have each comma of a value twice.
+    // In QEMU's options, a comma is escaped by doubling it.
     let name = image.to_string_lossy().replace(',', ",,");
     format!("file.driver={driver},file.locking=off,file.filename={name}")
 }
 
-/// Lets a program that is to read this file run as its owner, if an NFS server keeps root from it.
+/// Makes `command` run as the owner of `path` if an NFS server denies root access to the file.
 pub(crate) fn run_as_owner_if_denied(command: &mut Command, path: &Path) {
     let is_denied = File::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
     if is_denied && let Ok(owner) = fs::metadata(path) {
@@ -177,35 +198,45 @@ pub(crate) fn run_as_owner_if_denied(command: &mut Command, path: &Path) {
     }
 }
 
-/// For a file that another host replaces after this one has crashed. An NFS server makes that wait until the lease ends, if this host holds a
-/// delegation. Linux asks for none when it opens a file for direct I/O (`nfs4_map_atomic_open_share`).
+/// Opens a file without acquiring an NFS delegation. If this host crashed while holding one, another host
+/// could not replace the file until the lease expired. Linux requests no delegation for a file that is opened
+/// for direct I/O (`nfs4_map_atomic_open_share`).
 pub(crate) fn open_undelegated(path: &Path) -> io::Result<File> {
     let file = open(path)?;
     fcntl(&file, FcntlArg::F_SETFL(OFlag::empty()))?;
     Ok(file)
 }
 
-/// On NFS, `stat` and a direct read first send all that the cache has of a file, and its guest waits meanwhile (`nfs_getattr` and
-/// `nfs_block_buffered` in Linux). A question about the free space reaches the server without that. `None`: the file is not on NFS.
-fn ask_nfs(path: &Path) -> Option<io::Result<StorageReading>> {
+/// Checks a file's NFS server by asking for its free space. Returns `None` if the file is not on NFS.
+///
+/// `stat` or a direct read would first flush all cached writes to the file, and stall its guest meanwhile
+/// (`nfs_getattr` and `nfs_block_buffered` in Linux).
+fn probe_nfs_server(path: &Path) -> Option<io::Result<StorageReading>> {
     match statfs(path) {
-        Ok(found) => (found.filesystem_type() == NFS_SUPER_MAGIC).then_some(Ok(StorageReading::Readable)),
-        Err(errno) => FAULTS.contains(&errno).then(|| Err(errno.into())),
+        Ok(file_system) if file_system.filesystem_type() == NFS_SUPER_MAGIC => {
+            Some(Ok(StorageReading::Readable))
+        }
+        Err(errno) if STORAGE_ERRORS.contains(&errno) => Some(Err(errno.into())),
+        Ok(_) | Err(_) => None,
     }
 }
 
 fn read_block(path: &Path) -> io::Result<StorageReading> {
-    let found = fs::metadata(path)?;
-    let is_device = found.file_type().is_block_device();
-    // DRBD has a keeper of its own, and cannot become a standby while its device is open.
-    if !(found.is_file() || is_device) || (is_device && major(found.rdev()) == DRBD_MAJOR) {
+    let metadata = fs::metadata(path)?;
+    let is_device = metadata.file_type().is_block_device();
+    // DRBD is monitored by `palisade keep-drbd`, and cannot become a standby while its device is open.
+    if !(metadata.is_file() || is_device) || (is_device && major(metadata.rdev()) == DRBD_MAJOR) {
         return Ok(StorageReading::Unknown);
     }
-    let (mut file, mut memory) = (open(path)?, [0; 2 * BLOCK]);
-    // For a file system without direct I/O. If it fails, the reading may come from the cache.
-    let _ = posix_fadvise(&file, 0, BLOCK as libc::off_t, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
-    let aligned = memory.as_ptr().align_offset(BLOCK);
-    file.read_at(memory.get_mut(aligned..aligned + BLOCK).unwrap_or_default(), 0)?;
+
+    let mut file = open(path)?;
+    // Direct I/O needs an aligned buffer, which is cut out of this one.
+    let mut buffer = [0; 2 * BLOCK_BYTES];
+    // Drop the cached block, in case the file system lacks direct I/O. If that fails, the cache may serve the
+    // read.
+    let _ = posix_fadvise(&file, 0, BLOCK_BYTES as libc::off_t, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+    let aligned = buffer.as_ptr().align_offset(BLOCK_BYTES);
+    file.read_at(buffer.get_mut(aligned..aligned + BLOCK_BYTES).unwrap_or_default(), 0)?;
     Ok(if is_device {
         StorageReading::DeviceSize(file.seek(SeekFrom::End(0))?)
     } else {
@@ -213,18 +244,21 @@ fn read_block(path: &Path) -> io::Result<StorageReading> {
     })
 }
 
-/// The first failure among the files and devices that a process writes to. It keeps them open when their names are gone.
+/// Returns the first failure among the files and devices that a process has open for writing. This also
+/// reaches files whose paths have disappeared.
 pub(crate) fn failure_of_open_files(pid: u32) -> Option<StorageReading> {
     // A process that has ended has no files.
     let files = file::list(Path::new(&format!("/proc/{pid}/fd"))).ok()?;
-    let written =
+    let writable =
         files.iter().filter(|link| link.symlink_metadata().is_ok_and(|link| link.mode() & 0o200 != 0));
-    written.map(|link| judged(read_block(link))).find(|answer| matches!(answer, StorageReading::Failed(_)))
+    writable
+        .map(|link| classify_result(read_block(link)))
+        .find(|reading| matches!(reading, StorageReading::Failed(_)))
 }
 
 /// Whether a process on any host keeps QEMU from writing this image.
 pub(crate) fn is_locked(path: &Path) -> bool {
-    let is_taken = |file: &File, l_start| {
+    let is_byte_locked = |file: &File, l_start| {
         let mut lock = libc::flock {
             l_type: libc::F_WRLCK as _,
             l_whence: libc::SEEK_SET as _,
@@ -234,46 +268,51 @@ pub(crate) fn is_locked(path: &Path) -> bool {
         };
         fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && i32::from(lock.l_type) != libc::F_UNLCK
     };
-    // The start shows what cannot be read here.
-    path.is_file() && open(path).is_ok_and(|file| LOCKED_BYTES.into_iter().any(|byte| is_taken(&file, byte)))
+    // If the locks cannot be read, the start itself will reveal them.
+    path.is_file()
+        && open(path).is_ok_and(|file| LOCKED_BYTES.into_iter().any(|byte| is_byte_locked(&file, byte)))
 }
 
-/// `None`: this program cannot open the disk. It may lack `qemu-io`, the secret or the server's address, which a running guest does not need.
-fn read_remote(remote: &NetworkDisk) -> Option<StorageReading> {
+/// Reads the first sector with `qemu-io`. Returns `None` if this process cannot open the disk. That is not a
+/// fault, because a running guest needs neither `qemu-io` nor the secret nor the server's address.
+fn read_network_disk(disk: &NetworkDisk) -> Option<StorageReading> {
     let mut command = program::command(
         "qemu-io",
-        &["-r", "-c", "read 0 512", "--image-opts", remote.image_options.as_ref()?],
+        &["-r", "-c", "read 0 512", "--image-opts", disk.image_options.as_ref()?],
     );
     let mut value = String::new();
-    if let Some(secret) = &remote.secret {
+    if let Some(secret) = &disk.secret {
         command.args(["--object", "secret,id=secret,format=base64,file=/dev/stdin"]);
-        let SecretValue::Known(known) = read_secret(secret, |words| virsh(words)) else { return None };
+        let SecretValue::Known(known) = read_secret(secret, |args| virsh(args)) else { return None };
         value = known;
     }
-    match run_with_secret(&mut command, &value, TimeLimit::After(ANSWER))? {
-        Ok(printed) if printed.contains("read 512/512 bytes") => Some(StorageReading::Readable),
-        Ok(printed) => {
-            printed.contains("read failed").then(|| StorageReading::Failed(SERVER_ERROR_REASON.to_owned()))
+    match run_with_secret(&mut command, &value, TimeLimit::After(SERVER_TIMEOUT))? {
+        Ok(output) if output.contains("read 512/512 bytes") => Some(StorageReading::Readable),
+        Ok(output) if output.contains("read failed") => {
+            Some(StorageReading::Failed(SERVER_ERROR_REASON.to_owned()))
         }
-        Err(error) => matches!(error.kind, program::ProgramErrorKind::TimedOut(_))
-            .then_some(StorageReading::NoAnswerFor(ANSWER)),
+        Err(error) if matches!(error.kind, program::ProgramErrorKind::TimedOut(_)) => {
+            Some(StorageReading::NoAnswerFor(SERVER_TIMEOUT))
+        }
+        Ok(_) | Err(_) => None,
     }
 }
 
-/// A server that takes a connection proves nothing about the disk.
-fn connect(remote: &NetworkDisk) -> StorageReading {
-    let mut answer = StorageReading::Unknown;
-    for (host, port) in &remote.servers {
-        // A name that is not resolved may only have a fault of DNS, which a running guest does not need.
+/// Reports a failure if no server accepts a TCP connection. An accepted connection proves nothing about the
+/// disk.
+fn connect(disk: &NetworkDisk) -> StorageReading {
+    let mut reading = StorageReading::Unknown;
+    for (host, port) in &disk.servers {
+        // An unresolved name may only mean that DNS is down, which does not affect a running guest.
         let Ok(addresses) = (host.as_str(), *port).to_socket_addrs() else { return StorageReading::Unknown };
         for address in addresses {
-            answer = match TcpStream::connect_timeout(&address, ANSWER / 4) {
+            reading = match TcpStream::connect_timeout(&address, SERVER_TIMEOUT / 4) {
                 Ok(_) => return StorageReading::Unknown,
                 Err(error) => StorageReading::Failed(error.to_string()),
             };
         }
     }
-    answer
+    reading
 }
 
 #[cfg(test)]
@@ -286,9 +325,9 @@ mod tests {
     fn only_an_error_of_the_storage_is_a_failure() {
         let folder = tempfile::tempdir().unwrap();
         let image = folder.path().join("erp.raw");
-        assert_eq!(StorageLocation::Path(image.clone()).read(false), StorageReading::Missing);
+        assert_eq!(StorageLocation::Path(image.clone()).read(Usage::Idle), StorageReading::Missing);
         fs::write(&image, "shorter than a block").unwrap();
-        assert_eq!(StorageLocation::Path(image).read(false), StorageReading::Readable);
+        assert_eq!(StorageLocation::Path(image).read(Usage::Idle), StorageReading::Readable);
         for (errno, fails) in [
             (Errno::EIO, true),
             (Errno::ESTALE, true),
@@ -296,18 +335,18 @@ mod tests {
             (Errno::EMFILE, false),
             (Errno::EACCES, false),
         ] {
-            assert_eq!(judged(Err(errno.into())).fault().is_some(), fails, "{errno}");
+            assert_eq!(classify_result(Err(errno.into())).fault().is_some(), fails, "{errno}");
         }
     }
 
     #[test]
-    fn a_state_is_on_the_storage_of_its_disks() {
-        let places = [
+    fn state_file_has_the_storage_name_of_its_disks() {
+        let locations = [
             StorageLocation::Path("/srv/vm/erp.qcow2".into()),
             StorageLocation::StateFile("/srv/vm/.palisade/erp/state.json".into()),
             StorageLocation::StateFile("/srv/vm/erp/state.json".into()),
         ];
-        assert_eq!(places.map(|place| place.storage_name()), ["/srv/vm"; 3]);
+        assert_eq!(locations.map(|location| location.storage_name()), ["/srv/vm"; 3]);
     }
 
     #[test]
@@ -320,9 +359,9 @@ mod tests {
             image_options: None,
             secret: None,
         });
-        assert_eq!(disk.read(false), StorageReading::Unknown);
+        assert_eq!(disk.read(Usage::Idle), StorageReading::Unknown);
         drop(server);
-        assert!(matches!(disk.read(false), StorageReading::Failed(_)));
+        assert!(matches!(disk.read(Usage::Idle), StorageReading::Failed(_)));
     }
 
     #[test]

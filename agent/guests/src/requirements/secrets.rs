@@ -15,16 +15,17 @@ use ring::digest::{SHA256, digest};
 use super::{GuestHost, reading};
 use crate::libvirt::{VirshError, virsh};
 
-/// libvirt keeps each lasting secret here: its definition as UUID.xml, and its value in a second file.
+/// libvirt stores each persistent secret here, with its definition in `UUID.xml` and its value in a second
+/// file.
 const SECRETS_FOLDER: &str = "/etc/libvirt/secrets";
 /// LUKS makes each attempt take about two seconds for each of its key slots.
 const UNLOCK_TIMEOUT: TimeLimit = TimeLimit::After(std::time::Duration::from_secs(12));
-/// SAFE-12: after this many results, the check of passphrases begins anew.
-const RESULTS_MAX: usize = 1024;
+/// SAFE-12: the cache of passphrase checks is cleared when it reaches this size.
+const MAX_CACHED_RESULTS: usize = 1024;
 
-/// SAFE-6: this type has no `Debug`.
+/// SAFE-6: this type does not implement `Debug`, so that a secret cannot end up in a log.
 pub(super) enum SecretValue {
-    /// In Base64.
+    /// The value, in Base64.
     Known(String),
     NotDefined,
     /// The secret with this UUID is defined, but `secret-set-value` was never run for it.
@@ -33,19 +34,19 @@ pub(super) enum SecretValue {
     Unknown,
 }
 
-/// `ask` runs a command of `virsh` whose answer is no secret.
+/// Looks up the value of a secret. `run_cached_virsh` is only used for commands whose output is not secret.
 pub(super) fn read_secret(
     secret: &LibvirtSecret,
-    ask: impl Fn(&[&str]) -> Result<String, VirshError>,
+    run_cached_virsh: impl Fn(&[&str]) -> Result<String, VirshError>,
 ) -> SecretValue {
-    let Ok(list) = ask(&["secret-list"]) else { return SecretValue::Unknown };
+    let Ok(list) = run_cached_virsh(&["secret-list"]) else { return SecretValue::Unknown };
     let mut rows = list.lines().map(|line| line.trim().split_once(' ').unwrap_or((line.trim(), "")));
-    let found = rows.find(|(uuid, usage)| match secret {
+    let row = rows.find(|(uuid, usage)| match secret {
         LibvirtSecret::Uuid(wanted) => uuid.eq_ignore_ascii_case(wanted),
         LibvirtSecret::Usage(wanted) => usage.trim() == wanted,
     });
-    let Some((uuid, _)) = found else { return SecretValue::NotDefined };
-    // libvirt answers for a private secret only that it is private, so its files come first.
+    let Some((uuid, _)) = row else { return SecretValue::NotDefined };
+    // libvirt refuses to reveal a private secret, so its files are tried first.
     let folder = Path::new(SECRETS_FOLDER);
     if let Ok(value) = fs::read_to_string(folder.join(format!("{uuid}.base64"))) {
         return SecretValue::Known(value.trim().to_owned());
@@ -57,7 +58,7 @@ pub(super) fn read_secret(
     }
     match virsh(&["secret-get-value", "--secret", uuid]) {
         Ok(value) => SecretValue::Known(value.trim().to_owned()),
-        Err(VirshError::Refused(why)) if why.contains("does not have a value") => {
+        Err(VirshError::Refused(message)) if message.contains("does not have a value") => {
             SecretValue::NotSet(uuid.to_owned())
         }
         Err(_) => SecretValue::Unknown,
@@ -66,15 +67,15 @@ pub(super) fn read_secret(
 
 impl GuestHost {
     fn secret(&self, secret: &LibvirtSecret) -> SecretValue {
-        let value = read_secret(secret, |words| self.ask(words));
+        let value = read_secret(secret, |args| self.cached_virsh(args));
         if matches!(value, SecretValue::NotDefined) {
-            // The remembered list may be older than the secret.
-            return read_secret(secret, |words| virsh(words));
+            // The cached list may be older than the secret.
+            return read_secret(secret, |args| virsh(args));
         }
         value
     }
 
-    /// Why this host could not give the secret to QEMU.
+    /// Explains why this host could not pass the secret to QEMU, if that is so.
     pub(super) fn secret_obstacle(&self, secret: &LibvirtSecret) -> Option<String> {
         match self.secret(secret) {
             SecretValue::NotDefined => {
@@ -87,26 +88,32 @@ impl GuestHost {
         }
     }
 
-    /// Why this host could not open an encrypted disk. Each passphrase is tried only once for each disk.
+    /// Returns a message if the passphrase does not open an encrypted disk. Each passphrase is tried only
+    /// once for each disk.
     pub(super) fn passphrase_obstacle(&self, disk: &GuestDisk) -> Option<String> {
         let secret = disk.passphrase.as_ref()?;
         let path = self.path_of(&disk.source).ok()??;
         let SecretValue::Known(value) = self.secret(secret) else { return None };
         let key = (path.clone(), BASE64.encode(digest(&SHA256, value.as_bytes())));
-        let known = lock(&self.passphrase_results).get(&key).copied();
-        let is_wrong = known.unwrap_or_else(|| is_wrong_passphrase(&path, &disk.format, &value));
+        let cached = lock(&self.passphrase_results).get(&key).copied();
+        let is_wrong = cached.unwrap_or_else(|| is_wrong_passphrase(&path, &disk.format, &value));
         let mut results = lock(&self.passphrase_results);
-        if results.len() >= RESULTS_MAX {
+        if results.len() >= MAX_CACHED_RESULTS {
             results.clear();
         }
         results.insert(key, is_wrong);
-        is_wrong.then(|| {
-            format!("the value of libvirt's secret {secret} does not open its disk {}. Correct it with `virsh secret-set-value`", disk.target)
-        })
+        if !is_wrong {
+            return None;
+        }
+        Some(format!(
+            "the value of libvirt's secret {secret} does not open its disk {}. Correct it with `virsh secret-set-value`",
+            disk.target
+        ))
     }
 }
 
-/// Only QEMU's refusal of the passphrase counts. Any other failure is for the readings of the disk to report.
+/// Whether QEMU explicitly rejects the passphrase. Other failures are reported by the periodic readings of
+/// the disk.
 fn is_wrong_passphrase(image: &Path, format: &str, passphrase_base64: &str) -> bool {
     let driver = if format == "qcow2" { "driver=qcow2,encrypt.key-secret" } else { "driver=luks,key-secret" };
     let options = format!("{driver}=secret,{}", reading::unlocked_file_options(image));
@@ -115,10 +122,11 @@ fn is_wrong_passphrase(image: &Path, format: &str, passphrase_base64: &str) -> b
         program::command("qemu-io", &["-r", "-c", "quit", "--object", secret, "--image-opts", &options]);
     reading::run_as_owner_if_denied(&mut command, image);
     run_with_secret(&mut command, passphrase_base64, UNLOCK_TIMEOUT)
-        .is_some_and(|printed| printed.is_ok_and(|printed| printed.contains("Invalid password")))
+        .is_some_and(|output| output.is_ok_and(|output| output.contains("Invalid password")))
 }
 
-/// Runs a program that reads a secret from its standard input, and returns all that it prints. `None`: the secret cannot be passed.
+/// Runs a program that reads a secret from its standard input, and returns everything that it prints. Returns
+/// `None` if the secret cannot be passed.
 pub(super) fn run_with_secret(
     command: &mut std::process::Command,
     secret: &str,
@@ -129,16 +137,16 @@ pub(super) fn run_with_secret(
     nix::sys::stat::fchmod(&input, nix::sys::stat::Mode::from_bits_truncate(0o444)).ok()?;
     writer.write_all(secret.as_bytes()).ok()?;
     drop(writer);
-    let mut printed = String::new();
-    let ended = program::stream_lines(
+    let mut output = String::new();
+    let status = program::stream_lines(
         command.env("LC_ALL", "C"),
         input.into(),
         ProcessGroup::Shared,
         limit,
         &mut || Ok(()),
-        &mut |_, line| printed += line,
+        &mut |_, line| output += line,
     );
-    Some(ended.map(|_| printed))
+    Some(status.map(|_| output))
 }
 
 #[cfg(test)]

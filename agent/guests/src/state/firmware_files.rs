@@ -1,4 +1,9 @@
-//! The UEFI variables and the TPM, on their way between libvirt's folders and the saved state.
+//! Copies a guest's *firmware files*, which hold its UEFI variables and its TPM, between libvirt's folders and
+//! the saved state.
+//!
+//! libvirt keeps these files on the local disk by default, so another host would boot the guest without its
+//! boot entries and keys. The host that holds the claim on the state *imports* the files whenever they change,
+//! and a host that is about to start the guest *installs* them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
@@ -17,44 +22,68 @@ use super::seal::SealStatus;
 use super::{GuestState, LocalGuestState, StateReader};
 use crate::{libvirt, with_path};
 
-/// The files of a TPM, without swtpm's lock and its unfinished files.
-fn files_in(folder: Option<&Path>) -> Result<Vec<(String, PathBuf)>, ReadError> {
-    // What root may not read lies on NFS, where the other hosts have it too.
-    let paths = folder.map_or(Ok(Vec::new()), file::list).or_else(ReadError::default_if_denied)?;
-    let files = paths.into_iter().filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path)));
-    Ok(files
+/// Lists the name and path of each file in a TPM folder, except swtpm's lock and temporary files.
+fn list_tpm_files(folder: Option<&Path>) -> Result<Vec<(String, PathBuf)>, ReadError> {
+    let Some(folder) = folder else { return Ok(Vec::new()) };
+    // A folder that root may not read is on NFS, so the other hosts already have its files.
+    let paths = file::list(folder).or_else(ReadError::default_if_denied)?;
+    Ok(paths
+        .into_iter()
+        .filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path)))
         .filter(|(name, path)| !name.starts_with('.') && !name.starts_with("TMP") && !path.is_dir())
         .collect())
 }
 
+/// Returns the content of a file in Base64, unless the file is missing, empty or older than `since`.
+fn read_if_modified_since(path: &Path, since: SystemTime) -> Result<Option<String>, ReadError> {
+    // A file that root may not read is on NFS, so the other hosts already have it.
+    let bytes = file::read_if_exists(path).or_else(ReadError::default_if_denied)?;
+    let is_recent = fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|time| time >= since);
+    match bytes {
+        Some(bytes) if is_recent && !bytes.is_empty() => Ok(Some(STANDARD.encode(bytes))),
+        Some(_) | None => Ok(None),
+    }
+}
+
+/// Creates the missing parent folders of `path`, such that swtpm's own user can traverse them.
+fn create_parent_folders(path: &Path) -> Result<(), String> {
+    let missing: Vec<&Path> = path.ancestors().skip(1).take_while(|folder| !folder.exists()).collect();
+    for folder in missing.into_iter().rev() {
+        DirBuilder::new().recursive(true).create(folder).map_err(with_path(folder))?;
+        fs::set_permissions(folder, Permissions::from_mode(0o711)).map_err(with_path(folder))?;
+    }
+    Ok(())
+}
+
+/// Returns the folder of the disk images, if the state is stored in `DISKS/.palisade/GUEST`.
+fn disk_folder_of(state_folder: &Path) -> Option<&Path> {
+    state_folder.parent().filter(|parent| parent.ends_with(super::SHARED_STATE_FOLDER))?.parent()
+}
+
 impl GuestState {
-    /// The files that libvirt has on this host for a guest.
+    /// Returns the paths of the guest's firmware files on this host.
     pub(crate) fn firmware_paths(guest: &GuestDefinition) -> Result<Vec<PathBuf>, ReadError> {
-        let tpm = files_in(libvirt::tpm_folder(guest).as_deref())?;
+        let tpm = list_tpm_files(libvirt::tpm_folder(guest).as_deref())?;
         Ok(libvirt::nvram_file(guest).into_iter().chain(tpm.into_iter().map(|(_, path)| path)).collect())
     }
 
-    /// Takes the files of this host that were written after `since`. A missing file changes nothing: libvirt deletes files by itself.
+    /// Copies the local firmware files that were modified at or after `since` into the state. A missing file
+    /// leaves the saved copy as it is, because libvirt sometimes deletes these files by itself.
     pub(crate) fn import_firmware_files(
         &mut self,
         guest: &GuestDefinition,
         since: SystemTime,
     ) -> Result<(), ReadError> {
-        let read = |path: &Path| -> Result<Option<String>, ReadError> {
-            // What root may not read lies on NFS, where the other hosts have it too.
-            let bytes = file::read_if_exists(path).or_else(ReadError::default_if_denied)?;
-            let is_new = fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|time| time >= since);
-            Ok(bytes.filter(|bytes| is_new && !bytes.is_empty()).map(|bytes| STANDARD.encode(bytes)))
-        };
         if let Some(path) = libvirt::nvram_file(guest)
-            && let Some(variables) = read(&path)?
+            && let Some(variables) = read_if_modified_since(&path, since)?
         {
             self.uefi_variables = Some(variables);
         }
+
         let mut tpm = BTreeMap::new();
-        for (name, path) in files_in(libvirt::tpm_folder(guest).as_deref())? {
-            // The files of a TPM are only valid together.
-            let Some(content) = read(&path)? else { return Ok(()) };
+        for (name, path) in list_tpm_files(libvirt::tpm_folder(guest).as_deref())? {
+            // The files of a TPM are only valid as a set, so either all of them are imported or none.
+            let Some(content) = read_if_modified_since(&path, since)? else { return Ok(()) };
             tpm.insert(name, content);
         }
         if !tpm.is_empty() {
@@ -63,127 +92,144 @@ impl GuestState {
         Ok(())
     }
 
-    /// Each file with its content, for these places of the variables and the TPM.
+    /// Decodes the saved firmware files, and pairs each with its path under the given destinations.
     pub(crate) fn firmware_files(
         &self,
-        variables: Option<PathBuf>,
-        tpm: Option<&Path>,
+        variables_path: Option<PathBuf>,
+        tpm_folder: Option<&Path>,
     ) -> Result<Vec<(PathBuf, Vec<u8>)>, String> {
-        let of_tpm = tpm.into_iter().flat_map(|folder| {
-            self.tpm_files
-                .iter()
-                .filter(|(name, _)| !name.contains('/'))
-                .map(move |(name, content)| (folder.join(name), content))
-        });
-        let decoded = |(path, content)| {
-            Ok((
-                path,
-                STANDARD.decode(content).map_err(|error| format!("its saved state is damaged: {error}"))?,
-            ))
+        let decode = |content: &String| {
+            STANDARD.decode(content).map_err(|error| format!("its saved state is damaged: {error}"))
         };
-        variables.zip(self.uefi_variables.as_ref()).into_iter().chain(of_tpm).map(decoded).collect()
+        let mut files = Vec::new();
+        if let Some(path) = variables_path
+            && let Some(content) = &self.uefi_variables
+        {
+            files.push((path, decode(content)?));
+        }
+        if let Some(folder) = tpm_folder {
+            // A name with a slash could escape from the folder.
+            for (name, content) in self.tpm_files.iter().filter(|(name, _)| !name.contains('/')) {
+                files.push((folder.join(name), decode(content)?));
+            }
+        }
+        Ok(files)
     }
 
-    /// Why the UEFI variables are not written to the file that the definition names. The state lies in `folder`.
-    pub(crate) fn nvram_path_problem(&self, guest: &GuestDefinition, folder: &Path) -> Option<String> {
-        let path = libvirt::nvram_file(guest).filter(|_| self.uefi_variables.is_some())?;
-        let is_plain = path.is_absolute() && path.iter().all(|name| name != "..");
-        let place = path.parent().and_then(|place| place.canonicalize().ok());
-        // A user who can write the state can also write the folder of the disks.
-        let beside_disks = folder
-            .ancestors()
-            .nth(2)
-            .filter(|_| folder.parent().is_some_and(|above| above.ends_with(super::SHARED_STATE_FOLDER)));
-        let is_beside_disks = place.as_ref().is_some_and(|place| {
-            Some(place) == beside_disks.and_then(|one| one.canonicalize().ok()).as_ref()
-        });
+    /// Explains why the UEFI variables must not be written to the path in the definition, if that is so.
+    /// The file is written as root, so a forged state could otherwise overwrite any file on the host.
+    pub(crate) fn nvram_path_problem(&self, guest: &GuestDefinition, state_folder: &Path) -> Option<String> {
+        self.uefi_variables.as_ref()?;
+        let path = libvirt::nvram_file(guest)?;
+        let is_normalized = path.is_absolute() && path.iter().all(|component| component != "..");
+        let existing_parent = path.parent().and_then(|parent| parent.canonicalize().ok());
+
+        // A user who can write the state can also write to the folder of the disks, and so gains nothing.
+        let is_beside_disks = existing_parent.is_some()
+            && existing_parent == disk_folder_of(state_folder).and_then(|folder| folder.canonicalize().ok());
         // A seal proves that the path comes from libvirt on a host of the cluster.
-        let is_of_administrator = self.seal != SealStatus::LegacyUnsealed && place.is_some();
-        let is_allowed = path.starts_with(libvirt::NVRAM_FOLDER) || is_beside_disks || is_of_administrator;
-        (!is_plain || !is_allowed).then(|| {
-            format!(
-                "its UEFI variables would be written to {}, outside of libvirt's folders. Create that folder, or move the file to {} and correct `nvram` with `virsh edit`",
-                path.display(),
-                libvirt::NVRAM_FOLDER
-            )
-        })
+        let is_authentic = self.seal != SealStatus::LegacyUnsealed && existing_parent.is_some();
+        let is_allowed = path.starts_with(libvirt::NVRAM_FOLDER) || is_beside_disks || is_authentic;
+        if is_normalized && is_allowed {
+            return None;
+        }
+        Some(format!(
+            "its UEFI variables would be written to {}, outside of libvirt's folders. Create that folder, or move the file to {} and correct `nvram` with `virsh edit`",
+            path.display(),
+            libvirt::NVRAM_FOLDER
+        ))
     }
 
-    /// Gives the files to this host's libvirt, which sets their owner at the start. The state lies in `folder`.
+    /// Writes the saved firmware files to where this host's libvirt expects them. libvirt sets their owner
+    /// when it starts the guest.
     pub(crate) fn install_firmware_files(
         &self,
         guest: &GuestDefinition,
-        folder: &Path,
-        own: &LocalGuestState,
+        state_folder: &Path,
+        local_state: &LocalGuestState,
     ) -> Result<(), String> {
-        self.nvram_path_problem(guest, folder).map_or(Ok(()), Err)?;
-        let tpm = libvirt::tpm_folder(guest);
-        let files = self.firmware_files(libvirt::nvram_file(guest), tpm.as_deref())?;
-        // A file on shared storage is at least as new as its copy, unless the copy is restored from a backup.
-        let is_newest = |path: &Path| {
+        if let Some(problem) = self.nvram_path_problem(guest, state_folder) {
+            return Err(problem);
+        }
+        let tpm_folder = libvirt::tpm_folder(guest);
+        let files = self.firmware_files(libvirt::nvram_file(guest), tpm_folder.as_deref())?;
+        // A file on shared storage is at least as new as the saved copy, unless the state comes from a backup.
+        let is_authoritative = |path: &Path| {
             self.claim.is_some()
-                && folder != own.unshared_state_folder()
-                && is_on_shared_storage(path, folder)
+                && state_folder != local_state.unshared_state_folder()
+                && is_on_shared_storage(path, state_folder)
         };
+
         for (path, content) in &files {
             match fs::read(path) {
-                Ok(present) if present == *content || (!present.is_empty() && is_newest(path)) => continue,
-                Ok(present) if own.has_never_run_here() => {
-                    own.set_aside(&path.file_name().unwrap_or_default().to_string_lossy(), &present)?
+                Ok(existing) if existing == *content || (!existing.is_empty() && is_authoritative(path)) => {
+                    continue;
                 }
-                // An NFS server may keep root from a file that QEMU can read.
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound && is_newest(path) => continue,
+                Ok(existing) if local_state.has_never_run_here() => {
+                    local_state
+                        .set_aside(&path.file_name().unwrap_or_default().to_string_lossy(), &existing)?;
+                }
+                // An NFS server may deny root access to a file that QEMU can read.
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound && is_authoritative(path) => {
+                    continue;
+                }
                 Ok(_) | Err(_) => {}
             }
-            let missing: Vec<&Path> =
-                path.ancestors().skip(1).take_while(|folder| !folder.exists()).collect();
-            for folder in missing.into_iter().rev() {
-                // swtpm runs as a user of its own, and has to pass.
-                DirBuilder::new()
-                    .recursive(true)
-                    .create(folder)
-                    .and_then(|()| fs::set_permissions(folder, Permissions::from_mode(0o711)))
-                    .map_err(with_path(folder))?;
-            }
+            create_parent_folders(path)?;
             file::replace(path, content, FileAccess::Private, Durability::ProcessCrash)
                 .map_err(with_path(path))?;
         }
-        let present = files_in(tpm.as_deref().filter(|_| !self.tpm_files.is_empty()))?;
-        let mut outdated =
-            present.into_iter().filter(|(name, path)| !self.tpm_files.contains_key(name) && !is_newest(path));
-        outdated.try_for_each(|(name, path)| {
-            // A TPM of a guest with this UUID may have been here before Palisade.
-            let (content, aside) = (fs::read(&path).map_err(with_path(&path))?, own.set_aside_path(&name));
-            own.set_aside(&name, &content)?;
-            CopiedFile(&aside).remove(&path).map_err(with_path(&path))
-        })
+
+        if self.tpm_files.is_empty() {
+            return Ok(());
+        }
+        // Remove the files that do not belong to the saved TPM. A copy of each is kept, because this host
+        // may have had a TPM for the same UUID before Palisade managed the guest.
+        for (name, path) in list_tpm_files(tpm_folder.as_deref())? {
+            if self.tpm_files.contains_key(&name) || is_authoritative(&path) {
+                continue;
+            }
+            let content = fs::read(&path).map_err(with_path(&path))?;
+            let copy_path = local_state.set_aside_path(&name);
+            local_state.set_aside(&name, &content)?;
+            CopiedFile(&copy_path).remove(&path).map_err(with_path(&path))?;
+        }
+        Ok(())
     }
 }
 
 impl StateReader {
-    /// Saves the files of a guest that runs here, if this host holds the claim. Waits for nothing but the storage.
+    /// Saves the firmware files of a guest that runs on this host, provided that this host holds the claim.
+    /// This never calls libvirt, so only the storage can delay it.
     pub(crate) fn save_firmware_files(&mut self, domain: &str) -> Result<(), String> {
-        let own = LocalGuestState::for_domain(domain);
-        let Some(place) = own.state_location().filter(|_| libvirt::is_active(domain)) else { return Ok(()) };
-        let (folder, _writing) = (Path::new(&place.folder), own.lock_writing()?);
-        let Some(mut state) = self.read(folder, &own)? else { return Ok(()) };
-        if state.seal == SealStatus::Broken || !own.holds_claim(&state)? {
+        let local_state = LocalGuestState::for_domain(domain);
+        let Some(location) = local_state.state_location() else { return Ok(()) };
+        if !libvirt::is_active(domain) {
             return Ok(());
         }
-        let before = (state.uefi_variables.clone(), state.tpm_files.clone());
+
+        let folder = Path::new(&location.folder);
+        let _write_lock = local_state.lock_writing()?;
+        let Some(mut state) = self.read(folder, &local_state)? else { return Ok(()) };
+        if state.seal == SealStatus::Broken || !local_state.holds_claim(&state)? {
+            return Ok(());
+        }
+
+        let old_variables = state.uefi_variables.clone();
+        let old_tpm_files = state.tpm_files.clone();
         state.import_firmware_files(&state.definition()?, SystemTime::UNIX_EPOCH)?;
-        if (&state.uefi_variables, &state.tpm_files) == (&before.0, &before.1) {
+        if state.uefi_variables == old_variables && state.tpm_files == old_tpm_files {
             return Ok(());
         }
         state.update_save_time();
-        state.write(folder, &own)
+        state.write(folder, &local_state)
     }
 }
 
-/// Whether a file lies on a file system of several hosts, or on the one of the state.
-pub(crate) fn is_on_shared_storage(path: &Path, state: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).ok().map(|file| file.dev());
-    // A file of which this is not known counts as this host's own.
+/// Whether a file is on a network or cluster file system, or on the same file system as the state. A file
+/// that cannot be examined counts as local.
+pub(crate) fn is_on_shared_storage(path: &Path, state_folder: &Path) -> bool {
+    let device_of = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
     host::is_on_shared_fs(path).is_ok_and(|is_shared| is_shared)
-        || device(path).is_some_and(|own| Some(own) == device(state))
+        || device_of(path).is_some_and(|device| Some(device) == device_of(state_folder))
 }

@@ -1,7 +1,15 @@
-//! A state on a volume of DRBD. The volume has no file system, because both hosts have it open during a live migration.
+//! Stores a guest's saved state directly on a DRBD volume.
 //!
-//! Each half of the volume has a header and a state. A write replaces the older half, so a power failure leaves the previous state. The header
-//! has [`MAGIC`], the number of the write and the length of the state as big-endian 64-bit numbers, and the SHA-256 of both and the state.
+//! The volume cannot hold a file system, because both hosts have it open during a live migration. Instead, each
+//! half of the volume is a *slot* with a header and a state. A write goes to the slot that does not hold the
+//! newest valid state, so a power failure during the write leaves the previous state intact.
+//!
+//! | offset | bytes | header field |
+//! |---|---|---|
+//! | 0 | 16 | [`MAGIC`] |
+//! | 16 | 8 | sequence number of the write, big-endian |
+//! | 24 | 8 | length of the state, big-endian |
+//! | 32 | 32 | SHA-256 of the sequence number, the length and the state |
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
@@ -14,56 +22,65 @@ use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{command, stdout};
 use ring::digest::{SHA256, digest};
 
-use super::{BYTES_MAX, GuestState};
+use super::{GuestState, MAX_STATE_BYTES};
 use crate::with_path;
 
 const MAGIC: [u8; 16] = *b"palisade state 1";
 const HEADER_BYTES: u64 = 64;
-/// Partition tables and file systems leave their marks within so many bytes from the beginning.
-const BLANK_BYTES: u64 = 1 << 20;
+/// Partition tables and file systems put their signatures within this many bytes from the start of a disk.
+const SIGNATURE_AREA_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Header {
-    number: u64,
+    sequence: u64,
     length: u64,
-    sum: [u8; 32],
-    /// Where it lies.
+    checksum: [u8; 32],
+    /// The position of this header's slot on the volume.
     offset: u64,
 }
 
-fn sum(number: u64, state: &[u8]) -> Vec<u8> {
+fn checksum(sequence: u64, state: &[u8]) -> Vec<u8> {
     let length = state.len() as u64;
-    digest(&SHA256, &[&number.to_be_bytes(), &length.to_be_bytes(), state].concat()).as_ref().to_vec()
+    digest(&SHA256, &[&sequence.to_be_bytes(), &length.to_be_bytes(), state].concat()).as_ref().to_vec()
 }
 
-/// The size of each half, and their headers, the newest first.
-fn headers(mut file: &File) -> io::Result<(u64, Vec<Header>)> {
-    // The other host writes past this host's cache.
+/// Returns the size of a slot and the plausible headers, newest first.
+fn read_headers(mut file: &File) -> io::Result<(u64, Vec<Header>)> {
+    // Writes of the other host bypass this host's page cache, so cached pages may be stale.
     posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
-    let half = file.seek(SeekFrom::End(0))? / 2;
-    let mut found = Vec::new();
-    for offset in [0, half] {
-        let (mut magic, mut number, mut length, mut sum) = ([0; 16], [0; 8], [0; 8], [0; 32]);
-        for (field, at) in [(&mut magic[..], 0), (&mut number, 16), (&mut length, 24), (&mut sum, 32)] {
-            file.read_exact_at(field, offset + at)?;
+    let slot_bytes = file.seek(SeekFrom::End(0))? / 2;
+    let mut headers = Vec::new();
+    for offset in [0, slot_bytes] {
+        let mut magic = [0; 16];
+        let mut sequence = [0; 8];
+        let mut length = [0; 8];
+        let mut checksum = [0; 32];
+        file.read_exact_at(&mut magic, offset)?;
+        file.read_exact_at(&mut sequence, offset + 16)?;
+        file.read_exact_at(&mut length, offset + 24)?;
+        file.read_exact_at(&mut checksum, offset + 32)?;
+
+        let header = Header {
+            sequence: u64::from_be_bytes(sequence),
+            length: u64::from_be_bytes(length),
+            checksum,
+            offset,
+        };
+        let max_length = MAX_STATE_BYTES.min(slot_bytes.saturating_sub(HEADER_BYTES));
+        if magic == MAGIC && header.length <= max_length {
+            headers.push(header);
         }
-        let header =
-            Header { number: u64::from_be_bytes(number), length: u64::from_be_bytes(length), sum, offset };
-        found.extend(
-            (magic == MAGIC && header.length <= BYTES_MAX.min(half.saturating_sub(HEADER_BYTES)))
-                .then_some(header),
-        );
     }
-    found.sort_by_key(|header| std::cmp::Reverse(header.number));
-    Ok((half, found))
+    headers.sort_by_key(|header| std::cmp::Reverse(header.sequence));
+    Ok((slot_bytes, headers))
 }
 
-/// The newest state that was written whole.
-fn newest(file: &File, headers: &[Header]) -> io::Result<Option<(Header, Vec<u8>)>> {
+/// Returns the newest state whose checksum is valid.
+fn read_newest_state(file: &File, headers: &[Header]) -> io::Result<Option<(Header, Vec<u8>)>> {
     for header in headers {
         let mut state = vec![0; usize::try_from(header.length).map_err(io::Error::other)?];
         file.read_exact_at(&mut state, header.offset + HEADER_BYTES)?;
-        if sum(header.number, &state) == header.sum {
+        if checksum(header.sequence, &state) == header.checksum {
             return Ok(Some((*header, state)));
         }
     }
@@ -71,15 +88,15 @@ fn newest(file: &File, headers: &[Header]) -> io::Result<Option<(Header, Vec<u8>
 }
 
 fn is_blank(file: &File, bytes: u64) -> io::Result<bool> {
-    let mut beginning = vec![0; usize::try_from(bytes.min(BLANK_BYTES)).map_err(io::Error::other)?];
+    let mut beginning = vec![0; usize::try_from(bytes.min(SIGNATURE_AREA_BYTES)).map_err(io::Error::other)?];
     file.read_exact_at(&mut beginning, 0)?;
     Ok(beginning.iter().all(|byte| *byte == 0))
 }
 
-/// Whether this disk can be read, and has never had a state.
+/// Whether `disk` is readable and starts with zeros, which means that no state was ever written to it.
 pub(crate) fn is_blank_volume(disk: &Path) -> bool {
-    let read = |file: File| headers(&file).and_then(|(half, _)| is_blank(&file, half * 2));
-    File::open(disk).and_then(read).is_ok_and(|is_blank| is_blank)
+    let check = |file: File| read_headers(&file).and_then(|(slot_bytes, _)| is_blank(&file, slot_bytes * 2));
+    File::open(disk).and_then(check).unwrap_or(false)
 }
 
 pub(super) fn write(volume: &Path, state: &[u8]) -> Result<(), String> {
@@ -87,69 +104,67 @@ pub(super) fn write(volume: &Path, state: &[u8]) -> Result<(), String> {
     let file = file.map_err(|error| {
         with_path(volume)(format!("{error}. Only the host that runs the guest can save its state"))
     })?;
-    let (half, all) = headers(&file).map_err(with_path(volume))?;
-    if all.is_empty() && !is_blank(&file, half * 2).map_err(with_path(volume))? {
+    let (slot_bytes, headers) = read_headers(&file).map_err(with_path(volume))?;
+    if headers.is_empty() && !is_blank(&file, slot_bytes * 2).map_err(with_path(volume))? {
         return Err(with_path(volume)(
             "this volume has other data, which Palisade does not overwrite. Set `state` to a volume that has only zeros",
         ));
     }
     let length = state.len() as u64;
-    if HEADER_BYTES + length > half {
+    if HEADER_BYTES + length > slot_bytes {
         return Err(with_path(volume)(format!(
             "a state of {length} bytes is too large for this volume. Delete some snapshots of the guest"
         )));
     }
-    let kept = newest(&file, &all).map_err(with_path(volume))?.map(|(header, _)| header.offset);
-    let number = all.first().map_or(1, |header| header.number.saturating_add(1));
+
+    let valid_slot =
+        read_newest_state(&file, &headers).map_err(with_path(volume))?.map(|(header, _)| header.offset);
+    let free_slot = if valid_slot == Some(0) { slot_bytes } else { 0 };
+    let sequence = headers.first().map_or(1, |header| header.sequence.saturating_add(1));
     let bytes =
-        [&MAGIC[..], &number.to_be_bytes(), &length.to_be_bytes(), &sum(number, state), state].concat();
-    file.write_all_at(&bytes, if kept == Some(0) { half } else { 0 })
-        .and_then(|()| file.sync_data())
-        .map_err(with_path(volume))
+        [&MAGIC[..], &sequence.to_be_bytes(), &length.to_be_bytes(), &checksum(sequence, state), state]
+            .concat();
+    file.write_all_at(&bytes, free_slot).and_then(|()| file.sync_data()).map_err(with_path(volume))
 }
 
-/// Whether this place of a state is a volume that this host cannot write now.
-pub(crate) fn is_standby_volume(place: &Path) -> bool {
-    is_drbd_volume(place) && File::open(place).is_err()
+/// Whether `location` is a DRBD volume that this host cannot open, because the host is not primary for it.
+pub(crate) fn is_standby_volume(location: &Path) -> bool {
+    is_drbd_volume(location) && File::open(location).is_err()
 }
 
 #[derive(Default)]
 pub(super) struct VolumeStateReader {
-    last: Option<(Header, GuestState)>,
-    /// A volume, and the disk below it.
-    below: Option<(PathBuf, PathBuf)>,
+    cached: Option<(Header, GuestState)>,
+    /// The most recently resolved pair of a DRBD volume and its backing disk.
+    backing_disk: Option<(PathBuf, PathBuf)>,
 }
 
 impl VolumeStateReader {
-    /// DRBD does not open a standby, so the disk below it is read. That state may be old, but a guest starts only on a primary.
+    /// Reads the newest state. DRBD refuses to open a volume on a secondary, so the backing disk is read there.
+    /// That state may be outdated, which is harmless because a guest only starts on a primary.
     pub(super) fn read(&mut self, volume: &Path) -> Result<Option<GuestState>, String> {
-        let file = File::open(volume).or_else(|_| self.open_below(volume))?;
-        let (_, all) = headers(&file).map_err(with_path(volume))?;
-        if self.last.as_ref().is_none_or(|(known, _)| all.first() != Some(known)) {
-            let found = newest(&file, &all).map_err(with_path(volume))?;
-            self.last = found
+        let file = File::open(volume).or_else(|_| self.open_backing_disk(volume))?;
+        let (_, headers) = read_headers(&file).map_err(with_path(volume))?;
+        if self.cached.as_ref().is_none_or(|(cached_header, _)| headers.first() != Some(cached_header)) {
+            let latest = read_newest_state(&file, &headers).map_err(with_path(volume))?;
+            self.cached = latest
                 .map(|(header, bytes)| GuestState::decode(&bytes).map(|state| (header, state)))
                 .transpose()
                 .map_err(with_path(volume))?;
         }
-        Ok(self.last.as_ref().map(|(_, state)| state.clone()))
+        Ok(self.cached.as_ref().map(|(_, state)| state.clone()))
     }
 
-    fn open_below(&mut self, volume: &Path) -> Result<File, String> {
-        let disk = match self.below.take() {
-            Some((of, disk)) if of == volume => disk,
-            Some(_) | None => stdout(
-                &mut command(
-                    "drbdadm",
-                    &["sh-ll-dev", &volume.display().to_string().replace("/dev/drbd", "minor-")],
-                ),
-                Unlimited,
-            )?
-            .trim()
-            .into(),
+    fn open_backing_disk(&mut self, volume: &Path) -> Result<File, String> {
+        let disk = match self.backing_disk.take() {
+            Some((cached_volume, disk)) if cached_volume == volume => disk,
+            Some(_) | None => {
+                let minor = volume.display().to_string().replace("/dev/drbd", "minor-");
+                stdout(&mut command("drbdadm", &["sh-ll-dev", &minor]), Unlimited)?.trim().into()
+            }
         };
         let file = File::open(&disk).map_err(with_path(&disk))?;
-        self.below = Some((volume.to_owned(), disk));
+        self.backing_disk = Some((volume.to_owned(), disk));
         Ok(file)
     }
 }
@@ -161,13 +176,16 @@ mod tests {
     #[test]
     fn a_write_that_is_cut_off_anywhere_leaves_the_previous_state() {
         let volume = tempfile::NamedTempFile::new().unwrap();
-        let (path, file) = (volume.path(), volume.as_file());
+        let path = volume.path();
+        let file = volume.as_file();
         file.set_len(256).unwrap();
-        let read = || newest(file, &headers(file).unwrap().1).unwrap().map(|(_, state)| state);
+        let read =
+            || read_newest_state(file, &read_headers(file).unwrap().1).unwrap().map(|(_, state)| state);
         assert_eq!(read(), None);
         assert!(is_blank_volume(path) && !is_blank_volume(&path.join("missing")));
         for state in [&b"first"[..], b"the second", b"third"] {
-            let (before, previous) = (std::fs::read(path).unwrap(), read());
+            let before = std::fs::read(path).unwrap();
+            let previous = read();
             write(path, state).unwrap();
             let after = std::fs::read(path).unwrap();
             for cut in 0..after.len() {
