@@ -1,6 +1,6 @@
 //! Checks that a path leads to the same disk that the guest used last.
 //!
-//! The same path can name different disks on two hosts: `/dev/sdb` may be a shared LUN on one and a local
+//! A path can name different disks on two hosts: `/dev/sdb` may be a shared LUN on one and a local
 //! disk on the other. So the saved state records an identity for each disk, which a host compares with its
 //! own before it starts the guest. A device is identified through sysfs, so that a hung device cannot block
 //! the check.
