@@ -23,7 +23,7 @@ const PEER_QUERY_INTERVAL_DURING_MOVES: Duration = Duration::from_secs(5);
 
 /// The location of a guest's state according to another host.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct ReportedLocation {
+pub(crate) struct ReportedLocation {
     pub(super) location: GuestStateLocation,
     /// Whether the reporting host runs the guest.
     pub(super) is_from_running_host: bool,

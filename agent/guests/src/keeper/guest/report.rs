@@ -8,10 +8,7 @@ use palisade_core::guest::GuestReading;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::sync::lock;
 
-use super::{
-    ARRIVAL_POLL_INTERVAL, GUESTS_PER_REPORT_INTERVAL, GuestThread, LOCATION_GRACE_PERIOD, REPORT_INTERVAL,
-    RETRY_DELAY,
-};
+use super::GuestThread;
 use crate::custody::SavedGuestState;
 use crate::libvirt;
 use crate::state::GuestState;
@@ -59,11 +56,10 @@ impl GuestThread {
             Err(_) if self.custody.guest.gets_disks_later && !is_location_unknown => {
                 reading.start_obstacle = None
             }
-            Err(_) if is_location_unknown && self.created_at.elapsed() < LOCATION_GRACE_PERIOD => {
-                self.report_at = Instant::now() + ARRIVAL_POLL_INTERVAL;
-                return;
-            }
             Err(error) => {
+                if is_location_unknown && self.machine.schedule.postpone_for_state_location(Instant::now()) {
+                    return;
+                }
                 lacks_storage = self.custody.uses_libvirt_definition();
                 reading.start_obstacle = Some(error);
             }
@@ -82,12 +78,7 @@ impl GuestThread {
         }
 
         let guest_count = lock(&self.keeper.guests).len();
-        let has_problem = reading.start_obstacle.is_some() || reading.not_saved_reason.is_some();
-        let slowdown = u32::try_from(guest_count.div_ceil(GUESTS_PER_REPORT_INTERVAL)).unwrap_or(1);
-        let interval = if has_problem { RETRY_DELAY } else { REPORT_INTERVAL };
-        self.report_at =
-            Instant::now() + if reading.is_disk_locked_elsewhere { RETRY_DELAY } else { interval * slowdown };
-        self.awaits_lock = reading.is_disk_locked_elsewhere;
+        self.machine.schedule.on_report(&reading, guest_count, Instant::now());
         self.keeper.with_guest(self.name(), |entry| {
             entry.reading = Some(reading);
             entry.lacks_storage = lacks_storage;
@@ -111,7 +102,7 @@ impl GuestThread {
         let custody = &self.custody;
         let state = saved.map(|saved| &saved.state);
         if !guest.has_huge_pages {
-            let running_bytes = self.running.as_ref().map_or(0, |running| running.memory_bytes);
+            let running_bytes = self.machine.running_definition().map_or(0, |running| running.memory_bytes);
             reading.memory_bytes = guest.memory_bytes.max(running_bytes);
         }
 
@@ -130,7 +121,7 @@ impl GuestThread {
         let trial_failure =
             self.trial.start_failure(trial_guest, missing_device, &custody.guest.workload, &self.keeper);
         reading.missing_medium =
-            custody.host.describe_missing_medium(self.name(), guest, self.running.as_ref());
+            custody.host.describe_missing_medium(self.name(), guest, self.machine.running_definition());
 
         let certain_obstacle = custody
             .name_conflict(guest)
@@ -190,7 +181,11 @@ impl GuestThread {
         let cluster = lock(&self.keeper.cluster_view);
         let should_start = !cluster.running.contains(workload) && !cluster.stopped.contains(workload);
         drop(cluster);
-        if self.awaits_lock && should_start { self.custody.host.image_lock_conflict(guest) } else { None }
+        if self.machine.schedule.awaits_lock() && should_start {
+            self.custody.host.image_lock_conflict(guest)
+        } else {
+            None
+        }
     }
 
     /// Whether the other hosts need the guest's state, but it is only saved on this host's local disk.
@@ -202,7 +197,7 @@ impl GuestThread {
     }
 
     fn difference_from_xml_file(&self) -> Option<String> {
-        let running = self.running.as_ref()?;
+        let running = self.machine.running_definition()?;
         let file = self.custody.read_xml_file().ok()??;
         let path = self.custody.guest.xml.as_ref()?;
         let differences = running.differences(&file.definition);
