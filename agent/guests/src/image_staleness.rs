@@ -31,6 +31,7 @@ const BACKING_FORMAT_EXTENSION: u64 = 0xe279_2aca;
 
 /// The modification time and size of a file, which reveal whether the file was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct FileStamp {
     modified_ns: i64,
     bytes: u64,

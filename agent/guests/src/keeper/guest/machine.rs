@@ -9,6 +9,10 @@
 //! guest that the agent starts or runs there, so a guest that was started by hand never overwrites the state.
 
 mod schedule;
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
