@@ -1,5 +1,10 @@
-//! The programs that store backups. Each implements [`RepositoryTool`] for one repository, and only translates: when to save, what to keep and whether a
-//! backup is proven is the same for all of them.
+//! The interface to the programs that store backups, such as restic and pgBackRest.
+//!
+//! Each program implements [`RepositoryTool`] for one repository. An implementation only translates requests into
+//! commands. The policy (when to back up, what to keep, and how to test a restore) is shared by all tools.
+//!
+//! A *snapshot* is one backup in a repository. Its *origin* is the cluster and the machine that made it. Its *marks*
+//! are flags such as "pinned" or "restore-tested". A *guest* is a virtual machine.
 
 mod command;
 pub(super) mod pgbackrest;
@@ -25,16 +30,19 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::sandbox::Sandbox;
 
-/// A repository is read in so many parts, one each day.
+/// Verification divides a repository into this many parts, and reads one part each day.
 pub(super) const VERIFY_PARTS: u64 = 28;
+const SHA256_DIGITS: usize = 64;
+/// An id that is a hash is abbreviated to this many hexadecimal digits.
+const SHORT_ID_DIGITS: usize = 8;
 
 /// One backup in a repository.
 #[derive(Clone, Debug, Serialize)]
 pub struct BackupSnapshot {
-    /// By which the tool knows it.
+    /// The tool's id for the backup.
     pub id: String,
-    /// The moment whose data it has.
-    #[serde(serialize_with = "as_text")]
+    /// The point in time that the backup captures.
+    #[serde(serialize_with = "serialize_rfc3339")]
     pub time: SystemTime,
     /// The saved paths.
     pub paths: Vec<PathBuf>,
@@ -42,41 +50,41 @@ pub struct BackupSnapshot {
     pub tags: Option<Vec<String>>,
     /// Whether all files could be read.
     pub complete: bool,
-    /// The size of the saved data, if the tool tells it without work.
+    /// The size of the saved data, if the tool includes it in its list of backups.
     pub bytes: Option<u64>,
-    /// The full backup that it needs, or is. Both are deleted together.
+    /// Identifies the full backup that this backup is, or builds on. A chain is only deleted as a whole.
     pub chain: Option<String>,
-    /// Where it is stored.
+    /// The location of the repository.
     pub repository: String,
-    /// The origin that it names. `None`: it was made by hand, or by version 0.3.
+    /// The cluster and machine that made the backup. `None` if it was made by hand or by Palisade 0.3.
     #[serde(rename = "maker")]
     pub origin: Option<BackupOrigin>,
-    /// Whose it is.
+    /// Whether the backup belongs to this cluster.
     pub owner: SnapshotOwner,
-    /// Whether a proof has restored it.
+    /// Whether the backup has passed a restore test.
     #[serde(rename = "proven")]
     pub restore_tested: bool,
-    /// Whether it has much less data than the ones before, and no operator has accepted that.
+    /// Whether the backup is much smaller than earlier ones, and no operator has accepted that.
     pub shrunk: bool,
-    /// Whether an operator has asked for it, so that it stays for a week.
+    /// Whether an operator requested the backup. Such a backup is kept for at least a week.
     #[serde(rename = "by_hand")]
     pub manual: bool,
-    /// The note of the operator who has pinned it. It is empty if only the repository knows of the pin.
+    /// The operator's comment, if the backup is pinned. The comment is empty if only the repository records the pin.
     #[serde(rename = "pinned")]
     pub pin_note: Option<String>,
-    /// What the repository itself says. `None`: the tool stores no marks.
+    /// The marks that are stored in the repository. `None` if the tool cannot store marks.
     #[serde(skip)]
     pub(super) stored_marks: Option<SnapshotMarks>,
-    /// The id that it had before its first tag.
+    /// The id that the backup was created with. restic assigns a new id whenever the tags change.
     #[serde(skip)]
     pub(super) original_id: Option<String>,
-    /// The administrator's patterns of what it has left out.
+    /// The exclude patterns that the administrator had configured for this backup.
     #[serde(skip)]
     pub(super) excludes: Vec<String>,
 }
 
-fn as_text<S: serde::Serializer>(time: &SystemTime, out: S) -> Result<S::Ok, S::Error> {
-    out.collect_str(&humantime::format_rfc3339((*time).max(SystemTime::UNIX_EPOCH)))
+fn serialize_rfc3339<S: serde::Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&humantime::format_rfc3339((*time).max(SystemTime::UNIX_EPOCH)))
 }
 
 impl BackupSnapshot {
@@ -102,46 +110,54 @@ impl BackupSnapshot {
         }
     }
 
-    /// How old it is. `None`: by this host's clock, it is from the future.
+    /// Returns the age of the backup, or `None` if this host's clock places it in the future.
     pub(super) fn age(&self) -> Option<Duration> {
         self.age_at(SystemTime::now())
     }
 
     pub(super) fn age_at(&self, now: SystemTime) -> Option<Duration> {
-        // The clocks of the hosts differ a little.
-        const SLACK: Duration = Duration::from_secs(300);
-        (self.time <= now + SLACK).then(|| now.duration_since(self.time).unwrap_or_default())
+        const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
+        if self.time > now + MAX_CLOCK_SKEW {
+            return None;
+        }
+        Some(now.duration_since(self.time).unwrap_or_default())
     }
 
-    /// Its time in ms since 1970.
+    /// Returns the time of the backup in milliseconds since the Unix epoch.
     pub(super) fn time_ms(&self) -> u64 {
         unix_ms(self.time)
     }
 
-    /// Whether nothing is known to be missing in it.
     pub(super) fn is_complete_and_unshrunk(&self) -> bool {
         self.complete && !self.shrunk
     }
 
-    /// Whether an operator means it by this id. The begin of a hash is enough.
+    /// Whether `id`, as typed by an operator, refers to this backup. A hash may be abbreviated to any prefix.
     pub(super) fn matches_id(&self, id: &str) -> bool {
-        self.id == id
-            || (self.short_id() != self.id
-                && !id.is_empty()
-                && self.original_id.iter().chain([&self.id]).any(|own| own.starts_with(id)))
+        if self.id == id {
+            return true;
+        }
+        if !self.is_id_a_hash() || id.is_empty() {
+            return false;
+        }
+        self.id.starts_with(id) || self.original_id.as_ref().is_some_and(|original| original.starts_with(id))
     }
 
-    /// The name that still means it after restic has given it further tags.
+    /// Returns a short id that stays valid when restic changes the tags of the backup.
     #[must_use]
     pub fn stable_id(&self) -> &str {
-        self.original_id.as_ref().and_then(|id| id.get(..8)).unwrap_or_else(|| self.short_id())
+        let short_original_id = self.original_id.as_ref().and_then(|id| id.get(..SHORT_ID_DIGITS));
+        short_original_id.unwrap_or_else(|| self.short_id())
     }
 
-    /// The name that people see and type.
+    /// Returns the id that is shown to operators.
     #[must_use]
     pub fn short_id(&self) -> &str {
-        let is_hash = self.id.len() == 64 && self.id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        self.id.get(..8).filter(|_| is_hash).unwrap_or(&self.id)
+        if self.is_id_a_hash() { self.id.get(..SHORT_ID_DIGITS).unwrap_or(&self.id) } else { &self.id }
+    }
+
+    fn is_id_a_hash(&self) -> bool {
+        self.id.len() == SHA256_DIGITS && self.id.bytes().all(|byte| byte.is_ascii_hexdigit())
     }
 }
 
@@ -149,64 +165,64 @@ impl BackupSnapshot {
 #[derive(Default)]
 pub(super) struct SavedBackup {
     pub(super) id: String,
-    /// The size of the saved data. Zero: not known.
+    /// The size of the saved data, or zero if it is unknown.
     pub(super) bytes: u64,
-    /// How much the repository has grown, if the tool tells it.
+    /// How much the repository has grown, if the tool reports it.
     pub(super) added_bytes: Option<u64>,
-    /// The bytes on each disk of a guest that are not zeros, if the tool counts them.
+    /// The number of non-zero bytes on each disk of a guest, if the tool counts them.
     pub(super) disk_bytes: BTreeMap<PathBuf, u64>,
-    /// How much of these disks was read.
+    /// How many bytes were read from the guest's disks.
     pub(super) read_bytes: Option<u64>,
-    /// What is wrong with earlier backups.
+    /// A problem with earlier backups that was discovered while making this one.
     pub(super) warning: Option<String>,
 }
 
-/// A path of a backup that is to be restored.
+/// A request to restore one path of a backup into a staging folder.
 pub(super) struct FetchRequest<'a> {
     pub(super) snapshot: &'a BackupSnapshot,
-    /// A tool with a log goes on from the backup to this moment. `None`: to the end of the log.
+    /// The time up to which a database's write-ahead log (WAL) is replayed. `None` replays all of it.
     pub(super) point_in_time: Option<SystemTime>,
     pub(super) path: &'a Path,
-    /// Further paths that come to lie below the same stage. Only restic gets any.
+    /// More paths to restore into the same staging folder. Only restic supports this.
     pub(super) extra_paths: &'a [PathBuf],
-    /// The content of these directories below the path is not needed.
+    /// Directories below `path` whose content is not restored.
     pub(super) excluded_folders: &'a [PathBuf],
-    /// The path comes to lie below this folder, which exists.
+    /// An existing folder. The tool recreates `path` below it.
     pub(super) staging_folder: &'a Path,
-    /// Where the path lies in the end.
+    /// Where the restored data will be moved afterwards.
     pub(super) destination: &'a Path,
     /// The name of this host.
     pub(super) host: &'a str,
-    /// Where the parts of a guest replace the live ones. `None`: this is a copy, or the backup has no guest.
+    /// Where the files of the live guest are replaced. `None` when restoring a copy, or a backup without a guest.
     pub(super) guest_placement: Option<&'a GuestPlacement>,
-    /// The state of a guest, as the plan of the restore has checked it.
+    /// The guest's saved state (definition, firmware variables and so on), as validated when the restore was planned.
     pub(super) guest_state: Option<&'a [u8]>,
-    /// If this is set, each disk of a guest becomes an empty overlay, which reads the backup from the server at this socket.
+    /// The socket of an NBD server for the backup. If set, each disk is created as an empty overlay on that server.
     pub(super) backup_socket: Option<&'a Path>,
-    /// All other paths of the backup are restored too.
+    /// Whether all other paths of the backup are restored too.
     pub(super) is_whole_backup: bool,
-    /// The tool goes on past damaged data, if it can.
+    /// Whether the tool should continue past damaged data where it can.
     pub(super) skips_damaged_data: bool,
-    /// There are two repositories, and the operator has named neither.
+    /// Whether there are two repositories and the operator has not chosen one.
     pub(super) may_use_either_repository: bool,
 }
 
-/// What a restore has brought back.
+/// The outcome of a successful [`FetchRequest`].
 pub struct FetchResult {
-    /// The moment whose data was restored.
+    /// The point in time that the restored data represents.
     pub restored_to_time: SystemTime,
-    /// Why that is earlier than it should be.
+    /// Why the restored data is older or less complete than requested.
     pub gap_reason: Option<JobFailure>,
-    /// How the operator goes on with data that is not the live data.
+    /// Advice for the operator about the restored data.
     pub hint: Option<String>,
 }
 
-/// What is at the place of a repository.
+/// What was found at the configured location of a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RepositoryIdentity {
-    /// No repository: it was never created, or it is not mounted.
+    /// The repository was never created, or is not mounted.
     Missing,
-    /// One that version 0.3 has created. It gets its id with its next backup.
+    /// The repository has no id. One that Palisade 0.3 created gets an id with its next backup.
     WithoutId,
     /// The repository with this id.
     Id(String),
@@ -226,130 +242,131 @@ impl FetchRequest<'_> {
     }
 }
 
-/// An absolute path, moved below a folder.
+/// Re-roots the absolute `path` at `folder`. For example, `/tmp` and `/etc/hosts` give `/tmp/etc/hosts`.
 pub(super) fn path_below(folder: &Path, path: &Path) -> PathBuf {
     folder.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// A program that stores backups, with one repository.
+/// A backup program, bound to one repository.
 pub(super) trait RepositoryTool {
     fn repository(&self) -> &Repository;
 
-    /// The live files that it saves.
+    /// Returns the live paths that a backup saves.
     fn source_paths(&self, run: &JobRun<'_>) -> Result<Vec<PathBuf>, JobError>;
 
-    /// Which repository is there. It changes nothing.
+    /// Finds out which repository is at the configured location, without changing it.
     fn identity(&self, run: &JobRun<'_>) -> Result<RepositoryIdentity, JobError>;
 
-    /// What this host lacks for a backup or a restore, beyond a repository that tells its identity. The workload may run on another host.
+    /// Checks that this host has the programs and permissions to back up and restore. This must also work while the
+    /// workload runs on another host.
     fn check_host(&self, _: &JobRun<'_>) -> Result<(), JobError> {
         Ok(())
     }
 
-    /// This tool, if two threads may ask it at a time, and that saves time.
+    /// Returns `self` if two threads may query the tool in parallel, and doing so saves time.
     fn as_sync(&self) -> Option<&(dyn RepositoryTool + Sync)> {
         None
     }
 
-    /// Creates the repository.
     fn create_repository(&self, run: &JobRun<'_>) -> Result<(), JobError>;
 
-    /// The backups with this name in the repository, of any maker, the oldest first.
+    /// Lists the snapshots of this backup, oldest first. This includes those made by other clusters.
     fn snapshots(&self, run: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError>;
 
-    /// Those of the backups from which a restore can reach this moment. `None`: the end of the log.
+    /// Keeps the `snapshots` from which a restore can reach the given time. `None` means the end of the WAL.
     fn snapshots_reaching(
         &self,
-        _at: Option<SystemTime>,
+        _point_in_time: Option<SystemTime>,
         snapshots: Vec<BackupSnapshot>,
         _: &JobRun<'_>,
     ) -> Result<Vec<BackupSnapshot>, JobError> {
         Ok(snapshots)
     }
 
-    /// The size of a backup's data, if the tool can find it out.
+    /// Returns the size of a backup's data, if the tool can determine it.
     fn data_bytes(&self, snapshot: &BackupSnapshot, _: &JobRun<'_>) -> Option<u64> {
         snapshot.bytes
     }
 
-    /// The bytes that a restore of a backup takes on a disk, if they are known beforehand.
+    /// Returns the disk space that restoring a backup needs, if it is known in advance.
     fn restore_bytes(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Option<u64> {
         self.data_bytes(snapshot, run)
     }
 
-    /// Makes a backup that names its [`BackupOrigin`]. `earlier` are the backups of this cluster in the repository, the oldest first.
+    /// Makes a backup and records its [`BackupOrigin`]. `earlier` lists this cluster's backups, oldest first.
     fn save(&self, earlier: &[BackupSnapshot], run: &JobRun<'_>) -> Result<SavedBackup, JobError>;
 
-    /// Whether a backup can be made to name its [`BackupOrigin`]. If not, the cluster notes by itself which backups it has made.
+    /// Whether the tool can store a [`BackupOrigin`]. If not, the cluster keeps its own list of the backups it made.
     fn records_origin(&self) -> bool {
         true
     }
 
-    /// Lets these backups name this cluster and host as their [`BackupOrigin`].
+    /// Records this cluster and host as the [`BackupOrigin`] of the snapshots.
     fn adopt(&self, snapshots: &[BackupSnapshot], run: &JobRun<'_>) -> Result<(), JobError>;
 
-    /// Gives these backups, which have `stored_marks`, just these marks.
+    /// Replaces the marks of the snapshots. Only called for snapshots that have `stored_marks`.
     fn set_marks(&self, _: &[BackupSnapshot], _: SnapshotMarks, _: &JobRun<'_>) -> Result<(), JobError> {
         Ok(())
     }
 
-    /// Keeps all hosts from deleting data while the result lives. `None`: only the workload's host deletes, which waits for its own readers.
+    /// Prevents all hosts from deleting data until the returned lock is dropped. Returns `None` for tools where only
+    /// the workload's host deletes, because that host already waits for its own readers.
     fn lock_for_reading(&self) -> Option<restic::ReadLock> {
         None
     }
 
-    /// Whether a backup has this file, which lies in its paths.
+    /// Whether a backup contains the file, which must be below one of the backup's paths.
     fn has_file(&self, _: &BackupSnapshot, _file: &Path, _: &JobRun<'_>) -> Result<bool, JobError> {
         Ok(true)
     }
 
-    /// Whether a backup is known to have something in this folder, which is one of its paths.
+    /// Whether the folder, which must be one of the backup's paths, is known to be non-empty in the backup.
     fn has_content(&self, _: &BackupSnapshot, _folder: &Path, _: &JobRun<'_>) -> bool {
         false
     }
 
-    /// The name of the newest segment of a database's log. A later one has a greater name.
+    /// Returns the name of the newest archived WAL segment. Names sort in chronological order.
     fn last_wal_segment(&self, _: &JobRun<'_>) -> Option<String> {
         None
     }
 
-    /// The ids of the backups from which a database's log leads to the moments that the settings promise.
+    /// Returns the ids of the backups that point-in-time recovery needs to cover the configured period.
     fn backups_needed_for_wal(&self, _: &JobRun<'_>) -> Result<Vec<String>, JobError> {
         Ok(Vec::new())
     }
 
-    /// The periods in which a database's log leads to every second, in seconds since 1970.
+    /// Returns the periods in which a database can be restored to any second, as Unix timestamps.
     fn recovery_windows(&self, _: &JobRun<'_>) -> Result<Vec<RangeInclusive<u64>>, JobError> {
         Ok(Vec::new())
     }
 
-    /// Deletes these backups, which may be none, and the data that no other backup needs. A chain is given whole.
+    /// Deletes the backups, and any data that only they need. `outdated` may be empty, and contains only whole chains.
     fn delete(&self, outdated: &OutdatedSnapshots, run: &JobRun<'_>) -> Result<(), JobError>;
 
-    /// The description, the disks and the state of the guest in a backup, if it has a guest.
+    /// Returns the libvirt XML, the disks and the state of the guest, if the backup contains one.
     fn saved_guest(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<Option<SavedGuest>, JobError> {
         Ok(None)
     }
 
-    /// Restores one path. It changes nothing in the repository.
+    /// Restores one path, without changing the repository.
     fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError>;
 
-    /// Opens the disks in a guest's backup. `None`: they cannot be read without a restore.
+    /// Opens the disks in a guest's backup for reading. Returns `None` if they have to be restored first.
     fn open_view(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<Option<restic::BackupView>, JobError> {
         Ok(None)
     }
 
-    /// Reads every block of a backup that has a [view](Self::open_view), and stores none.
+    /// Reads and discards every block of a backup that has a [view](Self::open_view), to detect damage.
     fn read_disks(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<(), JobError> {
         Ok(())
     }
 
-    /// The most room that the restored disks of a guest take. `None`: the backup has no [view](Self::open_view).
+    /// Returns an upper bound on the space for a guest's restored disks, if the backup has a [view](Self::open_view).
     fn stored_disk_bytes(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<Option<u64>, JobError> {
         Ok(None)
     }
 
-    /// Starts the copy that was restored below `scratch`, apart from everything, and lets `check` ask it.
+    /// Starts the copy that was restored below `scratch` in isolation, and runs `check` against it.
     fn test_restored(
         &self,
         _snapshot: &BackupSnapshot,
@@ -360,7 +377,7 @@ pub(super) trait RepositoryTool {
         check.run(&Sandbox::new(scratch), &[], run)
     }
 
-    /// Prepares the use of a whole backup that an operator has restored below `folder`. Returns how the operator goes on.
+    /// Makes a backup usable that was restored into `folder`, next to the live data. Returns a hint for the operator.
     fn prepare_side_restore(
         &self,
         _: &BackupSnapshot,
@@ -370,15 +387,17 @@ pub(super) trait RepositoryTool {
         Ok(None)
     }
 
-    /// Reads one of the [`VERIFY_PARTS`] of the repository, counted from 1, or all of it. Returns whether it has read anything.
+    /// Verifies one of the [`VERIFY_PARTS`] (counted from 1), or the whole repository if `part` is `None`. Returns
+    /// whether anything was read.
     fn verify(&self, part: Option<u64>, run: &JobRun<'_>) -> Result<bool, JobError>;
 }
 
-/// The tool of a backup, once for each of its repositories.
+/// Returns one instance of the backup's tool for each of its repositories.
 pub(super) fn tools_for(backup: &LocalBackup) -> Vec<Box<dyn RepositoryTool + '_>> {
     fn boxed<'a>(tools: impl Iterator<Item = impl RepositoryTool + 'a>) -> Vec<Box<dyn RepositoryTool + 'a>> {
         tools.map(|tool| Box::new(tool) as Box<dyn RepositoryTool>).collect()
     }
+
     let repositories = backup.settings.repositories.iter();
     match &backup.settings.tool {
         BackupTool::Restic { .. } => {
@@ -399,9 +418,9 @@ pub(super) fn tools_for(backup: &LocalBackup) -> Vec<Box<dyn RepositoryTool + '_
     }
 }
 
-/// Whether the next backup has to be a full one, because the last full one is too old.
+/// Whether the next backup must be a full one, because the current chain is too old or there is none.
 fn needs_full(earlier: &[BackupSnapshot], full_every: Duration) -> bool {
-    let chain = earlier.last().map(|last| &last.chain);
-    let full = earlier.iter().find(|one| Some(&one.chain) == chain);
-    full.and_then(BackupSnapshot::age).is_none_or(|age| age >= full_every)
+    let Some(newest) = earlier.last() else { return true };
+    let full_backup = earlier.iter().find(|snapshot| snapshot.chain == newest.chain);
+    full_backup.and_then(BackupSnapshot::age).is_none_or(|age| age >= full_every)
 }

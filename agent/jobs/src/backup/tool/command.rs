@@ -1,6 +1,10 @@
-//! Backups by the administrator's own programs. `agent/manual/reference/backups.md` says what each of them has to do.
+//! A backup tool that runs programs supplied by the administrator.
+//!
+//! There is one program for each operation: `save`, `list`, `restore`, and optionally `delete` and `verify`. They get
+//! their parameters in environment variables. `agent/manual/reference/backups.md` specifies what each has to do.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palisade_config::{BackupCommand, Repository};
@@ -23,8 +27,8 @@ pub(super) struct CommandTool<'a> {
 }
 
 impl CommandTool<'_> {
-    fn command(&self, words: &[String]) -> Result<Command, String> {
-        let mut command = program::command_from_argv(words);
+    fn command(&self, argv: &[String]) -> Result<Command, String> {
+        let mut command = program::command_from_argv(argv);
         command.envs(secrets::read_variables(self.repository)?);
         command
             .env("PALISADE_CLUSTER", &self.backup.origin.cluster)
@@ -33,19 +37,60 @@ impl CommandTool<'_> {
         Ok(command)
     }
 
-    /// `ID TIME`, maybe the bytes, and then maybe the cluster.
-    fn read(&self, line: &str) -> Option<BackupSnapshot> {
-        let mut words = line.split_whitespace();
-        let (id, time) = (words.next()?.to_owned(), time::parse(words.next()?)?);
-        let bytes = words.next().map(str::parse).transpose().ok()?;
-        let maker = words
+    /// Parses a line of the `list` program's output, which has the form `ID TIME [BYTES [CLUSTER]]`.
+    fn parse_list_line(&self, line: &str) -> Option<BackupSnapshot> {
+        let mut fields = line.split_whitespace();
+        let id = fields.next()?.to_owned();
+        let time = time::parse(fields.next()?)?;
+        let bytes = fields.next().map(str::parse).transpose().ok()?;
+        let origin = fields
             .next()
             .map(|cluster| BackupOrigin { cluster: cluster.to_owned(), ..self.backup.origin.clone() });
         Some(BackupSnapshot {
             bytes,
-            origin: maker,
+            origin,
             ..BackupSnapshot::new(id, time, self.programs.paths.clone(), self.repository)
         })
+    }
+
+    /// Finds the backup that the `save` program has just made, by comparing the list with the one from `before`.
+    fn find_new_snapshot(
+        &self,
+        before: &[BackupSnapshot],
+        run: &JobRun<'_>,
+    ) -> Result<BackupSnapshot, JobError> {
+        let known: BTreeSet<_> = before.iter().map(|snapshot| (&snapshot.id, snapshot.time)).collect();
+        let mut candidates = self.snapshots(run)?;
+        candidates.retain(|snapshot| {
+            let may_be_ours = snapshot.origin.as_ref().is_none_or(|origin| *origin == self.backup.origin);
+            may_be_ours && !known.contains(&(&snapshot.id, snapshot.time))
+        });
+
+        if candidates.iter().filter(|snapshot| snapshot.origin.is_none()).count() > 1 {
+            return Err(format!(
+                "`{}` shows several new backups, and Palisade cannot tell which one it has made. Let it print the cluster of each backup, as /usr/share/doc/palisade/manual/reference/backups.md describes",
+                self.programs.list.join(" ")
+            ).into());
+        }
+
+        // Prefer a backup that names this cluster, and then the newest one.
+        let best = candidates.into_iter().max_by_key(|snapshot| (snapshot.origin.is_some(), snapshot.time));
+        best.ok_or_else(|| {
+            format!(
+                "`{}` has ended without an error, but `{}` shows no new backup",
+                self.programs.save.join(" "),
+                self.programs.list.join(" ")
+            )
+            .into()
+        })
+    }
+}
+
+/// Returns the size of a file, or the total size of a directory.
+fn path_size(path: &Path) -> u64 {
+    match path.metadata() {
+        Ok(metadata) if metadata.is_file() => metadata.len(),
+        Ok(_) | Err(_) => bytes_in(path),
     }
 }
 
@@ -64,7 +109,7 @@ impl RepositoryTool for CommandTool<'_> {
             Err(_) if self.repository.local_directory().is_some_and(|directory| !directory.exists()) => {
                 Ok(RepositoryIdentity::Missing)
             }
-            Err(why) => Err(why),
+            Err(error) => Err(error),
         }
     }
 
@@ -85,60 +130,42 @@ impl RepositoryTool for CommandTool<'_> {
     }
 
     fn snapshots(&self, run: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError> {
-        let (ended, listed) = run.query_repository(&mut self.command(&self.programs.list)?)?;
-        ended.check_success()?;
-        let lines = (1..).zip(listed.lines()).filter(|(_, line)| !line.trim().is_empty());
-        let read = |(number, line): (usize, &str)| {
-            self.read(line).ok_or_else(|| {
+        let (exit, output) = run.query_repository(&mut self.command(&self.programs.list)?)?;
+        exit.check_success()?;
+
+        let mut snapshots = Vec::new();
+        for (number, line) in (1_usize..).zip(output.lines()) {
+            if line.trim().is_empty() {
+                continue;
+            }
+            let snapshot = self.parse_list_line(line).ok_or_else(|| {
                 format!("line {number} of `{}` cannot be read. Let it print lines such as `monday 2026-12-24T15:30:00Z 1048576`", self.programs.list.join(" "))
-            })
-        };
-        let mut snapshots = lines.map(read).collect::<Result<Vec<_>, _>>()?;
+            })?;
+            snapshots.push(snapshot);
+        }
         snapshots.sort_by_key(|snapshot| snapshot.time);
         Ok(snapshots)
     }
 
     fn save(&self, _: &[BackupSnapshot], run: &JobRun<'_>) -> Result<SavedBackup, JobError> {
-        let earlier = self.snapshots(run)?;
+        let before = self.snapshots(run)?;
         run.report_step(save::SAVING_STEP);
         run.run_checked(&mut self.command(&self.programs.save)?)?;
         sources::check_exist(&self.programs.paths)?;
-        // An exit status proves nothing.
-        let known: std::collections::BTreeSet<_> = earlier.iter().map(|old| (&old.id, old.time)).collect();
-        let mut new = self.snapshots(run)?;
-        new.retain(|one| {
-            !known.contains(&(&one.id, one.time))
-                && one.origin.iter().all(|maker| *maker == self.backup.origin)
-        });
-        if new.iter().filter(|one| one.origin.is_none()).count() > 1 {
-            return Err(format!(
-                "`{}` shows several new backups, and Palisade cannot tell which one it has made. Let it print the cluster of each backup, as /usr/share/doc/palisade/manual/reference/backups.md describes",
-                self.programs.list.join(" ")
-            ).into());
-        }
-        let new = new.into_iter().max_by_key(|one| (one.origin.is_some(), one.time));
-        let new = new.ok_or_else(|| {
-            format!(
-                "`{}` has ended without an error, but `{}` shows no new backup",
-                self.programs.save.join(" "),
-                self.programs.list.join(" ")
-            )
-        })?;
-        let of_path = |path: &PathBuf| {
-            path.metadata()
-                .ok()
-                .filter(std::fs::Metadata::is_file)
-                .map_or_else(|| bytes_in(path), |file| file.len())
-        };
-        let bytes = new.bytes.unwrap_or_else(|| self.programs.paths.iter().map(of_path).sum());
-        Ok(SavedBackup { id: new.id, bytes, ..SavedBackup::default() })
+
+        // A successful exit does not prove that a backup was made, so it has to appear in the list.
+        let snapshot = self.find_new_snapshot(&before, run)?;
+        let bytes =
+            snapshot.bytes.unwrap_or_else(|| self.programs.paths.iter().map(|path| path_size(path)).sum());
+        Ok(SavedBackup { id: snapshot.id, bytes, ..SavedBackup::default() })
     }
 
     fn delete(&self, outdated: &OutdatedSnapshots, run: &JobRun<'_>) -> Result<(), JobError> {
         let Some(delete) = &self.programs.delete else { return Ok(()) };
-        outdated
-            .iter()
-            .try_for_each(|one| run.run_checked(self.command(delete)?.env("PALISADE_SNAPSHOT", &one.id)))
+        for snapshot in outdated.iter() {
+            run.run_checked(self.command(delete)?.env("PALISADE_SNAPSHOT", &snapshot.id))?;
+        }
+        Ok(())
     }
 
     fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError> {
@@ -151,6 +178,7 @@ impl RepositoryTool for CommandTool<'_> {
     fn verify(&self, part: Option<u64>, run: &JobRun<'_>) -> Result<bool, JobError> {
         let Some(verify) = &self.programs.verify else { return Ok(false) };
         let part = part.map_or_else(|| "1/1".to_owned(), |part| format!("{part}/{VERIFY_PARTS}"));
-        run.run_checked(self.command(verify)?.env("PALISADE_PART", part)).map(|()| true)
+        run.run_checked(self.command(verify)?.env("PALISADE_PART", part))?;
+        Ok(true)
     }
 }
