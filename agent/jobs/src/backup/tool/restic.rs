@@ -1,4 +1,11 @@
-//! restic, as Palisade calls it. Described by "Scripting" in restic's manual; seen with versions 0.14 and 0.18.
+//! Stores backups of files with restic.
+//!
+//! This file builds restic's command lines, turns its failures into messages, and lists its snapshots. The submodules
+//! save, restore, delete and lock. The interface is documented under "Scripting" in restic's manual, and was tested
+//! with versions 0.14 and 0.18.
+//!
+//! Palisade keeps its own metadata in restic's tags: the *origin* (the cluster and machine that made a snapshot), and
+//! *marks* such as "pinned". Changing the tags creates a copy of the snapshot under a new id.
 
 mod cache;
 mod failure;
@@ -40,11 +47,12 @@ pub(crate) use guest::{BackupView, PARALLEL_READS, PIECE_BYTES, PieceId, ViewedD
 pub(crate) use leftover_lock::{LeftoverLock, NOTE_PREFIX as LOCK_NOTE};
 pub(in crate::backup) use read_lock::ReadLock;
 
-/// `restic repair snapshots` leaves out what is damaged. It sets this tag only without `--forget`.
-const REPAIRED: &str = "repaired";
-/// Begins the tag that names the content which a proof has restored. A repair or a rewrite keeps the tags, and changes the content.
-const TREE: &str = "palisade-tree=";
-/// Begin the tags that name the origin of a backup.
+/// `restic repair snapshots` drops damaged data from a snapshot, and sets this tag unless it is run with `--forget`.
+const REPAIRED_TAG: &str = "repaired";
+/// The prefix of the tag that records which tree (root directory) passed the restore test. Repairing or rewriting a
+/// snapshot keeps its tags but changes its tree, so a mismatch reveals that data was removed.
+const TESTED_TREE_TAG_PREFIX: &str = "palisade-tree=";
+/// The prefixes of the tags that record the origin of a backup.
 const CLUSTER_TAG_PREFIX: &str = "palisade-cluster=";
 const MACHINE_TAG_PREFIX: &str = "palisade-machine=";
 
@@ -55,7 +63,7 @@ pub(super) struct Restic<'a> {
 
 /// An entry of `restic snapshots --json`.
 #[derive(Deserialize)]
-struct Listed {
+struct ListedSnapshot {
     id: String,
     time: String,
     #[serde(default)]
@@ -67,16 +75,68 @@ struct Listed {
     /// The snapshot that this one was made from by `restic tag`.
     #[serde(default)]
     original: Option<String>,
-    /// Every version of Palisade leaves out its own stages.
+    /// Every version of Palisade excludes its staging folders, so this also identifies snapshots made by Palisade.
     #[serde(default)]
     excludes: Vec<String>,
-    /// Since version 0.17.
+    /// Reported since restic 0.17.
     #[serde(default)]
-    summary: Option<Size>,
+    summary: Option<SnapshotSummary>,
+}
+
+impl ListedSnapshot {
+    fn has_tag(&self, name: &str) -> bool {
+        self.tags.iter().flatten().any(|tag| tag == name)
+    }
+
+    /// Returns the rest of the first tag that starts with `prefix`.
+    fn tag_value(&self, prefix: &str) -> Option<&str> {
+        self.tags.iter().flatten().find_map(|tag| tag.strip_prefix(prefix))
+    }
+
+    /// Whether the two snapshots are identical apart from their marks.
+    fn has_same_content(&self, other: &Self) -> bool {
+        self.tree == other.tree
+            && self.time == other.time
+            && self.paths == other.paths
+            && self.tags_without_marks() == other.tags_without_marks()
+    }
+
+    fn tags_without_marks(&self) -> BTreeSet<&String> {
+        self.tags.iter().flatten().filter(|tag| !is_mark(tag)).collect()
+    }
+
+    /// Returns `None` if the time of the snapshot cannot be parsed.
+    fn into_snapshot(self, repository: &Repository) -> Option<BackupSnapshot> {
+        let time = time::parse(&self.time)?;
+        let origin = self.tag_value(CLUSTER_TAG_PREFIX).map(|cluster| BackupOrigin {
+            cluster: cluster.to_owned(),
+            machine_id: self.tag_value(MACHINE_TAG_PREFIX).unwrap_or_default().to_owned(),
+        });
+        let is_made_by_palisade = self.excludes.iter().any(|pattern| pattern.starts_with(STAGE_PREFIX));
+        let has_tested_tree = self.tag_value(TESTED_TREE_TAG_PREFIX).is_none_or(|tested| tested == self.tree);
+        let complete = !self.has_tag(INCOMPLETE_MARK) && !self.has_tag(REPAIRED_TAG) && has_tested_tree;
+        let marks = SnapshotMarks::from_lookup(|name| self.has_tag(name));
+
+        Some(BackupSnapshot {
+            origin,
+            owner: if is_made_by_palisade { SnapshotOwner::Unclaimed } else { SnapshotOwner::Manual },
+            complete,
+            bytes: self.summary.map(|summary| summary.total_bytes_processed),
+            stored_marks: Some(marks),
+            original_id: self.original,
+            excludes: self
+                .excludes
+                .into_iter()
+                .filter(|pattern| !save::is_builtin_exclude(pattern))
+                .collect(),
+            tags: self.tags,
+            ..BackupSnapshot::new(self.id, time, self.paths, repository)
+        })
+    }
 }
 
 #[derive(Deserialize)]
-struct Size {
+struct SnapshotSummary {
     total_bytes_processed: u64,
 }
 
@@ -87,203 +147,193 @@ impl Restic<'_> {
         if !arguments.contains(&"--no-lock") {
             locks::record_process(&mut command);
         }
+
         command.env("RESTIC_CACHE_DIR", cache::folder());
         if let Some(password) = &self.repository.password {
             command.env("RESTIC_PASSWORD_FILE", secrets::checked_path(password)?);
         }
-        // A server counts the days for `keep` in the time zone of each backup, and UTC has no daylight saving.
+        // An append-only server counts retention days in each snapshot's time zone. UTC has no daylight saving time.
         command
             .env("TZ", "UTC")
             .env("RESTIC_REPOSITORY", &self.repository.location)
             .env("RESTIC_PROGRESS_FPS", "1");
-        let LocalBackup { settings, fresh_cache_folder: new_cache, is_in_job, .. } = self.backup;
-        command.envs(settings.process_count.map(|count| ("GOMAXPROCS", count.to_string())));
+        if let Some(count) = self.backup.settings.process_count {
+            command.env("GOMAXPROCS", count.to_string());
+        }
         command.envs(secrets::read_variables(self.repository)?);
-        command.envs(new_cache.iter().map(|folder| ("RESTIC_CACHE_DIR", folder)));
-        if let Some(kib) = settings.bandwidth_limit.filter(|_| *is_in_job).map(|bytes| bytes >> 10) {
+        if let Some(folder) = &self.backup.fresh_cache_folder {
+            command.env("RESTIC_CACHE_DIR", folder);
+        }
+
+        // The limit applies only to background jobs, not to a restore that an operator is waiting for.
+        if self.backup.is_in_job
+            && let Some(bytes_per_second) = self.backup.settings.bandwidth_limit
+        {
+            let kib = bytes_per_second / 1024;
             command.args([format!("--limit-upload={kib}"), format!("--limit-download={kib}")]);
         }
         Ok(command)
     }
 
-    /// Asks without a lock, which also works on a repository that is locked or cannot be written to.
+    /// Runs a command without taking a lock, so that it also works on a locked or read-only repository.
     fn query(&self, arguments: &[&str], run: &JobRun<'_>) -> Result<String, JobError> {
-        self.answer(&mut self.command(&[arguments, &["--no-lock"]].concat())?, run)
+        self.checked_output(&mut self.command(&[arguments, &["--no-lock"]].concat())?, run)
     }
 
-    fn answer(&self, command: &mut Command, run: &JobRun<'_>) -> Result<String, JobError> {
-        let (ended, answer) = self.try_to_ask(command, run)?;
-        self.check_exit(&ended)?;
-        // restic leaves out a snapshot that it cannot read, and ends with status 0. A proof would then pass with an older one.
-        if classify_failure(&ended) == ResticFailure::Damaged {
-            let why = self.job_failure(&ended, ResticFailure::Damaged);
+    /// Runs a short command that has to succeed, and returns its standard output.
+    fn checked_output(&self, command: &mut Command, run: &JobRun<'_>) -> Result<String, JobError> {
+        let (exit, output) = self.unchecked_output(command, run)?;
+        self.check_exit(&exit)?;
+
+        // restic skips a snapshot that it cannot read, and still exits with status 0. A restore test, which runs with
+        // a fresh cache, must fail here. Otherwise it would pass with an older snapshot.
+        if classify_failure(&exit) == ResticFailure::Damaged {
+            let damage = self.job_failure(&exit, ResticFailure::Damaged);
             if self.backup.fresh_cache_folder.is_some() {
-                return Err(why.into());
+                return Err(damage.into());
             }
-            eprintln!("warning: the newest backup may be missing here, because {}", why.message);
+            eprintln!("warning: the newest backup may be missing here, because {}", damage.message);
         }
-        Ok(answer)
+        Ok(output)
     }
 
-    /// An exit status other than 0 is no error yet.
-    fn try_to_ask(
+    /// Runs a short command, and leaves it to the caller to check the exit status.
+    fn unchecked_output(
         &self,
         command: &mut Command,
         run: &JobRun<'_>,
     ) -> Result<(JobProgramExit, String), JobError> {
-        run.query_repository(command).map_err(|stopped| match stopped {
-            JobError::Failed(why) => why.combine(self.way_out(ResticFailure::Other).into()).into(),
-            elsewhere @ JobError::NoLongerAssigned(_) => elsewhere,
+        run.query_repository(command).map_err(|error| match error {
+            JobError::Failed(failure) => {
+                failure.combine(self.failure_hint(ResticFailure::Other).into()).into()
+            }
+            JobError::NoLongerAssigned(_) => error,
         })
     }
 
     fn query_json<T: DeserializeOwned>(&self, arguments: &[&str], run: &JobRun<'_>) -> Result<T, JobError> {
-        let answer = self.query(&[arguments, &["--json"]].concat(), run)?;
-        // A repository without backups is `null`, or nothing at all.
-        let answer = if answer.trim().is_empty() { "null" } else { &answer };
-        let unreadable =
-            |error| format!("the answer of `restic {}` cannot be read: {error}", arguments.join(" ")).into();
-        serde_json::from_str(answer).map_err(unreadable)
+        let output = self.query(&[arguments, &["--json"]].concat(), run)?;
+        // For a repository without snapshots, restic prints either `null` or nothing.
+        let json = if output.trim().is_empty() { "null" } else { &output };
+        serde_json::from_str(json).map_err(|error| {
+            format!("the answer of `restic {}` cannot be read: {error}", arguments.join(" ")).into()
+        })
     }
 
-    /// Why restic failed, and the way out.
-    fn check_exit(&self, ended: &JobProgramExit) -> Result<(), JobFailure> {
-        if ended.status.success() {
+    /// Turns an unsuccessful exit into a failure with a cause and a hint.
+    fn check_exit(&self, exit: &JobProgramExit) -> Result<(), JobFailure> {
+        if exit.status.success() {
             return Ok(());
         }
-        if self.is_missing(ended) {
-            return Err(repository::missing_message(
-                self.backup,
-                self.repository,
-                &BackupLedger::read(self.backup),
-            )
-            .into());
+        if self.is_missing(exit) {
+            let ledger = BackupLedger::read(self.backup);
+            return Err(repository::missing_message(self.backup, self.repository, &ledger).into());
         }
-        Err(self.job_failure(ended, classify_failure(ended)))
+        Err(self.job_failure(exit, classify_failure(exit)))
     }
 
-    /// As [`Self::check_exit`], for a command that reads a backup. If its words name no reason, restic's own check looks for damage.
-    fn check_read_exit(&self, ended: &JobProgramExit, run: &JobRun<'_>) -> Result<(), JobError> {
-        match self.check_exit(ended) {
-            Err(why) if classify_failure(ended) == ResticFailure::Killed => Err(why.into()),
-            Err(why) if why.cause == JobFailureCause::Other => match self.check(&[], run) {
-                Err(JobError::Failed(found)) if found.cause == JobFailureCause::Corrupt => {
-                    Err(self.job_failure(ended, ResticFailure::Damaged).into())
-                }
-                Ok(()) | Err(_) => Err(why.into()),
-            },
-            ended => Ok(ended?),
+    /// Like [`Self::check_exit`], for a command that reads backup data. If the error output does not reveal the cause,
+    /// this runs `restic check` to find out whether the repository is damaged.
+    fn check_read_exit(&self, exit: &JobProgramExit, run: &JobRun<'_>) -> Result<(), JobError> {
+        let Err(failure) = self.check_exit(exit) else { return Ok(()) };
+        let is_unexplained =
+            failure.cause == JobFailureCause::Other && classify_failure(exit) != ResticFailure::Killed;
+        if is_unexplained
+            && let Err(JobError::Failed(check_failure)) = self.check_repository(&[], run)
+            && check_failure.cause == JobFailureCause::Corrupt
+        {
+            return Err(self.job_failure(exit, ResticFailure::Damaged).into());
         }
+        Err(failure.into())
     }
 
-    /// Its own lock would be exclusive, so that no backup could be made meanwhile. The caller has a [`ReadLock`].
-    fn check(&self, options: &[&str], run: &JobRun<'_>) -> Result<(), JobError> {
-        let ended = run.run_program(self.command(&["check", "--no-lock"])?.args(options), &mut |_| {})?;
-        Ok(self.check_exit(&ended)?)
+    /// Runs `restic check` without its exclusive lock, which would block backups. The caller holds a [`ReadLock`].
+    fn check_repository(&self, options: &[&str], run: &JobRun<'_>) -> Result<(), JobError> {
+        let exit = run.run_program(self.command(&["check", "--no-lock"])?.args(options), &mut |_| {})?;
+        Ok(self.check_exit(&exit)?)
     }
 
-    fn job_failure(&self, ended: &JobProgramExit, failure: ResticFailure) -> JobFailure {
-        // restic's last words are only about the work that was cut off.
+    /// Describes a failure for the operator. If the damage turns out to be in the local cache, this also repairs it.
+    fn job_failure(&self, exit: &JobProgramExit, failure: ResticFailure) -> JobFailure {
+        // After a kill, restic's error output only describes the interrupted work, so it is not shown.
         if failure == ResticFailure::Killed {
             return format!(
                 "restic was killed before it had finished ({}). Check with `journalctl -k` whether this host ran out of memory, and try again",
-                ended.status
+                exit.status
             )
             .into();
         }
         if failure == ResticFailure::Damaged
             && self.backup.fresh_cache_folder.is_none()
-            && cache::remove_damaged_files(ended.started_at)
+            && cache::remove_damaged_files(exit.started_at)
         {
             return "restic's cache on this host was damaged, and is repaired now. Try again"
                 .to_owned()
                 .into();
         }
-        // After a lost connection, restic 0.18 goes on to advise a repair.
-        let is_about_cause = |line: &&String| {
+
+        // After a lost connection, restic 0.18 also advises a repair. Those lines would mislead the operator.
+        let is_relevant = |line: &&String| {
             failure != ResticFailure::Unreachable
                 || ResticFailure::classify(None, std::slice::from_ref(line)) == failure
         };
         let errors: Vec<String> =
-            ended.stderr_lines.iter().filter(is_about_cause).map(|line| plain_error_text(line)).collect();
-        let why = if errors.is_empty() {
-            ended.status.to_string()
-        } else {
-            errors.join(" ").replace("Fatal: ", "")
-        };
-        let state = if failure == ResticFailure::Damaged { "the repository is damaged: " } else { "" };
+            exit.stderr_lines.iter().filter(is_relevant).map(|line| plain_error_text(line)).collect();
+        let reason =
+            if errors.is_empty() { exit.status.to_string() } else { errors.join(" ").replace("Fatal: ", "") };
+        let prefix = if failure == ResticFailure::Damaged { "the repository is damaged: " } else { "" };
         JobFailure::new(
             failure.cause(),
-            format!("{state}restic: {}. {}", why.trim_end_matches('.'), self.way_out(failure)),
+            format!("{prefix}restic: {}. {}", reason.trim_end_matches('.'), self.failure_hint(failure)),
         )
     }
 
-    /// For a restore that goes on past damage. It must also work without an agent.
-    fn record_damage(&self, why: &JobFailure) {
-        if why.cause == JobFailureCause::Corrupt {
-            drop(BackupLedger::record_verdict(self.backup, self, RepositoryVerdict::Damaged(&why.message)));
+    /// Records damage that a salvaging restore has skipped. Errors are ignored, because a restore must also work while
+    /// the agent, which stores the ledger, is down.
+    fn record_damage(&self, failure: &JobFailure) {
+        if failure.cause == JobFailureCause::Corrupt {
+            drop(BackupLedger::record_verdict(
+                self.backup,
+                self,
+                RepositoryVerdict::Damaged(&failure.message),
+            ));
         }
     }
 
-    fn way_out(&self, failure: ResticFailure) -> String {
-        match &self.repository.password {
-            Some(password) if failure == ResticFailure::WrongPassword => format!("Check the password in {password}"),
-            _ if failure == ResticFailure::NoSftpSession => {
-                "Check that root on this host can log in there with `ssh` without a question, and that /root/.ssh/known_hosts has the server"
-                    .to_owned()
-            }
-            _ if failure == ResticFailure::Damaged => format!(
+    /// Tells the operator what to do about a failure.
+    fn failure_hint(&self, failure: ResticFailure) -> String {
+        if failure == ResticFailure::WrongPassword
+            && let Some(password) = &self.repository.password
+        {
+            format!("Check the password in {password}")
+        } else if failure == ResticFailure::NoSftpSession {
+            "Check that root on this host can log in there with `ssh` without a question, and that /root/.ssh/known_hosts has the server"
+                .to_owned()
+        } else if failure == ResticFailure::Damaged {
+            format!(
                 "First restore what you need, with `palisade restore {} --salvage`. Then repair {} as \"Troubleshooting\" in restic's manual describes: move the damaged files out and keep them, run `restic repair index` (before version 0.16: `restic rebuild-index`), make a backup, and `restic forget` the snapshots that still lack data",
- self.backup.settings.name, self.repository.location
-            ),
-            _ => format!("Check the repository {}", self.repository.location),
+                self.backup.settings.name, self.repository.location
+            )
+        } else {
+            format!("Check the repository {}", self.repository.location)
         }
     }
 
-    /// Whether restic has failed because there is no repository.
-    fn is_missing(&self, ended: &JobProgramExit) -> bool {
+    /// Whether restic failed because the repository does not exist.
+    fn is_missing(&self, exit: &JobProgramExit) -> bool {
         let lacks_config =
             |directory: &Path| directory.join("config").try_exists().is_ok_and(|exists| !exists);
-        !ended.status.success()
-            && classify_failure(ended) == ResticFailure::CannotOpen
+        !exit.status.success()
+            && classify_failure(exit) == ResticFailure::CannotOpen
             && self.repository.local_directory().is_none_or(lacks_config)
     }
 
-    /// The tags by which a backup names this cluster and host.
+    /// Returns the comma-separated tags that record this cluster and host as the origin of a backup.
     fn origin_tags(&self) -> String {
         format!(
             "{CLUSTER_TAG_PREFIX}{},{MACHINE_TAG_PREFIX}{}",
             self.backup.origin.cluster, self.backup.origin.machine_id
         )
-    }
-
-    fn snapshot(
-        &self,
-        Listed { id, time, tree, paths, tags, excludes, summary, original }: Listed,
-    ) -> Option<BackupSnapshot> {
-        let tag =
-            |begin: &str| tags.iter().flatten().find_map(|tag| tag.strip_prefix(begin)).map(str::to_owned);
-        Some(BackupSnapshot {
-            origin: tag(CLUSTER_TAG_PREFIX).map(|cluster| BackupOrigin {
-                cluster,
-                machine_id: tag(MACHINE_TAG_PREFIX).unwrap_or_default(),
-            }),
-            owner: if excludes.iter().any(|pattern| pattern.starts_with(STAGE_PREFIX)) {
-                SnapshotOwner::Unclaimed
-            } else {
-                SnapshotOwner::Manual
-            },
-            complete: !tags.iter().flatten().any(|tag| tag == INCOMPLETE_MARK || tag == REPAIRED)
-                && tag(TREE).is_none_or(|proven| proven == tree),
-            bytes: summary.map(|summary| summary.total_bytes_processed),
-            stored_marks: Some(SnapshotMarks::from_lookup(|name| {
-                tags.iter().flatten().any(|tag| tag == name)
-            })),
-            original_id: original,
-            excludes: excludes.into_iter().filter(|pattern| !save::is_builtin_exclude(pattern)).collect(),
-            tags,
-            ..BackupSnapshot::new(id, time::parse(&time)?, paths, self.repository)
-        })
     }
 }
 
@@ -298,21 +348,23 @@ impl RepositoryTool for Restic<'_> {
 
     fn identity(&self, run: &JobRun<'_>) -> Result<RepositoryIdentity, JobError> {
         #[derive(Deserialize)]
-        struct Config {
+        struct RepositoryConfig {
             id: String,
         }
-        let (ended, answer) = self.try_to_ask(&mut self.command(&["cat", "config", "--no-lock"])?, run)?;
-        if self.is_missing(&ended) {
+
+        let (exit, output) =
+            self.unchecked_output(&mut self.command(&["cat", "config", "--no-lock"])?, run)?;
+        if self.is_missing(&exit) {
             return Ok(RepositoryIdentity::Missing);
         }
-        self.check_exit(&ended)?;
-        match serde_json::from_str(&answer) {
-            Ok(Config { id }) => Ok(RepositoryIdentity::Id(id)),
+        self.check_exit(&exit)?;
+        match serde_json::from_str(&output) {
+            Ok(RepositoryConfig { id }) => Ok(RepositoryIdentity::Id(id)),
             Err(error) => Err(format!("the answer of `restic cat config` cannot be read: {error}").into()),
         }
     }
 
-    /// restic takes half a second for its key, on one processor.
+    /// Each command spends half a second on one core to derive its key, so parallel queries save time.
     fn as_sync(&self) -> Option<&(dyn RepositoryTool + Sync)> {
         Some(self)
     }
@@ -334,16 +386,22 @@ impl RepositoryTool for Restic<'_> {
         marks: SnapshotMarks,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let option = |(name, has_it)| format!("--{}={name}", if has_it { "add" } else { "remove" });
-        let options = marks.named_flags().map(option);
+        let options = marks
+            .named_flags()
+            .map(|(name, is_set)| format!("--{}={name}", if is_set { "add" } else { "remove" }));
         if !marks.restore_tested {
             return self.tag(&options, snapshots, run);
         }
-        snapshots.iter().try_for_each(|one| {
-            let listed: Vec<Listed> = self.query_json(&["snapshots", &one.id], run)?;
-            let tree = listed.iter().map(|listed| format!("--add={TREE}{}", listed.tree));
-            self.tag(&tree.chain(options.clone()).collect::<Vec<_>>(), std::slice::from_ref(one), run)
-        })
+
+        // Each tested snapshot also gets a tag with its own tree.
+        for snapshot in snapshots {
+            let entries: Vec<ListedSnapshot> = self.query_json(&["snapshots", &snapshot.id], run)?;
+            let tree_options =
+                entries.iter().map(|entry| format!("--add={TESTED_TREE_TAG_PREFIX}{}", entry.tree));
+            let all_options: Vec<String> = tree_options.chain(options.clone()).collect();
+            self.tag(&all_options, std::slice::from_ref(snapshot), run)?;
+        }
+        Ok(())
     }
 
     fn lock_for_reading(&self) -> Option<ReadLock> {
@@ -360,28 +418,29 @@ impl RepositoryTool for Restic<'_> {
         let is_inside =
             |line: &str| Path::new(line).parent() == Some(folder) && !line.ends_with("/lost+found");
         self.query(&["ls", &snapshot.id, &folder.to_string_lossy()], run)
-            .is_ok_and(|all| all.lines().any(is_inside))
+            .is_ok_and(|listing| listing.lines().any(is_inside))
     }
 
     fn create_repository(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        self.answer(&mut self.command(&["init"])?, run).map(drop)
+        self.checked_output(&mut self.command(&["init"])?, run).map(drop)
     }
 
     fn snapshots(&self, run: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError> {
-        let listed: Option<Vec<Listed>> =
+        let listed: Option<Vec<ListedSnapshot>> =
             self.query_json(&["snapshots", "--host", &self.backup.name_in_repository], run)?;
         let mut listed = listed.unwrap_or_default();
-        // An append-only server keeps a snapshot beside its tagged copy.
+
+        // An append-only server cannot delete the original when a snapshot is tagged, so both are listed.
         let replaced = replaced_ids(&listed, self.repository.append_only);
-        listed.retain(|one| !replaced.contains(&one.id));
+        listed.retain(|snapshot| !replaced.contains(&snapshot.id));
         if self.repository.append_only {
-            // The id of a listed snapshot must not also name a copy that a host has changed.
-            let ids: BTreeSet<String> = listed.iter().map(|one| one.id.clone()).collect();
-            for one in &mut listed {
-                one.original.take_if(|original| ids.contains(original));
+            // An original that is still listed differs from its copy. Its id must then not refer to the copy as well.
+            let ids: BTreeSet<String> = listed.iter().map(|snapshot| snapshot.id.clone()).collect();
+            for snapshot in &mut listed {
+                snapshot.original.take_if(|original| ids.contains(original));
             }
         }
-        Ok(listed.into_iter().filter_map(|one| self.snapshot(one)).collect())
+        Ok(listed.into_iter().filter_map(|snapshot| snapshot.into_snapshot(self.repository)).collect())
     }
 
     fn data_bytes(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Option<u64> {
@@ -389,6 +448,7 @@ impl RepositoryTool for Restic<'_> {
         struct Stats {
             total_size: u64,
         }
+
         if snapshot.bytes.is_some() {
             return snapshot.bytes;
         }
@@ -396,7 +456,7 @@ impl RepositoryTool for Restic<'_> {
         Some(stats.total_size)
     }
 
-    /// A restore finds it out by itself, without holes and with each hard link once.
+    /// The restore computes the space itself, because restic's figure ignores holes and hard links.
     fn restore_bytes(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Option<u64> {
         None
     }
@@ -414,28 +474,34 @@ impl RepositoryTool for Restic<'_> {
     }
 
     fn verify(&self, part: Option<u64>, run: &JobRun<'_>) -> Result<bool, JobError> {
-        let data = part.map_or_else(
-            || "--read-data".to_owned(),
-            |part| format!("--read-data-subset={part}/{VERIFY_PARTS}"),
-        );
-        self.check(&[&data], run).map(|()| true)
+        let option = match part {
+            Some(part) => format!("--read-data-subset={part}/{VERIFY_PARTS}"),
+            None => "--read-data".to_owned(),
+        };
+        self.check_repository(&[&option], run)?;
+        Ok(true)
     }
 }
 
-/// The snapshots for which a copy stands. On an append-only server, any host can add a copy, so only one that differs just in its marks counts.
-fn replaced_ids(listed: &[Listed], is_append_only: bool) -> BTreeSet<String> {
-    fn content(one: &Listed) -> (&str, &str, &[PathBuf], BTreeSet<&String>) {
-        let is_mark = |tag: &str| {
-            let marks = SnapshotMarks::default().named_flags();
-            marks.iter().any(|(name, _)| *name == tag) || tag == forget::EXPIRES_TAG || tag.starts_with(TREE)
-        };
-        (&one.tree, &one.time, &one.paths, one.tags.iter().flatten().filter(|tag| !is_mark(tag)).collect())
-    }
-    let by_id: BTreeMap<&String, &Listed> = listed.iter().map(|one| (&one.id, one)).collect();
+/// Whether Palisade may add or remove this tag after a backup was made.
+fn is_mark(tag: &str) -> bool {
+    let marks = SnapshotMarks::default().named_flags();
+    marks.iter().any(|(name, _)| *name == tag)
+        || tag == forget::EXPIRES_TAG
+        || tag.starts_with(TESTED_TREE_TAG_PREFIX)
+}
+
+/// Returns the ids of the snapshots that a retagged copy has replaced.
+///
+/// On an append-only server, a compromised host could hide a snapshot by adding a forged copy. So there, a copy only
+/// replaces its original if they differ in nothing but their marks.
+fn replaced_ids(listed: &[ListedSnapshot], is_append_only: bool) -> BTreeSet<String> {
+    let by_id: BTreeMap<&String, &ListedSnapshot> =
+        listed.iter().map(|snapshot| (&snapshot.id, snapshot)).collect();
     let mut replaced = BTreeSet::new();
     for copy in listed {
         if let Some(original) = copy.original.as_ref().and_then(|id| by_id.get(id))
-            && (!is_append_only || content(copy) == content(original))
+            && (!is_append_only || copy.has_same_content(original))
         {
             replaced.insert(original.id.clone());
         }
@@ -443,14 +509,14 @@ fn replaced_ids(listed: &[Listed], is_append_only: bool) -> BTreeSet<String> {
     replaced
 }
 
-fn classify_failure(ended: &JobProgramExit) -> ResticFailure {
-    if failure::was_killed(ended.status, &ended.stderr_lines) {
+fn classify_failure(exit: &JobProgramExit) -> ResticFailure {
+    if failure::was_killed(exit.status, &exit.stderr_lines) {
         return ResticFailure::Killed;
     }
-    ResticFailure::classify(ended.status.code(), &ended.stderr_lines)
+    ResticFailure::classify(exit.status.code(), &exit.stderr_lines)
 }
 
-/// A line of restic's standard error without JSON, in which newer versions write some of them.
+/// Returns a line of restic's standard error as plain text. Newer versions write some of these lines as JSON.
 fn plain_error_text(line: &str) -> String {
     let value: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
     let message =

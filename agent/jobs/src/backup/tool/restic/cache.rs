@@ -1,5 +1,7 @@
-//! Where restic keeps what it knows of each repository. Without it, every command would read the whole index. restic 0.14 reports a damaged
-//! file of its cache as one of the repository, and never fetches it again.
+//! Locates and repairs restic's local cache.
+//!
+//! Without the cache, every command would download the repository's whole index. If a cached file is damaged, restic
+//! 0.14 blames the repository and never fetches the file again, so Palisade deletes such files itself.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -16,33 +18,42 @@ pub(super) fn folder() -> PathBuf {
     std::env::var_os("RESTIC_CACHE_DIR").unwrap_or_else(|| "/var/cache/palisade/restic".into()).into()
 }
 
-/// Returns whether a command that has `begun` then may have read one. Each file lies at `REPOSITORY/KIND/xx/ID`, and its id is its SHA-256
-/// (restic's manual, "Local Cache").
-pub(super) fn remove_damaged_files(begun: Instant) -> bool {
-    // Two commands that run at a time fail at the same file, and only the first one finds it.
-    static REPAIRED: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut repaired = lock(&REPAIRED);
-    // Files lie among the folders. If a damaged one is missed, the error of restic is reported.
-    let inside = |folder: PathBuf| file::list(&folder).unwrap_or_default().into_iter();
-    let files = inside(folder()).flat_map(inside).flat_map(inside).flat_map(inside);
-    if files.filter(|file| is_damaged(file) && PrivateFiles.remove(file).is_ok()).count() > 0 {
-        *repaired = Some(Instant::now());
+/// Deletes the damaged files in the cache. Returns whether any were deleted since `command_started_at`, in which case
+/// they may have caused that command to fail.
+pub(super) fn remove_damaged_files(command_started_at: Instant) -> bool {
+    // Parallel commands fail on the same file, but only the first caller finds it. The others rely on this time.
+    static LAST_REPAIR: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut last_repair = lock(&LAST_REPAIR);
+
+    // Cached files are at `REPOSITORY/KIND/xx/ID` ("Local Cache" in restic's manual). Listing errors are ignored,
+    // because the upper levels contain plain files too. If a damaged file is missed, restic's error is reported.
+    let children = |folder: PathBuf| file::list(&folder).unwrap_or_default().into_iter();
+    let mut has_removed = false;
+    for path in children(folder()).flat_map(children).flat_map(children).flat_map(children) {
+        if is_damaged(&path) && PrivateFiles.remove(&path).is_ok() {
+            has_removed = true;
+        }
     }
-    repaired.is_some_and(|at| at > begun)
+
+    if has_removed {
+        *last_repair = Some(Instant::now());
+    }
+    last_repair.is_some_and(|repaired_at| repaired_at > command_started_at)
 }
 
+/// A cached file is named after the SHA-256 of its content, so it is damaged if the two differ.
 fn is_damaged(path: &Path) -> bool {
-    let id = path
-        .file_name()
-        .and_then(|name| name.to_str())
-        .filter(|name| name.len() == 2 * Sha256::output_size());
-    id.is_some_and(|id| sum_of(path).is_ok_and(|sum| sum != id))
+    let Some(name) = path.file_name().and_then(|name| name.to_str()) else { return false };
+    let is_hash = name.len() == 2 * Sha256::output_size();
+    is_hash && sha256_of_file(path).is_ok_and(|hash| hash != name)
 }
 
-fn sum_of(path: &Path) -> io::Result<String> {
-    let (mut file, mut sum, mut piece) = (File::open(path)?, Sha256::new(), vec![0; 1 << 16]);
-    while let bytes @ 1.. = file.read(&mut piece)? {
-        sum.update(piece.get(..bytes).unwrap_or_default());
+fn sha256_of_file(path: &Path) -> io::Result<String> {
+    let mut file = File::open(path)?;
+    let mut hasher = Sha256::new();
+    let mut buffer = vec![0; 64 * 1024];
+    while let length @ 1.. = file.read(&mut buffer)? {
+        hasher.update(buffer.get(..length).unwrap_or_default());
     }
-    Ok(hex::encode(sum.finalize()))
+    Ok(hex::encode(hasher.finalize()))
 }

@@ -1,7 +1,10 @@
-//! Why restic has failed. From version 0.17 on, its exit status tells three reasons ("Scripting" in its manual). All others, and all reasons
-//! of version 0.14, are only in its words.
+//! Determines why restic failed.
 //!
-//! A line of Go has the form `action PATH: step: reason`. So only its fixed beginning and its last parts are read, never a path or an address.
+//! Since version 0.17, restic has distinct exit statuses for three causes ("Scripting" in its manual). All other causes,
+//! and all causes in version 0.14, have to be recognised from its error output.
+//!
+//! Go programs print errors as `action PATH: step: reason`. Only the start of a line and its last parts are matched, so
+//! that a path or address which happens to look like an error message has no effect.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
@@ -13,12 +16,12 @@ const EXIT_NO_REPOSITORY: i32 = 10;
 const EXIT_LOCKED: i32 = 11;
 const EXIT_WRONG_PASSWORD: i32 = 12;
 /// restic, and a shell that wraps it, report a signal as this exit status plus the signal's number.
-const EXIT_BY_SIGNAL: i32 = 128;
-/// restic asks this whenever it cannot open the repository, and then prints the address.
-const QUESTION: &str = "is there a repository at the following location?";
+const EXIT_SIGNAL_BASE: i32 = 128;
+/// restic prints this line whenever it cannot open the repository, followed by the repository's address.
+const OPEN_FAILED_PROMPT: &str = "is there a repository at the following location?";
 
-/// The beginnings of lines, in lower case.
-const BEGINNINGS: [(&str, ResticFailure); 8] = [
+/// Known starts of a line, in lower case.
+const LINE_PREFIXES: [(&str, ResticFailure); 8] = [
     ("loadindex returned errors", ResticFailure::Damaged),
     ("wrong password", ResticFailure::WrongPassword),
     ("repository is already locked", ResticFailure::Locked),
@@ -26,11 +29,11 @@ const BEGINNINGS: [(&str, ResticFailure); 8] = [
     ("the `unlock` command can be used", ResticFailure::Locked),
     ("repository contains errors", ResticFailure::Damaged),
     ("repository does not exist", ResticFailure::CannotOpen),
-    (QUESTION, ResticFailure::CannotOpen),
+    (OPEN_FAILED_PROMPT, ResticFailure::CannotOpen),
 ];
 
-/// The beginnings of the last part of a line, in lower case: errors of Linux, Go, ssh and S3.
-const REASONS: [(&str, ResticFailure); 21] = [
+/// Known starts of the `reason` part of a line, in lower case. These errors come from Linux, Go, ssh and S3.
+const REASON_PREFIXES: [(&str, ResticFailure); 21] = [
     ("invalid data returned", ResticFailure::Damaged),
     ("no space left on device", ResticFailure::Full),
     ("disk quota exceeded", ResticFailure::Full),
@@ -54,10 +57,10 @@ const REASONS: [(&str, ResticFailure); 21] = [
     ("server gave http response to https client", ResticFailure::Refused),
 ];
 
-/// Of several reasons, the first one in this order counts.
+/// The cause of a failure. If the output shows several causes, the one that is declared first wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ResticFailure {
-    /// A signal from outside has ended restic, which says nothing about the repository.
+    /// An external signal ended restic, which says nothing about the repository.
     Killed,
     Full,
     WrongPassword,
@@ -66,9 +69,9 @@ pub(super) enum ResticFailure {
     Locked,
     Unreachable,
     NoSftpSession,
-    /// The server or the file system has refused for another reason. The repository may well exist.
+    /// The server or the file system refused access for another reason. The repository may well exist.
     Refused,
-    /// A check also reports errors for the files that it could not fetch.
+    /// This ranks below `Unreachable`, because `restic check` also reports files that it could not fetch as errors.
     Damaged,
     /// The repository cannot be opened, and no other reason is known.
     CannotOpen,
@@ -76,15 +79,17 @@ pub(super) enum ResticFailure {
 }
 
 impl ResticFailure {
-    /// By restic's exit status, and the last lines of its standard error.
+    /// Classifies a failure by restic's exit status and the last lines of its standard error.
     pub(super) fn classify(status: Option<i32>, errors: &[String]) -> Self {
         match status {
             Some(EXIT_NO_REPOSITORY) => Self::CannotOpen,
             Some(EXIT_LOCKED) => Self::Locked,
             Some(EXIT_WRONG_PASSWORD) => Self::WrongPassword,
-            Some(_) | None => {
-                errors_of_repository(errors).iter().map(|line| of_line(line)).min().unwrap_or(Self::Other)
-            }
+            Some(_) | None => repository_error_lines(errors)
+                .iter()
+                .map(|line| classify_line(line))
+                .min()
+                .unwrap_or(Self::Other),
         }
     }
 
@@ -107,59 +112,80 @@ pub(super) fn was_killed(status: ExitStatus, errors: &[String]) -> bool {
     let Some(code) = status.code() else { return status.signal() != Some(SIGPIPE) };
     // After a signal that restic handles, the work that it cancels may fail with any status.
     let has_handled_signal = errors.iter().any(|line| line.ends_with(" received, cleaning up"));
-    [SIGINT, SIGKILL, SIGTERM].contains(&(code - EXIT_BY_SIGNAL)) || (code != 0 && has_handled_signal)
+    [SIGINT, SIGKILL, SIGTERM].contains(&(code - EXIT_SIGNAL_BASE)) || (code != 0 && has_handled_signal)
 }
 
-/// The lines in lower case and without JSON. Those about a saved file, and the address after restic's question, are left out.
-fn errors_of_repository(errors: &[String]) -> Vec<String> {
-    let text = |line: &String| match serde_json::from_str::<serde_json::Value>(line) {
-        Ok(json) if json.get("item").is_some() => None,
-        Err(_) if line.starts_with('/') => None,
-        Ok(_) | Err(_) => Some(super::plain_error_text(line).to_lowercase()),
-    };
+/// Returns the error lines that concern the repository, as lower-case plain text.
+fn repository_error_lines(errors: &[String]) -> Vec<String> {
     let mut lines = Vec::new();
-    for line in errors.iter().filter_map(text).collect::<Vec<_>>().iter().flat_map(|text| text.lines()) {
-        lines.push(line.trim_start_matches("fatal: ").to_owned());
-        if line == QUESTION {
-            break;
+    for error in errors.iter().filter(|error| !is_about_source_file(error)) {
+        for line in super::plain_error_text(error).to_lowercase().lines() {
+            lines.push(line.trim_start_matches("fatal: ").to_owned());
+            // Only the address of the repository follows.
+            if line == OPEN_FAILED_PROMPT {
+                return lines;
+            }
         }
     }
     lines
 }
 
-fn of_line(line: &str) -> ResticFailure {
+/// Whether the error is about a file that was being backed up.
+fn is_about_source_file(error: &str) -> bool {
+    match serde_json::from_str::<serde_json::Value>(error) {
+        Ok(json) => json.get("item").is_some(),
+        Err(_) => error.starts_with('/'),
+    }
+}
+
+fn classify_line(line: &str) -> ResticFailure {
     let mut parts = line.rsplit(": ");
-    let (reason, step) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    let by_beginning = BEGINNINGS.iter().filter(|(words, _)| line.starts_with(words));
-    let by_reason = REASONS.iter().filter(|(words, _)| reason.starts_with(words));
+    let reason = parts.next().unwrap_or_default();
+    let step = parts.next().unwrap_or_default();
+
+    let line_matches = LINE_PREFIXES.iter().filter(|(prefix, _)| line.starts_with(prefix));
+    let reason_matches = REASON_PREFIXES.iter().filter(|(prefix, _)| reason.starts_with(prefix));
+    let transport_failure = classify_transport_error(line, step, reason);
+    line_matches
+        .chain(reason_matches)
+        .map(|(_, failure)| *failure)
+        .fold(transport_failure, ResticFailure::min)
+}
+
+/// Recognises errors of HTTP, TLS, ssh and SFTP. `step` and `reason` are the last two parts of `line`.
+fn classify_transport_error(line: &str, step: &str, reason: &str) -> ResticFailure {
     let is_http = step.starts_with("unexpected http response") || step == "server response unexpected";
-    let by_step = match reason.split(' ').next().and_then(|code| code.parse::<u16>().ok()).filter(|_| is_http)
-    {
-        Some(401) => ResticFailure::LoginRejected,
-        Some(404) => ResticFailure::Other,
-        Some(502..=504) => ResticFailure::Unreachable,
-        Some(507) => ResticFailure::Full,
-        Some(_) => ResticFailure::Refused,
-        None if step == "ssh command exited" => ResticFailure::Unreachable,
-        None if line.split(": ").skip(1).any(|part| part == "x509") => ResticFailure::Refused,
-        None if line.split(": ").any(|part| part.starts_with("unable to start the sftp session")) => {
-            ResticFailure::NoSftpSession
-        }
-        None => ResticFailure::Other,
-    };
-    by_beginning.chain(by_reason).map(|(_, failure)| *failure).fold(by_step, ResticFailure::min)
+    if is_http && let Some(status) = reason.split(' ').next().and_then(|code| code.parse::<u16>().ok()) {
+        return match status {
+            401 => ResticFailure::LoginRejected,
+            404 => ResticFailure::Other,
+            502..=504 => ResticFailure::Unreachable,
+            507 => ResticFailure::Full,
+            _ => ResticFailure::Refused,
+        };
+    }
+
+    if step == "ssh command exited" {
+        ResticFailure::Unreachable
+    } else if line.split(": ").skip(1).any(|part| part == "x509") {
+        ResticFailure::Refused
+    } else if line.split(": ").any(|part| part.starts_with("unable to start the sftp session")) {
+        ResticFailure::NoSftpSession
+    } else {
+        ResticFailure::Other
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(status: i32, errors: &str) -> ResticFailure {
+    fn classify(status: i32, errors: &str) -> ResticFailure {
         ResticFailure::classify(Some(status), &errors.lines().map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]
-    fn only_a_signal_from_outside_counts_as_a_kill() {
+    fn only_external_signals_count_as_a_kill() {
         let exit = |code: i32| ExitStatus::from_raw(code << 8);
         for (status, error, expected) in [
             (ExitStatus::from_raw(SIGKILL), "", true),
@@ -176,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repository_counts_as_not_opened_only_without_another_reason() {
+    fn a_specific_cause_takes_precedence_over_cannot_open() {
         for (reason, expected) in [
             ("<config/> does not exist", ResticFailure::CannotOpen),
             ("Stat: The specified key does not exist.", ResticFailure::CannotOpen),
@@ -197,12 +223,12 @@ mod tests {
             let errors = format!(
                 "Fatal: unable to open config file: {reason}\nIs there a repository at the following location?\n/srv/a: i/o timeout"
             );
-            assert_eq!(of(1, &errors), expected, "{reason}");
+            assert_eq!(classify(1, &errors), expected, "{reason}");
         }
     }
 
     #[test]
-    fn the_exit_status_counts_first_and_the_name_of_a_saved_file_never() {
+    fn the_exit_status_takes_precedence_and_errors_about_source_files_are_ignored() {
         for (status, errors, expected) in [
             (
                 12,
@@ -258,7 +284,7 @@ mod tests {
                 ResticFailure::Other,
             ),
         ] {
-            assert_eq!(of(status, errors), expected, "{errors}");
+            assert_eq!(classify(status, errors), expected, "{errors}");
         }
     }
 }

@@ -1,4 +1,11 @@
-//! A virtual machine in a repository of restic. Each backup is complete by itself, and reads only what has changed since the last one.
+//! Stores backups of a virtual machine (a *guest*) with restic.
+//!
+//! Every snapshot can be restored on its own, but a backup only reads what has changed since the previous one. To make
+//! that possible, each disk is presented to restic as many files of a fixed size, called *pieces*. A small archive next
+//! to them holds the *header*: the guest's libvirt XML, the list of its disks, and its state (such as UEFI variables).
+//!
+//! The repository may also hold plain file backups from before the configuration named a guest. These have no header,
+//! and are passed on to [`Restic`].
 
 mod archive;
 mod baseline;
@@ -14,7 +21,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use archive::{ARCHIVE_FILE, ArchiveHeader, SavedDisk};
+use archive::{ARCHIVE_FILE, ArchiveHeader, OnDamage, SavedDisk};
 use mounted::MountedSnapshot;
 pub(crate) use mounted::PARALLEL_READS;
 use palisade_client::jobs::JobFailureCause;
@@ -42,33 +49,41 @@ use crate::failure::JobFailure;
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// Begins a tag with the path of a disk or of the state. So a list of the backups needs none of their data.
-const PATH: &str = "palisade-path=";
-/// The tag of an archive that repeats its head at its end.
-const HAS_LAST_HEAD: &str = "palisade-head-repeated";
-/// The room on the disk is looked at after so many restored bytes.
-const LOOK_BYTES: u64 = 64 << 20;
-/// restic splits a tag at a comma, and trims it.
-const ESCAPES: [(&str, &str); 3] = [("%", "%25"), (",", "%2C"), (" ", "%20")];
+/// The prefix of the tags with the paths of the guest's disks and state. They let us list backups without reading them.
+const PATH_TAG_PREFIX: &str = "palisade-path=";
+/// Marks an archive of format 1 that repeats its header at the end.
+const HEADER_REPEATED_TAG: &str = "palisade-head-repeated";
+/// While restoring, the free disk space is checked at this interval.
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 << 20;
+/// restic splits tags at commas and trims whitespace, so these characters are percent-encoded.
+const TAG_ESCAPES: [(&str, &str); 3] = [("%", "%25"), (",", "%2C"), (" ", "%20")];
 
 pub(in crate::backup::tool) struct ResticGuest<'a> {
     restic: Restic<'a>,
     domain: &'a str,
-    /// The header that was read last, with the id of its snapshot. Each reading costs a start of restic.
+    /// The header that was read last, with the id of its snapshot. Reading a header takes a restic process.
     last_header: Mutex<Option<(String, Arc<ArchiveHeader>)>>,
 }
 
 fn path_tag(path: &Path) -> String {
-    let path = path.display().to_string();
-    format!("{PATH}{}", ESCAPES.iter().fold(path, |path, (plain, escaped)| path.replace(plain, escaped)))
+    let mut text = path.display().to_string();
+    for (plain, escaped) in TAG_ESCAPES {
+        text = text.replace(plain, escaped);
+    }
+    format!("{PATH_TAG_PREFIX}{text}")
 }
 
-/// Empty if the backup is one of files. The same backup may have had `paths` before.
-fn paths_of(snapshot: &BackupSnapshot) -> Vec<PathBuf> {
-    let tags = snapshot.tags.iter().flatten().filter_map(|tag| tag.strip_prefix(PATH));
-    let plain =
-        |tag: &str| ESCAPES.iter().rfold(tag.to_owned(), |tag, (plain, escaped)| tag.replace(escaped, plain));
-    tags.map(|tag| plain(tag).into()).collect()
+fn parse_path_tag(tag: &str) -> Option<PathBuf> {
+    let mut text = tag.strip_prefix(PATH_TAG_PREFIX)?.to_owned();
+    for (plain, escaped) in TAG_ESCAPES.into_iter().rev() {
+        text = text.replace(escaped, plain);
+    }
+    Some(text.into())
+}
+
+/// Returns the paths of the guest's disks and state. The result is empty for a plain file backup.
+fn tagged_paths(snapshot: &BackupSnapshot) -> Vec<PathBuf> {
+    snapshot.tags.iter().flatten().filter_map(|tag| parse_path_tag(tag)).collect()
 }
 
 impl<'a> ResticGuest<'a> {
@@ -76,17 +91,17 @@ impl<'a> ResticGuest<'a> {
         Self { restic, domain, last_header: Mutex::default() }
     }
 
-    fn dump(&self, snapshot: &BackupSnapshot, path: &str) -> Result<Command, String> {
+    fn dump_command(&self, snapshot: &BackupSnapshot, path: &str) -> Result<Command, String> {
         self.restic.command(&["dump", "--no-lock", &snapshot.id, path])
     }
 
-    /// `None`: the backup is one of files.
-    fn head(
+    /// Returns the header of a snapshot, or `None` for a plain file backup.
+    fn header(
         &self,
         snapshot: &BackupSnapshot,
         run: &JobRun<'_>,
     ) -> Result<Option<Arc<ArchiveHeader>>, JobError> {
-        if paths_of(snapshot).is_empty() {
+        if tagged_paths(snapshot).is_empty() {
             return Ok(None);
         }
         if let Some((id, header)) = &*lock(&self.last_header)
@@ -94,106 +109,120 @@ impl<'a> ResticGuest<'a> {
         {
             return Ok(Some(Arc::clone(header)));
         }
+
         let header = Arc::new(self.read_header(snapshot, run)?);
         *lock(&self.last_header) = Some((snapshot.id.clone(), Arc::clone(&header)));
         Ok(Some(header))
     }
 
     fn read_header(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<ArchiveHeader, JobError> {
-        let dump = self.dump(snapshot, ARCHIVE_FILE)?;
-        self.restic.with_output_prefix(dump, run, ArchiveHeader::read).or_else(|stopped| {
-            let (why, archive) = self.past_damage(stopped, snapshot, run)?;
-            // The last disk of an older archive could pose as such a copy.
-            let has_copy = snapshot.tags.iter().flatten().any(|tag| tag == HAS_LAST_HEAD);
-            Ok(archive.read_header_copy(has_copy).ok_or(why)?)
-        })
+        let dump = self.dump_command(snapshot, ARCHIVE_FILE)?;
+        let error = match self.restic.with_output_prefix(dump, run, ArchiveHeader::read) {
+            Ok(header) => return Ok(header),
+            Err(error) => error,
+        };
+
+        let (damage, mounted) = self.mount_after_damage(error, snapshot, run)?;
+        // Only the tag proves that the archive ends with a copy. Otherwise, the guest could forge one on its last disk.
+        let has_trailing_copy = snapshot.tags.iter().flatten().any(|tag| tag == HEADER_REPEATED_TAG);
+        let copy =
+            if has_trailing_copy { mounted.read_trailing_header() } else { mounted.read_header_copy() };
+        Ok(copy.ok_or(damage)?)
     }
 
-    /// Opens the archive in another way, if a restore has `stopped` at damage. A proof has to fail.
-    fn past_damage(
+    /// If `error` reports damage, mounts the snapshot so that a restore can read around it, and returns the damage too.
+    /// Any other error is passed on. So is damage in a background job, because a restore test has to fail on it.
+    fn mount_after_damage(
         &self,
-        stopped: JobError,
+        error: JobError,
         snapshot: &BackupSnapshot,
         run: &JobRun<'_>,
     ) -> Result<(JobFailure, MountedSnapshot), JobError> {
-        match stopped {
-            JobError::Failed(why)
-                if why.cause == JobFailureCause::Corrupt && !self.restic.backup.is_in_job =>
+        match error {
+            JobError::Failed(damage)
+                if damage.cause == JobFailureCause::Corrupt && !self.restic.backup.is_in_job =>
             {
                 match MountedSnapshot::open(&self.restic, snapshot, run) {
-                    Ok(archive) => Ok((why, archive)),
-                    Err(unmounted) => Err(why.combine(unmounted.into_failure()).into()),
+                    Ok(mounted) => Ok((damage, mounted)),
+                    Err(mount_error) => Err(damage.combine(mount_error.into_failure()).into()),
                 }
             }
-            JobError::Failed(_) | JobError::NoLongerAssigned(_) => Err(stopped),
+            JobError::Failed(_) | JobError::NoLongerAssigned(_) => Err(error),
         }
     }
 
-    /// Returns which parts of the disk are missing, if the restore may go on without them.
+    /// Writes a saved disk to `image`. If damaged data may be skipped, the result describes what was skipped.
     fn write_disk(
         &self,
-        head: &ArchiveHeader,
+        header: &ArchiveHeader,
         disk: &SavedDisk,
         image: &Arc<Mutex<ImageWriter>>,
         fetch: &FetchRequest<'_>,
         run: &JobRun<'_>,
     ) -> Result<Option<JobFailure>, JobError> {
         if disk.pieces.is_none() || fetch.skips_damaged_data || fuse::open_device().is_err() {
-            return self.write_disk_from_dump(head, disk, &mut lock(image), fetch, run);
+            return self.write_disk_from_dump(header, disk, &mut lock(image), fetch, run);
         }
+
         let image = Arc::clone(image);
         let write = move |offset, data: &[u8]| lock(&image).write_sparse(offset, data);
         match fetch::fetch_pieces(&self.restic, fetch.snapshot, disk, RESTORING_STEP, run, write) {
             Ok(()) => Ok(None),
-            Err(JobError::Failed(why)) if why.cause == JobFailureCause::Corrupt => {
-                Err(damaged_disk_error(disk, why))
+            Err(JobError::Failed(failure)) if failure.cause == JobFailureCause::Corrupt => {
+                Err(damaged_disk_error(disk, failure))
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Like [`Self::write_disk`], with one blob at a time. This also reads format 1, and can go on past damage.
+    /// A slower way to [`Self::write_disk`], which also supports archive format 1 and can skip damaged data.
     fn write_disk_from_dump(
         &self,
-        head: &ArchiveHeader,
+        header: &ArchiveHeader,
         disk: &SavedDisk,
         image: &mut ImageWriter,
         fetch: &FetchRequest<'_>,
         run: &JobRun<'_>,
     ) -> Result<Option<JobFailure>, JobError> {
-        let dumped =
-            self.restic.with_output_prefix(self.dump(fetch.snapshot, &disk.dump_path())?, run, |archive| {
-                archive::read_disk(archive, disk, |offset, data| image.write_sparse(offset, data))
-            });
-        let Err(stopped) = dumped else { return Ok(None) };
-        let (why, archive) = self.past_damage(stopped, fetch.snapshot, run)?;
-        let read = |buffer: &mut [u8], offset| archive.read_disk(head, disk, buffer, offset);
-        let missing = archive::read_disk_by_offset(&read, disk, fetch.skips_damaged_data, |offset, data| {
+        let dump = self.dump_command(fetch.snapshot, &disk.dump_path())?;
+        let result = self.restic.with_output_prefix(dump, run, |archive| {
+            archive::read_disk(archive, disk, |offset, data| image.write_sparse(offset, data))
+        });
+        let Err(error) = result else { return Ok(None) };
+
+        // A dump stops at the first damage, even if that is in another disk of the archive. A mount can read on.
+        let (damage, mounted) = self.mount_after_damage(error, fetch.snapshot, run)?;
+        let read = |buffer: &mut [u8], offset| mounted.read_disk(header, disk, buffer, offset);
+        let on_damage = if fetch.skips_damaged_data { OnDamage::Skip } else { OnDamage::Stop };
+        let missing = archive::read_disk_by_offset(&read, disk, on_damage, |offset, data| {
             image.write_sparse(offset, data)?;
-            if offset % LOOK_BYTES == 0 { run.pause(Duration::ZERO) } else { Ok(()) }
+            // A pause of zero only checks whether the run may continue.
+            if offset % SPACE_CHECK_INTERVAL_BYTES == 0 { run.pause(Duration::ZERO) } else { Ok(()) }
         })?;
-        if !archive.is_running() {
-            let why = "restic has ended in the middle of its work, so it may have been killed for lack of memory. Try again";
-            return Err(why.to_owned().into());
+        if !mounted.is_running() {
+            let message = "restic has ended in the middle of its work, so it may have been killed for lack of memory. Try again";
+            return Err(message.to_owned().into());
         }
-        if fetch.skips_damaged_data && !missing.is_empty() {
-            self.restic.record_damage(&why);
+        if missing.is_empty() {
+            return Ok(None);
         }
-        let (path, parts) =
-            (disk.path.display(), missing.iter().map(|part| format!("{} to {}", part.start, part.end - 1)));
-        match parts.collect::<Vec<_>>().join(", ") {
-            parts if parts.is_empty() => Ok(None),
-            parts if fetch.skips_damaged_data => Ok(Some(why.map_message(|_| {
-                format!("the restored disk {path} has zeros in place of the damaged bytes {parts}")
-            }))),
-            _ => Err(damaged_disk_error(disk, why)),
+        if !fetch.skips_damaged_data {
+            return Err(damaged_disk_error(disk, damage));
         }
+
+        self.restic.record_damage(&damage);
+        let path = disk.path.display();
+        let ranges: Vec<String> =
+            missing.iter().map(|range| format!("{} to {}", range.start, range.end - 1)).collect();
+        let ranges = ranges.join(", ");
+        let message = format!("the restored disk {path} has zeros in place of the damaged bytes {ranges}");
+        Ok(Some(damage.map_message(|_| message)))
     }
 }
 
 fn damaged_disk_error(disk: &SavedDisk, damage: JobFailure) -> JobError {
     let path = disk.path.display();
-    damage.map_message(|why| format!("{path}: {why}. With --only, another disk is restored alone")).into()
+    damage.map_message(|error| format!("{path}: {error}. With --only, another disk is restored alone")).into()
 }
 
 impl RepositoryTool for ResticGuest<'_> {
@@ -202,11 +231,12 @@ impl RepositoryTool for ResticGuest<'_> {
     }
 
     fn source_paths(&self, run: &JobRun<'_>) -> Result<Vec<PathBuf>, JobError> {
-        Ok(export::disk_paths(if self.is_stopped() {
+        let disks = if self.is_stopped() {
             StoppedGuest::read(self.domain)?.disks
         } else {
             DiskExport::read(self.domain, run)?.disks
-        }))
+        };
+        Ok(export::disk_paths(disks))
     }
 
     fn identity(&self, run: &JobRun<'_>) -> Result<RepositoryIdentity, JobError> {
@@ -228,18 +258,21 @@ impl RepositoryTool for ResticGuest<'_> {
     }
 
     fn snapshots(&self, run: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError> {
-        let with_disks = |snapshot: BackupSnapshot| match paths_of(&snapshot) {
-            paths if paths.is_empty() => snapshot,
-            paths => BackupSnapshot { paths, ..snapshot },
-        };
-        Ok(self.restic.snapshots(run)?.into_iter().map(with_disks).collect())
+        let mut snapshots = self.restic.snapshots(run)?;
+        for snapshot in &mut snapshots {
+            let paths = tagged_paths(snapshot);
+            if !paths.is_empty() {
+                snapshot.paths = paths;
+            }
+        }
+        Ok(snapshots)
     }
 
     fn data_bytes(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Option<u64> {
         self.restic.data_bytes(snapshot, run)
     }
 
-    /// The size of a backup includes the zeros, which take no room in a restored image.
+    /// The size of a backup is no guide, because it includes zeros, which take no space in a restored image.
     fn restore_bytes(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Option<u64> {
         None
     }
@@ -274,55 +307,59 @@ impl RepositoryTool for ResticGuest<'_> {
         snapshot: &BackupSnapshot,
         run: &JobRun<'_>,
     ) -> Result<Option<SavedGuest>, JobError> {
-        let Some(head) = self.head(snapshot, run)? else { return Ok(None) };
+        let Some(header) = self.header(snapshot, run)? else { return Ok(None) };
         Ok(Some(SavedGuest {
-            disks: head.manifest.disks()?,
-            domain_xml: head.manifest.domain_xml.clone(),
-            state: Some((head.manifest.state_folder.clone(), head.guest_state.clone())),
+            disks: header.manifest.disks()?,
+            domain_xml: header.manifest.domain_xml.clone(),
+            state: Some((header.manifest.state_folder.clone(), header.guest_state.clone())),
         }))
     }
 
     fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError> {
-        let Some(head) = &self.head(fetch.snapshot, run)? else {
+        let Some(header) = &self.header(fetch.snapshot, run)? else {
             return self.restic.fetch(fetch, run);
         };
-        let ArchiveHeader { manifest: contents, guest_state: state, .. } = &**head;
-        if contents.state_folder == fetch.path {
-            return Ok(restore::restore_guest_state(state, fetch).map(|()| fetch.default_result())?);
+        let manifest = &header.manifest;
+        if manifest.state_folder == fetch.path {
+            restore::restore_guest_state(&header.guest_state, fetch)?;
+            return Ok(fetch.default_result());
         }
-        let saved = contents.disks.iter().find(|disk| disk.path == fetch.path);
-        let disk = contents.disks()?.into_iter().find(|disk| disk.file == fetch.path);
-        let (saved, disk) =
-            saved.zip(disk).ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
+
+        let saved = manifest.disks.iter().find(|disk| disk.path == fetch.path);
+        let disk = manifest.disks()?.into_iter().find(|disk| disk.file == fetch.path);
+        let (Some(saved), Some(disk)) = (saved, disk) else {
+            return Err(format!("the backup has no {}", fetch.path.display()).into());
+        };
+
         let disk = restore::disk_at_destination(&disk, fetch)?;
-        let mut gap = None;
+        let mut gap_reason = None;
         restore::restore_disk(&disk, saved.ownership, fetch, run, |file, socket| {
             if let Some(backup_socket) = fetch.backup_socket {
                 return overlay::create(file, &saved.target, saved.bytes, backup_socket, run);
             }
             let image =
                 Arc::new(Mutex::new(ImageWriter::create_uncached(file, &disk, saved.bytes, socket, run)?));
-            gap = self.write_disk(head, saved, &image, fetch, run)?;
+            gap_reason = self.write_disk(header, saved, &image, fetch, run)?;
             lock(&image).finish(run)
         })?;
-        Ok(FetchResult { gap_reason: gap, ..fetch.default_result() })
+        Ok(FetchResult { gap_reason, ..fetch.default_result() })
     }
 
     fn open_view(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<BackupView>, JobError> {
-        let Some(head) = self.head(snapshot, run)? else { return Ok(None) };
-        BackupView::open(&self.restic, snapshot, head, run).map(Some)
+        let Some(header) = self.header(snapshot, run)? else { return Ok(None) };
+        BackupView::open(&self.restic, snapshot, header, run).map(Some)
     }
 
     fn read_disks(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<(), JobError> {
-        let Some(head) = self.head(snapshot, run)? else { return Ok(()) };
-        for disk in &head.manifest.disks {
+        let Some(header) = self.header(snapshot, run)? else { return Ok(()) };
+        for disk in &header.manifest.disks {
             let step = format!("reading disk {}", disk.target);
             if disk.pieces.is_some() {
                 fetch::fetch_pieces(&self.restic, snapshot, disk, &step, run, |_, _| Ok(()))?;
             } else {
                 run.report_step(&step);
-                let dump = self.dump(snapshot, &disk.dump_path())?;
-                self.restic.with_output_prefix(dump, run, |archive| {
+                let dump_command = self.dump_command(snapshot, &disk.dump_path())?;
+                self.restic.with_output_prefix(dump_command, run, |archive| {
                     archive::read_disk(archive, disk, |_, _| Ok(()))
                 })?;
             }
@@ -335,8 +372,8 @@ impl RepositoryTool for ResticGuest<'_> {
         snapshot: &BackupSnapshot,
         run: &JobRun<'_>,
     ) -> Result<Option<u64>, JobError> {
-        let head = self.head(snapshot, run)?;
-        Ok(head.map(|head| head.manifest.disks.iter().map(SavedDisk::stored_bytes).sum()))
+        let header = self.header(snapshot, run)?;
+        Ok(header.map(|header| header.manifest.disks.iter().map(SavedDisk::stored_bytes).sum()))
     }
 
     fn test_restored(
@@ -346,18 +383,19 @@ impl RepositoryTool for ResticGuest<'_> {
         check: &RestoreCheckProgram<'_>,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let Some(head) = self.head(snapshot, run)? else {
+        let Some(header) = self.header(snapshot, run)? else {
             return self.restic.test_restored(snapshot, scratch, check, run);
         };
-        let contents = &head.manifest;
-        let mut disks = restore::relocate_disks(contents.disks()?, scratch);
+
+        let manifest = &header.manifest;
+        let mut disks = restore::relocate_disks(manifest.disks()?, scratch);
         if check.has_overlays() {
             for disk in &mut disks {
                 overlay::FORMAT.clone_into(&mut disk.format);
             }
         }
-        let state = path_below(scratch, &contents.state_folder);
-        scratch::test_guest(&contents.domain_xml, &disks, Some(&state), scratch, check, run)
+        let state = path_below(scratch, &manifest.state_folder);
+        scratch::test_guest(&manifest.domain_xml, &disks, Some(&state), scratch, check, run)
     }
 
     fn prepare_side_restore(
@@ -366,21 +404,15 @@ impl RepositoryTool for ResticGuest<'_> {
         folder: &Path,
         run: &JobRun<'_>,
     ) -> Result<Option<String>, JobError> {
-        let Some(head) = self.head(snapshot, run)? else { return Ok(None) };
-        let ArchiveHeader { manifest: contents, guest_state: state, .. } = &*head;
+        let Some(header) = self.header(snapshot, run)? else { return Ok(None) };
+        let manifest = &header.manifest;
+
         let name = format!("{}-restored-{}", self.domain, snapshot.short_id());
-        let xml = backup_xml::xml_for_second_guest(
-            &contents.domain_xml,
-            &name,
-            &restore::relocate_disks(contents.disks()?, folder),
-        )?;
-        palisade_guests::backup::define_clone(
-            &name,
-            &xml,
-            state,
-            &path_below(folder, &contents.state_folder),
-        )
-        .map_err(|why| format!("the second guest {name} cannot be defined: {why}"))?;
+        let disks = restore::relocate_disks(manifest.disks()?, folder);
+        let xml = backup_xml::xml_for_second_guest(&manifest.domain_xml, &name, &disks)?;
+        let state_folder = path_below(folder, &manifest.state_folder);
+        palisade_guests::backup::define_clone(&name, &xml, &header.guest_state, &state_folder)
+            .map_err(|error| format!("the second guest {name} cannot be defined: {error}"))?;
         Ok(Some(format!(
             "The guest {name} has these disks, and no network. To start it, run `virsh start {name}`"
         )))

@@ -1,8 +1,10 @@
-//! The locks of a restic repository. A lock has just the name of its host, and a host of another cluster may have the same name.
+//! Waits for the locks of a restic repository, and removes stale ones without harming other programs.
 //!
-//! `restic unlock` removes the locks that are older than 30 min, and those with this host's name whose process does not exist here. So this
-//! host notes the processes of its own restic, and lets `unlock` run only while no other program has a lock with its name. In a
-//! directory, it deletes the files of its own locks by itself.
+//! `restic unlock` removes all locks older than 30 minutes, and those that carry this host's name but whose process does
+//! not exist here. The second rule is dangerous, because a machine in another cluster may have the same host name.
+//!
+//! So Palisade records the process ids of its own restic commands, and runs `unlock` only while no other program has a
+//! lock with this host's name. If the repository is a local directory, Palisade deletes its own lock files directly.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -22,91 +24,138 @@ use crate::run::JobRun;
 use crate::with_path;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The locks are read so often if other commands keep taking new ones meanwhile.
-const ATTEMPTS_MAX: usize = 3;
-/// The most locks that are read (SAFE-12).
-const LOCKS_MAX: usize = 1024;
-/// restic renews its lock every 5 min, and takes every lock of this age for stale.
+/// An attempt to unlock fails if another command takes a new lock in the meantime.
+const MAX_UNLOCK_ATTEMPTS: usize = 3;
+/// SAFE-12: bounds the work that a repository with very many locks can cause.
+const MAX_LOCKS: usize = 1024;
+/// restic renews its locks every 5 minutes, and considers any lock of this age stale.
 const STALE_AGE: Duration = Duration::from_secs(30 * 60);
-/// The process ids of this host's last commands of restic that take a lock, with four bytes each.
-const OWN_PROCESSES: &str = "/var/lib/palisade/restic-processes";
-const OWN_PROCESSES_MAX: usize = 64;
+/// Holds the process ids of this host's most recent locking restic commands, as little-endian `u32` values.
+const OWN_PIDS_FILE: &str = "/var/lib/palisade/restic-processes";
+const MAX_OWN_PIDS: usize = 64;
 
-/// The answer of `restic cat lock`.
+/// The output of `restic cat lock`.
 #[derive(Deserialize)]
-struct Lock {
+struct ResticLock {
     time: String,
     /// The real name of the machine, not `--host`.
     hostname: String,
     pid: u32,
 }
 
-impl Lock {
-    /// What may be done to it on the host with this name. `own` are the processes that Palisade has started there.
-    fn fate(&self, host: &str, own: &[u32], process: impl Fn(u32) -> Process, now: SystemTime) -> Fate {
+impl ResticLock {
+    /// Classifies the lock from the point of view of `host`, on which Palisade has started the processes `own_pids`.
+    fn classify(
+        &self,
+        host: &str,
+        own_pids: &[u32],
+        process_kind: impl Fn(u32) -> ProcessKind,
+        now: SystemTime,
+    ) -> LockState {
         let age = crate::time::parse(&self.time).and_then(|time| now.duration_since(time).ok());
-        let is_old = age.is_some_and(|age| age > STALE_AGE);
-        match ((self.hostname == host).then(|| process(self.pid)), own.contains(&self.pid)) {
-            (Some(Process::Other), true) if !is_old => Fate::OwnWithReusedId,
-            (Some(Process::Gone | Process::Other), true) => Fate::Own,
-            (None | Some(_), _) if is_old => Fate::Expired,
-            (None | Some(Process::Restic), _) => Fate::Stays,
-            (Some(Process::Gone | Process::Other), false) => Fate::InDanger,
+        let is_expired = age.is_some_and(|age| age > STALE_AGE);
+        if self.hostname != host {
+            return if is_expired { LockState::Expired } else { LockState::Active };
+        }
+
+        let is_own_pid = own_pids.contains(&self.pid);
+        match process_kind(self.pid) {
+            ProcessKind::Other if is_own_pid && !is_expired => LockState::OwnStaleWithReusedPid,
+            ProcessKind::Gone | ProcessKind::Other if is_own_pid => LockState::OwnStale,
+            ProcessKind::Gone | ProcessKind::Other | ProcessKind::Restic if is_expired => LockState::Expired,
+            ProcessKind::Gone | ProcessKind::Other => LockState::ForeignWithSameHostname,
+            ProcessKind::Restic => LockState::Active,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    Stays,
-    /// A dead command of Palisade has left it, and `unlock` removes it.
-    Own,
-    /// A dead command of Palisade has left it, but its id is in use again, as after a boot. `unlock` would keep the lock, and send SIGHUP
-    /// to that process.
-    OwnWithReusedId,
-    /// It may be another program's, and is older than [`STALE_AGE`].
+enum LockState {
+    /// The lock may be in use, and `unlock` keeps it.
+    Active,
+    /// One of Palisade's commands died and left the lock. `unlock` removes it.
+    OwnStale,
+    /// One of Palisade's commands left the lock, but its process id is in use again, for example after a reboot.
+    /// `unlock` would keep the lock, and send SIGHUP to the unrelated process.
+    OwnStaleWithReusedPid,
+    /// The lock may belong to another program, but is older than [`STALE_AGE`].
     Expired,
-    /// A program on another machine may hold it. `unlock` would remove it, or send SIGHUP to an unrelated process here.
-    InDanger,
+    /// A program on another machine with this host's name may hold the lock. `unlock` would remove it, or send SIGHUP
+    /// to an unrelated process here.
+    ForeignWithSameHostname,
 }
 
-/// What has a process id on this host.
+impl LockState {
+    fn is_own_stale(self) -> bool {
+        match self {
+            Self::OwnStale | Self::OwnStaleWithReusedPid => true,
+            Self::Active | Self::Expired | Self::ForeignWithSameHostname => false,
+        }
+    }
+}
+
+/// The result of [`Restic::scan_and_delete_own_locks`].
+struct LockScan {
+    /// The ids of all locks that were listed.
+    ids: Vec<String>,
+    /// The states of the locks that were not deleted.
+    remaining: Vec<LockState>,
+}
+
+impl LockScan {
+    fn has(&self, state: LockState) -> bool {
+        self.remaining.contains(&state)
+    }
+
+    fn has_own_stale(&self) -> bool {
+        self.remaining.iter().any(|state| state.is_own_stale())
+    }
+}
+
+/// The kind of process that has a given id on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Process {
+enum ProcessKind {
     Gone,
-    /// It is restic, or that cannot be ruled out.
+    /// The process is restic, or that cannot be ruled out.
     Restic,
     /// Another program, or a thread.
     Other,
 }
 
-impl Process {
-    fn of(pid: u32) -> Self {
+impl ProcessKind {
+    fn from_pid(pid: u32) -> Self {
         let folder = PathBuf::from(format!("/proc/{pid}"));
         let read = |name| fs::read(folder.join(name)).map(|text| String::from_utf8_lossy(&text).into_owned());
-        match read("status") {
-            Err(_) if !folder.exists() => Self::Gone,
-            Err(_) => Self::Restic,
-            Ok(status) if !status.contains(&format!("\nTgid:\t{pid}\n")) => Self::Other,
-            Ok(status) if status.lines().next().is_some_and(|name| name.contains("restic")) => Self::Restic,
-            // A script with the name restic may start a program with another name.
-            Ok(_) if read("environ").is_ok_and(|all| !all.contains("RESTIC_REPOSITORY=")) => Self::Other,
-            Ok(_) => Self::Restic,
+        let Ok(status) = read("status") else {
+            return if folder.exists() { Self::Restic } else { Self::Gone };
+        };
+
+        let is_thread = !status.contains(&format!("\nTgid:\t{pid}\n"));
+        if is_thread {
+            return Self::Other;
+        }
+        if status.lines().next().is_some_and(|name_line| name_line.contains("restic")) {
+            return Self::Restic;
+        }
+        // A wrapper script named restic may start a program with another name, so check the environment too.
+        match read("environ") {
+            Ok(environment) if !environment.contains("RESTIC_REPOSITORY=") => Self::Other,
+            Ok(_) | Err(_) => Self::Restic,
         }
     }
 }
 
-/// SAFE-14: the file of a lock that was just read as that of a dead command of Palisade. Its name is the hash of its content.
+/// SAFE-14: permission to delete a lock file that one of Palisade's dead commands left behind. The file cannot have
+/// changed since it was read, because its name is the hash of its content.
 struct OwnLock(PathBuf);
 
 impl OwnLock {
-    fn of(directory: &Path, id: &str, fate: Fate) -> Option<Self> {
-        let is_own = match fate {
-            Fate::Own | Fate::OwnWithReusedId => true,
-            Fate::Stays | Fate::Expired | Fate::InDanger => false,
-        };
-        let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        (is_own && is_id).then(|| Self(directory.join("locks").join(id)))
+    fn new(directory: &Path, id: &str, state: LockState) -> Option<Self> {
+        let is_valid_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !state.is_own_stale() || !is_valid_id {
+            return None;
+        }
+        Some(Self(directory.join("locks").join(id)))
     }
 }
 
@@ -116,98 +165,110 @@ impl OwnershipCheck for OwnLock {
     }
 }
 
-fn own_processes() -> Vec<u32> {
-    let bytes = fs::read(OWN_PROCESSES).unwrap_or_default();
+fn read_own_pids() -> Vec<u32> {
+    let bytes = fs::read(OWN_PIDS_FILE).unwrap_or_default();
     bytes.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect()
 }
 
-/// Lets the command note its process on the disk before restic runs. If that fails, a lock that it leaves behind stays for [`STALE_AGE`].
+/// Makes the command record its process id on disk before restic starts. If that fails, a lock that the command leaves
+/// behind stays for [`STALE_AGE`].
 pub(super) fn record_process(command: &mut Command) {
-    let Ok(file) = OpenOptions::new().create(true).append(true).open(OWN_PROCESSES) else { return };
-    let own = own_processes();
-    if own.len() > OWN_PROCESSES_MAX {
-        let (older, newer) = own.split_at(own.len() / 2);
-        // A restore may outlast many other commands.
-        let living = older.iter().filter(|pid| Process::of(**pid) == Process::Restic);
-        let kept: Vec<u8> = living.chain(newer).flat_map(|pid| pid.to_le_bytes()).collect();
+    let Ok(file) = OpenOptions::new().create(true).append(true).open(OWN_PIDS_FILE) else { return };
+    let own_pids = read_own_pids();
+    if own_pids.len() > MAX_OWN_PIDS {
+        let (older, newer) = own_pids.split_at(own_pids.len() / 2);
+        // Drop the older half, except for commands that are still running, such as a long restore.
+        let still_running = older.iter().filter(|pid| ProcessKind::from_pid(**pid) == ProcessKind::Restic);
+        let kept: Vec<u8> = still_running.chain(newer).flat_map(|pid| pid.to_le_bytes()).collect();
         drop(file.set_len(0).and_then(|()| (&file).write_all(&kept)));
     }
-    let note = move || {
+
+    let append_pid = move || {
         drop((&file).write(&std::process::id().to_le_bytes()).and_then(|_| file.sync_data()));
         Ok(())
     };
     // SAFETY: between fork and exec, this makes only the system calls getpid, write and fdatasync.
-    unsafe { command.pre_exec(note) };
+    unsafe { command.pre_exec(append_pid) };
 }
 
 impl Restic<'_> {
-    /// SAFE-14: removes the locks of this host's dead commands, and all that are older than [`STALE_AGE`]. False: that has to wait.
+    /// SAFE-14: removes the locks of this host's dead commands, and all locks older than [`STALE_AGE`]. Returns `false`
+    /// if that is not safe at the moment.
     pub(super) fn remove_stale_locks(&self, run: &JobRun<'_>) -> Result<bool, JobError> {
-        let (ids, fates) = self.delete_own_files(run)?;
-        if ![Fate::Own, Fate::OwnWithReusedId, Fate::Expired].iter().any(|fate| fates.contains(fate)) {
+        let scan = self.scan_and_delete_own_locks(run)?;
+        if !scan.has_own_stale() && !scan.has(LockState::Expired) {
             return Ok(true);
         }
-        self.unlock(&ids, &fates, run)
+        self.unlock_if_safe(&scan, run)
     }
 
-    /// SAFE-14: removes the locks of this host's dead commands, and no other one.
+    /// SAFE-14: removes the locks of this host's dead commands, and no others.
     pub(super) fn remove_own_locks(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        for _ in 0..ATTEMPTS_MAX {
-            let (ids, fates) = self.delete_own_files(run)?;
-            if !fates.contains(&Fate::Own) && !fates.contains(&Fate::OwnWithReusedId) {
+        for _ in 0..MAX_UNLOCK_ATTEMPTS {
+            let scan = self.scan_and_delete_own_locks(run)?;
+            if !scan.has_own_stale() {
                 return Ok(());
             }
-            if !fates.contains(&Fate::Expired) && self.unlock(&ids, &fates, run)? {
+            if !scan.has(LockState::Expired) && self.unlock_if_safe(&scan, run)? {
                 return Ok(());
             }
         }
-        let why = "`restic unlock` would also affect another program. A later backup removes the lock";
-        Err(JobError::failed(JobFailureCause::Locked, why.to_owned()))
+        let message = "`restic unlock` would also affect another program. A later backup removes the lock";
+        Err(JobError::failed(JobFailureCause::Locked, message.to_owned()))
     }
 
-    /// Reads all locks, and deletes this host's dead ones if the repository is a directory. Returns all ids, and the fates of the other locks.
-    fn delete_own_files(&self, run: &JobRun<'_>) -> Result<(Vec<String>, Vec<Fate>), JobError> {
-        let name = "/proc/sys/kernel/hostname";
-        let host = fs::read_to_string(name).map_err(|error| format!("{name}: {error}"))?;
-        let (ids, own, mut fates) = (self.lock_ids(run)?, own_processes(), Vec::new());
-        for (id, lock) in self.locks(&ids, run) {
-            let fate = lock.fate(host.trim_end(), &own, Process::of, SystemTime::now());
-            match self.repository.local_directory().and_then(|directory| OwnLock::of(directory, &id, fate)) {
+    /// Classifies all locks. If the repository is a local directory, this also deletes our own stale lock files.
+    fn scan_and_delete_own_locks(&self, run: &JobRun<'_>) -> Result<LockScan, JobError> {
+        let hostname_file = "/proc/sys/kernel/hostname";
+        let host = fs::read_to_string(hostname_file).map_err(|error| format!("{hostname_file}: {error}"))?;
+        let ids = self.lock_ids(run)?;
+        let own_pids = read_own_pids();
+
+        let mut remaining = Vec::new();
+        for (id, lock) in self.read_locks(&ids, run) {
+            let state = lock.classify(host.trim_end(), &own_pids, ProcessKind::from_pid, SystemTime::now());
+            match self.repository.local_directory().and_then(|directory| OwnLock::new(directory, &id, state))
+            {
                 Some(file) => file.remove(&file.0).map_err(with_path(&file.0))?,
-                None => fates.push(fate),
+                None => remaining.push(state),
             }
         }
-        Ok((ids, fates))
+        Ok(LockScan { ids, remaining })
     }
 
-    /// Runs `restic unlock`, unless it could harm another program. Returns whether it has run.
-    fn unlock(&self, ids: &[String], fates: &[Fate], run: &JobRun<'_>) -> Result<bool, JobError> {
-        let does_harm = fates.contains(&Fate::InDanger) || fates.contains(&Fate::OwnWithReusedId);
-        // A program renews its lock under a new id.
-        if does_harm || self.lock_ids(run)?.iter().any(|id| !ids.contains(id)) {
+    /// Runs `restic unlock`, unless it could harm another program. Returns whether it was run.
+    fn unlock_if_safe(&self, scan: &LockScan, run: &JobRun<'_>) -> Result<bool, JobError> {
+        if scan.has(LockState::ForeignWithSameHostname) || scan.has(LockState::OwnStaleWithReusedPid) {
             return Ok(false);
         }
-        self.query(&["unlock"], run).map(|_| true)
+        // A program renews its lock under a new id, so the scan may have missed that lock.
+        if self.lock_ids(run)?.iter().any(|id| !scan.ids.contains(id)) {
+            return Ok(false);
+        }
+        self.query(&["unlock"], run)?;
+        Ok(true)
     }
 
-    /// Runs a command of restic that needs a lock, and waits so long for it. `line` also gets the lines of its standard error.
+    /// Runs a restic command that needs a lock, and retries for about `timeout` while the repository is locked.
+    /// `on_line` gets the lines of both standard output and standard error.
     pub(super) fn run_when_unlocked(
         &self,
         run: &JobRun<'_>,
-        patience: Duration,
+        timeout: Duration,
         command: &mut Command,
-        line: &mut dyn FnMut(&str),
+        on_line: &mut dyn FnMut(&str),
     ) -> Result<JobProgramExit, JobError> {
-        let begun = Instant::now();
-        let mut last_attempt = false;
+        let started_at = Instant::now();
+        let mut is_last_attempt = false;
         loop {
-            let ended = self.with_lock_recorded(|| run.run_with_stderr(command, line))?;
-            if ended.status.success() || classify_failure(&ended) != ResticFailure::Locked {
-                return Ok(ended);
+            let exit = self.with_lock_recorded(|| run.run_with_stderr(command, on_line))?;
+            if exit.status.success() || classify_failure(&exit) != ResticFailure::Locked {
+                return Ok(exit);
             }
+
             self.remove_stale_locks(run)?;
-            match self.locks(&self.lock_ids(run)?, run).next() {
-                Some((_, Lock { time, hostname, pid })) if last_attempt => {
+            match self.read_locks(&self.lock_ids(run)?, run).next() {
+                Some((_, ResticLock { time, hostname, pid })) if is_last_attempt => {
                     let time = crate::time::parse(&time).map_or(time, crate::time::format_utc);
                     return Err(JobError::failed(
                         JobFailureCause::Locked,
@@ -216,29 +277,33 @@ impl Restic<'_> {
                         ),
                     ));
                 }
-                None if last_attempt => return Ok(ended),
+                None if is_last_attempt => return Ok(exit),
                 Some(_) => run.pause(RETRY_DELAY)?,
                 None => {}
             }
-            last_attempt = begun.elapsed() > patience;
+            is_last_attempt = started_at.elapsed() > timeout;
         }
     }
 
     fn lock_ids(&self, run: &JobRun<'_>) -> Result<Vec<String>, JobError> {
         let ids = self.query(&["list", "locks", "--quiet"], run)?;
-        if ids.lines().count() > LOCKS_MAX {
-            let why = format!(
-                "the repository has more than {LOCKS_MAX} locks. Run `restic unlock` while no host makes a backup"
+        if ids.lines().count() > MAX_LOCKS {
+            let message = format!(
+                "the repository has more than {MAX_LOCKS} locks. Run `restic unlock` while no host makes a backup"
             );
-            return Err(JobError::failed(JobFailureCause::Locked, why));
+            return Err(JobError::failed(JobFailureCause::Locked, message));
         }
         Ok(ids.lines().map(str::to_owned).collect())
     }
 
-    /// Leaves out a lock that has ended since it was listed, and the empty file of an interrupted upload. restic ignores these too.
-    fn locks(&self, ids: &[String], run: &JobRun<'_>) -> impl Iterator<Item = (String, Lock)> {
+    /// Reads the locks, trying each twice. Like restic, this skips those that cannot be read: locks that were released
+    /// after the listing, and the empty files of interrupted uploads.
+    fn read_locks(&self, ids: &[String], run: &JobRun<'_>) -> impl Iterator<Item = (String, ResticLock)> {
         let read = move |id: &String| self.query_json(&["cat", "lock", id], run);
-        ids.iter().filter_map(move |id| Some((id.clone(), read(id).or_else(|_| read(id)).ok()?)))
+        ids.iter().filter_map(move |id| {
+            let lock = read(id).or_else(|_| read(id)).ok()?;
+            Some((id.clone(), lock))
+        })
     }
 }
 
@@ -247,27 +312,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_14_a_lock_with_the_name_of_this_host_is_ours_only_by_its_process() {
+    fn safe_14_a_lock_with_our_hostname_is_ours_only_if_we_started_its_process() {
         let now = crate::time::parse("2026-12-30T12:00:00Z").unwrap();
         let process = |pid| match pid {
-            9 => Process::Restic,
-            10 | 11 => Process::Other,
-            _ => Process::Gone,
+            9 => ProcessKind::Restic,
+            10 | 11 => ProcessKind::Other,
+            _ => ProcessKind::Gone,
         };
-        for (time, hostname, pid, fate) in [
-            ("2026-12-30T12:58:00.123456789+01:00", "b", 7, Fate::Own),
-            ("2026-12-30T12:58:00.123456789+01:00", "b", 8, Fate::InDanger),
-            ("2026-12-30T12:05:00Z", "b", 8, Fate::InDanger),
-            ("2026-12-30T11:29:00Z", "b", 8, Fate::Expired),
-            ("2026-12-30T11:29:00Z", "a", 7, Fate::Expired),
-            ("2026-12-30T11:58:00Z", "b", 10, Fate::OwnWithReusedId),
-            ("2026-12-30T11:29:00Z", "b", 10, Fate::Own),
-            ("2026-12-30T11:58:00Z", "b", 11, Fate::InDanger),
-            ("2026-12-30T11:58:00Z", "b", 9, Fate::Stays),
-            ("2026-12-30T11:58:00Z", "a", 7, Fate::Stays),
+        for (time, hostname, pid, state) in [
+            ("2026-12-30T12:58:00.123456789+01:00", "b", 7, LockState::OwnStale),
+            ("2026-12-30T12:58:00.123456789+01:00", "b", 8, LockState::ForeignWithSameHostname),
+            ("2026-12-30T12:05:00Z", "b", 8, LockState::ForeignWithSameHostname),
+            ("2026-12-30T11:29:00Z", "b", 8, LockState::Expired),
+            ("2026-12-30T11:29:00Z", "a", 7, LockState::Expired),
+            ("2026-12-30T11:58:00Z", "b", 10, LockState::OwnStaleWithReusedPid),
+            ("2026-12-30T11:29:00Z", "b", 10, LockState::OwnStale),
+            ("2026-12-30T11:58:00Z", "b", 11, LockState::ForeignWithSameHostname),
+            ("2026-12-30T11:58:00Z", "b", 9, LockState::Active),
+            ("2026-12-30T11:58:00Z", "a", 7, LockState::Active),
         ] {
-            let lock = Lock { time: time.to_owned(), hostname: hostname.to_owned(), pid };
-            assert_eq!(lock.fate("b", &[7, 9, 10], process, now), fate, "{time} {hostname} {pid}");
+            let lock = ResticLock { time: time.to_owned(), hostname: hostname.to_owned(), pid };
+            assert_eq!(lock.classify("b", &[7, 9, 10], process, now), state, "{time} {hostname} {pid}");
         }
     }
 }

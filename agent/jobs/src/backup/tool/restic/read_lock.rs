@@ -1,7 +1,11 @@
-//! A shared lock of restic for a restore, a proof or a check, so that no host prunes what they read. These consist of several commands, and
-//! restic has no command that only locks. So one that prints a few bytes gets a full pipe, and keeps its lock fresh while it waits.
+//! Holds a shared restic lock, so that no host prunes data during a restore, a restore test or a verification.
 //!
-//! The reading does not wait for the lock: a restore must also work from a repository that is read-only, or has the lock of a dead host.
+//! These operations consist of several commands, and restic has no command that only takes a lock. So we start one that
+//! prints a few bytes, and give it a full pipe as its output. It blocks on the write, and keeps renewing its lock until
+//! we drain the pipe.
+//!
+//! The caller does not wait for the lock, because a restore must also work if the repository is read-only or still has
+//! the lock of a dead host.
 
 use std::io::{self, Read as _, Write as _};
 use std::process::{Command, Stdio};
@@ -17,36 +21,40 @@ use palisade_os::program::{ProgramError, TimeLimit};
 use super::{LeftoverLock, ResticFailure};
 use crate::program;
 
-/// How often the command is looked at, and started again after another program's exclusive lock or an outage.
+/// How often we check that the command is still running.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The command is interrupted if it needs longer to remove its lock.
-const END_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay before another attempt, if the repository was locked exclusively or unreachable.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The command is interrupted if it takes longer than this to remove its lock.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The lock ends when this is dropped.
+/// The lock is released when this is dropped.
 pub(in crate::backup) struct ReadLock {
+    /// The thread that holds the lock. Dropping the sender tells it to finish.
     thread: Option<(Sender<()>, JoinHandle<()>)>,
     was_refused: Arc<AtomicBool>,
 }
 
 impl ReadLock {
-    /// `command` takes a shared lock, and then prints something.
-    pub(super) fn acquire(mut command: Command, left: LeftoverLock) -> Self {
-        let ((wanted, released), was_refused) = (channel(), Arc::<AtomicBool>::default());
-        let of_thread = Arc::clone(&was_refused);
+    /// `command` must take a shared lock, and then print something.
+    pub(super) fn acquire(mut command: Command, leftover: LeftoverLock) -> Self {
+        let (release_sender, released) = channel();
+        let was_refused = Arc::<AtomicBool>::default();
+        let was_refused_in_thread = Arc::clone(&was_refused);
         let thread = std::thread::spawn(move || {
             while let Some(failure @ (ResticFailure::Locked | ResticFailure::Unreachable)) =
-                hold(&mut command, &left, &released)
+                hold_lock(&mut command, &leftover, &released)
             {
-                of_thread.fetch_or(failure == ResticFailure::Locked, Relaxed);
-                if released.recv_timeout(POLL_INTERVAL * 4) != Err(RecvTimeoutError::Timeout) {
+                was_refused_in_thread.fetch_or(failure == ResticFailure::Locked, Relaxed);
+                if wait_for_release(&released, RETRY_DELAY) {
                     return;
                 }
             }
         });
-        Self { thread: Some((wanted, thread)), was_refused }
+        Self { thread: Some((release_sender, thread)), was_refused }
     }
 
-    /// Whether another program has had an exclusive lock, as a prune does.
+    /// Whether another program held an exclusive lock at some point, for example to prune.
     pub(in crate::backup) fn was_refused(&self) -> bool {
         self.was_refused.load(Relaxed)
     }
@@ -54,28 +62,42 @@ impl ReadLock {
 
 impl Drop for ReadLock {
     fn drop(&mut self) {
-        if let Some((wanted, thread)) = self.thread.take() {
-            drop(wanted);
+        if let Some((release_sender, thread)) = self.thread.take() {
+            drop(release_sender);
             drop(thread.join());
         }
     }
 }
 
-/// Runs the command until the lock is `released`. Returns why it has failed.
-fn hold(command: &mut Command, left: &LeftoverLock, released: &Receiver<()>) -> Option<ResticFailure> {
+/// Waits for at most `timeout`. Returns whether the [`ReadLock`] was dropped.
+fn wait_for_release(released: &Receiver<()>, timeout: Duration) -> bool {
+    released.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout)
+}
+
+/// Runs the command until the lock is released or restic exits. Returns restic's failure, if it reported one.
+fn hold_lock(
+    command: &mut Command,
+    leftover: &LeftoverLock,
+    released: &Receiver<()>,
+) -> Option<ResticFailure> {
     let (mut reader, mut writer) = io::pipe().ok()?;
-    let mut filling = vec![0; fcntl(&writer, FcntlArg::F_GETPIPE_SZ).ok()?.try_into().ok()?];
-    writer.write_all(&filling).ok()?;
-    let note = left.record();
-    // The intent is on the disk.
+    let pipe_capacity = fcntl(&writer, FcntlArg::F_GETPIPE_SZ).ok()?.try_into().ok()?;
+    let mut filler = vec![0; pipe_capacity];
+    writer.write_all(&filler).ok()?;
+
+    let note = leftover.record();
     let mut restic = program::start(command.stdout(writer).stderr(Stdio::piped())).ok()?;
-    while released.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) && restic.is_running() {}
-    reader.read_exact(&mut filling).ok()?;
-    let (limit, mut errors) = (TimeLimit::After(restic.started_at().elapsed() + END_TIMEOUT), Vec::new());
+    while !wait_for_release(released, POLL_INTERVAL) && restic.is_running() {}
+
+    // Draining the pipe lets restic finish its write, unlock and exit.
+    reader.read_exact(&mut filler).ok()?;
+    let limit = TimeLimit::After(restic.started_at().elapsed() + UNLOCK_TIMEOUT);
+    let mut stderr = Vec::new();
     let status = restic
-        .wait::<ProgramError>(limit, &mut || Ok(()), &mut |_, bytes| errors.extend_from_slice(bytes))
+        .wait::<ProgramError>(limit, &mut || Ok(()), &mut |_, bytes| stderr.extend_from_slice(bytes))
         .ok()?;
-    let errors: Vec<String> = String::from_utf8_lossy(&errors).lines().map(str::to_owned).collect();
+
+    let errors: Vec<String> = String::from_utf8_lossy(&stderr).lines().map(str::to_owned).collect();
     note.clear_if_unlocked(status.code(), &errors);
-    (!status.success()).then(|| ResticFailure::classify(status.code(), &errors))
+    if status.success() { None } else { Some(ResticFailure::classify(status.code(), &errors)) }
 }

@@ -1,5 +1,7 @@
-//! What this host has shown restic in its last backup of a guest. One token names that record, the snapshot, and QEMU's bitmaps. The next
-//! backup skips a piece only if all three are there.
+//! Remembers the previous backup of a virtual machine, so that the next one can skip unchanged pieces of its disks.
+//!
+//! The *baseline* is a local file that lists the pieces which were presented to restic. A unique token ties it to the
+//! resulting snapshot and to QEMU's dirty bitmaps. A backup skips pieces only if all three carry the same token.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,55 +19,59 @@ use crate::backup::swap::checksum;
 use crate::backup::tool::restic::Restic;
 use crate::{time, with_path};
 
-/// So often all pieces are read, which checks the bitmap.
+/// All pieces are read at this interval, to detect changes that the dirty bitmap has missed.
 const FULL_READ_INTERVAL_S: u64 = 7 * 24 * 3600;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct BackupBaseline {
     pub(super) token: String,
-    /// The time of the pieces that were new in that backup.
+    /// The modification time given to the pieces that were new or changed in this backup, as a Unix timestamp.
     pub(super) time_s: u64,
-    /// The time of the last backup that has read all pieces. Zero: the bitmap was wrong then.
+    /// The `time_s` of the last backup that read all pieces. Zero forces the next backup to do so.
     #[serde(rename = "full_read_s")]
     pub(super) last_full_read_s: u64,
-    /// By their targets.
+    /// Keyed by the disk's device name, such as `vda`.
     pub(super) disks: BTreeMap<String, DiskPieces>,
 }
 
-/// A short name for the backups of a guest in one repository.
+/// Returns a short name that identifies the combination of guest and repository.
 pub(super) fn series_name(restic: &Restic<'_>) -> String {
-    format!(
-        "{:016x}",
-        checksum(format!("{} {}", restic.backup.name_in_repository, restic.repository.location).as_bytes())
-    )
+    let identity = format!("{} {}", restic.backup.name_in_repository, restic.repository.location);
+    format!("{:016x}", checksum(identity.as_bytes()))
 }
 
-fn file_of(restic: &Restic<'_>) -> PathBuf {
+fn baseline_path(restic: &Restic<'_>) -> PathBuf {
     Path::new(RESULTS_FOLDER).join(format!("{}.pieces", series_name(restic)))
 }
 
 impl BackupBaseline {
-    /// Reads and removes the record, so that a run which fails leaves none. It is empty unless it is that of the `last` snapshot.
-    pub(super) fn take(restic: &Restic<'_>, last: Option<&BackupSnapshot>) -> Result<Self, String> {
-        let path = file_of(restic);
-        // A record that cannot be read costs only a full read.
-        let baseline: Option<Self> = JOB_RECORD.read(&path).unwrap_or_default();
+    /// Reads the baseline and deletes its file, so that a failed backup leaves none behind. Returns an empty baseline
+    /// unless the stored one belongs to `parent`, and that snapshot is complete.
+    pub(super) fn take(restic: &Restic<'_>, parent: Option<&BackupSnapshot>) -> Result<Self, String> {
+        let path = baseline_path(restic);
+        // An unreadable baseline only means that all pieces are read.
+        let stored: Option<Self> = JOB_RECORD.read(&path).unwrap_or_default();
         PrivateFiles.remove(&path).map_err(with_path(&path))?;
-        let tags = last.filter(|last| last.complete).and_then(|last| last.tags.as_ref());
-        Ok(baseline
-            .filter(|baseline| tags.is_some_and(|tags| tags.contains(&baseline.tag())))
-            .unwrap_or_default())
+
+        match (stored, parent) {
+            (Some(baseline), Some(parent)) if parent.complete && baseline.belongs_to(parent) => Ok(baseline),
+            _ => Ok(Self::default()),
+        }
     }
 
-    /// That of a backup which begins now, without its disks.
+    fn belongs_to(&self, snapshot: &BackupSnapshot) -> bool {
+        snapshot.tags.as_ref().is_some_and(|tags| tags.contains(&self.tag()))
+    }
+
+    /// Returns the baseline for a backup that starts now. The caller adds the disks.
     pub(super) fn next(&self) -> Self {
-        // The clock may have been set back.
+        // The time must increase even if the clock was set back, or restic would miss changed pieces.
         let time_s = time::unix_seconds(SystemTime::now()).max(self.time_s.saturating_add(1));
-        let is_due = time_s.abs_diff(self.last_full_read_s) >= FULL_READ_INTERVAL_S;
+        let is_full_read_due = time_s.abs_diff(self.last_full_read_s) >= FULL_READ_INTERVAL_S;
         Self {
             token: format!("{}-{}", time::now_ms(), std::process::id()),
             time_s,
-            last_full_read_s: if is_due { time_s } else { self.last_full_read_s },
+            last_full_read_s: if is_full_read_due { time_s } else { self.last_full_read_s },
             disks: BTreeMap::new(),
         }
     }
@@ -78,9 +84,9 @@ impl BackupBaseline {
         format!("palisade-bitmap={}", self.token)
     }
 
-    /// The bitmaps do not outlast a power failure either.
+    /// Saves the baseline. It need not survive a power failure, because the dirty bitmaps do not either.
     pub(super) fn store(&self, restic: &Restic<'_>) -> Result<(), String> {
-        let path = file_of(restic);
+        let path = baseline_path(restic);
         let bytes = JOB_RECORD.encode(self).map_err(with_path(&path))?;
         file::replace(&path, &bytes, FileAccess::Private, Durability::ProcessCrash).map_err(with_path(&path))
     }

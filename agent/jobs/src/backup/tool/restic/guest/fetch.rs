@@ -1,7 +1,7 @@
-//! Fetches all stored pieces of a disk with `restic restore`, which reads whole packs, several at a time.
+//! Fetches the pieces of a saved disk with `restic restore`, which is fast because it downloads pack files in parallel.
 //!
-//! restic writes the pieces into a virtual directory, from which each write goes straight to its place in the disk. So the pieces take no
-//! room, and the disk is written only once.
+//! A disk is stored as files of a fixed size, called *pieces*. restic restores them into a FUSE directory, which forwards
+//! each write to the right offset of the disk. So the pieces need no space of their own, and the data is written once.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -18,48 +18,52 @@ use crate::job::JobError;
 use crate::run::JobRun;
 
 #[derive(Default)]
-struct Received {
-    /// Where each write has begun. restic may repeat one after a broken connection.
+struct ReceivedData {
+    /// The start offsets of the writes so far. restic may repeat a write after a lost connection.
     offsets: BTreeSet<u64>,
     bytes: u64,
 }
 
-/// `take` gets the data with its offset in the disk, in any order. The rest of the disk is zeros. The run reports its progress as `step`.
+/// Passes the stored data of `disk` to `on_data` in any order, together with its offset on the disk. The rest of the
+/// disk is zeros. Progress is reported under the name `step`.
 pub(super) fn fetch_pieces(
     restic: &Restic<'_>,
     snapshot: &BackupSnapshot,
     disk: &SavedDisk,
     step: &str,
     run: &JobRun<'_>,
-    mut take: impl FnMut(u64, &[u8]) -> Result<(), String> + Send + 'static,
+    mut on_data: impl FnMut(u64, &[u8]) -> Result<(), String> + Send + 'static,
 ) -> Result<(), JobError> {
     let folder = disk.dump_path();
     let mut command =
         restic.command(&["restore", "--no-lock", &snapshot.id, "--target", ".", "--include", &folder])?;
     let piece = |number| (pieces::piece_path(&disk.target, number), pieces::piece_range(number, disk.bytes));
-    let received = Arc::new(Mutex::new(Received::default()));
-    let counter = Arc::clone(&received);
+
+    let received = Arc::new(Mutex::new(ReceivedData::default()));
+    let received_in_callback = Arc::clone(&received);
     let write = move |piece: &Range<u64>, data: &[u8], offset_in_piece: u64| {
         let offset = piece.start.saturating_add(offset_in_piece);
         if offset.saturating_add(data.len() as u64) > piece.end {
             return Err(format!("the piece at byte {} of the backup is too long", piece.start));
         }
-        take(offset, data)?;
-        let mut received = lock(&counter);
+        on_data(offset, data)?;
+        let mut received = lock(&received_in_callback);
         if received.offsets.insert(offset) {
             received.bytes += data.len() as u64;
         }
         Ok(())
     };
-    let failure = sink::mount_for_command(&mut command, disk.stored_piece_numbers().map(piece), write)?;
+    let write_error = sink::mount_for_command(&mut command, disk.stored_piece_numbers().map(piece), write)?;
+
     let stored_bytes = disk.stored_bytes();
     run.report_progress(step, 0, stored_bytes);
     let exit = run.run_polling(&mut command, &mut |_| {}, &mut || {
         run.report_progress(step, lock(&received).bytes, stored_bytes);
         Ok(())
     })?;
-    failure.check()?;
+    write_error.check()?;
     restic.check_read_exit(&exit, run)?;
+
     let received_bytes = lock(&received).bytes;
     if received_bytes != stored_bytes {
         let target = &disk.target;

@@ -1,5 +1,7 @@
-//! The files of a guest's snapshot, through `restic mount`. Unlike a dump, they can be read at any offset, by many threads at a time, and
-//! behind a damaged blob.
+//! Reads the snapshot of a virtual machine through `restic mount`.
+//!
+//! Unlike `restic dump`, a mount allows reads at any offset and from many threads, and can read past a damaged blob.
+//! The layout of the snapshot is described in [`super::archive`].
 
 use std::fs::{self, File};
 use std::io;
@@ -21,11 +23,11 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::{program, with_path};
 
-/// restic fetches one blob for each read, so this many reads at a time hide the delay of a distant repository.
+/// restic fetches one blob for each read, so parallel reads are needed to hide the latency of a remote repository.
 pub(crate) const PARALLEL_READS: usize = 16;
-/// The backends of restic that reach a server. Each of them has the option `connections`.
+/// The restic backends that connect to a server. Each has a `connections` option.
 const REMOTE_BACKENDS: [&str; 8] = ["rest", "s3", "sftp", "b2", "azure", "gs", "swift", "rclone"];
-/// Each mount is in a namespace of its own, so all of them can use one folder.
+/// Each mount has its own mount namespace, so all of them can use the same mount point.
 const MOUNT_POINT: &str = "/run/palisade/jobs/snapshots";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -46,12 +48,12 @@ impl Drop for MountProcess {
 }
 
 impl MountedSnapshot {
-    /// Whether this host has the program by which restic mounts.
+    /// Whether this host has the FUSE helper that `restic mount` needs.
     pub(super) fn is_available() -> bool {
         program::find("fusermount").or_else(|| program::find("fusermount3")).is_some()
     }
 
-    /// The mount ends with restic, and restic ends with the calling thread.
+    /// Mounts the snapshot. The mount disappears when restic exits, which happens at the latest with the calling thread.
     pub(super) fn open(
         restic: &Restic<'_>,
         snapshot: &BackupSnapshot,
@@ -62,23 +64,25 @@ impl MountedSnapshot {
         if let Some((backend, _)) = restic.repository.location.split_once(':')
             && REMOTE_BACKENDS.contains(&backend)
         {
-            // The reads of a running guest must not wait behind those of its copy.
+            // In a live restore, the running guest's reads must not queue behind those of the background copy.
             command.arg(format!("--option={backend}.connections={}", 2 * PARALLEL_READS));
         }
         command.stdout(Stdio::null()).stderr(Stdio::null());
         // SAFETY: between fork and exec, this makes only two system calls.
         unsafe { command.pre_exec(fuse::enter_own_namespace) };
+
         let process = program::start(run.tag_with_run_marker(&mut command))?;
-        let ids = format!("/proc/{}/root{MOUNT_POINT}/ids", process.id());
+        let ids_folder = format!("/proc/{}/root{MOUNT_POINT}/ids", process.id());
         let mounted = Self {
-            root: format!("{ids}/{}", snapshot.short_id()),
+            root: format!("{ids_folder}/{}", snapshot.short_id()),
             archive: OnceLock::new(),
             restic: MountProcess(Mutex::new(process)),
         };
-        while !Path::new(&ids).exists() {
+
+        while !Path::new(&ids_folder).exists() {
             if !mounted.is_running() {
-                let why = "`restic mount` has failed. It needs a sound index, and the package fuse3";
-                return Err(why.to_owned().into());
+                let message = "`restic mount` has failed. It needs a sound index, and the package fuse3";
+                return Err(message.to_owned().into());
             }
             run.pause(POLL_INTERVAL)?;
         }
@@ -94,32 +98,39 @@ impl MountedSnapshot {
         lock(&self.restic.0).kill();
     }
 
-    /// The second copy of the head. `is_repeated`: the archive has it at its end.
-    pub(super) fn read_header_copy(&self, is_repeated: bool) -> Option<ArchiveHeader> {
-        if !is_repeated {
-            return ArchiveHeader::read(File::open(format!("{}{HEADER_COPY_FILE}", self.root)).ok()?).ok();
-        }
+    /// Reads the separate copy of the header that format 2 stores.
+    pub(super) fn read_header_copy(&self) -> Option<ArchiveHeader> {
+        let file = File::open(format!("{}{HEADER_COPY_FILE}", self.root)).ok()?;
+        ArchiveHeader::read(file).ok()
+    }
+
+    /// Reads the copy of the header at the end of an archive of format 1.
+    pub(super) fn read_trailing_header(&self) -> Option<ArchiveHeader> {
         let archive = self.archive().ok()?;
         let read = |buffer: &mut [u8], offset| archive.read_exact_at(buffer, offset);
         ArchiveHeader::read_trailing_copy(&read, archive.metadata().ok()?.len())
     }
 
+    /// Fills `buffer` from the given offset of a disk.
     pub(super) fn read_disk(
         &self,
-        head: &ArchiveHeader,
+        header: &ArchiveHeader,
         disk: &SavedDisk,
         mut buffer: &mut [u8],
         mut offset: u64,
     ) -> io::Result<()> {
         if disk.pieces.is_none() {
-            return self.archive()?.read_exact_at(buffer, head.offset_of(disk) + offset);
+            return self.archive()?.read_exact_at(buffer, header.offset_of(disk) + offset);
         }
+
         while !buffer.is_empty() {
             let number = offset / PIECE_BYTES;
-            let inside = offset % PIECE_BYTES;
-            let (part, rest) = buffer.split_at_mut(buffer.len().min((PIECE_BYTES - inside) as usize));
+            let offset_in_piece = offset % PIECE_BYTES;
+            let (part, rest) =
+                buffer.split_at_mut(buffer.len().min((PIECE_BYTES - offset_in_piece) as usize));
             if disk.has_piece(number) {
-                self.open_file(&pieces::piece_path(&disk.target, number))?.read_exact_at(part, inside)?;
+                self.open_file(&pieces::piece_path(&disk.target, number))?
+                    .read_exact_at(part, offset_in_piece)?;
             } else {
                 part.fill(0);
             }
@@ -137,7 +148,7 @@ impl MountedSnapshot {
         Ok(self.archive.get_or_init(|| opened))
     }
 
-    /// A whole disk must not pass through the host's page cache.
+    /// Opens a file with `O_DIRECT`, so that reading a whole disk does not flush the host's page cache.
     fn open_file(&self, name: &str) -> io::Result<File> {
         File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(format!("{}/{name}", self.root))
     }

@@ -1,8 +1,13 @@
-//! Lets restic save a guest. A snapshot counts only if restic has read each changed piece, and the repository has all bytes.
+//! Backs up a running or stopped virtual machine with restic.
+//!
+//! QEMU serves the disks over NBD, and restic reads them through a FUSE directory as files of a fixed size, called
+//! *pieces*. QEMU's dirty bitmaps tell which pieces have changed since the *baseline*, which describes the previous
+//! backup. The snapshot is accepted only if restic has read every changed piece and stored the expected number of bytes.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::SystemTime;
 
 use palisade_libvirt::backup_xml::WritableDisk;
@@ -27,17 +32,25 @@ use crate::backup::tool::{BackupSnapshot, RepositoryTool, SavedBackup};
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// One backup. Its maps are by the targets of the disks.
-struct Saving<'a> {
+/// A backup in progress. The maps are keyed by the device name of the disk, such as `vda`.
+struct GuestBackup<'a> {
     restic: &'a Restic<'a>,
     run: &'a JobRun<'a>,
-    /// The id of the last snapshot.
-    parent: &'a str,
-    new: BackupBaseline,
-    /// Only for the disks that have a bitmap.
-    earlier: BTreeMap<String, PreviousPieces>,
+    /// The id of the previous snapshot, or an empty string if there is no usable one.
+    parent_id: &'a str,
+    /// The baseline that this backup leaves for the next one.
+    baseline: BackupBaseline,
+    /// Has entries only for the disks with a usable dirty bitmap.
+    previous_pieces: BTreeMap<String, PreviousPieces>,
     connections: BTreeMap<String, NbdConnection>,
     disks: Vec<SavedDisk>,
+}
+
+/// Whether restic has processed more data since it was last polled.
+#[derive(Clone, Copy)]
+enum Progress {
+    Advanced,
+    Stalled,
 }
 
 impl ResticGuest<'_> {
@@ -47,29 +60,31 @@ impl ResticGuest<'_> {
         run: &JobRun<'_>,
     ) -> Result<SavedBackup, JobError> {
         let restic = &self.restic;
-        let parent = earlier
-            .last()
-            .filter(|_| BackupLedger::read(restic.backup).damage(restic.backup, self).is_none());
-        let last = BackupBaseline::take(restic, parent)?;
-        // This takes a lock as a backup does. So the guest is not held while another backup removes unused data.
-        let mut lock = restic.command(&["cat", "config"])?;
-        restic.check_exit(&restic.run_when_unlocked(run, LOCK_TIMEOUT, &mut lock, &mut |_| {})?)?;
-        let parent = parent.map_or("", |parent| &parent.id);
-        let mut saving = Saving {
+        let is_repository_damaged =
+            || BackupLedger::read(restic.backup).damage(restic.backup, self).is_some();
+        let parent = if earlier.is_empty() || is_repository_damaged() { None } else { earlier.last() };
+        let previous_baseline = BackupBaseline::take(restic, parent)?;
+
+        // This command takes the same kind of lock as a backup. If another host is pruning, we wait for it now,
+        // before the guest is affected.
+        let mut lock_probe = restic.command(&["cat", "config"])?;
+        restic.check_exit(&restic.run_when_unlocked(run, LOCK_TIMEOUT, &mut lock_probe, &mut |_| {})?)?;
+
+        let mut backup = GuestBackup {
             restic,
             run,
-            parent,
-            new: last.next(),
-            earlier: BTreeMap::new(),
+            parent_id: parent.map_or("", |parent| &parent.id),
+            baseline: previous_baseline.next(),
+            previous_pieces: BTreeMap::new(),
             connections: BTreeMap::new(),
             disks: Vec::new(),
         };
         let (summary, tree) = if self.is_stopped() {
-            self.save_stopped(&mut saving)
+            self.save_stopped(&mut backup)?
         } else {
-            self.save_running(last, &mut saving)
-        }?;
-        saving.check(summary, &tree)
+            self.save_running(previous_baseline, &mut backup)?
+        };
+        backup.verify_and_finish(summary, &tree)
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -78,75 +93,91 @@ impl ResticGuest<'_> {
 
     fn save_running(
         &self,
-        mut last: BackupBaseline,
-        saving: &mut Saving<'_>,
+        mut previous: BackupBaseline,
+        backup: &mut GuestBackup<'_>,
     ) -> Result<(BackupSummary, VirtualGuestTree), JobError> {
-        let run = saving.run;
+        let run = backup.run;
         guest::check_no_backup_job(self.domain)?;
         let export = DiskExport::read(self.domain, run)?;
         let scratch = ScratchFolder::choose(self.domain, &export.disks, &export.disk_sizes, run)?;
         let state = palisade_guests::backup::capture_state(self.domain)?;
         let series = baseline::series_name(&self.restic);
-        let changes =
-            or_full_read(ChangeBitmaps::track(&export, &series, &last.token, &saving.new.token, run))?;
+        let bitmaps = ignore_bitmap_failure(ChangeBitmaps::track(
+            &export,
+            &series,
+            &previous.token,
+            &backup.baseline.token,
+            run,
+        ))?;
+
         GuestBackupGuard::run_guarded(self.domain, &export.disk_sizes, &scratch, run, |guard| {
             export.begin(&scratch, run)?;
             for disk in &export.disks {
                 let bytes = export.disk_sizes.get(&disk.target).copied().unwrap_or_default();
-                if let Some(pieces) = last.disks.remove(&disk.target).filter(|pieces| pieces.bytes == bytes)
-                    && let Some(changed) = or_full_read(changes.changed_ranges(disk, &export, run))?
+                if let Some(pieces) = previous.disks.remove(&disk.target)
+                    && pieces.bytes == bytes
+                    && let Some(changed_ranges) =
+                        ignore_bitmap_failure(bitmaps.changed_ranges(disk, &export, run))?
                 {
-                    let changed = changed.into_iter().flat_map(pieces::overlapping_pieces).collect();
-                    saving
-                        .earlier
-                        .insert(disk.target.clone(), PreviousPieces { pieces, changed_numbers: changed });
+                    let changed_numbers =
+                        changed_ranges.into_iter().flat_map(pieces::overlapping_pieces).collect();
+                    backup
+                        .previous_pieces
+                        .insert(disk.target.clone(), PreviousPieces { pieces, changed_numbers });
                 }
-                saving.add_disk(disk, bytes, &export.address(disk)?)?;
+                backup.add_disk(disk, bytes, &export.address(disk)?)?;
                 guard.note_repository_answer(run)?;
             }
-            saving.store(&export.xml, state, &|has_advanced| {
-                if has_advanced { guard.note_repository_answer(run) } else { guard.check_may_continue(run) }
+            backup.run_restic(&export.xml, state, &|progress| match progress {
+                Progress::Advanced => guard.note_repository_answer(run),
+                Progress::Stalled => guard.check_may_continue(run),
             })
         })
     }
 
-    fn save_stopped(&self, saving: &mut Saving<'_>) -> Result<(BackupSummary, VirtualGuestTree), JobError> {
+    fn save_stopped(
+        &self,
+        backup: &mut GuestBackup<'_>,
+    ) -> Result<(BackupSummary, VirtualGuestTree), JobError> {
         let StoppedGuest { xml, disks, state } = StoppedGuest::read(self.domain)?;
         let mut servers = Vec::new();
         for disk in &disks {
-            let (server, bytes) = stopped::serve_disk(disk, saving.run)?;
-            saving.add_disk(disk, bytes, &server.address)?;
+            let (server, bytes) = stopped::serve_disk(disk, backup.run)?;
+            backup.add_disk(disk, bytes, &server.address)?;
             servers.push(server);
         }
-        let started =
+
+        let started_message =
             format!("{} may have been started during its backup. Run the command again", self.domain);
-        let stored = saving
-            .store(&xml, state, &|_| if self.is_stopped() { Ok(()) } else { Err(started.clone().into()) })?;
-        if self.is_stopped() {
-            Ok(stored)
-        } else {
-            Err(self.restic.mark_incomplete(&stored.0.snapshot_id, &started))
+        let (summary, tree) = backup.run_restic(&xml, state, &|_| {
+            if self.is_stopped() { Ok(()) } else { Err(started_message.clone().into()) }
+        })?;
+        if !self.is_stopped() {
+            return Err(self.restic.mark_incomplete(&summary.snapshot_id, &started_message));
         }
+        Ok((summary, tree))
     }
 }
 
-/// Trouble with a bitmap costs time, and not the backup.
-fn or_full_read<T: Default>(result: Result<T, JobError>) -> Result<T, JobError> {
-    let Err(JobError::Failed(why)) = &result else { return result };
-    eprintln!("the disk is read in full, because its bitmap cannot be used: {why}");
+/// Turns a failure into the default value. Without a bitmap the whole disk is read, which is slower but still correct.
+fn ignore_bitmap_failure<T: Default>(result: Result<T, JobError>) -> Result<T, JobError> {
+    let Err(JobError::Failed(error)) = &result else { return result };
+    eprintln!("the disk is read in full, because its bitmap cannot be used: {error}");
     Ok(T::default())
 }
 
-impl Saving<'_> {
+impl GuestBackup<'_> {
+    /// Connects to the NBD export of a disk, and plans its pieces.
     fn add_disk(&mut self, disk: &WritableDisk, bytes: u64, address: &NbdAddress) -> Result<(), JobError> {
-        const ONLY_ZEROS: u64 = 2;
+        const NBD_STATE_ZERO: u64 = 2;
         let target = &disk.target;
-        let mut with_data = BTreeSet::new();
-        address.for_each_extent("base:allocation", bytes, self.run, |part, flags| {
-            if flags & ONLY_ZEROS == 0 {
-                with_data.extend(pieces::overlapping_pieces(part));
+        let mut numbers_with_data = BTreeSet::new();
+        address.for_each_extent("base:allocation", bytes, self.run, |range, flags| {
+            if flags & NBD_STATE_ZERO == 0 {
+                numbers_with_data.extend(pieces::overlapping_pieces(range));
             }
         })?;
+
         let connection =
             address.connect().map_err(|error| format!("QEMU does not serve disk {target}: {error}"))?;
         if connection.disk_bytes != bytes {
@@ -156,7 +187,13 @@ impl Saving<'_> {
             )
             .into());
         }
-        let pieces = DiskPieces::plan(bytes, with_data, self.earlier.get(target), self.new.time_s);
+
+        let pieces = DiskPieces::plan(
+            bytes,
+            numbers_with_data,
+            self.previous_pieces.get(target),
+            self.baseline.time_s,
+        );
         self.disks.push(SavedDisk {
             target: target.clone(),
             path: disk.file.clone(),
@@ -165,132 +202,177 @@ impl Saving<'_> {
             pieces: Some(pieces.number_ranges()),
         });
         self.connections.insert(target.clone(), connection);
-        self.new.disks.insert(target.clone(), pieces);
+        self.baseline.disks.insert(target.clone(), pieces);
         Ok(())
     }
 
-    /// Runs restic. `look` learns whether it has advanced, and says whether it may go on.
-    fn store(
+    /// Runs `restic backup`. `on_poll` is called regularly, and aborts the backup by returning an error.
+    fn run_restic(
         &mut self,
-        xml: &str,
-        (folder, state): (PathBuf, Vec<u8>),
-        look: &dyn Fn(bool) -> Result<(), JobError>,
+        domain_xml: &str,
+        (state_folder, guest_state): (PathBuf, Vec<u8>),
+        on_poll: &dyn Fn(Progress) -> Result<(), JobError>,
     ) -> Result<(BackupSummary, VirtualGuestTree), JobError> {
-        if self.earlier.is_empty() {
-            self.new.last_full_read_s = self.new.time_s;
+        // Without any usable bitmap, this backup reads all pieces.
+        if self.previous_pieces.is_empty() {
+            self.baseline.last_full_read_s = self.baseline.time_s;
         }
-        let mut command = self.restic.backup_command(&[])?;
-        let paths = self.disks.iter().map(|disk| &disk.path).chain([&folder]);
-        command
-            .args(paths.map(|path| path_tag(path)).chain([self.new.tag()]).map(|tag| format!("--tag={tag}")));
-        command
-            .arg(if self.new.needs_full_read() {
-                "--force".to_owned()
-            } else {
-                format!("--parent={}", self.parent)
-            })
-            .arg(".");
-        let contents = GuestManifest {
-            domain_xml: xml.to_owned(),
-            state_folder: folder,
+
+        let mut command = self.restic_command(&state_folder)?;
+        let manifest = GuestManifest {
+            domain_xml: domain_xml.to_owned(),
+            state_folder,
             disks: self.disks.clone(),
             gap_bytes: 0,
         };
+        let header = ArchiveHeader { manifest, guest_state, encoded_bytes: 0 };
         let tree = VirtualGuestTree::mount(
             &mut command,
-            &ArchiveHeader { manifest: contents, guest_state: state, encoded_bytes: 0 },
-            &self.new,
+            &header,
+            &self.baseline,
             std::mem::take(&mut self.connections),
         )?;
 
-        let done = Cell::new(0);
-        let mut seen = 0;
+        let done_bytes = Cell::new(0);
         let mut summary = None;
-        let mut line = |line: &str| match serde_json::from_str(line) {
-            Ok(BackupOutputLine::Status { bytes_done, .. }) => done.set(bytes_done),
-            Ok(BackupOutputLine::Summary(last)) => summary = Some(last),
+        let mut on_line = |line: &str| match serde_json::from_str(line) {
+            Ok(BackupOutputLine::Status { bytes_done, .. }) => done_bytes.set(bytes_done),
+            Ok(BackupOutputLine::Summary(reported)) => summary = Some(reported),
             Ok(BackupOutputLine::Error { .. } | BackupOutputLine::Other) | Err(_) => {}
         };
-        let note = self.restic.leftover_lock().record();
-        // The intent is on the disk.
-        let ended = self.run.run_polling(&mut command, &mut line, &mut || {
-            self.run.report_progress(SAVING_STEP, done.get(), tree.bytes);
-            look(std::mem::replace(&mut seen, done.get()) != done.get())
+        let mut bytes_at_last_poll = 0;
+        let lock_note = self.restic.leftover_lock().record();
+        let exit = self.run.run_polling(&mut command, &mut on_line, &mut || {
+            self.run.report_progress(SAVING_STEP, done_bytes.get(), tree.bytes);
+            let progress =
+                if done_bytes.get() == bytes_at_last_poll { Progress::Stalled } else { Progress::Advanced };
+            bytes_at_last_poll = done_bytes.get();
+            on_poll(progress)
         })?;
-        note.clear_if_unlocked(ended.status.code(), &ended.stderr_lines);
-        tree.read_error.check().map_err(|why| format!("nothing was saved, because {why}"))?;
-        self.restic.check_exit(&ended)?;
+        lock_note.clear_if_unlocked(exit.status.code(), &exit.stderr_lines);
+
+        tree.read_error.check().map_err(|error| format!("nothing was saved, because {error}"))?;
+        self.restic.check_exit(&exit)?;
         Ok((BackupSummary::require(summary)?, tree))
     }
 
-    fn check(mut self, summary: BackupSummary, tree: &VirtualGuestTree) -> Result<SavedBackup, JobError> {
+    /// Builds the command that backs up its working directory, where the pieces will be mounted.
+    fn restic_command(&self, state_folder: &Path) -> Result<Command, String> {
+        let mut command = self.restic.backup_command(&[])?;
+        let paths = self.disks.iter().map(|disk| disk.path.as_path()).chain([state_folder]);
+        for tag in paths.map(path_tag).chain([self.baseline.tag()]) {
+            command.arg(format!("--tag={tag}"));
+        }
+        if self.baseline.needs_full_read() {
+            command.arg("--force");
+        } else {
+            command.arg(format!("--parent={}", self.parent_id));
+        }
+        command.arg(".");
+        Ok(command)
+    }
+
+    /// Checks that the snapshot is complete, and saves the baseline for the next backup.
+    fn verify_and_finish(
+        mut self,
+        summary: BackupSummary,
+        tree: &VirtualGuestTree,
+    ) -> Result<SavedBackup, JobError> {
         let restic = self.restic;
         let id = summary.snapshot_id;
-        let read_bytes = tree.record_read_pieces(&mut self.new);
-        let filled =
-            |disk: &SavedDisk| Some((disk.path.clone(), self.new.disks.get(&disk.target)?.non_zero_bytes()?));
-        let Some(disks) = self.disks.iter().map(filled).collect() else {
+        let read_bytes = tree.record_read_pieces(&mut self.baseline);
+        let Some(disk_bytes) = self.non_zero_bytes_by_path() else {
             return Err(restic.mark_incomplete(&id, "restic has not read all changed data"));
         };
-        let stored = restic.data_bytes(
-            &BackupSnapshot::new(id.clone(), SystemTime::now(), Vec::new(), restic.repository),
-            self.run,
-        );
-        if stored != Some(tree.bytes) {
-            let stored = stored.map_or_else(|| "an unknown number".to_owned(), |bytes| bytes.to_string());
+
+        let snapshot = BackupSnapshot::new(id.clone(), SystemTime::now(), Vec::new(), restic.repository);
+        let stored_bytes = restic.data_bytes(&snapshot, self.run);
+        if stored_bytes != Some(tree.bytes) {
+            let stored =
+                stored_bytes.map_or_else(|| "an unknown number".to_owned(), |bytes| bytes.to_string());
             return Err(
                 restic.mark_incomplete(&id, &format!("the repository has {stored} of {} bytes", tree.bytes))
             );
         }
-        let warning = match self.with_unmarked_changes(&id) {
-            Ok(None) => None,
-            Ok(Some(target)) => {
-                let why = format!(
-                    "disk {target} has changes that QEMU has not noted, so the backups of {} since the last full read may lack them. Check that no other program writes to this disk",
-                    restic.backup.settings.name
-                );
-                if !self.new.needs_full_read() {
-                    return Err(restic.mark_incomplete(&id, &why));
-                }
-                // The warning says the same.
-                drop(restic.backup.write_to_journal(&why));
-                Some(why)
-            }
-            Err(why) => Some(format!("the backup could not be compared with the last one: {why}")),
-        };
+
+        let warning = self.check_bitmaps(&id)?;
         if warning.is_some() {
-            self.new.last_full_read_s = 0;
+            // Make the next backup read all pieces.
+            self.baseline.last_full_read_s = 0;
         }
-        self.new.store(restic).unwrap_or_else(|why| eprintln!("the next backup reads all data: {why}"));
-        let bytes = self.disks.iter().map(|disk| disk.bytes).sum();
+        if let Err(error) = self.baseline.store(restic) {
+            eprintln!("the next backup reads all data: {error}");
+        }
+
         Ok(SavedBackup {
             id,
-            bytes,
+            bytes: self.disks.iter().map(|disk| disk.bytes).sum(),
             added_bytes: Some(summary.data_added),
             read_bytes: Some(read_bytes),
-            disk_bytes: disks,
+            disk_bytes,
             warning,
         })
     }
 
-    /// The target of a disk whose bitmap was wrong. Only after a full read does restic know each piece that has changed.
-    fn with_unmarked_changes(&self, id: &str) -> Result<Option<String>, JobError> {
-        let mut modified = BTreeSet::new();
-        if self.new.needs_full_read() && !self.earlier.is_empty() {
-            let ended = self.run.run_program(
-                &mut self.restic.command(&["diff", "--no-lock", self.parent, id])?,
-                &mut |line| {
-                    modified.extend(
-                        line.strip_prefix('M').and_then(|line| Some(line.split_once(" /")?.1.to_owned())),
-                    );
-                },
-            )?;
-            self.restic.check_exit(&ended)?;
+    /// Returns `None` if restic has not read every changed piece.
+    fn non_zero_bytes_by_path(&self) -> Option<BTreeMap<PathBuf, u64>> {
+        let mut sizes = BTreeMap::new();
+        for disk in &self.disks {
+            sizes.insert(disk.path.clone(), self.baseline.disks.get(&disk.target)?.non_zero_bytes()?);
         }
-        let is_wrong = |(target, earlier): &(&String, &PreviousPieces)| {
-            let differs = |number| modified.contains(&pieces::piece_path(target, number));
-            self.new.disks.get(*target).is_some_and(|pieces| pieces.has_untracked_change(earlier, differs))
+        Some(sizes)
+    }
+
+    /// Checks that the dirty bitmaps have not missed a change. If they have, the snapshot `id` is incomplete, unless it
+    /// read all pieces. In that case only earlier backups are affected, and a warning is returned.
+    fn check_bitmaps(&self, id: &str) -> Result<Option<String>, JobError> {
+        let target = match self.find_disk_with_untracked_changes(id) {
+            Ok(Some(target)) => target,
+            Ok(None) => return Ok(None),
+            Err(error) => {
+                return Ok(Some(format!("the backup could not be compared with the last one: {error}")));
+            }
         };
-        Ok(self.earlier.iter().find(is_wrong).map(|(target, _)| target.clone()))
+
+        let message = format!(
+            "disk {target} has changes that QEMU has not noted, so the backups of {} since the last full read may lack them. Check that no other program writes to this disk",
+            self.restic.backup.settings.name
+        );
+        if !self.baseline.needs_full_read() {
+            return Err(self.restic.mark_incomplete(id, &message));
+        }
+        // If the journal cannot be written, the operator still gets the warning.
+        drop(self.restic.backup.write_to_journal(&message));
+        Ok(Some(message))
+    }
+
+    /// Returns the device name of a disk whose dirty bitmap has missed a change.
+    fn find_disk_with_untracked_changes(&self, id: &str) -> Result<Option<String>, JobError> {
+        // restic can only tell which pieces really changed if it has read all of them.
+        let can_compare = self.baseline.needs_full_read() && !self.previous_pieces.is_empty();
+        let modified_paths = if can_compare { self.modified_paths(id)? } else { BTreeSet::new() };
+
+        for (target, previous) in &self.previous_pieces {
+            let Some(current) = self.baseline.disks.get(target) else { continue };
+            let is_modified = |number| modified_paths.contains(&pieces::piece_path(target, number));
+            if current.has_untracked_change(previous, is_modified) {
+                return Ok(Some(target.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the files whose content differs between the parent snapshot and the snapshot `id`.
+    fn modified_paths(&self, id: &str) -> Result<BTreeSet<String>, JobError> {
+        let mut paths = BTreeSet::new();
+        let mut diff = self.restic.command(&["diff", "--no-lock", self.parent_id, id])?;
+        let exit = self.run.run_program(&mut diff, &mut |line| {
+            // A modified file is listed as `M    /vda/00001/00000300`.
+            if let Some((_, path)) = line.strip_prefix('M').and_then(|rest| rest.split_once(" /")) {
+                paths.insert(path.to_owned());
+            }
+        })?;
+        self.restic.check_exit(&exit)?;
+        Ok(paths)
     }
 }

@@ -1,7 +1,8 @@
-//! The disks of a guest's backup, readable at any offset without a restore.
+//! Gives random access to the disks in a virtual machine's backup, without restoring them.
 //!
-//! The restore test, a live restore and `palisade backup files` all read through this view. A failed read has no reason,
-//! because it comes through a file system. [`BackupView::read_piece_again`] repeats it in a slower way that does give one.
+//! The restore test, a live restore and `palisade backup files` all read through this view. Reads go through a FUSE
+//! mount, so a failure is only a generic I/O error. [`BackupView::read_piece_again`] repeats a failed read in a slower
+//! way that reveals the cause.
 
 use std::io::{self, Read as _};
 use std::ops::Range;
@@ -28,7 +29,7 @@ pub(crate) struct PieceId {
 /// A disk in a backup.
 #[derive(Clone, Debug)]
 pub(crate) struct ViewedDisk {
-    /// Such as `vda`.
+    /// The device name in the guest, such as `vda`.
     pub(crate) target: String,
     pub(crate) bytes: u64,
 }
@@ -67,7 +68,7 @@ impl BackupView {
         saved.map(|disk| ViewedDisk { target: disk.target.clone(), bytes: disk.bytes }).collect()
     }
 
-    /// False after restic has ended.
+    /// Whether restic is still serving the view.
     pub(crate) fn is_open(&self) -> bool {
         self.mounted.is_running()
     }
@@ -77,18 +78,21 @@ impl BackupView {
         self.mounted.close();
     }
 
+    /// Fills `buffer` from the given offset of the disk with the index `disk`.
     pub(crate) fn read(&self, disk: usize, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.mounted.read_disk(&self.header, self.saved_disk(disk)?, buffer, offset)
     }
 
-    /// Reads a stored piece with `restic dump`, whose failure tells damage from an outage.
+    /// Reads a stored piece with `restic dump`, whose errors distinguish damaged data from an unreachable repository.
     pub(crate) fn read_piece_again(&self, piece: PieceId, run: &JobRun<'_>) -> Result<Vec<u8>, JobError> {
         let disk = self.saved_disk(piece.disk).map_err(|error| error.to_string())?;
         let Range { start, end } = pieces::piece_range(piece.number, disk.bytes);
         let (path, skipped_bytes) = match disk.pieces {
             Some(_) => (format!("/{}", pieces::piece_path(&disk.target, piece.number)), 0),
+            // The old archive format stores all disks in one file.
             None => (ARCHIVE_FILE.to_owned(), self.header.offset_of(disk) + start),
         };
+
         let restic = Restic { backup: &self.backup, repository: &self.repository };
         let dump = restic.command(&["dump", "--no-lock", &self.snapshot_id, &path])?;
         let result = restic.with_output_prefix(dump, run, |mut output| {

@@ -1,5 +1,7 @@
-//! The files of a backup by `restic ls --json`, and the reading by which a restore counts as done. `restic restore --verify` reads only the
-//! content of regular files, and version 0.14 ends with status 0 if it could not set a mode or a time.
+//! Lists the files of a snapshot with `restic ls --json`, and checks the restored files against that list.
+//!
+//! The list tells in advance how much space a restore needs. The check is needed because `restic restore --verify` only
+//! covers the content of regular files, and restic 0.14 exits with status 0 even if it could not set a mode or a time.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -17,27 +19,27 @@ use super::{FetchRequest, Restic, go_mode_to_permissions, parse_time_ns, sparse}
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// A longer list is not kept in memory, but read twice. An entry takes about 300 bytes.
-const NODES_MAX: usize = 100_000;
-/// A line has a path of at most 4096 bytes, with up to six letters for each. The first line has all paths of the backup.
-const LINE_MAX: u64 = 4 << 20;
-/// So many files are remembered to count hard links once, at 8 bytes each. Further ones count as often as they have names.
-const IDENTITIES_MAX: usize = 4 << 20;
-/// So many directories with names that are not UTF-8 are remembered.
-const FOLDERS_MAX: usize = 256;
-/// A file system gives out its room in such blocks.
-const BLOCK: u64 = 4096;
-/// FAT stores only even seconds.
-const TIME_STEP_S: u64 = 2;
+/// A longer list is read twice instead of being kept in memory. An entry takes about 300 bytes.
+const MAX_CACHED_NODES: usize = 100_000;
+/// A path has at most 4096 bytes, which JSON may escape to six characters each. The first line lists all backup paths.
+const MAX_LINE_BYTES: u64 = 4 << 20;
+/// Files are remembered (8 bytes each) so that hard links count once. Beyond this limit, every name counts.
+const MAX_TRACKED_INODES: usize = 4 << 20;
+/// The limit for the cache in [`LossyNameResolver`].
+const MAX_CACHED_FOLDERS: usize = 256;
+/// The typical allocation unit of a file system.
+const BLOCK_BYTES: u64 = 4096;
+/// FAT stores modification times with a resolution of two seconds.
+const MTIME_TOLERANCE_S: u64 = 2;
 
-/// A line of the list.
+/// A line of `restic ls --json`, which describes one file.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Node {
-    /// The line about the backup itself has none.
+pub(super) struct ListedNode {
+    /// `None` for the first line, which describes the snapshot itself.
     #[serde(rename = "type")]
-    kind: Option<Kind>,
-    /// Each byte that is not UTF-8 has become U+FFFD.
+    kind: Option<NodeKind>,
+    /// Bytes that are not valid UTF-8 have been replaced with U+FFFD.
     pub(super) path: String,
     uid: u32,
     gid: u32,
@@ -45,21 +47,21 @@ pub(super) struct Node {
     mode: u32,
     mtime: String,
     ctime: String,
-    /// Version 0.14 does not tell it.
+    /// Not reported by restic 0.14.
     inode: u64,
 }
 
-/// The kinds of files, by restic's names.
+/// The file types, as restic names them.
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Kind {
+enum NodeKind {
     File,
     Dir,
     Symlink,
     Fifo,
     Dev,
     Chardev,
-    /// restic does not restore a socket, nor a file whose kind it has not recognised.
+    /// restic does not restore sockets, nor files of an unknown type, which it lists with an empty name for the type.
     #[serde(alias = "")]
     Socket,
     #[serde(other)]
@@ -67,13 +69,13 @@ enum Kind {
 }
 
 pub(super) struct SnapshotListing {
-    /// `None`: there are too many.
-    nodes: Option<Vec<Node>>,
-    /// The room that the files take without holes.
+    /// `None` if there are more than [`MAX_CACHED_NODES`].
+    nodes: Option<Vec<ListedNode>>,
+    /// The space that the files need if they are restored without holes.
     pub(super) bytes: u64,
-    /// The part of it in files that are large enough for holes.
+    /// The part of `bytes` that is in files large enough to be made sparse.
     pub(super) large_file_bytes: u64,
-    /// The further names of large files.
+    /// The paths that are additional hard links to large files.
     pub(super) hard_links: HashSet<String>,
 }
 
@@ -85,167 +87,228 @@ impl SnapshotListing {
     ) -> Result<Self, JobError> {
         let mut listing =
             Self { nodes: Some(Vec::new()), bytes: 0, large_file_bytes: 0, hard_links: HashSet::new() };
-        let (mut identities, hasher) = (HashSet::new(), RandomState::new());
-        let mut missing: Vec<String> = fetch.paths().map(|path| name_as_listed(path.as_os_str())).collect();
-        each(restic, fetch, run, &mut |node| {
-            // Without an inode, files that were changed in the same ns count as one. The room is also watched during the restore.
-            let identity = hasher.hash_one((node.inode, node.size, &node.mtime, &node.ctime));
-            let (is_new, is_large) = (!identities.contains(&identity), node.size >= sparse::MIN_SPARSE_BYTES);
-            identities.extend((identities.len() < IDENTITIES_MAX).then_some(identity));
-            if is_new {
-                let bytes = node.size.div_ceil(BLOCK).saturating_mul(BLOCK);
-                listing.bytes = listing.bytes.saturating_add(bytes);
-                listing.large_file_bytes =
-                    listing.large_file_bytes.saturating_add(if is_large { bytes } else { 0 });
-            } else if is_large && listing.hard_links.len() < NODES_MAX {
-                listing.hard_links.insert(node.path.clone());
+        let mut seen_inodes = HashSet::new();
+        let hasher = RandomState::new();
+        let mut missing_paths: Vec<String> =
+            fetch.paths().map(|path| name_as_listed(path.as_os_str())).collect();
+
+        for_each_node(restic, fetch, run, &mut |node| {
+            // If restic reports no inode numbers, files with the same size and times are mistaken for hard links.
+            // The estimate is then too low, but the free space is also monitored during the restore.
+            let inode_hash = hasher.hash_one((node.inode, node.size, &node.mtime, &node.ctime));
+            if seen_inodes.contains(&inode_hash) {
+                listing.add_hard_link(&node);
+            } else {
+                listing.add_size(&node);
             }
-            missing.retain(|path| !Path::new(&node.path).starts_with(path));
-            listing.nodes.take_if(|nodes| nodes.len() == NODES_MAX);
-            if let Some(nodes) = &mut listing.nodes {
-                nodes.push(node);
+            if seen_inodes.len() < MAX_TRACKED_INODES {
+                seen_inodes.insert(inode_hash);
             }
+            missing_paths.retain(|path| !Path::new(&node.path).starts_with(path));
+            listing.cache_node(node);
             Ok(())
         })?;
-        missing.first().map_or(Ok(listing), |path| Err(format!("the backup has no {path}").into()))
+
+        match missing_paths.first() {
+            Some(path) => Err(format!("the backup has no {path}").into()),
+            None => Ok(listing),
+        }
     }
 
-    /// Reads each restored file's kind, size, owner, mode and time, and hands the regular files with their sizes to `then`. Returns in which
-    /// attributes the files differ from the backup.
+    fn add_size(&mut self, node: &ListedNode) {
+        let bytes = node.size.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES);
+        self.bytes = self.bytes.saturating_add(bytes);
+        if node.size >= sparse::MIN_SPARSE_BYTES {
+            self.large_file_bytes = self.large_file_bytes.saturating_add(bytes);
+        }
+    }
+
+    fn add_hard_link(&mut self, node: &ListedNode) {
+        if node.size >= sparse::MIN_SPARSE_BYTES && self.hard_links.len() < MAX_CACHED_NODES {
+            self.hard_links.insert(node.path.clone());
+        }
+    }
+
+    fn cache_node(&mut self, node: ListedNode) {
+        match &mut self.nodes {
+            Some(nodes) if nodes.len() < MAX_CACHED_NODES => nodes.push(node),
+            Some(_) | None => self.nodes = None,
+        }
+    }
+
+    /// Compares the restored files with the list, and calls `on_regular_file` with the path and size of each regular
+    /// file. Returns a message if any file has the wrong owner, mode or modification time.
     ///
     /// # Errors
-    /// A file is missing, or has another kind or size.
+    /// Fails if a file is missing, or has the wrong type or size.
     pub(super) fn compare_restored(
         &self,
         restic: &Restic<'_>,
         fetch: &FetchRequest<'_>,
         run: &JobRun<'_>,
-        then: &mut (dyn FnMut(&Path, u64) -> Result<(), String> + Send),
+        on_regular_file: &mut (dyn FnMut(&Path, u64) -> Result<(), String> + Send),
     ) -> Result<Option<String>, JobError> {
-        let (mut names, mut first, mut count) = (Names::default(), None, 0_u64);
-        let mut compare = |node: &Node| {
-            let found = names.find(fetch.staging_folder, &node.path).into_iter();
-            let found = found.filter_map(|path| Some((path.symlink_metadata().ok()?, path)));
-            let found: Vec<_> = found.filter(|(found, _)| node.has_content_of(found)).collect();
-            let Some(difference) = found.iter().map(|(found, _)| node.difference(found)).min() else {
+        let mut resolver = LossyNameResolver::default();
+        let mut first_mismatch = None;
+        let mut mismatch_count = 0_u64;
+        let mut compare = |node: &ListedNode| {
+            let mut candidates = Vec::new();
+            for path in resolver.resolve(fetch.staging_folder, &node.path) {
+                if let Ok(metadata) = path.symlink_metadata()
+                    && node.matches_kind_and_size(&metadata)
+                {
+                    candidates.push((path, metadata));
+                }
+            }
+
+            // `None` sorts first, so one candidate without a mismatch is enough.
+            let Some(mismatch) =
+                candidates.iter().map(|(_, metadata)| node.attribute_mismatch(metadata)).min()
+            else {
                 return Err(format!(
                     "restic has ended without an error, but has not restored {} completely",
                     node.path
                 ));
             };
-            if let Some(difference) = difference {
-                first.get_or_insert_with(|| format!("{} has {difference}", node.path));
-                count += 1;
+            if let Some(mismatch) = mismatch {
+                first_mismatch.get_or_insert_with(|| format!("{} has {mismatch}", node.path));
+                mismatch_count += 1;
             }
-            found.iter().filter(|(found, _)| found.is_file()).try_for_each(|(_, path)| then(path, node.size))
+
+            for (path, metadata) in &candidates {
+                if metadata.is_file() {
+                    on_regular_file(path, node.size)?;
+                }
+            }
+            Ok(())
         };
         match &self.nodes {
             Some(nodes) => nodes.iter().try_for_each(compare)?,
-            None => each(restic, fetch, run, &mut |node| compare(&node))?,
+            None => for_each_node(restic, fetch, run, &mut |node| compare(&node))?,
         }
-        Ok(first.map(|first| {
+
+        Ok(first_mismatch.map(|first| {
             format!(
-                "the file system of {} has not stored the owner, mode or time of {count} of the restored files. For example, {first}",
+                "the file system of {} has not stored the owner, mode or time of {mismatch_count} of the restored files. For example, {first}",
                 fetch.destination.display()
             )
         }))
     }
 }
 
-impl Node {
-    fn has_content_of(&self, found: &Metadata) -> bool {
-        let kind = found.file_type();
+impl ListedNode {
+    fn matches_kind_and_size(&self, metadata: &Metadata) -> bool {
+        let kind = metadata.file_type();
         match self.kind {
-            Some(Kind::File) => kind.is_file() && found.len() == self.size,
-            Some(Kind::Dir) => kind.is_dir(),
-            Some(Kind::Symlink) => kind.is_symlink(),
-            Some(Kind::Fifo) => kind.is_fifo(),
-            Some(Kind::Dev) => kind.is_block_device(),
-            Some(Kind::Chardev) => kind.is_char_device(),
-            Some(Kind::Socket | Kind::Other) | None => true,
+            Some(NodeKind::File) => kind.is_file() && metadata.len() == self.size,
+            Some(NodeKind::Dir) => kind.is_dir(),
+            Some(NodeKind::Symlink) => kind.is_symlink(),
+            Some(NodeKind::Fifo) => kind.is_fifo(),
+            Some(NodeKind::Dev) => kind.is_block_device(),
+            Some(NodeKind::Chardev) => kind.is_char_device(),
+            Some(NodeKind::Socket | NodeKind::Other) | None => true,
         }
     }
 
-    fn difference(&self, found: &Metadata) -> Option<String> {
-        let (mode, saved_mode) = (found.mode() & 0o7777, go_mode_to_permissions(self.mode));
-        // Some file systems cannot store other times.
-        let saved_s =
-            parse_time_ns(&self.mtime).map(|ns| ns / 1_000_000_000).filter(|s| (1..1 << 31).contains(s));
-        if (found.uid(), found.gid()) != (self.uid, self.gid) {
-            Some(format!("the owner {}:{} instead of {}:{}", found.uid(), found.gid(), self.uid, self.gid))
-        } else if !found.is_symlink() && mode != saved_mode {
-            Some(format!("the mode {mode:04o} instead of {saved_mode:04o}"))
-        } else {
-            saved_s
-                .filter(|s| s.abs_diff(found.mtime()) > TIME_STEP_S)
-                .map(|_| format!("another time than {}", self.mtime))
+    /// Describes the first attribute in which a restored file differs from the backup.
+    fn attribute_mismatch(&self, metadata: &Metadata) -> Option<String> {
+        if (metadata.uid(), metadata.gid()) != (self.uid, self.gid) {
+            return Some(format!(
+                "the owner {}:{} instead of {}:{}",
+                metadata.uid(),
+                metadata.gid(),
+                self.uid,
+                self.gid
+            ));
         }
+
+        let mode = metadata.mode() & 0o7777;
+        let saved_mode = go_mode_to_permissions(self.mode);
+        if !metadata.is_symlink() && mode != saved_mode {
+            return Some(format!("the mode {mode:04o} instead of {saved_mode:04o}"));
+        }
+
+        // Some file systems can only store times from 1970 to 2038, so other times are not compared.
+        let saved_mtime_s = parse_time_ns(&self.mtime)? / 1_000_000_000;
+        let is_portable_time = (1..=i64::from(i32::MAX)).contains(&saved_mtime_s);
+        if is_portable_time && saved_mtime_s.abs_diff(metadata.mtime()) > MTIME_TOLERANCE_S {
+            return Some(format!("another time than {}", self.mtime));
+        }
+        None
     }
 }
 
-/// Hands on each file that the restore has to bring back. restic restores no socket.
-fn each(
+/// Calls `on_node` for each file that the restore should create. This leaves out sockets, which restic skips.
+fn for_each_node(
     restic: &Restic<'_>,
     fetch: &FetchRequest<'_>,
     run: &JobRun<'_>,
-    take: &mut (dyn FnMut(Node) -> Result<(), String> + Send),
+    on_node: &mut (dyn FnMut(ListedNode) -> Result<(), String> + Send),
 ) -> Result<(), JobError> {
-    let mut list = restic.command(&["ls", "--no-lock", "--json", "--recursive", &fetch.snapshot.id])?;
-    list.args(fetch.paths());
-    let without: Vec<String> =
+    let mut command = restic.command(&["ls", "--no-lock", "--json", "--recursive", &fetch.snapshot.id])?;
+    command.args(fetch.paths());
+    let excluded_prefixes: Vec<String> =
         fetch.excluded_folders.iter().map(|folder| name_as_listed(folder.as_os_str()) + "/").collect();
-    restic.with_output(list, run, |mut lines| {
-        let unreadable =
+
+    restic.with_output(command, run, |mut lines| {
+        let parse_error =
             |error: &dyn std::fmt::Display| format!("the answer of `restic ls` cannot be read: {error}");
-        let mut line = Vec::new();
-        while lines
-            .by_ref()
-            .take(LINE_MAX)
-            .read_until(b'\n', &mut line)
-            .map_err(|error| unreadable(&error))?
-            > 0
-        {
-            // Version 0.14 also writes notes about its cache there.
-            if line.starts_with(b"{") {
-                let node: Node = serde_json::from_slice(&line).map_err(|error| unreadable(&error))?;
-                let is_wanted = !without.iter().any(|folder| node.path.starts_with(folder));
-                if is_wanted && node.kind.is_some_and(|kind| kind != Kind::Socket) {
-                    take(node)?;
-                }
+        loop {
+            let mut line = Vec::new();
+            lines
+                .by_ref()
+                .take(MAX_LINE_BYTES)
+                .read_until(b'\n', &mut line)
+                .map_err(|error| parse_error(&error))?;
+            if line.is_empty() {
+                return Ok(());
             }
-            line.clear();
+            // restic 0.14 also prints plain messages about its cache.
+            if !line.starts_with(b"{") {
+                continue;
+            }
+
+            let node: ListedNode = serde_json::from_slice(&line).map_err(|error| parse_error(&error))?;
+            let is_excluded = excluded_prefixes.iter().any(|prefix| node.path.starts_with(prefix));
+            if !is_excluded && node.kind.is_some_and(|kind| kind != NodeKind::Socket) {
+                on_node(node)?;
+            }
         }
-        Ok(())
     })
 }
 
-/// A name as Go writes it in JSON.
+/// Returns a file name as Go writes it in JSON, with U+FFFD for each byte that is not valid UTF-8.
 pub(super) fn name_as_listed(name: &OsStr) -> String {
-    let pieces = name.as_bytes().utf8_chunks();
-    pieces.map(|piece| piece.valid().to_owned() + &"\u{fffd}".repeat(piece.invalid().len())).collect()
+    let chunks = name.as_bytes().utf8_chunks();
+    chunks.map(|chunk| chunk.valid().to_owned() + &"\u{fffd}".repeat(chunk.invalid().len())).collect()
 }
 
-/// The entries of directories by their listed names, as far as these have lost bytes.
+/// Finds the restored files for a listed path. If a name is not valid UTF-8, several files can have the same listed name.
 #[derive(Default)]
-struct Names(HashMap<PathBuf, HashMap<String, Vec<PathBuf>>>);
+struct LossyNameResolver {
+    /// For each directory, its entries whose listed name contains U+FFFD, keyed by that name.
+    cache: HashMap<PathBuf, HashMap<String, Vec<PathBuf>>>,
+}
 
-impl Names {
-    /// The files below a folder that a listed path can mean.
-    fn find(&mut self, folder: &Path, listed: &str) -> Vec<PathBuf> {
-        let names = listed.split('/').filter(|name| !name.is_empty());
-        names.fold(vec![folder.to_owned()], |folders, name| {
-            folders.into_iter().flat_map(|folder| self.entries(folder, name)).collect()
-        })
+impl LossyNameResolver {
+    /// Returns the paths below `root` that `listed_path` may refer to.
+    fn resolve(&mut self, root: &Path, listed_path: &str) -> Vec<PathBuf> {
+        let mut paths = vec![root.to_owned()];
+        for name in listed_path.split('/').filter(|name| !name.is_empty()) {
+            paths = paths.into_iter().flat_map(|folder| self.matching_entries(folder, name)).collect();
+        }
+        paths
     }
 
-    fn entries(&mut self, folder: PathBuf, name: &str) -> Vec<PathBuf> {
+    fn matching_entries(&mut self, folder: PathBuf, name: &str) -> Vec<PathBuf> {
         if !name.contains('\u{fffd}') {
             return vec![folder.join(name)];
         }
-        if self.0.len() == FOLDERS_MAX {
-            self.0.clear();
+
+        if self.cache.len() == MAX_CACHED_FOLDERS {
+            self.cache.clear();
         }
-        let entries = self.0.entry(folder).or_insert_with_key(|folder| {
+        let entries = self.cache.entry(folder).or_insert_with_key(|folder| {
             let mut entries: HashMap<String, Vec<PathBuf>> = HashMap::new();
             // A file that cannot be listed counts as not restored.
             for entry in file::entries(folder).flatten() {

@@ -1,5 +1,8 @@
-//! Sparse files stay sparse. restic stores a hole as pieces of zeros, and has `restore --sparse` since version 0.15. Version 0.14 allocates
-//! every byte. So a file with large holes is read by `restic dump` instead, and any other file gets its holes afterwards.
+//! Keeps sparse files sparse when they are restored.
+//!
+//! restic stores a hole as blobs of zeros. Since version 0.15, `restic restore --sparse` turns them back into holes, but
+//! version 0.14 allocates every byte. With that version, files with large holes are streamed through `restic dump` and
+//! written sparsely by Palisade. All other files are restored normally, and have their holes punched afterwards.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsString;
@@ -21,50 +24,51 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::with_path;
 
-/// restic cuts zeros into pieces of this size (`chunker.MinSize`), and names a piece by its SHA-256.
-const PIECE: u64 = 512 << 10;
-const ZEROS: &str = "07854d2fef297a06ba81685e660c332de36d5d18d546927d30daad6d7fda1541";
-/// A smaller file gets no holes.
-pub(super) const MIN_SPARSE_BYTES: u64 = 2 * PIECE;
-/// Up to so many bytes, it is quicker to read the restored files than to ask restic for their holes.
-const READ_MAX: u64 = 256 << 20;
-/// Smaller holes are written more quickly than restic starts, if the disk has the room.
-const DUMPED_MIN: u64 = 64 << 20;
-/// The most files that are dumped. Each is an argument of restic.
-const DUMPED_MAX: usize = 400;
-/// The most files whose holes are counted.
-const FILES_MAX: usize = 100_000;
-/// The most bytes of a path in the answer of `restic find`, and of the description of a directory.
-const PATH_MAX: u64 = 64 << 10;
-const TREE_MAX: u64 = 1 << 30;
-/// How the files of one restore get their holes.
+/// restic cuts a run of zeros into blobs of this size (`chunker.MinSize`). The id of such a blob is its SHA-256.
+const ZERO_BLOB_BYTES: u64 = 512 << 10;
+const ZERO_BLOB_ID: &str = "07854d2fef297a06ba81685e660c332de36d5d18d546927d30daad6d7fda1541";
+/// Smaller files are not made sparse.
+pub(super) const MIN_SPARSE_BYTES: u64 = 2 * ZERO_BLOB_BYTES;
+/// Up to this size, scanning the restored files for zeros is faster than asking restic where the holes are.
+const MAX_BYTES_TO_SCAN: u64 = 256 << 20;
+/// If the disk has enough space, writing fewer zeros than this is faster than starting another restic process.
+const MIN_HOLE_BYTES_TO_DUMP: u64 = 64 << 20;
+/// Each dumped file adds an argument to the command line of `restic restore`, which has a limited length.
+const MAX_DUMPED_FILES: usize = 400;
+/// Holes in further files are ignored, to bound the memory usage.
+const MAX_FILES_WITH_HOLES: usize = 100_000;
+/// Limits for a path in the output of `restic find`, and for a tree blob.
+const MAX_PATH_BYTES: u64 = 64 << 10;
+const MAX_TREE_BYTES: u64 = 1 << 30;
+
+/// Describes how the files of one restore get their holes.
 pub(super) struct SparsePlan {
-    /// The room that the restore takes.
+    /// The disk space that the restore needs.
     pub(super) needed_bytes: u64,
     pub(super) uses_restic_sparse: bool,
-    /// By the id of their directory.
+    /// The files to restore with `restic dump`, keyed by the tree id of their directory.
     dumped: BTreeMap<String, Vec<PathBuf>>,
-    /// The restored files that get their holes afterwards. `None`: any large one may have some.
-    later: Option<HashSet<PathBuf>>,
+    /// The staged files to punch holes into. `None` if we did not search for holes, so that any large file may have some.
+    files_to_punch: Option<HashSet<PathBuf>>,
 }
 
-/// The holes of a file.
-struct Holes {
+struct FileHoles {
+    /// The total size of the file's holes.
     bytes: u64,
-    /// The id of its directory.
-    tree: String,
+    /// The tree id of the file's directory.
+    tree_id: String,
 }
 
-/// A directory, by `restic cat blob` ("Trees and Data" in restic's design document).
+/// A directory, as printed by `restic cat blob` ("Trees and Data" in restic's design document).
 #[derive(Deserialize)]
 struct Tree {
-    nodes: Vec<Node>,
+    nodes: Vec<TreeNode>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Node {
-    /// By `strconv.Quote` of Go, without the quotes.
+struct TreeNode {
+    /// Escaped with Go's `strconv.Quote`, without the surrounding quotes.
     name: String,
     mode: u32,
     mtime: String,
@@ -74,125 +78,156 @@ struct Node {
     inode: u64,
     device_id: u64,
     links: u64,
-    extended_attributes: Option<Vec<Extended>>,
+    extended_attributes: Option<Vec<ExtendedAttribute>>,
 }
 
 #[derive(Deserialize)]
-struct Extended {
+struct ExtendedAttribute {
     name: String,
-    /// In Base64.
+    /// Encoded in Base64.
     value: Option<String>,
 }
 
 impl SparsePlan {
+    /// Reads the list of files, and decides how each of them gets its holes.
     pub(super) fn plan(
         restic: &Restic<'_>,
         fetch: &FetchRequest<'_>,
         run: &JobRun<'_>,
     ) -> Result<(SnapshotListing, Self), JobError> {
-        // This needs no repository.
-        let has_option = run.query(Command::new("restic").args(["restore", "--help"]))?.contains("--sparse");
-        // The search reads the whole snapshot, so for a part of it, it waits until it is known to be needed.
-        let early =
-            |run: &JobRun<'_>| Ok((fetch.is_whole_backup && !has_option).then(|| find(restic, fetch, run)));
-        let (listing, holes) = run.in_parallel(|| SnapshotListing::read(restic, fetch, run), early)?;
-        let is_by_restic = listing.large_file_bytes > 0 && has_option;
+        let supports_sparse =
+            run.query(Command::new("restic").args(["restore", "--help"]))?.contains("--sparse");
+        // The search for holes always reads the whole snapshot. Start it in parallel only if it will probably be needed.
+        let search_early = |run: &JobRun<'_>| {
+            if fetch.is_whole_backup && !supports_sparse {
+                Ok(Some(find_holes(restic, fetch, run)))
+            } else {
+                Ok(None)
+            }
+        };
+        let (listing, early_search) =
+            run.in_parallel(|| SnapshotListing::read(restic, fetch, run), search_early)?;
+
+        let has_large_files = listing.large_file_bytes > 0;
         let mut plan = Self {
             needed_bytes: listing.bytes,
-            uses_restic_sparse: is_by_restic,
+            uses_restic_sparse: has_large_files && supports_sparse,
             dumped: BTreeMap::new(),
-            later: None,
+            files_to_punch: None,
         };
-        let fits = run.space_budget.borrow().iter().all(|room| room.has_room_for(listing.bytes));
-        if listing.large_file_bytes == 0 || fits && (is_by_restic || listing.large_file_bytes <= READ_MAX) {
+        let fits_without_holes =
+            run.space_budget.borrow().as_ref().is_none_or(|budget| budget.has_room_for(listing.bytes));
+        let is_fast_without_search = plan.uses_restic_sparse || listing.large_file_bytes <= MAX_BYTES_TO_SCAN;
+        if !has_large_files || (fits_without_holes && is_fast_without_search) {
             return Ok((listing, plan));
         }
-        let holes = holes.unwrap_or_else(|| find(restic, fetch, run))?;
-        let mut sizes: Vec<u64> = holes.values().map(|holes| holes.bytes).collect();
-        sizes.sort_unstable_by(|one, other| other.cmp(one));
-        // By the size alone, so that all names of a file are restored in the same way.
-        let least = sizes.get(DUMPED_MAX).map_or(0, |bytes| bytes + 1).max(if fits { DUMPED_MIN } else { 0 });
-        let mut later = HashSet::new();
-        for (file, Holes { bytes, tree }) in holes {
-            if !is_by_restic && bytes < least {
-                later.insert(path_below(fetch.staging_folder, &file));
+
+        let holes = early_search.unwrap_or_else(|| find_holes(restic, fetch, run))?;
+        let preferred_threshold = if fits_without_holes { MIN_HOLE_BYTES_TO_DUMP } else { 0 };
+        let dump_threshold = lowest_dump_threshold(&holes).max(preferred_threshold);
+        let mut files_to_punch = HashSet::new();
+        for (file, FileHoles { bytes, tree_id }) in holes {
+            if !plan.uses_restic_sparse && bytes < dump_threshold {
+                files_to_punch.insert(path_below(fetch.staging_folder, &file));
                 continue;
             }
+            // This file's holes are never allocated. Additional hard links were not counted in the first place.
             if !listing.hard_links.contains(&name_as_listed(file.as_os_str())) {
                 plan.needed_bytes = plan.needed_bytes.saturating_sub(bytes);
             }
-            if !is_by_restic {
-                plan.dumped.entry(tree).or_default().push(file);
+            if !plan.uses_restic_sparse {
+                plan.dumped.entry(tree_id).or_default().push(file);
             }
         }
-        Ok((listing, Self { later: Some(later), ..plan }))
+        plan.files_to_punch = Some(files_to_punch);
+        Ok((listing, plan))
     }
 
-    /// The files that `restic restore` has to leave out.
+    /// Returns the files that `restic restore` has to leave out.
     pub(super) fn dumped_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.dumped.values().flatten()
     }
 
-    /// Restores those files into their directories, which `restic restore` has made.
+    /// Restores the [`Self::dumped_files`]. `restic restore` must already have created their directories.
     pub(super) fn dump(
         &self,
         restic: &Restic<'_>,
         fetch: &FetchRequest<'_>,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let mut first_names: HashMap<(u64, u64), PathBuf> = HashMap::new();
-        for (id, files) in &self.dumped {
-            let tree: Tree =
-                restic.with_output(restic.command(&["cat", "--no-lock", "blob", id])?, run, |text| {
-                    serde_json::from_reader(text.take(TREE_MAX)).map_err(|error| {
-                        format!("the answer of `restic cat blob {id}` cannot be read: {error}")
-                    })
-                })?;
-            for saved in files {
-                let name = saved.file_name().unwrap_or_default().as_bytes();
-                let node = tree.nodes.iter().find(|node| unquoted(&node.name).as_deref() == Some(name));
-                let unknown = || format!("restic does not describe {} in a known way", saved.display());
-                let (node, attributes) =
-                    node.and_then(|node| Some((node, node.attributes()?))).ok_or_else(unknown)?;
-                let file = path_below(fetch.staging_folder, saved);
+        // The first restored path for each device and inode, to which further names are linked.
+        let mut link_targets: HashMap<(u64, u64), PathBuf> = HashMap::new();
+        for (tree_id, saved_paths) in &self.dumped {
+            let tree = Tree::read(restic, tree_id, run)?;
+            for saved_path in saved_paths {
+                let unknown_format =
+                    || format!("restic does not describe {} in a known way", saved_path.display());
+                let node = tree.find_node(saved_path).ok_or_else(unknown_format)?;
+                let attributes = node.attributes().ok_or_else(unknown_format)?;
+
+                let file = path_below(fetch.staging_folder, saved_path);
                 let folder = file.parent().unwrap_or(fetch.staging_folder);
-                let of_folder = FileAttributes::from_path(folder)?;
-                if let Some(first) = first_names.get(&(node.device_id, node.inode)).filter(|_| node.links > 1)
+                let folder_attributes = FileAttributes::from_path(folder)?;
+                if node.links > 1
+                    && let Some(link_target) = link_targets.get(&(node.device_id, node.inode))
                 {
-                    fs::hard_link(first, &file).map_err(with_path(&file))?;
+                    fs::hard_link(link_target, &file).map_err(with_path(&file))?;
                 } else {
                     let mut dump = restic.command(&["dump", "--no-lock", &fetch.snapshot.id])?;
-                    dump.arg(saved);
+                    dump.arg(saved_path);
                     restic.with_output(dump, run, |content| {
                         write_sparse(content, &file).map_err(with_path(&file))
                     })?;
                     attributes.apply_to(&file)?;
-                    first_names.insert((node.device_id, node.inode), file.clone());
+                    link_targets.insert((node.device_id, node.inode), file.clone());
                 }
-                of_folder.apply_to(folder)?;
+                // Adding the file has changed the modification time of its directory.
+                folder_attributes.apply_to(folder)?;
             }
         }
         Ok(())
     }
 
-    /// Turns the zeros of a restored file into holes, unless it has got them in another way.
+    /// Turns the zeros in a restored file into holes, unless the file is already sparse or is known to have none.
     pub(super) fn make_holes(&self, file: &Path, bytes: u64) -> Result<(), String> {
-        if self.uses_restic_sparse
-            || bytes < MIN_SPARSE_BYTES
-            || self.later.as_ref().is_some_and(|later| !later.contains(file))
-        {
+        let is_candidate = self.files_to_punch.as_ref().is_none_or(|files| files.contains(file));
+        if self.uses_restic_sparse || bytes < MIN_SPARSE_BYTES || !is_candidate {
             return Ok(());
         }
-        // A new hole changes the time, and clears the capabilities.
-        let before = FileAttributes::from_path(file)?;
+
+        // Punching a hole changes the modification time and clears the file's capabilities.
+        let attributes = FileAttributes::from_path(file)?;
         punch_holes(file).map_err(with_path(file))?;
-        before.apply_to(file)
+        attributes.apply_to(file)
     }
 }
 
-impl Node {
+/// Returns the lowest hole size that at most [`MAX_DUMPED_FILES`] files reach. Choosing files by a threshold ensures
+/// that all hard links to a file are restored in the same way.
+fn lowest_dump_threshold(holes: &HashMap<PathBuf, FileHoles>) -> u64 {
+    let mut sizes: Vec<u64> = holes.values().map(|holes| holes.bytes).collect();
+    sizes.sort_unstable_by_key(|bytes| std::cmp::Reverse(*bytes));
+    sizes.get(MAX_DUMPED_FILES).map_or(0, |bytes| bytes + 1)
+}
+
+impl Tree {
+    fn read(restic: &Restic<'_>, id: &str, run: &JobRun<'_>) -> Result<Self, JobError> {
+        restic.with_output(restic.command(&["cat", "--no-lock", "blob", id])?, run, |json| {
+            serde_json::from_reader(json.take(MAX_TREE_BYTES))
+                .map_err(|error| format!("the answer of `restic cat blob {id}` cannot be read: {error}"))
+        })
+    }
+
+    /// Finds the entry for the last component of `path`.
+    fn find_node(&self, path: &Path) -> Option<&TreeNode> {
+        let name = path.file_name().unwrap_or_default().as_bytes();
+        self.nodes.iter().find(|node| unquote_go_string(&node.name).as_deref() == Some(name))
+    }
+}
+
+impl TreeNode {
     fn attributes(&self) -> Option<FileAttributes> {
-        let extended = self.extended_attributes.iter().flatten().map(|Extended { name, value }| {
+        let xattrs = self.extended_attributes.iter().flatten().map(|ExtendedAttribute { name, value }| {
             Some((name.clone(), BASE64_STANDARD.decode(value.as_deref().unwrap_or_default()).ok()?))
         });
         Some(FileAttributes {
@@ -201,74 +236,102 @@ impl Node {
             mode: go_mode_to_permissions(self.mode),
             accessed_ns: parse_time_ns(&self.atime).unwrap_or(0),
             modified_ns: parse_time_ns(&self.mtime).unwrap_or(0),
-            xattrs: extended.collect::<Option<_>>()?,
+            xattrs: xattrs.collect::<Option<_>>()?,
         })
     }
 }
 
-/// The wanted files that have holes. restic prints an entry for each piece. Its JSON would lose the bytes of a name that are not UTF-8.
-fn find(
+/// Finds the requested files that have holes, by searching the snapshot for the blob of zeros.
+///
+/// For each occurrence, restic prints ` ... in file PATH` and then `     (tree ID)`. We parse this text because restic's
+/// JSON output would mangle names that are not valid UTF-8.
+fn find_holes(
     restic: &Restic<'_>,
     fetch: &FetchRequest<'_>,
     run: &JobRun<'_>,
-) -> Result<HashMap<PathBuf, Holes>, JobError> {
-    let find = restic.command(&["find", "--no-lock", "--snapshot", &fetch.snapshot.id, "--blob", ZEROS])?;
-    restic.with_output(find, run, |mut lines| {
-        let (mut all, mut line, mut path) = (HashMap::new(), Vec::new(), None::<Vec<u8>>);
-        let unreadable = |error| format!("the answer of `restic find` cannot be read: {error}");
-        while lines.by_ref().take(PATH_MAX).read_until(b'\n', &mut line).map_err(unreadable)? > 0 {
-            let tree = line.strip_prefix(b"     (tree ").and_then(|rest| rest.strip_suffix(b")\n"));
-            match (
-                path.take(),
-                tree.filter(|id| id.len() == ZEROS.len() && id.iter().all(u8::is_ascii_hexdigit)),
-            ) {
-                (None, _) => path = line.strip_prefix(b" ... in file ").map(<[u8]>::to_vec),
-                // A name can have several lines.
-                (Some(begin), None) => {
-                    path = Some([begin, line.clone()].concat()).filter(|path| path.len() as u64 <= PATH_MAX)
-                }
-                (Some(mut path), Some(tree)) => {
-                    path.pop();
-                    let file = PathBuf::from(OsString::from_vec(path));
-                    let is_wanted = fetch.paths().any(|path| file.starts_with(path))
-                        && !fetch.excluded_folders.iter().any(|folder| file.starts_with(folder));
-                    if is_wanted
-                        && !file.iter().any(|name| name == "..")
-                        && (all.len() < FILES_MAX || all.contains_key(&file))
-                    {
-                        let new = || Holes { bytes: 0, tree: String::from_utf8_lossy(tree).into_owned() };
-                        all.entry(file).or_insert_with(new).bytes += PIECE;
-                    }
-                }
+) -> Result<HashMap<PathBuf, FileHoles>, JobError> {
+    let command =
+        restic.command(&["find", "--no-lock", "--snapshot", &fetch.snapshot.id, "--blob", ZERO_BLOB_ID])?;
+    restic.with_output(command, run, |mut lines| {
+        let mut holes = HashMap::new();
+        let mut pending_path: Option<Vec<u8>> = None;
+        loop {
+            let mut line = Vec::new();
+            lines
+                .by_ref()
+                .take(MAX_PATH_BYTES)
+                .read_until(b'\n', &mut line)
+                .map_err(|error| format!("the answer of `restic find` cannot be read: {error}"))?;
+            if line.is_empty() {
+                return Ok(holes);
             }
-            line.clear();
+
+            let Some(mut path) = pending_path.take() else {
+                pending_path = line.strip_prefix(b" ... in file ").map(<[u8]>::to_vec);
+                continue;
+            };
+            let Some(tree_id) = parse_tree_line(&line) else {
+                // The file name contains a newline, and continues on this line.
+                path.extend(line);
+                if path.len() as u64 <= MAX_PATH_BYTES {
+                    pending_path = Some(path);
+                }
+                continue;
+            };
+
+            // Remove the newline that ends the path.
+            path.pop();
+            let file = PathBuf::from(OsString::from_vec(path));
+            let is_within_limit = holes.len() < MAX_FILES_WITH_HOLES || holes.contains_key(&file);
+            if is_requested(fetch, &file) && is_within_limit {
+                holes.entry(file).or_insert(FileHoles { bytes: 0, tree_id }).bytes += ZERO_BLOB_BYTES;
+            }
         }
-        Ok(all)
     })
 }
 
-/// The bytes of a name that `strconv.Quote` of Go has written.
-fn unquoted(name: &str) -> Option<Vec<u8>> {
-    let (mut bytes, mut letters) = (Vec::new(), name.chars());
-    while let Some(letter) = letters.next() {
-        let escaped = if letter == '\\' { letters.next() } else { None };
-        let mut number =
-            |digits| u32::from_str_radix(&letters.by_ref().take(digits).collect::<String>(), 16).ok();
-        let letter = match escaped {
-            None => letter,
+/// Extracts the id from a line such as `     (tree 5a3c…)`.
+fn parse_tree_line(line: &[u8]) -> Option<String> {
+    let id = line.strip_prefix(b"     (tree ")?.strip_suffix(b")\n")?;
+    if id.len() != ZERO_BLOB_ID.len() || !id.iter().all(u8::is_ascii_hexdigit) {
+        return None;
+    }
+    Some(String::from_utf8_lossy(id).into_owned())
+}
+
+/// Whether `file` is part of the restore. A path with `..` is rejected, because it could leave the staging folder.
+fn is_requested(fetch: &FetchRequest<'_>, file: &Path) -> bool {
+    fetch.paths().any(|path| file.starts_with(path))
+        && !fetch.excluded_folders.iter().any(|folder| file.starts_with(folder))
+        && !file.iter().any(|component| component == "..")
+}
+
+/// Reverses the escaping of Go's `strconv.Quote`. Returns `None` for an invalid escape sequence.
+fn unquote_go_string(text: &str) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        let escape = if character == '\\' { characters.next() } else { None };
+        let mut read_hex =
+            |digits| u32::from_str_radix(&characters.by_ref().take(digits).collect::<String>(), 16).ok();
+        let decoded = match escape {
+            None => character,
             Some('x') => {
-                bytes.push(number(2)?.try_into().ok()?);
+                bytes.push(read_hex(2)?.try_into().ok()?);
                 continue;
             }
-            Some('u') => char::from_u32(number(4)?)?,
-            Some('U') => char::from_u32(number(8)?)?,
-            // The letters stand for the bytes 7 to 13.
-            Some(other) => (7_u8..)
-                .zip("abtnvfr".chars())
-                .find(|(_, name)| *name == other)
-                .map_or(other, |(byte, _)| char::from(byte)),
+            Some('u') => char::from_u32(read_hex(4)?)?,
+            Some('U') => char::from_u32(read_hex(8)?)?,
+            Some('a') => '\x07',
+            Some('b') => '\x08',
+            Some('t') => '\t',
+            Some('n') => '\n',
+            Some('v') => '\x0b',
+            Some('f') => '\x0c',
+            Some('r') => '\r',
+            Some(other) => other,
         };
-        bytes.extend(letter.encode_utf8(&mut [0; 4]).bytes());
+        bytes.extend(decoded.encode_utf8(&mut [0; 4]).bytes());
     }
     Some(bytes)
 }

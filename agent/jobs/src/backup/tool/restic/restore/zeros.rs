@@ -1,4 +1,4 @@
-//! Zeros in the content of a file become holes (fallocate(2)).
+//! Makes files sparse, either by skipping zeros while writing or by punching holes afterwards (see fallocate(2)).
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -7,61 +7,74 @@ use std::path::Path;
 
 use nix::fcntl::{FallocateFlags, fallocate};
 
-/// So many bytes are read at once.
-const READ: u64 = 1 << 20;
-/// Zeros are looked for in blocks of this size.
-const BLOCK: usize = 4096;
-/// A shorter hole would only fragment its file.
-const HOLE_MIN: u64 = 64 << 10;
+const READ_CHUNK_BYTES: u64 = 1 << 20;
+/// The granularity at which zeros are detected.
+const BLOCK_BYTES: usize = 4096;
+/// A shorter hole would only fragment the file.
+const MIN_HOLE_BYTES: usize = 64 << 10;
+/// The unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
 
-/// Hands on each run of blocks with its offset, and whether it has only zeros. Returns the length of the content.
-fn runs(mut content: impl Read, mut take: impl FnMut(u64, &[u8], bool) -> io::Result<()>) -> io::Result<u64> {
-    let (mut offset, mut piece) = (0, Vec::new());
-    while content.by_ref().take(READ).read_to_end(&mut piece)? > 0 {
-        let are_zeros: Vec<bool> = piece.chunks(BLOCK).map(|block| [0; BLOCK].starts_with(block)).collect();
-        let mut rest = piece.as_slice();
-        for run in are_zeros.chunk_by(|one, next| one == next) {
-            let bytes;
-            (bytes, rest) = rest.split_at(rest.len().min(run.len() * BLOCK));
-            take(offset, bytes, run.contains(&true))?;
+/// Consecutive blocks that either are all zeros, or all contain data.
+struct Extent<'a> {
+    offset: u64,
+    bytes: &'a [u8],
+    is_zero: bool,
+}
+
+/// Splits `content` into extents, and calls `on_extent` for each. Returns the length of the content.
+fn for_each_extent(
+    mut content: impl Read,
+    mut on_extent: impl FnMut(Extent<'_>) -> io::Result<()>,
+) -> io::Result<u64> {
+    let mut offset = 0;
+    let mut chunk = Vec::new();
+    while content.by_ref().take(READ_CHUNK_BYTES).read_to_end(&mut chunk)? > 0 {
+        let zero_flags: Vec<bool> =
+            chunk.chunks(BLOCK_BYTES).map(|block| [0; BLOCK_BYTES].starts_with(block)).collect();
+        let mut rest = chunk.as_slice();
+        for equal_flags in zero_flags.chunk_by(|left, right| left == right) {
+            let (bytes, after) = rest.split_at(rest.len().min(equal_flags.len() * BLOCK_BYTES));
+            on_extent(Extent { offset, bytes, is_zero: equal_flags.contains(&true) })?;
             offset += bytes.len() as u64;
+            rest = after;
         }
-        piece.clear();
+        chunk.clear();
     }
     Ok(offset)
 }
 
-/// Writes a new file without its zeros. restic has checked each piece against its id.
+/// Writes `content` to a new file, leaving holes in place of zeros.
 pub(super) fn write_sparse(content: impl Read, path: &Path) -> io::Result<()> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let length = runs(
-        content,
-        |offset, bytes, are_zeros| if are_zeros { Ok(()) } else { file.write_all_at(bytes, offset) },
-    )?;
+    let length = for_each_extent(content, |extent| {
+        if extent.is_zero { Ok(()) } else { file.write_all_at(extent.bytes, extent.offset) }
+    })?;
     file.set_len(length)?;
-    // A file server tells only now that it is full.
+    // A network file system may not report that it is full until the file is synced.
     file.sync_all()
 }
 
-/// Frees the zeros of a file that has no holes yet.
+/// Deallocates the zeros in a file, unless the file already has holes.
 pub(super) fn punch_holes(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).custom_flags(nix::libc::O_NOFOLLOW).open(path)?;
-    // Another name of the file has had its turn.
-    if file.metadata().map(|found| found.blocks().saturating_mul(512) < found.len())? {
+    // The file may already have been processed through another hard link.
+    let metadata = file.metadata()?;
+    if metadata.blocks().saturating_mul(STAT_BLOCK_BYTES) < metadata.len() {
         return Ok(());
     }
-    let mut holes = |offset: u64, bytes: &[u8], are_zeros: bool| {
-        let place = offset.try_into().ok().zip(bytes.len().try_into().ok());
-        if let Some((offset, length)) = place.filter(|_| are_zeros && bytes.len() as u64 >= HOLE_MIN) {
-            // A file system without holes keeps the zeros.
-            let _ = fallocate(
-                &file,
-                FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE,
-                offset,
-                length,
-            );
+
+    for_each_extent(&file, |extent| {
+        if extent.is_zero
+            && extent.bytes.len() >= MIN_HOLE_BYTES
+            && let Ok(offset) = extent.offset.try_into()
+            && let Ok(length) = extent.bytes.len().try_into()
+        {
+            // If the file system does not support holes, the zeros simply stay.
+            let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+            let _ = fallocate(&file, flags, offset, length);
         }
         Ok(())
-    };
-    runs(&file, &mut holes).map(drop)
+    })?;
+    Ok(())
 }
