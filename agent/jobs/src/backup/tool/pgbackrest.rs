@@ -1,5 +1,10 @@
-//! pgBackRest, as Palisade calls it. Described by its "Command Reference"; seen with versions 2.45 and 2.55. Each command knows only one
-//! repository, so no repository waits for the other one.
+//! Stores backups of a PostgreSQL database with pgBackRest.
+//!
+//! pgBackRest keeps a database's backups and its archived write-ahead log (WAL) in a *stanza*. Each backup has a
+//! *label* as its id. Palisade stores its own metadata in the *annotations* of a backup.
+//!
+//! Each command is configured with just one repository, so that an unreachable repository cannot hold up the other one.
+//! The interface is documented in pgBackRest's "Command Reference", and was tested with versions 2.45 and 2.55.
 
 mod archived_wal;
 mod checks;
@@ -37,47 +42,101 @@ use crate::backup::{LocalBackup, restore_test, save};
 use crate::job::JobError;
 use crate::run::JobRun;
 use crate::with_path;
-use info::{CLUSTER_ANNOTATION, MACHINE_ANNOTATION};
+use info::{CLUSTER_ANNOTATION, MACHINE_ANNOTATION, StanzaInfo};
+use live_wal::LiveWal;
+
+/// pgBackRest can only verify a whole repository, so it does that on every 14th of the daily verifications.
+const VERIFY_INTERVAL_PARTS: u64 = 14;
 
 pub(in crate::backup) struct PgBackRest<'a> {
     backup: &'a LocalBackup,
     repository: &'a Repository,
-    /// Of the repository: 1 or 2.
+    /// The position of the repository in the configuration: 1 or 2.
     repository_number: u32,
     pub(in crate::backup) database: LiveDatabase,
     full_every: Duration,
 }
 
 impl<'a> PgBackRest<'a> {
-    /// One for each repository of a backup with this tool.
+    /// Returns one instance for each repository, or none if the backup uses another tool.
     pub(in crate::backup) fn for_each_repository(backup: &'a LocalBackup) -> impl Iterator<Item = Self> {
         (1..).zip(&backup.settings.repositories).filter_map(move |(number, repository)| {
             let BackupTool::PgBackRest { database, full_every } = &backup.settings.tool else { return None };
-            let (database, full_every) =
-                (LiveDatabase::from_part(database), Duration::from_millis(full_every.0));
-            Some(Self { backup, repository, repository_number: number, database, full_every })
+            Some(Self {
+                backup,
+                repository,
+                repository_number: number,
+                database: LiveDatabase::from_part(database),
+                full_every: Duration::from_millis(full_every.0),
+            })
         })
     }
 
-    fn command(&self, words: &[&str]) -> Result<Command, String> {
+    fn command(&self, arguments: &[&str]) -> Result<Command, String> {
         let mut command = as_postgres("pgbackrest")?;
         command
             .arg(format!("--config={}", self.write_settings()?.display()))
             .arg(format!("--stanza={}", self.backup.settings.name))
-            .args(words);
+            .args(arguments);
         Ok(command)
     }
 
-    /// The options by which a backup names its maker.
-    fn annotations(&self) -> [String; 2] {
-        let maker = &self.backup.origin;
-        [(CLUSTER_ANNOTATION, &maker.cluster), (MACHINE_ANNOTATION, &maker.machine_id)]
+    /// Returns the options that record this cluster and host as the origin of a backup.
+    fn origin_annotations(&self) -> [String; 2] {
+        let origin = &self.backup.origin;
+        [(CLUSTER_ANNOTATION, &origin.cluster), (MACHINE_ANNOTATION, &origin.machine_id)]
             .map(|(name, value)| format!("--annotation={name}={value}"))
     }
 
     fn too_old_message(&self) -> String {
         let version = self.database.version;
         format!("This pgBackRest is too old for PostgreSQL {version}. Install a newer one on every host")
+    }
+
+    /// Whether the next backup must be a full one. `earlier` lists this cluster's backups, oldest first.
+    fn needs_full_backup(&self, earlier: &[BackupSnapshot], info: &StanzaInfo, live: &LiveWal) -> bool {
+        // pgBackRest builds an incremental backup on the last backup of the stanza, even if another cluster made that
+        // backup, or if a restore has abandoned its data.
+        let can_build_on_last = info.backup.last().is_some_and(|last| {
+            earlier.iter().any(|snapshot| snapshot.id == last.label && snapshot.complete)
+                && last.origin().is_some()
+                && last.wal_end().is_some_and(|end| live.history.contains_point(end))
+        });
+
+        let damage_found_ms =
+            BackupLedger::read(self.backup).damage(self.backup, self).map(|damage| damage.found_ms);
+        let has_undamaged_full = earlier.iter().any(|snapshot| {
+            let is_full = snapshot.chain.as_ref() == Some(&snapshot.id);
+            is_full && damage_found_ms.is_none_or(|found_ms| snapshot.time_ms() > found_ms)
+        });
+
+        !can_build_on_last || !has_undamaged_full || needs_full(earlier, self.full_every)
+    }
+
+    /// Describes the backup that this host has added to the stanza since `before`.
+    fn describe_new_backup(&self, before: &StanzaInfo, run: &JobRun<'_>) -> Result<SavedBackup, JobError> {
+        let new_backup = self
+            .info(run)?
+            .backup
+            .into_iter()
+            .rfind(|backup| {
+                before.find_backup(&backup.label).is_none()
+                    && backup.origin().as_ref() == Some(&self.backup.origin)
+            })
+            .ok_or_else(|| "pgBackRest does not list the backup that it has made".to_owned())?;
+        if new_backup.has_corrupt_pages() {
+            let message = format!(
+                "the live data is corrupt: backup {} has pages with a wrong checksum. Run `pg_amcheck --all`, and restore an earlier backup if the other replica is corrupt too",
+                new_backup.label
+            );
+            return Err(JobError::failed(JobFailureCause::Corrupt, message));
+        }
+        Ok(SavedBackup {
+            id: new_backup.label,
+            bytes: new_backup.info.size,
+            added_bytes: Some(new_backup.info.delta),
+            ..SavedBackup::default()
+        })
     }
 }
 
@@ -94,20 +153,26 @@ impl RepositoryTool for PgBackRest<'_> {
         if self.info_if_exists(&[], run)?.is_none() {
             return Ok(RepositoryIdentity::Missing);
         }
-        Ok(self
-            .read_stanza_owner(run)?
-            .map_or(RepositoryIdentity::WithoutId, |owner| RepositoryIdentity::Id(owner.repository_id)))
+        match self.read_stanza_owner(run)? {
+            Some(owner) => Ok(RepositoryIdentity::Id(owner.repository_id)),
+            None => Ok(RepositoryIdentity::WithoutId),
+        }
     }
 
     fn check_host(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         self.check_programs(run)?;
         self.check_permissions(run)?;
         self.info(run)?;
-        self.read_stanza_owner(run)?.map_or(Ok(()), |owner| Ok(self.check_may_write(&owner)?))
+        if let Some(owner) = self.read_stanza_owner(run)? {
+            self.check_may_write(&owner)?;
+        }
+        Ok(())
     }
 
     fn create_repository(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        if let Some(directory) = self.repository.local_directory().filter(|one| !one.exists()) {
+        if let Some(directory) = self.repository.local_directory()
+            && !directory.exists()
+        {
             fs::create_dir(directory).map_err(with_path(directory))?;
             chown_to_postgres(directory)?;
         }
@@ -116,18 +181,23 @@ impl RepositoryTool for PgBackRest<'_> {
     }
 
     fn snapshots(&self, run: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError> {
-        let data = self.database.data_folder()?;
-        Ok(self.info(run)?.backup.iter().filter_map(|one| one.to_snapshot(&data, self.repository)).collect())
+        let data_folder = self.database.data_folder()?;
+        let info = self.info(run)?;
+        Ok(info
+            .backup
+            .iter()
+            .filter_map(|backup| backup.to_snapshot(&data_folder, self.repository))
+            .collect())
     }
 
     fn snapshots_reaching(
         &self,
-        at: Option<SystemTime>,
+        point_in_time: Option<SystemTime>,
         mut snapshots: Vec<BackupSnapshot>,
         run: &JobRun<'_>,
     ) -> Result<Vec<BackupSnapshot>, JobError> {
-        if let Some(labels) = self.labels_reaching(at, &snapshots, run)? {
-            snapshots.retain(|one| labels.contains(&one.id));
+        if let Some(labels) = self.labels_reaching(point_in_time, &snapshots, run)? {
+            snapshots.retain(|snapshot| labels.contains(&snapshot.id));
         }
         Ok(snapshots)
     }
@@ -135,78 +205,57 @@ impl RepositoryTool for PgBackRest<'_> {
     fn save(&self, earlier: &[BackupSnapshot], run: &JobRun<'_>) -> Result<SavedBackup, JobError> {
         self.check_archiving(run)?;
         self.claim_stanza(run)?;
-        // The backup does not need the earlier log, and it ends a gap.
-        if let Err(elsewhere @ JobError::NoLongerAssigned(_)) = self.fill_archive_gaps(run) {
-            return Err(elsewhere);
+        // Other failures are ignored, because a new backup does not need the earlier WAL.
+        if let Err(error @ JobError::NoLongerAssigned(_)) = self.fill_archive_gaps(run) {
+            return Err(error);
         }
-        let (before, live) = (self.info(run)?, self.read_live_wal(run)?);
-        // pgBackRest builds on the last backup of the stanza, also if another cluster has made it, or if a restore has given up its data.
-        let builds_on_last = before.backup.last().is_some_and(|last| {
-            earlier.iter().any(|own| own.id == last.label && own.complete)
-                && last.origin().is_some()
-                && last.wal_end().is_some_and(|end| live.history.contains_point(end))
-        });
-        let damaged_ms =
-            BackupLedger::read(self.backup).damage(self.backup, self).map(|damage| damage.found_ms);
-        let is_sound = |full: &BackupSnapshot| {
-            full.chain.as_ref() == Some(&full.id) && Some(full.time_ms()) > damaged_ms
-        };
-        let is_full =
-            !builds_on_last || !earlier.iter().any(is_sound) || needs_full(earlier, self.full_every);
-        let total = self
+
+        let before = self.info(run)?;
+        let live = self.read_live_wal(run)?;
+        let is_full = self.needs_full_backup(earlier, &before, &live);
+        let total_bytes = self
             .database
             .query("select sum(pg_database_size(oid)) from pg_database", run)?
             .parse()
             .unwrap_or(0);
+
+        // After a promotion, `pg_control` names the previous timeline until the first checkpoint, and pgBackRest would
+        // refuse the backup.
         run.report_step("waiting for a checkpoint");
-        // Until the first checkpoint after a promotion, `pg_control` has the previous timeline, and pgBackRest refuses a backup.
         self.database.checkpoint(run)?;
-        let kind = if is_full { "--type=full" } else { "--type=incr" };
-        // By default, PostgreSQL spreads the checkpoint over 4.5 minutes.
-        let mut command = self.command(&["backup", kind, "--start-fast", "--log-level-console=detail"])?;
-        let ended = run.run_program(command.args(self.annotations()), &mut |line| {
-            done_permille(line)
-                .into_iter()
-                .for_each(|done| run.report_progress(save::SAVING_STEP, total * done / 1000, total));
+
+        let type_option = if is_full { "--type=full" } else { "--type=incr" };
+        // Without `--start-fast`, PostgreSQL spreads the backup's checkpoint over 4.5 minutes.
+        let mut command =
+            self.command(&["backup", type_option, "--start-fast", "--log-level-console=detail"])?;
+        let exit = run.run_program(command.args(self.origin_annotations()), &mut |line| {
+            if let Some(permille) = parse_progress_permille(line) {
+                run.report_progress(save::SAVING_STEP, total_bytes * permille / 1000, total_bytes);
+            }
         })?;
-        self.check_exit(&ended)?;
-        let mut after = self.info(run)?.backup.into_iter();
-        let made = after
-            .rfind(|one| {
-                before.find_backup(&one.label).is_none() && one.origin().as_ref() == Some(&self.backup.origin)
-            })
-            .ok_or_else(|| "pgBackRest does not list the backup that it has made".to_owned())?;
-        if made.error == Some(true) {
-            let why = format!(
-                "the live data is corrupt: backup {} has pages with a wrong checksum. Run `pg_amcheck --all`, and restore an earlier backup if the other replica is corrupt too",
-                made.label
-            );
-            return Err(JobError::failed(JobFailureCause::Corrupt, why));
-        }
-        Ok(SavedBackup {
-            id: made.label,
-            bytes: made.info.size,
-            added_bytes: Some(made.info.delta),
-            ..SavedBackup::default()
-        })
+        self.check_exit(&exit)?;
+        self.describe_new_backup(&before, run)
     }
 
     fn adopt(&self, snapshots: &[BackupSnapshot], run: &JobRun<'_>) -> Result<(), JobError> {
         self.adopt_stanza(snapshots, run)?;
         for snapshot in snapshots {
             let mut annotate = self.command(&["annotate", &format!("--set={}", snapshot.id)])?;
-            self.query(annotate.args(self.annotations()), run)?;
+            self.query(annotate.args(self.origin_annotations()), run)?;
         }
+
         let after = self.info(run)?;
-        let maker = |one: &BackupSnapshot| after.find_backup(&one.id)?.origin();
-        match snapshots.iter().find(|one| maker(one).as_ref() != Some(&self.backup.origin)) {
-            Some(one) => Err(format!(
-                "pgBackRest has not noted the cluster in backup {}. Run the command again",
-                one.id
-            )
-            .into()),
-            None => Ok(()),
+        for snapshot in snapshots {
+            let origin = after.find_backup(&snapshot.id).and_then(|backup| backup.origin());
+            if origin.as_ref() != Some(&self.backup.origin) {
+                return Err(format!(
+                    "pgBackRest has not noted the cluster in backup {}. Run the command again",
+                    snapshot.id
+                )
+                .into());
+            }
         }
+        Ok(())
     }
 
     fn last_wal_segment(&self, run: &JobRun<'_>) -> Option<String> {
@@ -220,19 +269,18 @@ impl RepositoryTool for PgBackRest<'_> {
         marks: SnapshotMarks,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let annotations = marks.named_flags().map(|(name, has_it)| format!("--annotation={name}={has_it}"));
-        snapshots.iter().try_for_each(|snapshot| {
+        let annotations = marks.named_flags().map(|(name, is_set)| format!("--annotation={name}={is_set}"));
+        for snapshot in snapshots {
             let mut annotate = self.command(&["annotate", &format!("--set={}", snapshot.id)])?;
-            self.query(annotate.args(&annotations), run).map(drop)
-        })
+            self.query(annotate.args(&annotations), run)?;
+        }
+        Ok(())
     }
 
     fn backups_needed_for_wal(&self, run: &JobRun<'_>) -> Result<Vec<String>, JobError> {
-        Ok(self
-            .recovery_window_backups(&self.info(run)?, run)?
-            .into_iter()
-            .map(|one| one.label.clone())
-            .collect())
+        let info = self.info(run)?;
+        let backups = self.recovery_window_backups(&info, run)?;
+        Ok(backups.into_iter().map(|backup| backup.label.clone()).collect())
     }
 
     fn recovery_windows(&self, run: &JobRun<'_>) -> Result<Vec<RangeInclusive<u64>>, JobError> {
@@ -254,28 +302,28 @@ impl RepositoryTool for PgBackRest<'_> {
         check: &restore_test::RestoreCheckProgram<'_>,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let data = path_below(scratch, &self.database.data_folder()?);
-        let copy = ScratchDatabase::new(&self.database, scratch, &data)?;
-        let server = copy.start(run)?;
+        let data_folder = path_below(scratch, &self.database.data_folder()?);
+        let database = ScratchDatabase::new(&self.database, scratch, &data_folder)?;
+        let server = database.start(run)?;
         server.query("select count(*) from pg_class", run)?;
-        check.run(&copy.client_sandbox(scratch), &ScratchDatabase::client_environment(), run)
+        check.run(&database.client_sandbox(scratch), &ScratchDatabase::client_environment(), run)
     }
 
     fn verify(&self, part: Option<u64>, run: &JobRun<'_>) -> Result<bool, JobError> {
-        // pgBackRest reads all or nothing, so it does that every two weeks.
-        if part.is_some_and(|part| part % 14 != 0) {
+        if part.is_some_and(|part| part % VERIFY_INTERVAL_PARTS != 0) {
             return Ok(false);
         }
-        self.check_files(run).and_then(|()| self.check_wal(run)).map(|()| true)
+        self.check_files(run)?;
+        self.check_wal(run)?;
+        Ok(true)
     }
 }
 
-/// `P01 DETAIL: backup file /var/lib/postgresql/15/main/base/1/1249 (456KB, 12.34%) checksum 4e1f…`
-fn done_permille(line: &str) -> Option<u64> {
+/// Extracts the progress from a line such as `P01 DETAIL: backup file /data/base/1/1249 (456KB, 12.34%) checksum 4e1f…`.
+fn parse_progress_permille(line: &str) -> Option<u64> {
     let percent = line.rsplit_once("%)")?.0.rsplit(' ').next()?;
     let (whole, fraction) = percent.split_once('.').unwrap_or((percent, "0"));
-    Some(
-        (whole.parse::<u64>().ok()?.min(100) * 10 + u64::from(fraction.chars().next()?.to_digit(10)?))
-            .min(1000),
-    )
+    let whole = whole.parse::<u64>().ok()?.min(100);
+    let tenths = u64::from(fraction.chars().next()?.to_digit(10)?);
+    Some((whole * 10 + tenths).min(1000))
 }

@@ -1,4 +1,6 @@
-//! Deletes backups, and the log before them. pgBackRest deletes nothing by itself (`settings`).
+//! Deletes expired backups, and the WAL that no remaining backup needs.
+//!
+//! pgBackRest's own retention is switched off (see [`super::settings`]), so this is the only place that deletes.
 
 use std::time::SystemTime;
 
@@ -10,91 +12,102 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// Every second since so many full backups can always be restored.
-const FULLS_WITH_LOG: usize = 2;
+/// At least this many of the newest full backups keep all WAL since their start.
+const MIN_FULL_BACKUPS_WITH_WAL: usize = 2;
 
 impl PgBackRest<'_> {
     pub(super) fn expire(&self, outdated: &OutdatedSnapshots, run: &JobRun<'_>) -> Result<(), JobError> {
-        let Some(newest) = outdated.iter().map(|one| one.id.as_str()).max() else { return Ok(()) };
+        let Some(newest_outdated) = outdated.iter().map(|snapshot| snapshot.id.as_str()).max() else {
+            return Ok(());
+        };
         self.claim_stanza(run)?;
         let before = self.info(run)?;
-        let is_outdated = |label: &str| outdated.iter().any(|one| one.id == label);
-        // pgBackRest deletes all backups that build on the given one.
-        if let Some(one) =
-            before.backup.iter().find(|one| is_outdated(&one.label) != is_outdated(one.full_label()))
+        let is_outdated = |label: &str| outdated.iter().any(|snapshot| snapshot.id == label);
+
+        // pgBackRest deletes a backup together with all that build on it, so only whole chains may be outdated.
+        if let Some(backup) =
+            before.backup.iter().find(|backup| is_outdated(&backup.label) != is_outdated(backup.full_label()))
         {
             return Err(format!(
                 "backup {} can be deleted only together with backup {}",
-                one.label,
-                one.full_label()
+                backup.label,
+                backup.full_label()
             )
             .into());
         }
-        for full in
-            before.backup.iter().filter(|one| one.label == one.full_label() && is_outdated(&one.label))
-        {
+        for full in before.backup.iter().filter(|backup| backup.is_full() && is_outdated(&backup.label)) {
             self.run_command(&mut self.command(&["expire", &format!("--set={}", full.label)])?, run)?;
         }
-        // It ends with status 0 also if it has not found the backup.
+
+        // pgBackRest exits with status 0 even if it did not find the backup.
         let after = self.info(run)?;
-        if let Some(left) = after.backup.iter().find(|one| is_outdated(&one.label)) {
-            return Err(
-                format!("pgBackRest has not deleted backup {}. Run `pgbackrest verify`", left.label).into()
-            );
+        if let Some(remaining) = after.backup.iter().find(|backup| is_outdated(&backup.label)) {
+            return Err(format!(
+                "pgBackRest has not deleted backup {}. Run `pgbackrest verify`",
+                remaining.label
+            )
+            .into());
         }
-        let fulls: Vec<&str> = after
-            .backup
-            .iter()
-            .filter(|one| one.label == one.full_label())
-            .map(|one| one.full_label())
-            .collect();
-        let with_log = full_backups_keeping_wal(&fulls, newest, &self.chains_that_need_log(&after, run)?);
+
+        let full_labels: Vec<&str> =
+            after.backup.iter().filter(|backup| backup.is_full()).map(|backup| backup.full_label()).collect();
+        let count_with_wal =
+            full_backups_keeping_wal(&full_labels, newest_outdated, &self.chains_that_need_wal(&after, run)?);
         self.run_command(
-            &mut self.command(&["expire", &format!("--repo1-retention-archive={with_log}")])?,
+            &mut self.command(&["expire", &format!("--repo1-retention-archive={count_with_wal}")])?,
             run,
         )
     }
 
-    /// The chains with a backup that is not ours, or that is promised.
-    fn chains_that_need_log<'a>(
+    /// Returns the full backups whose WAL must be kept: those of foreign backups, and those of the recovery window.
+    fn chains_that_need_wal<'a>(
         &self,
         info: &'a StanzaInfo,
         run: &JobRun<'_>,
     ) -> Result<Vec<&'a str>, JobError> {
-        let foreign = info
-            .backup
-            .iter()
-            .filter(|one| one.origin().is_none_or(|maker| maker.cluster != self.backup.origin.cluster));
+        let foreign = info.backup.iter().filter(|backup| {
+            backup.origin().is_none_or(|origin| origin.cluster != self.backup.origin.cluster)
+        });
         Ok(foreign.chain(self.recovery_window_backups(info, run)?).map(BackupInfo::full_label).collect())
     }
 
-    /// The backups that restore every second of the last `full_every`.
+    /// Returns the backups that are needed to restore to any second within the last `full_every`.
     pub(super) fn recovery_window_backups<'a>(
         &self,
         info: &'a StanzaInfo,
         run: &JobRun<'_>,
     ) -> Result<Vec<&'a BackupInfo>, JobError> {
-        let since = time::unix_seconds(SystemTime::now()).saturating_sub(self.full_every.as_secs());
-        let sound = || info.backup.iter().filter(|one| one.error != Some(true));
+        let window_start_s = time::unix_seconds(SystemTime::now()).saturating_sub(self.full_every.as_secs());
+        let intact_backups = || info.backup.iter().filter(|backup| !backup.has_corrupt_pages());
         // After a major upgrade, the period may begin in an earlier database.
-        let first = sound().rfind(|one| one.timestamp.stop <= since).map_or(0, |one| one.database.id);
-        let mut promised = Vec::new();
-        for database in info.db.iter().map(|one| one.id).filter(|id| *id >= first) {
-            let stored = ArchivedWal::list(self, info, database, run)?.with_timelines(run)?;
-            let own = || sound().filter(|one| one.database.id == database);
-            let ends: Vec<_> = own().filter_map(|one| Some((one.wal_end()?, one.timestamp.stop))).collect();
-            let bases = stored.timelines.base_backups_since(since, &ends, stored.segment_size);
-            promised.extend(own().filter(|one| one.wal_end().is_some_and(|end| bases.contains(&end))));
+        let first_database_id = intact_backups()
+            .rfind(|backup| backup.timestamp.stop <= window_start_s)
+            .map_or(0, |backup| backup.database.id);
+
+        let mut needed = Vec::new();
+        for database_id in info.db.iter().map(|database| database.id).filter(|id| *id >= first_database_id) {
+            let archive = ArchivedWal::list(self, info, database_id, run)?.with_timelines(run)?;
+            let backups_of_database = || intact_backups().filter(|backup| backup.database.id == database_id);
+            let ends: Vec<_> = backups_of_database()
+                .filter_map(|backup| Some((backup.wal_end()?, backup.timestamp.stop)))
+                .collect();
+            let base_ends = archive.timelines.base_backups_since(window_start_s, &ends, archive.segment_size);
+            needed.extend(
+                backups_of_database()
+                    .filter(|backup| backup.wal_end().is_some_and(|end| base_ends.contains(&end))),
+            );
         }
-        Ok(promised)
+        Ok(needed)
     }
 }
 
-/// So many of the newest full backups keep all log since their begin. pgBackRest can delete the log only from its oldest end, so the backups
-/// before a deleted one keep only the log of their own moment.
-fn full_backups_keeping_wal(fulls: &[&str], deleted: &str, needed: &[&str]) -> usize {
-    let since = fulls.iter().skip_while(|full| **full < deleted && !needed.contains(full));
-    since.count().max(FULLS_WITH_LOG)
+/// Returns how many of the newest full backups keep all WAL since their start. Labels sort by time.
+///
+/// pgBackRest can only delete WAL from the oldest end. So the backups before `newest_deleted` keep just the WAL that
+/// makes them consistent, unless they or an older one are `needed`.
+fn full_backups_keeping_wal(full_labels: &[&str], newest_deleted: &str, needed: &[&str]) -> usize {
+    let keeping_wal = full_labels.iter().skip_while(|full| **full < newest_deleted && !needed.contains(full));
+    keeping_wal.count().max(MIN_FULL_BACKUPS_WITH_WAL)
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
-//! Runs pgBackRest, and says why it has failed. Its exit status is the number of its error (`src/build/error/error.yaml` in its sources), and
-//! an error of the system follows a path as `: [28] No space left on device`.
+//! Runs pgBackRest, and determines why it failed.
+//!
+//! pgBackRest exits with the number of its error (see `src/build/error/error.yaml` in its sources). For errors of files
+//! and connections, that number does not reveal the cause, so the text is parsed too. pgBackRest appends the errno to
+//! such a message, as in `unable to write 'PATH': [28] No space left on device`.
 
 use std::process::Command;
 
@@ -12,8 +15,8 @@ use crate::job::JobError;
 use crate::program::JobProgramExit;
 use crate::run::JobRun;
 
-/// The errors that Palisade tells apart, with their numbers and their names in `pgbackrest info`.
-const ERRORS: [(i32, &str, PgBackRestFailure); 9] = [
+/// The errors that Palisade distinguishes, each with its exit status and its name in `pgbackrest info`.
+const KNOWN_ERRORS: [(i32, &str, PgBackRestFailure); 9] = [
     (26, "ChecksumError", PgBackRestFailure::Checksum),
     (29, "FormatError", PgBackRestFailure::Format),
     (46, "VersionNotSupportedError", PgBackRestFailure::TooOld),
@@ -30,9 +33,11 @@ pub(super) enum PgBackRestFailure {
     Checksum,
     /// A file cannot be parsed, for example because it was decrypted with a wrong password.
     Format,
+    /// This release of pgBackRest does not support the version of PostgreSQL.
     TooOld,
     Unreachable,
     Locked,
+    /// A WAL segment did not arrive in the archive in time.
     NotArchived,
     /// The password or the login is wrong.
     Rejected,
@@ -41,22 +46,24 @@ pub(super) enum PgBackRestFailure {
 }
 
 impl PgBackRestFailure {
-    fn of(status: Option<i32>, errors: &[String]) -> Self {
+    fn classify(status: Option<i32>, errors: &[String]) -> Self {
         let by_status =
-            ERRORS.iter().find(|(number, ..)| Some(*number) == status).map(|(.., failure)| *failure);
-        by_status.or_else(|| errors.iter().find_map(|line| of_reason(line))).unwrap_or(Self::Other)
+            KNOWN_ERRORS.iter().find(|(number, ..)| Some(*number) == status).map(|(.., failure)| *failure);
+        by_status.or_else(|| errors.iter().find_map(|line| classify_line(line))).unwrap_or(Self::Other)
     }
 
-    /// `pgbackrest info` ends with status 0, and begins the message of a repository with the name of the error, such as `[CryptoError]`.
+    /// Classifies a repository's status message from `pgbackrest info`, which exits with status 0 even after an error.
+    /// The message starts with the name of the error, such as `[CryptoError]`.
     pub(super) fn from_info_message(message: &str) -> Self {
         let name = message.strip_prefix('[').and_then(|rest| rest.split_once(']')).map(|(name, _)| name);
-        let by_name = ERRORS.iter().find(|(_, known, _)| Some(*known) == name).map(|(.., failure)| *failure);
-        by_name.or_else(|| message.lines().find_map(of_reason)).unwrap_or(Self::Other)
+        let by_name =
+            KNOWN_ERRORS.iter().find(|(_, known, _)| Some(*known) == name).map(|(.., failure)| *failure);
+        by_name.or_else(|| message.lines().find_map(classify_line)).unwrap_or(Self::Other)
     }
 }
 
-/// For the errors of files and connections, whose number does not tell the reason. No path stands in the parts that are read.
-fn of_reason(line: &str) -> Option<PgBackRestFailure> {
+/// Classifies an error of a file or a connection by its text, without being misled by the paths in it.
+fn classify_line(line: &str) -> Option<PgBackRestFailure> {
     let error = line.split_once("]: ").map_or(line, |(_, error)| error);
     if error.starts_with("timeout after ") || error.starts_with("[FileReadError] timeout after ") {
         return Some(PgBackRestFailure::Unreachable);
@@ -64,51 +71,60 @@ fn of_reason(line: &str) -> Option<PgBackRestFailure> {
     if error.starts_with("HTTP request failed with 401") {
         return Some(PgBackRestFailure::Rejected);
     }
-    let (number, _) =
-        line.rsplit_once(": [")?.1.split_once("] ").filter(|(_, words)| !words.contains('\''))?;
+
+    let (number, description) = line.rsplit_once(": [")?.1.split_once("] ")?;
+    // Paths are quoted, so a quote after the number means that the number is part of a path.
+    if description.contains('\'') {
+        return None;
+    }
     let errno = Errno::from_raw(number.parse().ok()?);
-    let is_silent =
-        [Errno::ETIMEDOUT, Errno::ECONNREFUSED, Errno::EHOSTUNREACH, Errno::ENETUNREACH].contains(&errno);
-    let is_full = [Errno::ENOSPC, Errno::EDQUOT].contains(&errno);
-    is_full.then_some(PgBackRestFailure::Full).or(is_silent.then_some(PgBackRestFailure::Unreachable))
+    if [Errno::ENOSPC, Errno::EDQUOT].contains(&errno) {
+        Some(PgBackRestFailure::Full)
+    } else if [Errno::ETIMEDOUT, Errno::ECONNREFUSED, Errno::EHOSTUNREACH, Errno::ENETUNREACH]
+        .contains(&errno)
+    {
+        Some(PgBackRestFailure::Unreachable)
+    } else {
+        None
+    }
 }
 
 impl PgBackRest<'_> {
-    /// The answer of a command that only asks the repository, or changes little in it.
+    /// Runs a short command that has to succeed, and returns its standard output.
     pub(super) fn query(&self, command: &mut Command, run: &JobRun<'_>) -> Result<String, JobError> {
-        let (ended, answer) = run.query_repository(command)?;
-        self.check_exit(&ended)?;
-        Ok(answer)
+        let (exit, output) = run.query_repository(command)?;
+        self.check_exit(&exit)?;
+        Ok(output)
     }
 
-    /// Runs a command for as long as the run may last.
+    /// Runs a command that has to succeed, limited only by the time limit of the job.
     pub(super) fn run_command(&self, command: &mut Command, run: &JobRun<'_>) -> Result<(), JobError> {
         Ok(self.check_exit(&run.run_program(command, &mut |_| {})?)?)
     }
 
-    /// Why pgBackRest has failed, with the way out if one is known.
-    pub(super) fn check_exit(&self, ended: &JobProgramExit) -> Result<(), JobFailure> {
-        ended.check_success().map_err(|why| {
-            self.job_failure(PgBackRestFailure::of(ended.status.code(), &ended.stderr_lines), why)
+    /// Turns an unsuccessful exit into a failure with a cause, and with a hint if one is known.
+    pub(super) fn check_exit(&self, exit: &JobProgramExit) -> Result<(), JobFailure> {
+        exit.check_success().map_err(|message| {
+            self.job_failure(PgBackRestFailure::classify(exit.status.code(), &exit.stderr_lines), message)
         })
     }
 
-    pub(super) fn job_failure(&self, failure: PgBackRestFailure, why: String) -> JobFailure {
+    pub(super) fn job_failure(&self, failure: PgBackRestFailure, message: String) -> JobFailure {
         match failure {
-            PgBackRestFailure::TooOld => format!("{why}. {}", self.too_old_message()).into(),
-            PgBackRestFailure::NotArchived => {
-                format!("{why}. PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why")
-                    .into()
-            }
-            PgBackRestFailure::Checksum => JobFailure::new(JobFailureCause::Corrupt, why),
-            PgBackRestFailure::Unreachable => JobFailure::new(JobFailureCause::Unreachable, why),
-            PgBackRestFailure::Locked => JobFailure::new(JobFailureCause::Locked, why),
-            PgBackRestFailure::Rejected => JobFailure::new(JobFailureCause::WrongPassword, why),
+            PgBackRestFailure::TooOld => format!("{message}. {}", self.too_old_message()).into(),
+            PgBackRestFailure::NotArchived => format!(
+                "{message}. PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why"
+            )
+            .into(),
+            PgBackRestFailure::Checksum => JobFailure::new(JobFailureCause::Corrupt, message),
+            PgBackRestFailure::Unreachable => JobFailure::new(JobFailureCause::Unreachable, message),
+            PgBackRestFailure::Locked => JobFailure::new(JobFailureCause::Locked, message),
+            PgBackRestFailure::Rejected => JobFailure::new(JobFailureCause::WrongPassword, message),
             PgBackRestFailure::Format if self.repository.password.is_some() => {
-                JobFailure::new(JobFailureCause::WrongPassword, why)
+                JobFailure::new(JobFailureCause::WrongPassword, message)
             }
-            PgBackRestFailure::Full => JobFailure::new(JobFailureCause::Full, why),
-            PgBackRestFailure::Format | PgBackRestFailure::Other => why.into(),
+            PgBackRestFailure::Full => JobFailure::new(JobFailureCause::Full, message),
+            PgBackRestFailure::Format | PgBackRestFailure::Other => message.into(),
         }
     }
 }
@@ -118,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_numbers_count_and_a_path_does_not() {
+    fn failures_are_classified_by_status_and_errno_but_not_by_paths() {
         for (status, error, expected) in [
             (
                 49,
@@ -146,7 +162,7 @@ mod tests {
                 PgBackRestFailure::Other,
             ),
         ] {
-            assert_eq!(PgBackRestFailure::of(Some(status), &[error.to_owned()]), expected, "{error}");
+            assert_eq!(PgBackRestFailure::classify(Some(status), &[error.to_owned()]), expected, "{error}");
         }
         assert_eq!(
             PgBackRestFailure::from_info_message("[CryptoError] unable to load info file '/r/backup.info'"),

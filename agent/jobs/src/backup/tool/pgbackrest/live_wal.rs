@@ -1,6 +1,10 @@
-//! The log of the live server, and what a repository lacks of it.
+//! Reads the WAL position of the live database, and sends a repository the WAL files that it has missed.
+//!
+//! PostgreSQL considers a file archived as soon as one repository has it, so a repository that was unreachable has gaps.
+//! The last segments of a primary that crashed are missing too, because its standby never archives what it has received.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
@@ -8,37 +12,115 @@ use palisade_os::file;
 
 use super::PgBackRest;
 use super::archived_wal::ArchivedWal;
-use super::info::BackupInfo;
-use super::timelines::{SegmentSize, TimelineHistory, Timelines, WalPoint, parse_position};
+use super::info::{BackupInfo, StanzaInfo};
+use super::timelines::{SegmentSize, TimelineHistory, Timelines, WalPoint};
 use crate::backup::database::{read_file, timeline_of};
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// PostgreSQL has sent a segment by then, also if it has waited for the other repository first.
-const SENT: Duration = Duration::from_secs(45);
+/// Long enough for PostgreSQL to archive a segment, even if it first has to wait for the other repository.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The primary on this host.
-pub(super) struct Live {
+/// The state of the WAL of the primary on this host.
+pub(super) struct LiveWal {
     /// The number that `initdb` has given to the database.
     pub(super) system_identifier: u64,
     pub(super) timelines: Timelines,
     pub(super) history: TimelineHistory,
-    /// The end of its log.
     pub(super) wal_end: u64,
-    pub(super) size: SegmentSize,
+    segment_size: SegmentSize,
 }
 
-/// The state of an archive after it was sent what it lacked.
-pub(in crate::backup) struct Filled {
-    /// So many files.
+impl LiveWal {
+    /// Parses `IDENTIFIER|SEGMENT|POSITION|SEGMENT_BYTES` into the system identifier, the end and the segment size.
+    fn parse_row(row: &str) -> Option<(u64, WalPoint, SegmentSize)> {
+        let [identifier, segment, position, segment_bytes] =
+            row.split('|').collect::<Vec<_>>().try_into().ok()?;
+        // PostgreSQL prints the unsigned identifier as a signed number.
+        let identifier = identifier.parse::<i64>().ok()?.cast_unsigned();
+        let end = WalPoint::parse(segment, position)?;
+        Some((identifier, end, SegmentSize::from_bytes(segment_bytes.parse().ok()?)?))
+    }
+
+    /// Returns the newest backup from which the WAL leads to the live data.
+    fn newest_base_backup<'a>(&self, info: &'a StanzaInfo) -> Option<&'a BackupInfo> {
+        info.backup.iter().rfind(|backup| {
+            backup.database.id == info.current_database_id()
+                && backup.wal_end().is_some_and(|end| self.history.contains_point(end))
+        })
+    }
+}
+
+/// The contents of the live database's folder `pg_wal`.
+struct LocalWalFiles {
+    names: BTreeSet<String>,
+    /// PostgreSQL creates `NAME.ready` while a file waits to be archived, and `NAME.done` once it has archived the file
+    /// or has received all of it from a primary.
+    status_names: BTreeSet<String>,
+    /// The segments of the live history that are marked as done.
+    done_segments: Vec<WalPoint>,
+}
+
+impl LocalWalFiles {
+    fn read(wal_folder: &Path, live: &LiveWal) -> Result<Self, String> {
+        let list = |folder: &Path| file::list_names(folder).map(BTreeSet::from_iter).map_err(String::from);
+        let mut files = Self {
+            names: list(wal_folder)?,
+            status_names: list(&wal_folder.join("archive_status"))?,
+            done_segments: Vec::new(),
+        };
+        files.done_segments = files
+            .names
+            .iter()
+            .filter(|name| files.has_status(name, "done"))
+            .filter_map(|name| live.segment_size.parse_name(name))
+            .filter(|segment| live.history.contains_segment(*segment, live.segment_size))
+            .collect();
+        Ok(files)
+    }
+
+    fn has_status(&self, name: &str, status: &str) -> bool {
+        self.status_names.contains(&format!("{name}.{status}"))
+    }
+
+    /// Returns the history files and segments since `start` that the archive lacks, and that PostgreSQL will not send.
+    fn missing_from(&self, archive: &ArchivedWal<'_>, live: &LiveWal, start: WalPoint) -> Vec<String> {
+        let lacks_history_file = |timeline| {
+            timeline > start.timeline
+                && live.timelines.fork_point(timeline).is_some()
+                && !archive.timelines.history_stored_at_s.contains_key(&timeline)
+        };
+        let history_files = self.names.iter().filter(|name| {
+            !self.has_status(name, "ready") && timeline_of(name).is_some_and(lacks_history_file)
+        });
+
+        let first_position = live.segment_size.segment_start(start.position);
+        let segments = self
+            .done_segments
+            .iter()
+            .filter(|segment| segment.position >= first_position && !archive.segments.contains_key(segment))
+            .map(|segment| live.segment_size.segment_name(*segment));
+        history_files.cloned().chain(segments).collect()
+    }
+
+    /// Returns the first segment since `start` that the archive lacks, unless PostgreSQL is about to send it.
+    fn first_gap(&self, archive: &ArchivedWal<'_>, live: &LiveWal, start: WalPoint) -> Option<String> {
+        let last_done = self.done_segments.iter().map(|segment| segment.position).max()?;
+        let missing = archive.first_missing_segment(&live.history, start.position, last_done);
+        missing.filter(|name| !self.has_status(name, "ready"))
+    }
+}
+
+/// The result of [`PgBackRest::fill_archive_gaps`].
+pub(in crate::backup) struct GapFillReport {
     pub(in crate::backup) sent_files: usize,
-    /// Why it does not lead to the live data all the same, for an operator.
+    /// A message for the operator, if the archive still does not lead to the live data.
     pub(in crate::backup) gap_reason: Option<String>,
 }
 
 impl PgBackRest<'_> {
-    /// Whether the live server archives its log at all.
+    /// Fails if the live server does not archive its WAL at all.
     pub(in crate::backup) fn check_archiving(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         if self.database.query("show archive_mode", run)? != "off" {
             return Ok(());
@@ -49,48 +131,42 @@ impl PgBackRest<'_> {
         ).into())
     }
 
-    pub(super) fn read_live_wal(&self, run: &JobRun<'_>) -> Result<Live, JobError> {
+    pub(super) fn read_live_wal(&self, run: &JobRun<'_>) -> Result<LiveWal, JobError> {
         let query = "select system_identifier, pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_lsn(), bytes_per_wal_segment from pg_control_system(), pg_control_init()";
-        let answer = self.database.query(query, run)?;
-        let read = || {
-            let [identifier, segment, written, bytes] =
-                answer.split('|').collect::<Vec<_>>().try_into().ok()?;
-            // PostgreSQL shows the number with a sign.
-            let identifier = identifier.parse::<i64>().ok()?.cast_unsigned();
-            Some((
-                identifier,
-                WalPoint::parse(segment, written)?.timeline,
-                parse_position(written)?,
-                SegmentSize::from_bytes(bytes.parse().ok()?)?,
-            ))
-        };
-        let (identifier, timeline, position, size) = read()
-            .ok_or_else(|| format!("PostgreSQL has returned {answer:?} instead of the end of its WAL"))?;
+        let row = self.database.query(query, run)?;
+        let (system_identifier, WalPoint { timeline, position }, segment_size) = LiveWal::parse_row(&row)
+            .ok_or_else(|| format!("PostgreSQL has returned {row:?} instead of the end of its WAL"))?;
+
         let mut timelines = Timelines::default();
-        let file = self.database.data_folder()?.join(format!("pg_wal/{timeline:08X}.history"));
-        timelines.add_history_file(timeline, &read_file(&file).unwrap_or_default());
-        Ok(Live {
-            system_identifier: identifier,
+        let history_file = self.database.data_folder()?.join(format!("pg_wal/{timeline:08X}.history"));
+        timelines.add_history_file(timeline, &read_file(&history_file).unwrap_or_default());
+        Ok(LiveWal {
+            system_identifier,
             history: timelines.history(timeline),
             timelines,
             wal_end: position,
-            size,
+            segment_size,
         })
     }
 
-    /// Has the live server send its log up to this moment.
+    /// Makes the live server archive all of its WAL so far, and waits until it has done so.
     pub(in crate::backup) fn switch_wal(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        const FAILURES: &str = "select failed_count from pg_stat_archiver";
-        let (begun, failures) = (Instant::now(), self.database.query(FAILURES, run)?);
-        // A restore to a moment needs a later commit, by which it knows that it has all earlier ones.
+        const FAILED_COUNT_QUERY: &str = "select failed_count from pg_stat_archiver";
+        let started_at = Instant::now();
+        let failures_before = self.database.query(FAILED_COUNT_QUERY, run)?;
+
+        // Point-in-time recovery only knows that it has reached its target when it sees a later commit, so add one.
         self.database.query(
             "set synchronous_commit = local; select pg_logical_emit_message(true, 'palisade', '')",
             run,
         )?;
         let segment = self.database.query("select pg_walfile_name(pg_switch_wal())", run)?;
-        let waits = self.database.data_folder()?.join(format!("pg_wal/archive_status/{segment}.ready"));
-        while waits.try_exists().map_err(crate::with_path(&waits))? {
-            if begun.elapsed() > SENT || self.database.query(FAILURES, run)? != failures {
+
+        let ready_file = self.database.data_folder()?.join(format!("pg_wal/archive_status/{segment}.ready"));
+        while ready_file.try_exists().map_err(crate::with_path(&ready_file))? {
+            if started_at.elapsed() > ARCHIVE_TIMEOUT
+                || self.database.query(FAILED_COUNT_QUERY, run)? != failures_before
+            {
                 return Err("PostgreSQL does not archive its WAL. Its log in /var/log/postgresql says why"
                     .to_owned()
                     .into());
@@ -100,70 +176,50 @@ impl PgBackRest<'_> {
         Ok(())
     }
 
-    /// Lets PostgreSQL send its log to this repository again, and sends the files that this host has and the archive lacks: those of the time
-    /// in which the repository was away, and the last ones of a primary that has died, which its standby never sends. The stanza must be ours.
-    pub(in crate::backup) fn fill_archive_gaps(&self, run: &JobRun<'_>) -> Result<Filled, JobError> {
-        DatalessFile
-            .remove(&self.unavailable_marker_path())
-            .map_err(crate::with_path(&self.unavailable_marker_path()))?;
-        let (info, live) = (self.info(run)?, self.read_live_wal(run)?);
-        let log = self.database.data_folder()?.join("pg_wal");
-        let names = |folder: &std::path::Path| {
-            file::list_names(folder).map(BTreeSet::from_iter).map_err(String::from)
-        };
-        // PostgreSQL marks a file as done when it has sent it, or has received all of it. Read before the archive is listed.
-        let (files, marks) = (names(&log)?, names(&log.join("archive_status"))?);
-        let is_marked = |name: &str, mark: &str| marks.contains(&format!("{name}.{mark}"));
-        let segments =
-            files.iter().filter(|name| is_marked(name, "done")).filter_map(|name| live.size.parse_name(name));
-        let done: Vec<WalPoint> =
-            segments.filter(|one| live.history.contains_segment(*one, live.size)).collect();
+    /// Makes PostgreSQL archive to this repository again, and sends the files that this host has and the archive lacks.
+    /// The caller must have claimed the stanza.
+    pub(in crate::backup) fn fill_archive_gaps(&self, run: &JobRun<'_>) -> Result<GapFillReport, JobError> {
+        let marker = self.unavailable_marker_path();
+        DatalessFile.remove(&marker).map_err(crate::with_path(&marker))?;
 
-        let leads_here = |one: &&BackupInfo| {
-            one.database.id == info.current_database_id()
-                && one.wal_end().is_some_and(|end| live.history.contains_point(end))
+        let info = self.info(run)?;
+        let live = self.read_live_wal(run)?;
+        let wal_folder = self.database.data_folder()?.join("pg_wal");
+        // This must be read before the archive is listed. Otherwise, a file archived in between would seem missing.
+        let local_files = LocalWalFiles::read(&wal_folder, &live)?;
+
+        let Some(start) = live.newest_base_backup(&info).and_then(BackupInfo::wal_start) else {
+            return Ok(GapFillReport { sent_files: 0, gap_reason: None });
         };
-        let Some(first) = info.backup.iter().rfind(leads_here).and_then(BackupInfo::wal_start) else {
-            return Ok(Filled { sent_files: 0, gap_reason: None });
+        let list_archive = || {
+            let mut archive = ArchivedWal::list(self, &info, info.current_database_id(), run)?;
+            archive.list_from(start.position, run).map(|()| archive)
         };
-        let list = || {
-            let mut stored = ArchivedWal::list(self, &info, info.current_database_id(), run)?;
-            stored.list_from(first.position, run).map(|()| stored)
-        };
-        let mut stored = list()?;
-        let lacks_history = |timeline| {
-            timeline > first.timeline
-                && live.timelines.fork_point(timeline).is_some()
-                && !stored.timelines.history_stored_at_s.contains_key(&timeline)
-        };
-        let histories = files
-            .iter()
-            .filter(|name| !is_marked(name, "ready") && timeline_of(name).is_some_and(lacks_history));
-        let lacking = done.iter().filter(|one| {
-            one.position >= live.size.segment_start(first.position) && !stored.segments.contains_key(one)
-        });
-        let missing: Vec<String> =
-            histories.cloned().chain(lacking.map(|one| live.size.segment_name(*one))).collect();
+        let mut archive = list_archive()?;
+        let missing = local_files.missing_from(&archive, &live, start);
         for name in &missing {
-            // PostgreSQL may have removed the segment meanwhile, which the next listing shows.
-            let sent = self.query(self.command(&["archive-push"])?.arg(log.join(name)), run);
-            if log.join(name).exists() {
-                sent?;
+            let result = self.query(self.command(&["archive-push"])?.arg(wal_folder.join(name)), run);
+            // PostgreSQL may have removed the file in the meantime. The next listing then shows a gap.
+            if wal_folder.join(name).exists() {
+                result?;
             }
         }
         if !missing.is_empty() {
-            stored = list()?;
+            archive = list_archive()?;
         }
-        let last = done.iter().map(|one| one.position).max();
-        let lacks = last.and_then(|last| stored.first_missing_segment(&live.history, first.position, last));
-        let gap = lacks.filter(|name| !is_marked(name, "ready")).map(|name| self.gap_message(&name));
-        let stray = stored.timelines.history_stored_at_s.keys().find(|timeline| **timeline > live.history.timeline()).map(|timeline| {
-            format!(
-                "another copy of the database has archived timeline {timeline} in the repository {}, so a restore can return the data of that copy. Stop that copy, delete the files and folders that begin with {timeline:08X} in archive/{1}, and run `palisade backup run {1}`",
-                self.repository.location, self.backup.settings.name
-            )
-        });
-        Ok(Filled { sent_files: missing.len(), gap_reason: gap.or(stray) })
+
+        let gap = local_files.first_gap(&archive, &live, start).map(|segment| self.gap_message(&segment));
+        let mut archived_timelines = archive.timelines.history_stored_at_s.keys().copied();
+        let stray_timeline = archived_timelines.find(|timeline| *timeline > live.history.timeline());
+        let gap_reason = gap.or_else(|| stray_timeline.map(|timeline| self.stray_timeline_message(timeline)));
+        Ok(GapFillReport { sent_files: missing.len(), gap_reason })
+    }
+
+    fn stray_timeline_message(&self, timeline: u32) -> String {
+        format!(
+            "another copy of the database has archived timeline {timeline} in the repository {}, so a restore can return the data of that copy. Stop that copy, delete the files and folders that begin with {timeline:08X} in archive/{1}, and run `palisade backup run {1}`",
+            self.repository.location, self.backup.settings.name
+        )
     }
 
     pub(super) fn gap_message(&self, segment: &str) -> String {

@@ -1,5 +1,8 @@
-//! Which cluster may write to a stanza. pgBackRest takes the log of every copy of a database, and a second copy that archives spoils the log of
-//! the first one. So a file in the stanza names its cluster, and it is read before each backup and each segment.
+//! Decides which cluster may write to a stanza.
+//!
+//! pgBackRest accepts WAL from any copy of a database, so a second copy could corrupt the archive of the first. To
+//! prevent that, an *owner file* in the stanza names the cluster that may write to it. The file is checked before each
+//! backup, and before each WAL segment is archived.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,150 +15,181 @@ use serde::{Deserialize, Serialize};
 
 use super::PgBackRest;
 use super::archived_wal::ArchivedWal;
+use super::settings::StanzaAccess;
 use super::timelines::WalPoint;
 use crate::backup::BackupSnapshot;
 use crate::backup::database::shell_quote;
 use crate::job::JobError;
-use crate::program::ProgramTimeLimit;
+use crate::program::{JobProgramExit, ProgramTimeLimit};
 use crate::run::JobRun;
 use crate::with_path;
 
-/// A repository that needs longer for this small file is away. The other repository waits meanwhile.
-const ANSWER: Duration = Duration::from_secs(20);
+/// The time limit for reading or writing the owner file. It is short, because the other repository has to wait.
+const OWNER_FILE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The content of the file.
+/// The content of the owner file.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Owner {
-    /// Of the repository.
+pub(super) struct StanzaOwner {
     #[serde(rename = "id")]
     pub(super) repository_id: String,
     cluster: String,
-    /// Of all its hosts.
+    /// The machine ids of all the cluster's hosts.
     machines: BTreeSet<String>,
 }
 
 impl PgBackRest<'_> {
-    /// It lies in the stanza, so that `stanza-delete` removes it.
+    /// Returns the path of the owner file, which is inside the stanza so that `stanza-delete` removes it.
     pub(super) fn owner_file(&self) -> String {
         format!("backup/{}/palisade.json", self.backup.settings.name)
     }
 
-    /// `None`: version 0.3 has created the stanza, or the repository is missing.
-    pub(super) fn read_stanza_owner(&self, run: &JobRun<'_>) -> Result<Option<Owner>, JobError> {
-        const MISSING: i32 = 1;
+    /// Reads the owner file, and updates the archive script. Returns `None` if Palisade 0.3 created the stanza, or if
+    /// the repository is missing.
+    pub(super) fn read_stanza_owner(&self, run: &JobRun<'_>) -> Result<Option<StanzaOwner>, JobError> {
+        const EXIT_FILE_MISSING: i32 = 1;
         let file = self.owner_file();
         let mut get = self.command(&["repo-get", "--raw", "--ignore-missing", &file])?;
-        let (ended, text) =
-            run.capture_output(ProgramTimeLimit::ForAnswer(ANSWER, JobFailureCause::Unreachable), &mut get)?;
-        if ended.status.code() == Some(MISSING) {
+        let (exit, text) = run.capture_output(
+            ProgramTimeLimit::ForAnswer(OWNER_FILE_TIMEOUT, JobFailureCause::Unreachable),
+            &mut get,
+        )?;
+        if exit.status.code() == Some(EXIT_FILE_MISSING) {
             return Ok(None);
         }
-        self.check_exit(&ended).or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
-        STANZA_OWNER.check_version(text.as_bytes()).map_err(|newer| {
-            format!("the file {file} in the repository {}: {newer}", self.repository.location)
+        self.check_exit_and_permissions(&exit, run)?;
+
+        STANZA_OWNER.check_version(text.as_bytes()).map_err(|error| {
+            format!("the file {file} in the repository {}: {error}", self.repository.location)
         })?;
-        let owner: Owner = serde_json::from_str(&text).map_err(|error| {
-            let why = format!(
+        let owner: StanzaOwner = serde_json::from_str(&text).map_err(|error| {
+            let message = format!(
                 "the file {file} in the repository {} is damaged: {error}. Delete it, and run `palisade backup adopt {}`",
                 self.repository.location, self.backup.settings.name
             );
-            JobError::failed(JobFailureCause::Corrupt, why)
+            JobError::failed(JobFailureCause::Corrupt, message)
         })?;
-        // So a standby is ready before it takes over.
-        self.write_archive_script(self.check_may_write(&owner).is_ok())?;
+
+        // Standbys read the owner file too, so their script is ready before they take over.
+        let access =
+            if self.check_may_write(&owner).is_ok() { StanzaAccess::Allowed } else { StanzaAccess::Denied };
+        self.write_archive_script(access)?;
         Ok(Some(owner))
     }
 
-    pub(super) fn check_may_write(&self, owner: &Owner) -> Result<(), String> {
-        let is_named_alike = owner.cluster == self.backup.origin.cluster;
-        if is_named_alike && owner.machines.iter().any(|machine| self.backup.machine_ids.contains(machine)) {
+    /// Fails unless the owner has this cluster's name, and shares at least one machine with it.
+    pub(super) fn check_may_write(&self, owner: &StanzaOwner) -> Result<(), String> {
+        let has_same_name = owner.cluster == self.backup.origin.cluster;
+        if has_same_name && owner.machines.iter().any(|machine| self.backup.machine_ids.contains(machine)) {
             return Ok(());
         }
         let cluster = crate::truncate_line(&owner.cluster, 100);
-        Err(match is_named_alike {
-            true => self.not_ours(&format!("belongs to cluster {cluster} on other machines"), ""),
-            false => self.not_ours(
-                &format!("belongs to cluster {cluster}"),
-                &format!(" --cluster {}", shell_quote(&cluster)),
-            ),
-        })
+        if has_same_name {
+            return Err(
+                self.foreign_stanza_message(&format!("belongs to cluster {cluster} on other machines"), "")
+            );
+        }
+        let adopt_options = format!(" --cluster {}", shell_quote(&cluster));
+        Err(self.foreign_stanza_message(&format!("belongs to cluster {cluster}"), &adopt_options))
     }
 
-    fn not_ours(&self, why: &str, options: &str) -> String {
-        let (name, place) = (&self.backup.settings.name, &self.repository.location);
+    fn foreign_stanza_message(&self, reason: &str, adopt_options: &str) -> String {
+        let name = &self.backup.settings.name;
+        let location = &self.repository.location;
         format!(
-            "the stanza {name} in the repository {place} {why}, so this cluster writes neither backups nor its WAL there. Give this backup another repository or name. If the other cluster no longer exists, run `palisade backup adopt {name}{options}`"
+            "the stanza {name} in the repository {location} {reason}, so this cluster writes neither backups nor its WAL there. Give this backup another repository or name. If the other cluster no longer exists, run `palisade backup adopt {name}{adopt_options}`"
         )
     }
 
-    /// Fails unless this cluster may write to the stanza. One without an owner becomes ours, if the live database has written its log.
+    /// Fails unless this cluster may write to the stanza. A stanza without an owner becomes ours if its WAL comes from
+    /// the live database. This also keeps the owner's list of machines up to date.
     pub(in crate::backup) fn claim_stanza(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         let Some(owner) = self.read_stanza_owner(run)? else {
-            if !self.has_written_log(run)? {
-                self.write_archive_script(false)?;
+            if !self.is_archive_of_live_database(run)? {
+                self.write_archive_script(StanzaAccess::Denied)?;
                 return Err(self
-                    .not_ours("has the WAL of another database, or of another copy of this one", "")
+                    .foreign_stanza_message(
+                        "has the WAL of another database, or of another copy of this one",
+                        "",
+                    )
                     .into());
             }
             return self.write_owner(None, run);
         };
         self.check_may_write(&owner)?;
-        match owner.machines == self.backup.machine_ids {
-            true => Ok(()),
-            false => self.write_owner(Some(owner.repository_id), run),
+        if owner.machines == self.backup.machine_ids {
+            return Ok(());
         }
+        self.write_owner(Some(owner.repository_id), run)
     }
 
-    /// Makes the stanza ours, because an operator adopts these backups.
+    /// Takes over the stanza on behalf of an operator who adopts these backups.
     pub(super) fn adopt_stanza(&self, adopted: &[BackupSnapshot], run: &JobRun<'_>) -> Result<(), JobError> {
-        let (info, owner) = (self.info(run)?, self.read_stanza_owner(run)?);
+        let info = self.info(run)?;
+        let owner = self.read_stanza_owner(run)?;
         if let Some(owner) = &owner {
-            let mut theirs = info.backup.iter().filter(|one| {
-                one.origin().is_some_and(|maker| {
-                    maker.cluster == owner.cluster && owner.machines.contains(&maker.machine_id)
+            let mut backups_of_owner = info.backup.iter().filter(|backup| {
+                backup.origin().is_some_and(|origin| {
+                    origin.cluster == owner.cluster && owner.machines.contains(&origin.machine_id)
                 })
             });
-            // An operator who leaves a backup to its cluster has not given up that cluster.
-            if theirs.any(|one| !adopted.iter().any(|adopted| adopted.id == one.label)) {
+            // If the operator leaves out some of the owner's backups, that cluster may still exist and keeps the stanza.
+            if backups_of_owner.any(|backup| !adopted.iter().any(|snapshot| snapshot.id == backup.label)) {
                 self.check_may_write(owner)?;
             }
         }
         self.write_owner(owner.map(|owner| owner.repository_id), run)
     }
 
-    /// Whether the log of the live database goes on from the end of the archive.
-    fn has_written_log(&self, run: &JobRun<'_>) -> Result<bool, JobError> {
+    /// Whether the live database's WAL continues from the end of the archive.
+    fn is_archive_of_live_database(&self, run: &JobRun<'_>) -> Result<bool, JobError> {
         let info = self.info(run)?;
-        let stored = ArchivedWal::list(self, &info, info.current_database_id(), run)?.with_timelines(run)?;
+        let archive = ArchivedWal::list(self, &info, info.current_database_id(), run)?.with_timelines(run)?;
         let live = self.read_live_wal(run)?;
-        if info.db.last().is_some_and(|system| system.identifier != live.system_identifier) {
+        if info.db.last().is_some_and(|database| database.identifier != live.system_identifier) {
             return Ok(false);
         }
-        let history = stored.timelines.history_at(None, stored.segment_size);
-        let Some(last) = stored.last_segment_start(&history) else { return Ok(true) };
-        let timeline = history.segment(last, stored.segment_size).timeline;
-        let fork = stored.timelines.fork_point(timeline);
-        let within = WalPoint { timeline, position: last.max(fork.map_or(0, |from| from.position)) + 1 };
-        Ok(last <= live.wal_end
-            && live.history.contains_point(within)
-            && fork.zip(live.timelines.fork_point(timeline)).is_none_or(|(there, here)| there == here))
+
+        let history = archive.timelines.history_at(None, archive.segment_size);
+        let Some(last_segment_start) = archive.last_segment_start(&history) else { return Ok(true) };
+        let timeline = history.segment(last_segment_start, archive.segment_size).timeline;
+        let fork = archive.timelines.fork_point(timeline);
+        // A point in the last archived segment that lies after the start of its timeline.
+        let archived_point =
+            WalPoint { timeline, position: last_segment_start.max(fork.map_or(0, |from| from.position)) + 1 };
+        // Two copies of a database can use the same number for different timelines.
+        let has_same_fork =
+            fork.zip(live.timelines.fork_point(timeline)).is_none_or(|(archived, local)| archived == local);
+        Ok(last_segment_start <= live.wal_end && live.history.contains_point(archived_point) && has_same_fork)
     }
 
+    /// Makes this cluster the owner. Without an `id`, the repository gets a random one.
     fn write_owner(&self, id: Option<String>, run: &JobRun<'_>) -> Result<(), JobError> {
-        let random = Path::new("/proc/sys/kernel/random/uuid");
-        let id =
-            id.map_or_else(|| fs::read_to_string(random).map_err(with_path(random)), Ok)?.trim().to_owned();
-        let owner = Owner {
-            repository_id: id,
+        let uuid_file = Path::new("/proc/sys/kernel/random/uuid");
+        let id = match id {
+            Some(id) => id,
+            None => fs::read_to_string(uuid_file).map_err(with_path(uuid_file))?,
+        };
+        let owner = StanzaOwner {
+            repository_id: id.trim().to_owned(),
             cluster: self.backup.origin.cluster.clone(),
             machines: self.backup.machine_ids.clone(),
         };
         let text =
             serde_json::to_string(&STANZA_OWNER.versioned(&owner)).map_err(|error| error.to_string())? + "\n";
+
         let mut put = self.command(&["repo-put", "--raw", &self.owner_file()])?;
-        let (ended, _) = run.run_within(ANSWER, &mut put, text.as_bytes())?;
-        self.check_exit(&ended).or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
-        // Another cluster may have written at the same time.
-        Ok(self.check_may_write(&self.read_stanza_owner(run)?.ok_or_else(|| self.missing_message())?)?)
+        let (exit, _) = run.run_within(OWNER_FILE_TIMEOUT, &mut put, text.as_bytes())?;
+        self.check_exit_and_permissions(&exit, run)?;
+
+        // Read the file back, because another cluster may have written it at the same time.
+        let stored_owner = self.read_stanza_owner(run)?.ok_or_else(|| self.missing_message())?;
+        Ok(self.check_may_write(&stored_owner)?)
+    }
+
+    /// Like [`Self::check_exit`], but reports missing permissions in preference, because they are the likely cause.
+    fn check_exit_and_permissions(&self, exit: &JobProgramExit, run: &JobRun<'_>) -> Result<(), JobError> {
+        let Err(failure) = self.check_exit(exit) else { return Ok(()) };
+        self.check_permissions(run)?;
+        Err(failure.into())
     }
 }

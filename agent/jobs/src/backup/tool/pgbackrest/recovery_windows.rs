@@ -1,4 +1,6 @@
-//! The periods to whose every second a database can be restored, by the segments that the repository has now.
+//! Computes the *recovery windows*: the periods in which a database can be restored to any second.
+//!
+//! A window starts at the end of a backup, and lasts for as long as the archived WAL continues without a gap.
 
 use std::ops::RangeInclusive;
 
@@ -14,44 +16,55 @@ impl PgBackRest<'_> {
         run: &JobRun<'_>,
     ) -> Result<Vec<RangeInclusive<u64>>, JobError> {
         let info = self.info(run)?;
-        let mut periods: Vec<RangeInclusive<u64>> = Vec::new();
-        for database in info.db.iter().map(|one| one.id) {
-            let mut stored = ArchivedWal::list(self, &info, database, run)?.with_timelines(run)?;
-            stored.list_from(0, run)?;
+        let mut windows: Vec<RangeInclusive<u64>> = Vec::new();
+        for database in &info.db {
+            let mut archive = ArchivedWal::list(self, &info, database.id, run)?.with_timelines(run)?;
+            archive.list_from(0, run)?;
+
             let mut backups = info
                 .backup
                 .iter()
-                .filter(|one| one.database.id == database && one.error != Some(true))
+                .filter(|backup| backup.database.id == database.id && !backup.has_corrupt_pages())
                 .peekable();
             while let Some(backup) = backups.next() {
-                let own = backup.timestamp.stop;
-                let Some(until) =
-                    reach(&stored, backup, backups.peek().copied()).filter(|until| *until > own)
-                else {
-                    continue;
-                };
-                let from = periods.pop_if(|last| *last.end() >= own).map_or(own, |last| *last.start());
-                periods.push(from..=until);
+                let start_s = backup.timestamp.stop;
+                if let Some(end_s) = last_reachable_second(&archive, backup, backups.peek().copied())
+                    && end_s > start_s
+                {
+                    match windows.last_mut() {
+                        Some(last) if *last.end() >= start_s => *last = *last.start()..=end_s,
+                        Some(_) | None => windows.push(start_s..=end_s),
+                    }
+                }
             }
         }
-        Ok(periods)
+        Ok(windows)
     }
 }
 
-/// The last second before the `next` backup to which the log leads from this one. `None`: it has only its own moment.
-fn reach(stored: &ArchivedWal<'_>, backup: &BackupInfo, next: Option<&BackupInfo>) -> Option<u64> {
-    let history = stored.timelines.history_at(Some(backup.timestamp.stop), stored.segment_size);
-    let begin = backup.wal_start()?.position;
+/// Returns the last second that can be restored from `backup`, up to the end of the `next` backup. Returns `None` if the
+/// WAL is not known to lead beyond the backup itself.
+fn last_reachable_second(
+    archive: &ArchivedWal<'_>,
+    backup: &BackupInfo,
+    next: Option<&BackupInfo>,
+) -> Option<u64> {
+    let history = archive.timelines.history_at(Some(backup.timestamp.stop), archive.segment_size);
+    let start = backup.wal_start()?.position;
     let end = backup.wal_end().filter(|end| history.contains_point(*end))?.position;
-    let next_second = next.map_or(u64::MAX, |next| next.timestamp.stop);
-    let next_end = next.and_then(BackupInfo::wal_end).filter(|end| history.contains_point(*end));
-    if next_end.is_some_and(|end| {
-        stored.first_missing_segment(&history, begin, end.position.saturating_sub(1)).is_none()
-    }) {
-        return Some(next_second);
+
+    let next_backup_s = next.map_or(u64::MAX, |next| next.timestamp.stop);
+    if let Some(next_end) = next.and_then(BackupInfo::wal_end)
+        && history.contains_point(next_end)
+        && archive.first_missing_segment(&history, start, next_end.position.saturating_sub(1)).is_none()
+    {
+        return Some(next_backup_s);
     }
-    let segments = history.segments(begin, stored.last_segment_start(&history)?, stored.segment_size);
-    let (last, second) = segments.map_while(|one| stored.archived_at_s.get_key_value(&one)).last()?;
-    // A file that was copied has a later time than its writes.
-    (last.position >= end && *second < next_second).then_some(*second)
+
+    // The window ends when the last segment before the first gap was archived.
+    let segments = history.segments(start, archive.last_segment_start(&history)?, archive.segment_size);
+    let (last_segment, &archived_at_s) =
+        segments.map_while(|segment| archive.archived_at_s.get_key_value(&segment)).last()?;
+    // A time after the next backup means that the file was copied, so it says nothing about the writes in the file.
+    if last_segment.position >= end && archived_at_s < next_backup_s { Some(archived_at_s) } else { None }
 }

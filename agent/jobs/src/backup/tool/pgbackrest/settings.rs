@@ -1,5 +1,7 @@
-//! The files beside `postgresql.conf`: a configuration of pgBackRest for each repository, with its secrets, and the script by which PostgreSQL
-//! archives its log.
+//! Generates the files that pgBackRest needs, next to `postgresql.conf`.
+//!
+//! Each repository gets a configuration file of its own, which includes its secrets. PostgreSQL archives its WAL by
+//! running `archive.sh`, to which this module prepends the variables that the script uses.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -14,59 +16,70 @@ use super::PgBackRest;
 use crate::backup::database::{SOCKET_FOLDER, shell_quote, write_as_postgres};
 use crate::secrets;
 
-/// Followed by `-1.conf` or `-2.conf`.
-const CONFIG: &str = "palisade-pgbackrest";
-/// The settings of each repository.
-const FILES: [&str; 2] = [FIRST_REPOSITORY_FILE, SECOND_REPOSITORY_FILE];
-const WRITTEN_BY: &str = "# Written by palisade-jobs, which overwrites all changes.";
-/// A repository that needs longer for a segment is left out. pgBackRest waits 60 s for the last segment of a backup in the other one.
-const QUICK_S: u32 = 20;
-/// The time for a segment if no repository has taken it, so that a slow line gets it too.
-const PATIENT_S: u32 = 240;
+/// The archive script appends `-1.conf` or `-2.conf` to get one of the [`REPOSITORY_FILES`].
+const CONFIG_FILE_PREFIX: &str = "palisade-pgbackrest";
+const REPOSITORY_FILES: [&str; 2] = [FIRST_REPOSITORY_FILE, SECOND_REPOSITORY_FILE];
+const GENERATED_FILE_HEADER: &str = "# Written by palisade-jobs, which overwrites all changes.";
+/// A repository that takes longer to store a segment is marked as unavailable. This must be well below the 60 seconds
+/// that a backup to the other repository waits for its last segment.
+const FIRST_ATTEMPT_TIMEOUT_S: u32 = 20;
+/// The time limit if no repository has accepted the segment yet. It is long enough for a slow connection.
+const RETRY_TIMEOUT_S: u32 = 240;
+
+/// Whether this cluster may write to a stanza.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StanzaAccess {
+    Allowed,
+    Denied,
+}
 
 impl PgBackRest<'_> {
     /// Writes the configuration for this repository if it has changed, and returns its path.
     pub(super) fn write_settings(&self) -> Result<PathBuf, String> {
-        let name = FILES
+        let name = REPOSITORY_FILES
             .get((self.repository_number as usize).wrapping_sub(1))
             .ok_or("a backup has at most two repositories")?;
         let path = self.database.config_path(name);
-        write_as_postgres(&path, &self.settings(std::slice::from_ref(self.repository), "")?).map(|()| path)
+        write_as_postgres(&path, &self.config_text(std::slice::from_ref(self.repository), "")?)?;
+        Ok(path)
     }
 
-    /// While this file exists, PostgreSQL sends its log to this repository only if the other one fails.
+    /// While this file exists, PostgreSQL sends its WAL to this repository only if the other one fails.
     pub(super) fn unavailable_marker_path(&self) -> PathBuf {
-        format!("{}{}", self.away_files(), self.repository_number).into()
+        format!("{}{}", self.unavailable_marker_prefix(), self.repository_number).into()
     }
 
-    fn away_files(&self) -> String {
+    fn unavailable_marker_prefix(&self) -> String {
         format!("{SOCKET_FOLDER}/palisade-{}.away-", self.backup.settings.name)
     }
 
-    /// From now on, PostgreSQL archives only into a stanza that names this host. `is_ours`: that of this repository does.
-    pub(super) fn write_archive_script(&self, is_ours: bool) -> Result<(), String> {
+    /// Writes the archive script and the configuration files. The script only sends WAL to a stanza whose owner file
+    /// names this cluster and host. `access` refers to the stanza in this repository.
+    pub(super) fn write_archive_script(&self, access: StanzaAccess) -> Result<(), String> {
         let repositories = &self.backup.settings.repositories;
-        // The jobs of the other repository report what is wrong with its secrets.
-        Self::for_each_repository(self.backup).for_each(|tool| drop(tool.write_settings()));
-        FILES
-            .iter()
-            .skip(repositories.len())
-            .try_for_each(|unused| self.database.remove_generated_file(unused))?;
-        let waiting_max = self.waiting_max_bytes()?;
+        for tool in Self::for_each_repository(self.backup) {
+            // If the secrets of the other repository cannot be read, its own jobs report that.
+            drop(tool.write_settings());
+        }
+        for unused in REPOSITORY_FILES.iter().skip(repositories.len()) {
+            self.database.remove_generated_file(unused)?;
+        }
+
+        let max_backlog = self.max_backlog_bytes()?;
         let numbers: Vec<String> = (1..=repositories.len()).map(|number| number.to_string()).collect();
         let cluster = serde_json::Value::from(self.backup.origin.cluster.as_str());
-        let mut script = format!("{WRITTEN_BY}\n");
+        let mut script = format!("{GENERATED_FILE_HEADER}\n");
         for (name, value) in [
-            ("config", self.database.config_path(CONFIG).display().to_string()),
+            ("config", self.database.config_path(CONFIG_FILE_PREFIX).display().to_string()),
             ("stanza", self.backup.settings.name.clone()),
             ("owner_file", self.owner_file()),
             ("cluster", format!("\"cluster\":{cluster}")),
             ("numbers", numbers.join(" ")),
-            ("away", self.away_files()),
-            ("waiting_max_bytes", waiting_max.to_string()),
-            ("reserve_bytes", self.database.wal_reserve_bytes().min(waiting_max).to_string()),
-            ("quick_s", QUICK_S.to_string()),
-            ("patient_s", PATIENT_S.to_string()),
+            ("away", self.unavailable_marker_prefix()),
+            ("waiting_max_bytes", max_backlog.to_string()),
+            ("reserve_bytes", self.database.wal_reserve_bytes().min(max_backlog).to_string()),
+            ("quick_s", FIRST_ATTEMPT_TIMEOUT_S.to_string()),
+            ("patient_s", RETRY_TIMEOUT_S.to_string()),
         ] {
             let _ = writeln!(script, "{name}={}", shell_quote(&value));
         }
@@ -75,17 +88,19 @@ impl PgBackRest<'_> {
             &(script + include_str!("archive.sh")),
         )?;
 
-        // A server that version 0.3 has configured archives with this file.
-        let all = self.database.config_path(LEGACY_PGBACKREST_FILE);
-        match self.settings(repositories, &format!("archive-push-queue-max={}GB\n", waiting_max >> 30)) {
-            _ if !is_ours => self.database.remove_generated_file(LEGACY_PGBACKREST_FILE),
-            Ok(text) => write_as_postgres(&all, &text),
+        // A server that Palisade 0.3 has configured uses this file directly, and so bypasses the script's owner check.
+        let legacy_file = self.database.config_path(LEGACY_PGBACKREST_FILE);
+        match self.config_text(repositories, &format!("archive-push-queue-max={}GB\n", max_backlog >> 30)) {
+            _ if access == StanzaAccess::Denied => {
+                self.database.remove_generated_file(LEGACY_PGBACKREST_FILE)
+            }
+            Ok(text) => write_as_postgres(&legacy_file, &text),
             Err(_) => Ok(()),
         }
     }
 
-    /// A quarter of the disk, in whole GiB.
-    fn waiting_max_bytes(&self) -> Result<u64, String> {
+    /// Returns how much WAL may wait to be archived before some is dropped: a quarter of the disk, rounded up to GiB.
+    fn max_backlog_bytes(&self) -> Result<u64, String> {
         let data = self.database.data_folder()?;
         let disk = [data.join("pg_wal"), data.clone()]
             .into_iter()
@@ -98,34 +113,41 @@ impl PgBackRest<'_> {
         Ok((bytes / 4).next_multiple_of(1 << 30))
     }
 
-    fn settings(&self, repositories: &[Repository], more: &str) -> Result<String, String> {
-        let (data, (sockets, port)) = (self.database.data_folder()?, self.database.socket_folder_and_port()?);
+    /// Returns the content of a pgBackRest configuration file.
+    fn config_text(&self, repositories: &[Repository], extra_lines: &str) -> Result<String, String> {
+        let data = self.database.data_folder()?;
+        let (socket_folder, port) = self.database.socket_folder_and_port()?;
+
         let mut text = format!(
-            "{WRITTEN_BY}\n[global]\nlog-level-file=off\nlog-level-stderr=warn\nlock-path={SOCKET_FOLDER}/palisade-pgbackrest\n\
-             compress-type=zst\nexpire-auto=n\n{more}"
+            "{GENERATED_FILE_HEADER}\n[global]\nlog-level-file=off\nlog-level-stderr=warn\nlock-path={SOCKET_FOLDER}/palisade-pgbackrest\n\
+             compress-type=zst\nexpire-auto=n\n{extra_lines}"
         );
-        text.extend(self.backup.settings.process_count.map(|count| format!("process-max={count}\n")));
+        if let Some(count) = self.backup.settings.process_count {
+            text.push_str(&format!("process-max={count}\n"));
+        }
         for (number, repository) in (1..).zip(repositories) {
-            for (name, value) in options(repository)? {
+            for (name, value) in repository_options(repository)? {
                 let _ = writeln!(text, "repo{number}-{name}={value}");
             }
         }
-        let (name, data, sockets) = (&self.backup.settings.name, data.display(), sockets.display());
-        Ok(format!("{text}[{name}]\npg1-path={data}\npg1-port={port}\npg1-socket-path={sockets}\n"))
+
+        let name = &self.backup.settings.name;
+        let data = data.display();
+        let socket_folder = socket_folder.display();
+        Ok(format!("{text}[{name}]\npg1-path={data}\npg1-port={port}\npg1-socket-path={socket_folder}\n"))
     }
 }
 
-/// The options of a repository, without the `repo1-` before their names.
-fn options(repository: &Repository) -> Result<Vec<(String, String)>, String> {
-    let (kind, path) = repository
-        .location
-        .split_once(':')
-        .filter(|_| repository.local_directory().is_none())
-        .unwrap_or(("posix", &repository.location));
-    // Palisade applies `keep`, so pgBackRest deletes nothing by itself.
-    let own = [("type", kind), ("path", path.trim_end_matches('/')), ("retention-full", "9999999")];
+/// Returns the options of a repository, without the prefix `repo1-`.
+fn repository_options(repository: &Repository) -> Result<Vec<(String, String)>, String> {
+    let (kind, path) = match repository.location.split_once(':') {
+        Some(kind_and_path) if repository.local_directory().is_none() => kind_and_path,
+        Some(_) | None => ("posix", repository.location.as_str()),
+    };
+    // Palisade applies the retention policy, so pgBackRest must not delete anything by itself.
+    let base_options = [("type", kind), ("path", path.trim_end_matches('/')), ("retention-full", "9999999")];
     let mut options: Vec<(String, String)> =
-        own.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        base_options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     if let Some(password) = &repository.password {
         let password = secrets::read_text(password)?.lines().next().unwrap_or_default().trim().to_owned();
         options.extend([
@@ -133,15 +155,16 @@ fn options(repository: &Repository) -> Result<Vec<(String, String)>, String> {
             ("cipher-pass".to_owned(), password),
         ]);
     }
-    let fixed = options.len();
+
+    let fixed_count = options.len();
     for (name, value) in secrets::read_variables(repository)? {
-        let file = repository.environment_file.iter().map(ToString::to_string).collect::<String>();
-        let option = option(&name).map_err(|why| format!("{file}: {why}"))?;
-        // With these, pgBackRest would delete backups and log that Palisade keeps.
+        let file = repository.environment_file.as_ref().map(ToString::to_string).unwrap_or_default();
+        let option = parse_option_name(&name).map_err(|error| format!("{file}: {error}"))?;
+        // These options would make pgBackRest delete backups and WAL that Palisade wants to keep.
         if option.starts_with("retention-") {
             continue;
         }
-        if options.iter().take(fixed).any(|(set, _)| *set == option) {
+        if options.iter().take(fixed_count).any(|(existing, _)| *existing == option) {
             return Err(format!(
                 "{file}: `{name}` is already set, by `repository` or `password` in cluster.toml. Remove the line"
             ));
@@ -151,14 +174,14 @@ fn options(repository: &Repository) -> Result<Vec<(String, String)>, String> {
     Ok(options)
 }
 
-/// `repo1-s3-key` and `PGBACKREST_REPO1_S3_KEY` are both `s3-key`.
-fn option(name: &str) -> Result<String, String> {
-    let plain = name.to_lowercase().replace('_', "-");
-    let rest = plain.trim_start_matches("pgbackrest-").strip_prefix("repo");
-    match rest
-        .and_then(|rest| rest.trim_start_matches(|letter: char| letter.is_ascii_digit()).strip_prefix('-'))
-    {
-        Some(host) if host.starts_with("host") => Err(format!(
+/// Normalises a name from the environment file. Both `repo1-s3-key` and `PGBACKREST_REPO1_S3_KEY` give `s3-key`.
+fn parse_option_name(name: &str) -> Result<String, String> {
+    let lower_case = name.to_lowercase().replace('_', "-");
+    let option = lower_case.trim_start_matches("pgbackrest-").strip_prefix("repo").and_then(|rest| {
+        rest.trim_start_matches(|character: char| character.is_ascii_digit()).strip_prefix('-')
+    });
+    match option {
+        Some(option) if option.starts_with("host") => Err(format!(
             "`{name}` is not possible, because only the repository's host could then make the backups. Use a shared directory or object storage"
         )),
         Some(option) => Ok(option.to_owned()),
@@ -173,36 +196,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_waits_for_an_absent_repository_only_while_the_disk_has_room() {
-        for (files, waiting_max, reserve, is_given_up) in
+    fn wal_waits_for_an_unreachable_repository_only_while_the_disk_has_space() {
+        for (files, max_backlog, reserve, is_dropped) in
             [(5, 99, 0, false), (1, 1, 0, true), (5, 99, i64::MAX, true), (1, 99, i64::MAX, false)]
         {
             let data = tempfile::tempdir().unwrap();
             let script = format!(
                 "mkdir -p pg_wal/archive_status; echo log >pg_wal/{0:024}; touch $(seq -f pg_wal/archive_status/%g.ready {files})\n\
-                 config=/missing numbers=1 away=away quick_s=60 patient_s=60 waiting_max_bytes={waiting_max} reserve_bytes={reserve}\n",
+                 config=/missing numbers=1 away=away quick_s=60 patient_s=60 waiting_max_bytes={max_backlog} reserve_bytes={reserve}\n",
                 1
             );
             std::fs::write(data.path().join("archive"), script + include_str!("archive.sh")).unwrap();
             let mut archive = std::process::Command::new("sh");
             archive.args(["archive", "machine", "file"]).current_dir(&data);
-            let ended =
+            let output =
                 palisade_os::program::output(&mut archive, palisade_os::program::TimeLimit::Unlimited)
                     .unwrap();
-            assert_eq!(ended.status.success(), is_given_up, "{}", ended.stderr);
+            assert_eq!(output.status.success(), is_dropped, "{}", output.stderr);
         }
     }
 
     #[test]
-    fn an_option_is_taken_as_pgbackrest_writes_it_in_a_file_or_a_variable() {
+    fn option_names_are_accepted_in_file_and_environment_syntax() {
         for name in ["repo1-s3-key", "repo2-s3-key", "PGBACKREST_REPO1_S3_KEY"] {
-            assert_eq!(option(name).as_deref(), Ok("s3-key"));
+            assert_eq!(parse_option_name(name).as_deref(), Ok("s3-key"));
         }
         assert!(
-            option("repo1-host")
+            parse_option_name("repo1-host")
                 .unwrap_err()
                 .contains("only the repository's host could then make the backups")
         );
-        assert!(option("pg1-path").unwrap_err().contains("only have options of the repository"));
+        assert!(parse_option_name("pg1-path").unwrap_err().contains("only have options of the repository"));
     }
 }

@@ -1,60 +1,68 @@
-//! Which part of PostgreSQL's log leads to the data of a moment. Each promotion begins a timeline. After a takeover, it goes on from the end of
-//! the one before. After a restore it goes on from an earlier point, and the log behind that point belongs only to the time before the restore.
+//! Works out which part of PostgreSQL's WAL leads to the data that the database had at a given time. This module does
+//! no I/O.
+//!
+//! Each promotion starts a new *timeline*, which forks off its parent. After a failover, it forks at the parent's end.
+//! After a restore, it forks at an earlier point. The parent's WAL after that point is then *abandoned*, and is only
+//! relevant for times before the restore. A *history* is a timeline together with its ancestors, up to their forks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::time;
 use palisade_postgres::files::RESTORED_AT_MARKER;
 
-/// A history file gives this reason for a promotion at the end of the log.
-const NO_TARGET: &str = "no recovery target specified";
+/// The reason that a history file gives for a promotion at the end of the WAL.
+const NO_TARGET_REASON: &str = "no recovery target specified";
 
-/// A place in the log.
+/// A point in the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WalPoint {
     pub(super) timeline: u32,
-    /// In bytes.
+    /// The log sequence number (LSN), which counts bytes.
     pub(super) position: u64,
 }
 
 impl WalPoint {
-    /// By the name of its segment, and a position such as `16/B374D848`.
-    pub(super) fn parse(segment: &str, written: &str) -> Option<Self> {
+    /// Takes the timeline from the name of a segment, and the position from an LSN such as `16/B374D848`.
+    pub(super) fn parse(segment: &str, lsn: &str) -> Option<Self> {
         Some(Self {
             timeline: u32::from_str_radix(segment.get(..8)?, 16).ok()?,
-            position: parse_position(written)?,
+            position: parse_position(lsn)?,
         })
     }
 }
 
-pub(super) fn parse_position(written: &str) -> Option<u64> {
-    let (high, low) = written.split_once('/')?;
-    Some(u64::from(u32::from_str_radix(high, 16).ok()?) << 32 | u64::from(u32::from_str_radix(low, 16).ok()?))
+pub(super) fn parse_position(lsn: &str) -> Option<u64> {
+    let (high, low) = lsn.split_once('/')?;
+    let high = u64::from(u32::from_str_radix(high, 16).ok()?);
+    let low = u64::from(u32::from_str_radix(low, 16).ok()?);
+    Some(high << 32 | low)
 }
 
-/// The size of the files of a log, which `initdb` has chosen: a power of two.
+/// The size of a WAL segment in bytes. `initdb` chooses it, and it is always a power of two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentSize(u64);
 
 impl SegmentSize {
-    /// The size with which these positions lie in the segments with these names.
+    /// Finds the size at which each of the `known` points falls into the segment with the given name.
     pub(super) fn infer(known: &[(WalPoint, &str)]) -> Self {
-        const USUAL: SegmentSize = SegmentSize(16 << 20);
-        let mut sizes = std::iter::once(USUAL).chain((20..=30).map(|bits| Self(1 << bits)));
+        const DEFAULT_SIZE: SegmentSize = SegmentSize(16 << 20);
+        let mut sizes = std::iter::once(DEFAULT_SIZE).chain((20..=30).map(|bits| Self(1 << bits)));
         sizes
             .find(|size| known.iter().all(|(point, name)| size.segment_name(*point) == *name))
-            .unwrap_or(USUAL)
+            .unwrap_or(DEFAULT_SIZE)
     }
 
     pub(super) fn from_bytes(bytes: u64) -> Option<Self> {
-        bytes.is_power_of_two().then_some(Self(bytes))
+        if bytes.is_power_of_two() { Some(Self(bytes)) } else { None }
     }
 
-    /// The begin of the segment with this name.
+    /// Returns the start of a segment. The name has three fields of eight hexadecimal digits: the timeline, the upper
+    /// 32 bits of the position, and the number of the segment within those 4 GiB.
     pub(super) fn parse_name(self, name: &str) -> Option<WalPoint> {
-        let part = |from: usize| u32::from_str_radix(name.get(from..from + 8)?, 16).ok();
-        let position = (u64::from(part(8)?) << 32).checked_add(u64::from(part(16)?).checked_mul(self.0)?)?;
-        Some(WalPoint { timeline: part(0)?, position }).filter(|point| self.segment_name(*point) == name)
+        let field = |from: usize| u32::from_str_radix(name.get(from..from + 8)?, 16).ok();
+        let position =
+            (u64::from(field(8)?) << 32).checked_add(u64::from(field(16)?).checked_mul(self.0)?)?;
+        Some(WalPoint { timeline: field(0)?, position }).filter(|point| self.segment_name(*point) == name)
     }
 
     pub(super) fn segment_name(self, point: WalPoint) -> String {
@@ -62,75 +70,85 @@ impl SegmentSize {
         format!("{timeline:08X}{:08X}{:08X}", position >> 32, (position & 0xFFFF_FFFF) / self.0)
     }
 
-    /// The begin of the segment with this position.
+    /// Returns the start of the segment that contains `position`.
     pub(super) fn segment_start(self, position: u64) -> u64 {
         position - position % self.0
     }
 }
 
-/// The way to the end of a timeline: the begin of that timeline, and of each one before it.
+/// The starting points of a timeline and of each of its ancestors, newest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TimelineHistory(Vec<WalPoint>);
 
 impl TimelineHistory {
     pub(super) fn timeline(&self) -> u32 {
-        self.0.first().map_or(1, |begin| begin.timeline)
+        self.0.first().map_or(1, |start| start.timeline)
     }
 
-    /// Whether the log up to this point is a part of it.
+    /// Whether the WAL up to `point` is part of this history.
     pub(super) fn contains_point(&self, point: WalPoint) -> bool {
-        let there = self.0.iter().find(|begin| begin.position < point.position);
-        there.is_some_and(|begin| begin.timeline == point.timeline)
+        let timeline_start = self.0.iter().find(|start| start.position < point.position);
+        timeline_start.is_some_and(|start| start.timeline == point.timeline)
     }
 
-    /// The segment with this position. A timeline begins with a copy of the segment in which it has left the one before.
+    /// Returns the segment that contains `position`. A segment with a fork in it belongs to the new timeline, which
+    /// starts with a copy of that segment.
     pub(super) fn segment(&self, position: u64, size: SegmentSize) -> WalPoint {
         let position = size.segment_start(position);
-        let there = self.0.iter().find(|begin| size.segment_start(begin.position) <= position);
-        WalPoint { timeline: there.map_or(1, |begin| begin.timeline), position }
+        let timeline_start = self.0.iter().find(|start| size.segment_start(start.position) <= position);
+        WalPoint { timeline: timeline_start.map_or(1, |start| start.timeline), position }
     }
 
     pub(super) fn contains_segment(&self, segment: WalPoint, size: SegmentSize) -> bool {
         self.segment(segment.position, size) == segment
     }
 
-    /// Its segments from one position to another.
+    /// Returns the segments from one position to another, including both ends.
     pub(super) fn segments(&self, from: u64, to: u64, size: SegmentSize) -> impl Iterator<Item = WalPoint> {
         (from / size.0..=to / size.0).map(move |number| self.segment(number * size.0, size))
     }
 }
 
-/// A line of a history file.
+/// The point where a timeline left its parent. Each line of a history file describes one fork.
 struct Fork {
     from: WalPoint,
     reason: String,
 }
 
-/// What is known of the timelines of a database.
+impl Fork {
+    /// Parses the tab-separated parent timeline, position and reason, such as `2 0/5000098 before 2026-12-24 15:30:01+00`.
+    fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.splitn(3, '\t');
+        let from = WalPoint {
+            timeline: fields.next()?.trim().parse().ok()?,
+            position: parse_position(fields.next()?)?,
+        };
+        Some(Self { from, reason: fields.next().unwrap_or_default().to_owned() })
+    }
+
+    fn to_line(&self) -> String {
+        let Self { from: WalPoint { timeline, position }, reason } = self;
+        format!("{timeline}\t{:X}/{:X}\t{reason}\n", position >> 32, position & 0xFFFF_FFFF)
+    }
+}
+
+/// Everything that is known about the timelines of a database.
 #[derive(Default)]
 pub(super) struct Timelines {
-    /// By the timeline that begins there.
+    /// Keyed by the timeline that starts at the fork.
     forks: BTreeMap<u32, Fork>,
-    /// When the history file of a timeline was stored, in seconds since 1970.
+    /// When each timeline's history file was archived, as a Unix timestamp.
     pub(super) history_stored_at_s: BTreeMap<u32, u64>,
-    /// The begin of the last segment of each timeline.
+    /// The start of the last archived segment of each timeline.
     pub(super) last_segment_starts: BTreeMap<u32, u64>,
-    /// The end of each backup, and when the backup began.
+    /// The end of each backup's WAL, with the Unix timestamp at which the backup started.
     pub(super) backup_ends: Vec<(WalPoint, u64)>,
 }
 
 impl Timelines {
-    /// Reads the history file of a timeline, which has a line for each fork on the way: `2 0/5000098 before 2026-12-24 15:30:01+00`.
+    /// Adds the forks from a timeline's history file, which has one line for each ancestor, oldest first.
     pub(super) fn add_history_file(&mut self, mut timeline: u32, text: &str) {
-        let fork = |line: &str| {
-            let mut fields = line.splitn(3, '\t');
-            let from = WalPoint {
-                timeline: fields.next()?.trim().parse().ok()?,
-                position: parse_position(fields.next()?)?,
-            };
-            Some(Fork { from, reason: fields.next().unwrap_or_default().to_owned() })
-        };
-        for fork in text.lines().rev().filter_map(fork) {
+        for fork in text.lines().rev().filter_map(Fork::parse) {
             let parent = fork.from.timeline;
             if parent >= timeline {
                 return;
@@ -140,84 +158,86 @@ impl Timelines {
         }
     }
 
-    /// The history file of a timeline, as far as it is known.
+    /// Reconstructs the history file of a timeline from the known forks.
     pub(super) fn history_file_text(&self, timeline: u32) -> String {
-        let line = |Fork { from: WalPoint { timeline, position }, reason }: &Fork| {
-            format!("{timeline}\t{:X}/{:X}\t{reason}\n", position >> 32, position & 0xFFFF_FFFF)
-        };
         self.history(timeline)
             .0
             .iter()
             .rev()
-            .filter_map(|begin| self.forks.get(&begin.timeline))
-            .map(line)
+            .filter_map(|start| self.forks.get(&start.timeline))
+            .map(Fork::to_line)
             .collect()
     }
 
-    /// Where a timeline has left the one before.
+    /// Returns the point where a timeline left its parent.
     pub(super) fn fork_point(&self, timeline: u32) -> Option<WalPoint> {
         self.forks.get(&timeline).map(|fork| fork.from)
     }
 
-    /// In ascending order.
+    /// Returns the numbers of all known timelines in ascending order.
     pub(super) fn numbers(&self) -> Vec<u32> {
-        let of_forks = self.forks.iter().flat_map(|(timeline, fork)| [*timeline, fork.from.timeline]);
-        let of_backups = self.backup_ends.iter().map(|(end, _)| end.timeline);
-        let mut all: Vec<u32> =
-            of_forks.chain(of_backups).chain(self.last_segment_starts.keys().copied()).collect();
-        all.sort_unstable();
-        all.dedup();
-        all
+        let from_forks = self.forks.iter().flat_map(|(timeline, fork)| [*timeline, fork.from.timeline]);
+        let from_backups = self.backup_ends.iter().map(|(end, _)| end.timeline);
+        let mut numbers: Vec<u32> =
+            from_forks.chain(from_backups).chain(self.last_segment_starts.keys().copied()).collect();
+        numbers.sort_unstable();
+        numbers.dedup();
+        numbers
     }
 
     pub(super) fn history(&self, mut timeline: u32) -> TimelineHistory {
-        let mut begins = Vec::new();
-        // The numbers fall, so this ends.
+        let mut starts = Vec::new();
+        // A parent always has a lower number than its child, so this loop ends.
         while let Some(from) = self.fork_point(timeline) {
-            begins.push(WalPoint { timeline, position: from.position });
+            starts.push(WalPoint { timeline, position: from.position });
             timeline = from.timeline;
         }
-        begins.push(WalPoint { timeline, position: 0 });
-        TimelineHistory(begins)
+        starts.push(WalPoint { timeline, position: 0 });
+        TimelineHistory(starts)
     }
 
-    /// The history with the data that the live database had in this second. `None`: now.
-    pub(super) fn history_at(&self, second: Option<u64>, size: SegmentSize) -> TimelineHistory {
-        let mut live: Option<u32> = None;
+    /// Returns the history of the data that the live database had at the Unix timestamp `time_s`. `None` means now.
+    pub(super) fn history_at(&self, time_s: Option<u64>, size: SegmentSize) -> TimelineHistory {
+        let mut live_timeline: Option<u32> = None;
         for timeline in self.numbers().into_iter().filter(|timeline| !self.is_stray(*timeline)) {
-            let is_later = |second| self.began(timeline).is_none_or(|began| began > second);
-            if live.is_some_and(|live| !self.goes_on_from(timeline, live, size))
-                && second.is_some_and(is_later)
-            {
+            // A failover loses no data, so its timeline is followed even if it started after `time_s`.
+            let abandons_data =
+                live_timeline.is_some_and(|live| !self.is_failover_from(timeline, live, size));
+            let started_later = |time_s| self.live_since_s(timeline).is_none_or(|since_s| since_s > time_s);
+            if abandons_data && time_s.is_some_and(started_later) {
                 break;
             }
-            live = Some(timeline);
+            live_timeline = Some(timeline);
         }
-        self.history(live.unwrap_or(1))
+        self.history(live_timeline.unwrap_or(1))
     }
 
-    /// The ends of the backups from which the log leads to each second from `since` on. `backups` has the end of each backup with its
-    /// second, the oldest first. The time right after a restore needs the backup that was restored, which may be much older.
+    /// Returns the WAL ends of the backups that are needed to restore to any second from `since_s` on. `backups` has the
+    /// WAL end and the end time of each backup, oldest first.
     pub(super) fn base_backups_since(
         &self,
-        since: u64,
+        since_s: u64,
         backups: &[(WalPoint, u64)],
         size: SegmentSize,
     ) -> BTreeSet<WalPoint> {
-        let begins = self.numbers().into_iter().filter_map(|timeline| self.began(timeline));
-        let base = |second: Option<u64>| {
-            let history = self.history_at(second, size);
-            backups.iter().rfind(|(end, ended)| {
-                second.is_none_or(|second| *ended <= second) && history.contains_point(*end)
+        let newest_base_for = |time_s: Option<u64>| {
+            let history = self.history_at(time_s, size);
+            backups.iter().rfind(|(end, ended_s)| {
+                time_s.is_none_or(|time_s| *ended_s <= time_s) && history.contains_point(*end)
             })
         };
-        let seconds = begins.filter(|began| *began > since).chain([since]).map(Some).chain([None]);
-        // The log may have a gap before any of these.
-        let later = backups.iter().filter(|(_, ended)| *ended >= since);
-        seconds.filter_map(base).chain(later).map(|(end, _)| *end).collect()
+
+        // The time right after a restore needs the backup that was restored, which may be much older.
+        let timeline_starts = self.numbers().into_iter().filter_map(|timeline| self.live_since_s(timeline));
+        let past_times = timeline_starts.filter(|start_s| *start_s > since_s).chain([since_s]);
+        let bases = past_times.map(Some).chain([None]).filter_map(newest_base_for);
+
+        // All backups within the period are needed too, because the WAL may have a gap before any of them.
+        let recent = backups.iter().filter(|(_, ended_s)| *ended_s >= since_s);
+        bases.chain(recent).map(|(end, _)| *end).collect()
     }
 
-    /// The newest history that passes this point.
+    /// Returns the newest history that contains `point`.
     pub(super) fn history_through(&self, point: WalPoint) -> TimelineHistory {
         let mut histories = self.numbers().into_iter().rev().map(|timeline| self.history(timeline));
         histories
@@ -225,39 +245,50 @@ impl Timelines {
             .unwrap_or_else(|| self.history(point.timeline))
     }
 
-    /// Whether a timeline has all data of the one before, as after a takeover.
-    fn goes_on_from(&self, timeline: u32, before: u32, size: SegmentSize) -> bool {
-        self.forks.get(&timeline).is_some_and(|Fork { from, reason }| {
-            from.timeline == before
-                && reason.trim() == NO_TARGET
-                && self
-                    .last_segment_starts
-                    .get(&before)
-                    .is_none_or(|last| *last < size.segment_start(from.position))
-        })
+    /// Whether `timeline` continues from the very end of `parent`, and so has all of its data.
+    fn is_failover_from(&self, timeline: u32, parent: u32, size: SegmentSize) -> bool {
+        let Some(Fork { from, reason }) = self.forks.get(&timeline) else { return false };
+        let parent_ends_at_fork = self
+            .last_segment_starts
+            .get(&parent)
+            .is_none_or(|last| *last < size.segment_start(from.position));
+        from.timeline == parent && reason.trim() == NO_TARGET_REASON && parent_ends_at_fork
     }
 
-    /// When a restore has put a timeline in the place of the live data, as its history says.
-    fn restored(&self, timeline: u32) -> Option<u64> {
-        let (_, written) = self.forks.get(&timeline)?.reason.split_once(RESTORED_AT_MARKER)?;
-        time::parse(written).map(time::unix_seconds)
+    /// Returns the time of the restore that started a timeline, if Palisade has recorded it in the history file.
+    fn restored_at_s(&self, timeline: u32) -> Option<u64> {
+        let (_, timestamp) = self.forks.get(&timeline)?.reason.split_once(RESTORED_AT_MARKER)?;
+        time::parse(timestamp).map(time::unix_seconds)
     }
 
-    /// The second from which a timeline was the live one. Its history file is younger if it was copied, or sent late.
-    fn began(&self, timeline: u32) -> Option<u64> {
-        let saved =
-            self.backup_ends.iter().filter(|(end, _)| end.timeline >= timeline).map(|(_, began)| *began);
-        self.restored(timeline)
-            .or_else(|| saved.chain(self.history_stored_at_s.get(&timeline).copied()).min())
+    /// Returns the time from which a timeline held the live data.
+    fn live_since_s(&self, timeline: u32) -> Option<u64> {
+        if let Some(restored_at_s) = self.restored_at_s(timeline) {
+            return Some(restored_at_s);
+        }
+        // The time of the history file is too late if the file was copied or archived late. A backup may be earlier.
+        let backup_times = self
+            .backup_ends
+            .iter()
+            .filter(|(end, _)| end.timeline >= timeline)
+            .map(|(_, started_s)| *started_s);
+        backup_times.chain(self.history_stored_at_s.get(&timeline).copied()).min()
     }
 
-    /// A copy that was started by hand has archived a timeline, while the live database went on with an earlier one.
+    /// Whether a manually started copy archived this timeline, while the live database continued on an earlier one.
     fn is_stray(&self, timeline: u32) -> bool {
-        let (None, Some(began)) = (self.restored(timeline), self.began(timeline)) else { return false };
+        if self.restored_at_s(timeline).is_some() {
+            return false;
+        }
+        let Some(since_s) = self.live_since_s(timeline) else { return false };
+
         let history = self.history(timeline);
-        let is_saved = self.backup_ends.iter().any(|(end, _)| end.timeline >= timeline);
-        !is_saved
-            && self.backup_ends.iter().any(|(end, saved)| *saved > began && !history.contains_point(*end))
+        let has_backup = self.backup_ends.iter().any(|(end, _)| end.timeline >= timeline);
+        let has_later_backup_elsewhere = self
+            .backup_ends
+            .iter()
+            .any(|(end, started_s)| *started_s > since_s && !history.contains_point(*end));
+        !has_backup && has_later_backup_elsewhere
     }
 }
 

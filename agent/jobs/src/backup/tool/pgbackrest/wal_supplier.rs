@@ -1,4 +1,7 @@
-//! The files of the log that a scratch server gets. It tells a file that the archive lacks, or that is damaged, from a repository that fails.
+//! Fetches WAL files for the scratch server that replays them during a restore.
+//!
+//! PostgreSQL treats any file that it does not get as the end of the WAL. So this module has to distinguish a missing or
+//! damaged segment, which ends the restored data early, from a failure of the repository, which aborts the restore.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,10 +19,10 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// The clock of a repository may be so many seconds behind that of the database.
-const CLOCKS_DIFFER_S: u64 = 60;
+/// How far the repository's clock may be behind that of the database's host.
+const MAX_CLOCK_SKEW_S: u64 = 60;
 
-/// Gives a scratch server the log of one history.
+/// Supplies a scratch server with the WAL of one timeline history.
 pub(super) struct WalSupplier<'a> {
     pub(super) tool: &'a PgBackRest<'a>,
     pub(super) archive: ArchivedWal<'a>,
@@ -32,105 +35,159 @@ pub(super) struct WalSupplier<'a> {
 }
 
 impl WalSupplier<'_> {
-    /// Puts a file of the log at `to`. False: the server is to do without it.
-    pub(super) fn supply_file(&mut self, name: &str, to: &Path, run: &JobRun<'_>) -> Result<bool, JobError> {
-        if let Some(timeline) = timeline_of(name) {
-            // The server only looks whether these exist, and gives its own timeline the next number. The archive may lack some of them.
-            if timeline > self.history.timeline() {
-                return Ok(timeline <= self.highest_timeline && write_as_postgres(to, "#\n").map(|()| true)?);
-            }
-            return match self.archive.timelines.history_stored_at_s.contains_key(&timeline) {
-                true => self.get(name, to, run).map(|()| true),
-                // It was deleted with old backups, and the files of later timelines have its lines.
-                false => match self.archive.timelines.history_file_text(timeline) {
-                    lines if lines.is_empty() => Ok(false),
-                    lines => Ok(write_as_postgres(to, &lines).map(|()| true)?),
-                },
-            };
+    /// Writes the WAL file `name` to `destination`. Returns `false` if the server has to do without the file.
+    pub(super) fn supply_file(
+        &mut self,
+        name: &str,
+        destination: &Path,
+        run: &JobRun<'_>,
+    ) -> Result<bool, JobError> {
+        match timeline_of(name) {
+            Some(timeline) => self.supply_history_file(name, timeline, destination, run),
+            None => self.supply_segment(name, destination, run),
         }
-        // In place of a missing segment, PostgreSQL would read on in a timeline that a restore has given up.
+    }
+
+    fn supply_history_file(
+        &self,
+        name: &str,
+        timeline: u32,
+        destination: &Path,
+        run: &JobRun<'_>,
+    ) -> Result<bool, JobError> {
+        // The server asks for later timelines only to find an unused number for its own. The archive may lack some of
+        // them, so a placeholder stands in for each number that is taken.
+        if timeline > self.history.timeline() {
+            if timeline > self.highest_timeline {
+                return Ok(false);
+            }
+            write_as_postgres(destination, "#\n")?;
+            return Ok(true);
+        }
+
+        if self.archive.timelines.history_stored_at_s.contains_key(&timeline) {
+            self.download(name, destination, run)?;
+            return Ok(true);
+        }
+
+        // The file was deleted along with old backups, but the files of later timelines repeat its lines.
+        let text = self.archive.timelines.history_file_text(timeline);
+        if text.is_empty() {
+            return Ok(false);
+        }
+        write_as_postgres(destination, &text)?;
+        Ok(true)
+    }
+
+    fn supply_segment(&mut self, name: &str, destination: &Path, run: &JobRun<'_>) -> Result<bool, JobError> {
+        // Segments of other histories are withheld. If a segment is missing, PostgreSQL would otherwise continue on a
+        // timeline that a restore has abandoned.
         let segment = self
             .archive
             .segment_size
             .parse_name(name)
-            .filter(|one| self.history.contains_segment(*one, self.archive.segment_size));
-        let Some(checksum) = segment.and_then(|one| self.archive.segments.get(&one)) else {
+            .filter(|segment| self.history.contains_segment(*segment, self.archive.segment_size));
+        let Some(checksum) = segment.and_then(|segment| self.archive.segments.get(&segment)) else {
             return Ok(false);
         };
-        // pgBackRest does not compare it.
-        let get = || match run
-            .query(Command::new("sha1sum").arg(self.get(name, to, run).map(|()| to)?))?
-            .contains(checksum)
-        {
-            true => Ok(()),
-            false => Err(JobError::failed(JobFailureCause::Corrupt, "its checksum is wrong".to_owned())),
-        };
-        let again = |stopped| match stopped {
-            JobError::Failed(_) => self.tool.info(run).map(|_| get()),
-            elsewhere @ JobError::NoLongerAssigned(_) => Err(elsewhere),
-        };
-        // A failure of the repository is not a gap. So a segment counts as damaged only if the repository answers before and after the second attempt.
-        match get().map_or_else(again, |()| Ok(Ok(())))? {
+
+        // An outage must not be mistaken for a gap. So a segment only counts as damaged if a second attempt fails too,
+        // and the repository responds both before and after that attempt.
+        let mut result = self.download_and_verify(name, checksum, destination, run);
+        if let Err(JobError::Failed(_)) = result {
+            self.tool.info(run)?;
+            result = self.download_and_verify(name, checksum, destination, run);
+        }
+        match result {
             Ok(()) => Ok(true),
-            Err(JobError::Failed(why)) => {
+            Err(JobError::Failed(failure)) => {
                 self.tool.info(run)?;
-                let text = format!(
+                let message = format!(
                     "segment {name} in the archive is damaged ({})",
-                    crate::truncate_line(&why.message, 200)
+                    crate::truncate_line(&failure.message, 200)
                 );
-                self.damage = Some(JobFailure::new(JobFailureCause::Corrupt, text));
+                self.damage = Some(JobFailure::new(JobFailureCause::Corrupt, message));
                 Ok(false)
             }
-            Err(elsewhere @ JobError::NoLongerAssigned(_)) => Err(elsewhere),
+            Err(error @ JobError::NoLongerAssigned(_)) => Err(error),
         }
     }
 
-    fn get(&self, name: &str, to: &Path, run: &JobRun<'_>) -> Result<(), JobError> {
-        drop(PrivateFiles.remove(to));
-        let mut get = self.tool.command(&[
+    /// Downloads a segment and checks its SHA-1, which `pgbackrest archive-get` does not do.
+    fn download_and_verify(
+        &self,
+        name: &str,
+        checksum: &str,
+        destination: &Path,
+        run: &JobRun<'_>,
+    ) -> Result<(), JobError> {
+        self.download(name, destination, run)?;
+        if !run.query(Command::new("sha1sum").arg(destination))?.contains(checksum) {
+            return Err(JobError::failed(JobFailureCause::Corrupt, "its checksum is wrong".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn download(&self, name: &str, destination: &Path, run: &JobRun<'_>) -> Result<(), JobError> {
+        drop(PrivateFiles.remove(destination));
+        let mut command = self.tool.command(&[
             "archive-get",
             &format!("--pg1-path={}", self.data_folder.display()),
             name,
         ])?;
-        self.tool.run_command(get.arg(to), run)
+        self.tool.run_command(command.arg(destination), run)
     }
 
-    /// PostgreSQL stops before the first transaction that is `dated` after its target, also if earlier dates follow. That date is
-    /// wrong if the log behind this position was archived before it.
-    pub(super) fn misdated_commit_failure(&self, position: u64, dated: SystemTime) -> Option<JobFailure> {
-        let ArchivedWal { archived_at_s: archived, segment_size: size, .. } = &self.archive;
-        let later = archived.iter().filter(|(one, _)| {
-            one.position >= size.segment_start(position) && self.history.contains_segment(**one, *size)
+    /// Detects a recovery that stopped too early because a commit has a wrong timestamp.
+    ///
+    /// PostgreSQL stops at the first commit that is dated after its target, even if commits with earlier times follow.
+    /// The `commit_time` at `position` must be wrong if the WAL from there on was archived before that time.
+    pub(super) fn misdated_commit_failure(
+        &self,
+        position: u64,
+        commit_time: SystemTime,
+    ) -> Option<JobFailure> {
+        let segment_size = self.archive.segment_size;
+        let later_segments = self.archive.archived_at_s.iter().filter(|(segment, _)| {
+            segment.position >= segment_size.segment_start(position)
+                && self.history.contains_segment(**segment, segment_size)
         });
-        let second = later.map(|(_, second)| *second).filter(|second| *second > 0).min()?;
-        (second.saturating_add(CLOCKS_DIFFER_S) < time::unix_seconds(dated)).then(|| {
-            format!(
-                "the restored data can lack writes from before the wanted time. It ends before a transaction that is dated {}, but was \
+        // A time of zero means that the repository did not report one.
+        let archived_at_s = later_segments.map(|(_, time_s)| *time_s).filter(|time_s| *time_s > 0).min()?;
+        if archived_at_s.saturating_add(MAX_CLOCK_SKEW_S) >= time::unix_seconds(commit_time) {
+            return None;
+        }
+
+        let message = format!(
+            "the restored data can lack writes from before the wanted time. It ends before a transaction that is dated {}, but was \
                  archived by {}, so the clock of the database's host was ahead of the repository's. If only the repository's \
                  clock is wrong, nothing is missing. Check the data. A restore with --as and without --at has all writes, also the later ones",
-                time::format_utc(dated),
-                time::format_utc_ms(second.saturating_mul(1000))
-            )
-            .into()
-        })
+            time::format_utc(commit_time),
+            time::format_utc_ms(archived_at_s.saturating_mul(1000))
+        );
+        Some(message.into())
     }
 
-    /// Why the server has stopped at this position, if the archive goes on.
+    /// Explains why the server stopped at `position`. Returns `None` if it has simply reached the end of the archive.
     pub(super) fn gap_failure(&self, position: u64) -> Option<JobFailure> {
-        let last = self.archive.last_segment_start(&self.history)?;
-        let lacks = || {
-            self.archive.first_missing_segment(&self.history, position, last).map(|name| {
-            format!("the archive lacks segment {name}, which was deleted with an old backup or has never reached this repository")
-        })
+        let last_segment_start = self.archive.last_segment_start(&self.history)?;
+        if let Some(damage) = &self.damage {
+            return Some(damage.clone());
+        }
+        if position >= last_segment_start {
+            return None;
+        }
+
+        let message = match self.archive.first_missing_segment(&self.history, position, last_segment_start) {
+            Some(name) => format!(
+                "the archive lacks segment {name}, which was deleted with an old backup or has never reached this repository"
+            ),
+            None => {
+                let segment_size = self.archive.segment_size;
+                let segment = self.history.segment(position, segment_size);
+                format!("PostgreSQL cannot read on in segment {}", segment_size.segment_name(segment))
+            }
         };
-        let unread = || {
-            format!(
-                "PostgreSQL cannot read on in segment {}",
-                self.archive
-                    .segment_size
-                    .segment_name(self.history.segment(position, self.archive.segment_size))
-            )
-        };
-        self.damage.clone().or_else(|| (position < last).then(|| lacks().unwrap_or_else(unread).into()))
+        Some(message.into())
     }
 }

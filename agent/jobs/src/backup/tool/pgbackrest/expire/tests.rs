@@ -1,3 +1,5 @@
+//! Tests that retention never deletes WAL or backups that point-in-time recovery still needs.
+
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -13,10 +15,10 @@ use crate::backup::{LocalBackup, retention};
 const HOUR_S: u64 = 3600;
 const WEEK_HOURS: u64 = 7 * 24;
 /// The database writes one segment in each hour.
-const SEGMENT: u64 = 16 << 20;
+const SEGMENT_BYTES: u64 = 16 << 20;
 
 #[test]
-fn only_the_log_before_a_deleted_backup_goes_and_never_that_of_a_foreign_one() {
+fn wal_is_deleted_only_before_a_deleted_backup_and_never_for_a_needed_one() {
     let fulls = ["b", "d", "f", "h"];
     assert_eq!(full_backups_keeping_wal(&fulls, "a", &["h"]), 4);
     assert_eq!(full_backups_keeping_wal(&fulls, "c", &["h"]), 3);
@@ -27,52 +29,57 @@ fn only_the_log_before_a_deleted_backup_goes_and_never_that_of_a_foreign_one() {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Scheduled,
-    ByHand,
+    Manual,
     Pinned,
-    /// Back by so many hours. The backup that follows it may fail.
-    Restore(u64, bool),
+    /// A restore to an earlier time. The backup that follows it may fail.
+    Restore {
+        hours_back: u64,
+        is_saved: bool,
+    },
 }
 
-/// A fake database with its repository.
-struct Year {
+/// A simulated database and its repository. Time advances in whole hours.
+struct Simulation {
     backup: LocalBackup,
     ledger: BackupLedger,
     timelines: Timelines,
-    /// For each hour: the end of the log, and the hour from whose data it has gone on.
+    /// For each hour, the end of the WAL and the earlier hour whose data it continues.
     hours: Vec<(WalPoint, u64)>,
-    /// Each with its hour.
+    /// The backups in the repository, each with the hour in which it was made.
     stored: Vec<(u64, BackupSnapshot)>,
-    /// The log before this hour is deleted.
-    log_from: u64,
+    /// The WAL before this hour has been deleted.
+    first_wal_hour: u64,
     needs_full: bool,
-    /// The hour of each backup that an operator counts on, and until when.
-    counted_on: Vec<(u64, u64)>,
+    /// The hour of each manual or pinned backup, and the hour until which it must be kept.
+    held_backups: Vec<(u64, u64)>,
 }
 
-fn moment(hour: u64) -> SystemTime {
+fn time_of_hour(hour: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(hour * HOUR_S)
 }
 
-impl Year {
+impl Simulation {
     fn now(&self) -> u64 {
         self.hours.len() as u64 - 1
     }
 
-    fn end(&self, hour: u64) -> WalPoint {
+    fn wal_end_at(&self, hour: u64) -> WalPoint {
         self.hours[hour as usize].0
     }
 
-    fn go_on(&mut self, from: u64, timeline: u32) {
-        self.hours.push((WalPoint { timeline, position: self.end(from).position + SEGMENT }, from));
+    fn advance_hour(&mut self, from: u64, timeline: u32) {
+        self.hours
+            .push((WalPoint { timeline, position: self.wal_end_at(from).position + SEGMENT_BYTES }, from));
     }
 
     fn restore(&mut self, hour: u64) {
-        let WalPoint { timeline, position } = self.end(hour);
-        let new = self.end(self.now()).timeline + 1;
-        self.go_on(hour, new);
-        let reason = format!("before; restored by Palisade at {}", time::format_utc(moment(self.now())));
+        let WalPoint { timeline, position } = self.wal_end_at(hour);
+        let new_timeline = self.wal_end_at(self.now()).timeline + 1;
+        self.advance_hour(hour, new_timeline);
+        let reason =
+            format!("before; restored by Palisade at {}", time::format_utc(time_of_hour(self.now())));
         self.timelines.add_history_file(
-            new,
+            new_timeline,
             &format!("{timeline}\t{:X}/{:X}\t{reason}", position >> 32, position as u32),
         );
         self.needs_full = true;
@@ -82,72 +89,84 @@ impl Year {
         let now = self.now();
         let id = format!("{now:05}");
         let last = self.stored.last().and_then(|(_, last)| last.chain.clone());
-        let goes_on = |full: &String| !self.needs_full && full.parse::<u64>().unwrap() + WEEK_HOURS > now;
-        let new =
-            BackupSnapshot { chain: last.filter(goes_on).or(Some(id.clone())), ..snapshot(&id, moment(now)) };
+        let can_continue_chain =
+            |full: &String| !self.needs_full && full.parse::<u64>().unwrap() + WEEK_HOURS > now;
+        let new = BackupSnapshot {
+            chain: last.filter(can_continue_chain).or(Some(id.clone())),
+            ..snapshot(&id, time_of_hour(now))
+        };
         self.needs_full = false;
         if let Some((hold, hours)) = hold {
             self.ledger.repository_entry_mut(&self.backup, &new.repository).holds.set(&new, hold);
-            self.counted_on.push((now, now + hours));
+            self.held_backups.push((now, now + hours));
         }
         self.stored.push((now, new));
         self.expire();
     }
 
     fn expire(&mut self) {
-        let ends: Vec<_> = self.stored.iter().map(|(hour, _)| (self.end(*hour), hour * HOUR_S)).collect();
+        let ends: Vec<_> =
+            self.stored.iter().map(|(hour, _)| (self.wal_end_at(*hour), hour * HOUR_S)).collect();
         self.timelines.backup_ends.clone_from(&ends);
         let since = self.now().saturating_sub(WEEK_HOURS) * HOUR_S;
         let bases =
-            self.timelines.base_backups_since(since, &ends, SegmentSize::from_bytes(SEGMENT).unwrap());
-        let promised = self.stored.iter().filter(|(hour, _)| bases.contains(&self.end(*hour)));
+            self.timelines.base_backups_since(since, &ends, SegmentSize::from_bytes(SEGMENT_BYTES).unwrap());
+        let needed = self.stored.iter().filter(|(hour, _)| bases.contains(&self.wal_end_at(*hour)));
         let (ids, chains): (Vec<_>, Vec<_>) =
-            promised.map(|(_, one)| (one.id.clone(), one.chain.clone().unwrap())).unzip();
-        let all = self
-            .ledger
-            .annotate_snapshots(&self.backup, self.stored.iter().map(|(_, one)| one.clone()).collect());
+            needed.map(|(_, snapshot)| (snapshot.id.clone(), snapshot.chain.clone().unwrap())).unzip();
+        let all = self.ledger.annotate_snapshots(
+            &self.backup,
+            self.stored.iter().map(|(_, snapshot)| snapshot.clone()).collect(),
+        );
         let series = self.ledger.series(&self.backup);
         let mut outdated = retention::find_outdated(
             &all,
             &self.backup.settings.retention.unwrap(),
             &series,
-            moment(self.now()),
+            time_of_hour(self.now()),
         );
         outdated.exclude(&ids);
         let Some(newest) = outdated.last() else { return };
-        self.stored.retain(|(_, one)| outdated.iter().all(|gone| gone.id != one.id));
-        let mut fulls: Vec<&str> = self.stored.iter().filter_map(|(_, one)| one.chain.as_deref()).collect();
+        self.stored.retain(|(_, snapshot)| outdated.iter().all(|deleted| deleted.id != snapshot.id));
+        let mut fulls: Vec<&str> =
+            self.stored.iter().filter_map(|(_, snapshot)| snapshot.chain.as_deref()).collect();
         fulls.dedup();
-        let with_log = full_backups_keeping_wal(
+        let count_with_wal = full_backups_keeping_wal(
             &fulls,
             &newest.id,
             &chains.iter().map(String::as_str).collect::<Vec<_>>(),
         );
-        self.log_from = self.log_from.max(fulls[fulls.len().saturating_sub(with_log)].parse().unwrap());
+        self.first_wal_hour =
+            self.first_wal_hour.max(fulls[fulls.len().saturating_sub(count_with_wal)].parse().unwrap());
     }
 
-    fn check_promises(&self) {
+    fn check_guarantees(&self) {
         let stored: std::collections::BTreeSet<u64> = self.stored.iter().map(|(hour, _)| *hour).collect();
         let first = self.now().saturating_sub(WEEK_HOURS);
-        // Each of the other hours follows from one of these.
+        // Every other hour in the window continues one of these, so it can be restored if they can.
         for wanted in (first..=self.now()).filter(|hour| self.hours[*hour as usize].1 < first) {
             let mut hour = wanted;
             while !stored.contains(&hour) {
-                assert!(hour > self.log_from, "hour {wanted} is lost in hour {}", self.now());
+                assert!(hour > self.first_wal_hour, "hour {wanted} is lost in hour {}", self.now());
                 hour = self.hours[hour as usize].1;
             }
         }
-        assert!(self.log_from <= first, "the log begins in hour {} of {}", self.log_from, self.now());
-        assert!(self.counted_on.iter().all(|(hour, until)| stored.contains(hour) || *until <= self.now()));
+        assert!(
+            self.first_wal_hour <= first,
+            "the log begins in hour {} of {}",
+            self.first_wal_hour,
+            self.now()
+        );
+        assert!(self.held_backups.iter().all(|(hour, until)| stored.contains(hour) || *until <= self.now()));
     }
 }
 
 fn events() -> impl Strategy<Value = Event> {
     prop_oneof![
         80 => Just(Event::Scheduled),
-        8 => Just(Event::ByHand),
+        8 => Just(Event::Manual),
         1 => Just(Event::Pinned),
-        8 => (1..WEEK_HOURS, any::<bool>()).prop_map(|(hours, is_saved)| Event::Restore(hours, is_saved)),
+        8 => (1..WEEK_HOURS, any::<bool>()).prop_map(|(hours_back, is_saved)| Event::Restore { hours_back, is_saved }),
     ]
 }
 
@@ -155,30 +174,32 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: ProptestConfig::default().cases / 16, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
     #[test]
-    fn in_a_year_of_backups_and_restores_each_promised_time_can_be_restored(
+    fn the_recovery_window_stays_restorable_through_a_year_of_backups_and_restores(
         (daily, monthly) in (1u32..15, 0u32..4),
         steps in prop::collection::vec((events(), 1u64..48), 380),
     ) {
         let backup = backup(&format!("keep = {{ daily = {daily}, monthly = {monthly} }}"));
-        let hours = vec![(WalPoint { timeline: 1, position: SEGMENT }, 0)];
-        let (ledger, timelines, stored, counted_on) = Default::default();
-        let mut year = Year { backup, ledger, timelines, hours, stored, log_from: 0, needs_full: true, counted_on };
-        year.save(None);
+        let hours = vec![(WalPoint { timeline: 1, position: SEGMENT_BYTES }, 0)];
+        let (ledger, timelines, stored, held_backups) = Default::default();
+        let mut simulation = Simulation { backup, ledger, timelines, hours, stored, first_wal_hour: 0, needs_full: true, held_backups };
+        simulation.save(None);
         for (event, hours) in steps {
-            (0..hours).for_each(|_| year.go_on(year.now(), year.end(year.now()).timeline));
+            for _ in 0..hours {
+                simulation.advance_hour(simulation.now(), simulation.wal_end_at(simulation.now()).timeline);
+            }
             match event {
-                Event::Scheduled => year.save(None),
-                Event::ByHand => year.save(Some((RetentionHold::Manual, WEEK_HOURS))),
-                Event::Pinned => year.save(Some((RetentionHold::Pinned(String::new()), 1000 * WEEK_HOURS))),
-                Event::Restore(hours, is_saved) => {
-                    year.restore(year.now().saturating_sub(hours));
+                Event::Scheduled => simulation.save(None),
+                Event::Manual => simulation.save(Some((RetentionHold::Manual, WEEK_HOURS))),
+                Event::Pinned => simulation.save(Some((RetentionHold::Pinned(String::new()), 1000 * WEEK_HOURS))),
+                Event::Restore { hours_back, is_saved } => {
+                    simulation.restore(simulation.now().saturating_sub(hours_back));
                     if is_saved {
-                        year.save(None);
+                        simulation.save(None);
                     }
                 }
             }
-            year.check_promises();
+            simulation.check_guarantees();
         }
-        prop_assert!(year.stored.len() < 200 && year.log_from > year.now() / 2, "retention has stopped");
+        prop_assert!(simulation.stored.len() < 200 && simulation.first_wal_hour > simulation.now() / 2, "retention has stopped");
     }
 }
