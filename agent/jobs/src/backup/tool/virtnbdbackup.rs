@@ -1,5 +1,8 @@
-//! virtnbdbackup, as Palisade calls it; seen with versions 1.9.15 and 2.28. It saves the disks of a running guest into a folder: once in full,
-//! and then only the changed blocks. `chains` says how the repository is laid out.
+//! Stores backups of a running virtual machine (a *guest*) with virtnbdbackup.
+//!
+//! virtnbdbackup first saves the disks in full, and afterwards only the blocks that have changed. A full backup and its
+//! increments form a *chain*, which has a folder of its own (see [`chains`]). Palisade adds a *manifest* for each
+//! complete backup, and restores and verifies the files itself. This was tested with versions 1.9.15 and 2.28.
 
 mod blocks;
 mod chains;
@@ -44,84 +47,85 @@ pub(super) struct VirtNbdBackup<'a> {
     repository: &'a Repository,
     domain: &'a str,
     full_every: Duration,
-    /// The backup that this run has made in the first repository.
+    /// The backup that this run has made in the first repository. The instances for both repositories share this.
     just_saved_id: Rc<RefCell<Option<String>>>,
 }
 
 impl<'a> VirtNbdBackup<'a> {
-    /// One for each repository.
+    /// Returns one instance for each repository.
     pub(super) fn for_each_repository(
         backup: &'a LocalBackup,
         domain: &'a str,
         full_every: Duration,
     ) -> impl Iterator<Item = Self> {
-        let just_saved = Rc::default();
-        let one = move |repository| Self {
+        let just_saved_id = Rc::default();
+        let new_tool = move |repository| Self {
             backup,
             repository,
             domain,
             full_every,
-            just_saved_id: Rc::clone(&just_saved),
+            just_saved_id: Rc::clone(&just_saved_id),
         };
-        backup.settings.repositories.iter().map(one)
+        backup.settings.repositories.iter().map(new_tool)
     }
 
-    /// The tool of the first repository, if this is the second one.
-    fn first(&self) -> Option<Self> {
+    /// Returns the instance for the first repository, if this is the one for the second.
+    fn first_repository_tool(&self) -> Option<Self> {
         let repository =
             self.backup.settings.repositories.first().filter(|first| *first != self.repository)?;
         Some(Self { repository, ..self.clone() })
     }
 
     fn chains(&self) -> ChainRepository<'a> {
-        let backup = &self.backup.settings.name;
+        let backup_name = &self.backup.settings.name;
         ChainRepository {
-            root: Path::new(&self.repository.location).join(backup),
-            backup_name: backup,
+            root: Path::new(&self.repository.location).join(backup_name),
+            backup_name,
             domain: self.domain,
             local_origin: &self.backup.origin,
             machine_ids: &self.backup.machine_ids,
         }
     }
 
-    fn intact_file(&self) -> PathBuf {
-        let which = if self.first().is_some() { "second" } else { "first" };
-        Path::new(RUNTIME_FOLDER).join(format!("{}.intact-{which}", self.backup.settings.name))
+    fn intact_list_path(&self) -> PathBuf {
+        let position = if self.first_repository_tool().is_some() { "second" } else { "first" };
+        Path::new(RUNTIME_FOLDER).join(format!("{}.intact-{position}", self.backup.settings.name))
     }
 
     fn intact_files(&self) -> IntactFiles {
-        IntactFiles::load(self.intact_file())
+        IntactFiles::load(self.intact_list_path())
     }
 
-    /// The next backup reads its whole chain before it builds on it.
+    /// Makes the next backup read its whole chain before building on it.
     fn forget_intact_files(&self) {
-        // A host that has made no backup has no such file.
-        drop(PrivateFiles.remove(&self.intact_file()));
+        // The file does not exist if this host has not made a backup yet.
+        drop(PrivateFiles.remove(&self.intact_list_path()));
     }
 
-    /// No later increment builds on a file that a restore or a verification has found damaged.
-    fn after_damage(&self, stopped: JobError, advice: &str) -> JobError {
-        match stopped {
-            JobError::Failed(why) if why.cause == JobFailureCause::Corrupt => {
+    /// If `error` reports damage, adds `hint` to it, and makes sure that no increment builds on the damaged file.
+    fn handle_damage(&self, error: JobError, hint: &str) -> JobError {
+        match error {
+            JobError::Failed(failure) if failure.cause == JobFailureCause::Corrupt => {
                 self.forget_intact_files();
-                why.combine(advice.to_owned().into()).into()
+                failure.combine(hint.to_owned().into()).into()
             }
-            JobError::Failed(_) | JobError::NoLongerAssigned(_) => stopped,
+            JobError::Failed(_) | JobError::NoLongerAssigned(_) => error,
         }
     }
 
     fn fetch_path(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<(), JobError> {
-        let (folder, point) = self.chains().find_backup(&fetch.snapshot.id)?;
-        if point.state_folder.as_deref() == Some(fetch.path) {
-            return self.fetch_state(&folder, &point, fetch, run);
+        let (folder, manifest) = self.chains().find_backup(&fetch.snapshot.id)?;
+        if manifest.state_folder.as_deref() == Some(fetch.path) {
+            return self.fetch_state(&folder, &manifest, fetch, run);
         }
-        let found = point.disks.iter().find(|(_, file)| *file == fetch.path);
-        let (name, _) = found.ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
-        let disk = point.read_disk(&folder, name, run)?;
+
+        let entry = manifest.disks.iter().find(|(_, file)| *file == fetch.path);
+        let (target, _) = entry.ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
+        let disk = manifest.read_disk(&folder, target, run)?;
         let restored = guest::restore::disk_at_destination(&disk, fetch)?;
-        let saved = point.images.get(name).map(|image| (image.user, image.group, image.mode));
-        guest::restore::restore_disk(&restored, saved, fetch, run, |image, socket| {
-            restore::restore_disk(&folder, &point, &disk, &restored, image, socket, run)
+        let ownership = manifest.images.get(target).map(|image| (image.user, image.group, image.mode));
+        guest::restore::restore_disk(&restored, ownership, fetch, run, |image, socket| {
+            restore::restore_disk(&folder, &manifest, &disk, &restored, image, socket, run)
         })
     }
 }
@@ -144,13 +148,14 @@ impl RepositoryTool for VirtNbdBackup<'_> {
     fn check_host(&self, _: &JobRun<'_>) -> Result<(), JobError> {
         guest::check_programs(self.backup, ("virtnbdbackup", "virtnbdbackup"))?;
         let root = self.chains().root;
-        Ok(access(&root, AccessFlags::R_OK | AccessFlags::W_OK | AccessFlags::X_OK).map_err(|error| {
+        access(&root, AccessFlags::R_OK | AccessFlags::W_OK | AccessFlags::X_OK).map_err(|error| {
             format!(
                 "this host cannot write to {}: {}. Mount it writable for root",
                 root.display(),
                 error.desc()
             )
-        })?)
+        })?;
+        Ok(())
     }
 
     fn create_repository(&self, _: &JobRun<'_>) -> Result<(), JobError> {
@@ -158,31 +163,32 @@ impl RepositoryTool for VirtNbdBackup<'_> {
     }
 
     fn snapshots(&self, _: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError> {
-        let (chains, mut snapshots) = (self.chains(), Vec::new());
+        let chains = self.chains();
+        let mut snapshots = Vec::new();
         for chain in chains.chain_names()? {
-            let maker = chains.origin(&chain);
-            if maker.is_none() {
+            let origin = chains.origin(&chain);
+            if origin.is_none() {
                 chains.check_formats(&chain)?;
             }
+
             for number in chains.backup_numbers(&chain)? {
-                let new = |time, paths| BackupSnapshot {
+                let new_snapshot = |time, paths| BackupSnapshot {
                     chain: Some(chain.clone()),
-                    origin: maker.clone(),
+                    origin: origin.clone(),
                     ..BackupSnapshot::new(format!("{chain}/{number}"), time, paths, self.repository)
                 };
-                snapshots.extend(match chains.read_manifest(&chain, number) {
-                    Ok(point) => point.time().map(|time| BackupSnapshot {
-                        bytes: Some(point.bytes),
-                        ..new(time, point.disks.values().chain(&point.state_folder).cloned().collect())
-                    }),
-                    // The other backups of the chain do not need this note. The job `verify` reports it.
-                    Err(_) => {
-                        chains.check_formats(&chain)?;
-                        chains
-                            .recover_metadata(&chain, number)
-                            .map(|(time, paths)| BackupSnapshot { complete: false, ..new(time, paths) })
+                if let Ok(manifest) = chains.read_manifest(&chain, number) {
+                    let Some(time) = manifest.time() else { continue };
+                    let paths = manifest.disks.values().chain(&manifest.state_folder).cloned().collect();
+                    snapshots
+                        .push(BackupSnapshot { bytes: Some(manifest.bytes), ..new_snapshot(time, paths) });
+                } else {
+                    // A damaged manifest does not affect the other backups of the chain. The `verify` job reports it.
+                    chains.check_formats(&chain)?;
+                    if let Some((time, paths)) = chains.recover_metadata(&chain, number) {
+                        snapshots.push(BackupSnapshot { complete: false, ..new_snapshot(time, paths) });
                     }
-                });
+                }
             }
         }
         snapshots.sort_by_key(|snapshot| snapshot.time);
@@ -190,36 +196,49 @@ impl RepositoryTool for VirtNbdBackup<'_> {
     }
 
     fn save(&self, earlier: &[BackupSnapshot], run: &JobRun<'_>) -> Result<SavedBackup, JobError> {
-        let (chains, first) = (self.chains(), self.first());
+        let chains = self.chains();
+        let first = self.first_repository_tool();
         chains.remove_unfinished()?;
         chains.create()?;
-        let mut saved =
-            match first.as_ref().and_then(|first| Some((first, self.backup_to_copy(first, earlier, run)?))) {
-                Some((first, id)) => self.copy_backup(first, &id, run),
-                None => self.save_guest(earlier, run),
-            };
-        match &mut saved {
-            Ok(saved) => drop(self.just_saved_id.replace(Some(saved.id.clone()).filter(|_| first.is_none()))),
-            // The files of a backup that has filled the repository must not keep it full. The next backup tries again.
-            Err(JobError::Failed(why)) => {
-                if why.cause == JobFailureCause::Other && save::is_disk_full(&chains.root) {
-                    why.cause = JobFailureCause::Full;
+
+        let mut result = if let Some(first) = &first
+            && let Some(id) = self.backup_to_copy(first, earlier, run)
+        {
+            self.copy_backup(first, &id, run)
+        } else {
+            self.save_guest(earlier, run)
+        };
+
+        match &mut result {
+            Ok(saved) => {
+                self.just_saved_id.replace(if first.is_none() { Some(saved.id.clone()) } else { None });
+            }
+            Err(JobError::Failed(failure)) => {
+                if failure.cause == JobFailureCause::Other && save::is_disk_full(&chains.root) {
+                    failure.cause = JobFailureCause::Full;
                 }
+                // A backup that has filled the repository must not keep it full. If this fails, the next backup retries.
                 drop(chains.remove_unfinished());
             }
-            // Another host may be saving already.
+            // Nothing is removed, because another host may already be making a backup.
             Err(JobError::NoLongerAssigned(_)) => {}
         }
-        saved
+        result
     }
 
     fn adopt(&self, snapshots: &[BackupSnapshot], _: &JobRun<'_>) -> Result<(), JobError> {
         self.chains().create()?;
-        Ok(chains_of(snapshots).into_iter().try_for_each(|chain| self.chains().write_origin(chain))?)
+        for chain in chains_of(snapshots) {
+            self.chains().write_origin(chain)?;
+        }
+        Ok(())
     }
 
     fn delete(&self, outdated: &OutdatedSnapshots, _: &JobRun<'_>) -> Result<(), JobError> {
-        Ok(chains_of(outdated).into_iter().try_for_each(|chain| self.chains().remove(chain))?)
+        for chain in chains_of(outdated) {
+            self.chains().remove(chain)?;
+        }
+        Ok(())
     }
 
     fn saved_guest(
@@ -227,23 +246,22 @@ impl RepositoryTool for VirtNbdBackup<'_> {
         snapshot: &BackupSnapshot,
         run: &JobRun<'_>,
     ) -> Result<Option<SavedGuest>, JobError> {
-        let (folder, point) = self.chains().find_backup(&snapshot.id)?;
+        let (folder, manifest) = self.chains().find_backup(&snapshot.id)?;
         let mut disks = Vec::new();
-        for (target, file) in &point.disks {
-            disks.push(WritableDisk { file: file.clone(), ..point.read_disk(&folder, target, run)? });
+        for (target, file) in &manifest.disks {
+            disks.push(WritableDisk { file: file.clone(), ..manifest.read_disk(&folder, target, run)? });
         }
-        let state = match &point.state_folder {
-            Some(path) => Some((path.clone(), state::read(&folder, &point, run)?)),
+        let state = match &manifest.state_folder {
+            Some(path) => Some((path.clone(), state::read(&folder, &manifest, run)?)),
             None => None,
         };
-        Ok(Some(SavedGuest { domain_xml: point.read_xml(&folder, run)?, disks, state }))
+        Ok(Some(SavedGuest { domain_xml: manifest.read_xml(&folder, run)?, disks, state }))
     }
 
     fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError> {
-        let advice = "Restore an earlier backup, or use the other repository";
-        self.fetch_path(fetch, run)
-            .map_err(|why| self.after_damage(why, advice))
-            .map(|()| fetch.default_result())
+        let hint = "Restore an earlier backup, or use the other repository";
+        self.fetch_path(fetch, run).map_err(|error| self.handle_damage(error, hint))?;
+        Ok(fetch.default_result())
     }
 
     fn test_restored(
@@ -253,19 +271,17 @@ impl RepositoryTool for VirtNbdBackup<'_> {
         check: &restore_test::RestoreCheckProgram<'_>,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let (folder, point) = self.chains().find_backup(&snapshot.id)?;
-        let (xml, state) = (
-            point.read_xml(&folder, run)?,
-            point.state_folder.as_ref().map(|state| super::path_below(scratch, state)),
-        );
+        let (folder, manifest) = self.chains().find_backup(&snapshot.id)?;
+        let xml = manifest.read_xml(&folder, run)?;
+        let state = manifest.state_folder.as_ref().map(|state| super::path_below(scratch, state));
         let disks = guest::restore::relocate_disks(backup_xml::file_disks_to_save(&xml)?.0, scratch);
         scratch::test_guest(&xml, &disks, state.as_deref(), scratch, check, run)
     }
 
     fn verify(&self, part: Option<u64>, run: &JobRun<'_>) -> Result<bool, JobError> {
-        let advice =
+        let hint =
             "Make a new backup, and remove the damaged chain when you no longer need its earlier backups";
-        integrity::verify(&self.chains(), part, run).map_err(|why| self.after_damage(why, advice))
+        integrity::verify(&self.chains(), part, run).map_err(|error| self.handle_damage(error, hint))
     }
 }
 

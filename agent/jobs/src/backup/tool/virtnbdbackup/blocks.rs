@@ -1,5 +1,7 @@
-//! Which blocks of a disk hold something other than zeros. Their number is the size of a backup. Unlike the size of its files, this size means
-//! the same for a full backup and an increment, for each image format, and on a file system that compresses.
+//! Tracks which blocks of a guest's disks contain something other than zeros.
+//!
+//! The total size of these blocks is reported as the size of a backup. Unlike the size of the backup's files, it is
+//! comparable between full and incremental backups, between image formats, and on file systems that compress.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,59 +12,76 @@ use base64::prelude::BASE64_STANDARD;
 
 use crate::with_path;
 
-/// The usual cluster of qcow2.
-const BLOCK: usize = 64 << 10;
-static ZEROS: [u8; BLOCK] = [0; BLOCK];
-/// In a chain: the blocks of its newest backup.
+/// The default cluster size of qcow2.
+const BLOCK_BYTES: usize = 64 << 10;
+static ZERO_BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+/// The file in a chain's folder that holds the block map of its newest backup.
 pub(super) const BLOCK_MAP_FILE: &str = "palisade-blocks";
 
-/// A bit for each block, by the target of the disk.
+/// One bit for each block, which is set if the block has data. Keyed by the device name of the disk, such as `vda`.
 pub(super) struct BlockMap(BTreeMap<String, Vec<u8>>);
 
-/// Divides data at the borders of the blocks. Each part has its offset, and whether it has only zeros.
-pub(super) fn split_at_blocks(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, &[u8], bool)> {
-    let (first, rest) = data.split_at((BLOCK - (offset % BLOCK as u64) as usize).min(data.len()));
-    [first].into_iter().chain(rest.chunks(BLOCK)).scan(offset, |next, part| {
-        let offset = std::mem::replace(next, *next + part.len() as u64);
-        Some((offset, part, ZEROS.starts_with(part)))
+/// The part of some data that falls into one block.
+pub(super) struct BlockPart<'a> {
+    pub(super) offset: u64,
+    pub(super) data: &'a [u8],
+}
+
+impl BlockPart<'_> {
+    pub(super) fn is_zero(&self) -> bool {
+        ZERO_BLOCK.starts_with(self.data)
+    }
+}
+
+/// Splits `data`, which starts at `offset` on its disk, at the block boundaries.
+pub(super) fn split_at_blocks(mut offset: u64, data: &[u8]) -> impl Iterator<Item = BlockPart<'_>> {
+    let bytes_to_boundary = BLOCK_BYTES - (offset % BLOCK_BYTES as u64) as usize;
+    let (first, rest) = data.split_at(bytes_to_boundary.min(data.len()));
+    [first].into_iter().chain(rest.chunks(BLOCK_BYTES)).map(move |data| {
+        let part = BlockPart { offset, data };
+        offset += data.len() as u64;
+        part
     })
 }
 
 impl BlockMap {
-    /// Empty disks of these sizes.
+    /// Returns the map of empty disks with these sizes.
     pub(super) fn new(sizes: &BTreeMap<String, u64>) -> Self {
-        let empty = |size: &u64| vec![0; size.div_ceil(8 * BLOCK as u64) as usize];
-        Self(sizes.iter().map(|(target, size)| (target.clone(), empty(size))).collect())
+        let empty_bitmap = |size: &u64| vec![0; size.div_ceil(8 * BLOCK_BYTES as u64) as usize];
+        Self(sizes.iter().map(|(target, size)| (target.clone(), empty_bitmap(size))).collect())
     }
 
     pub(super) fn load(folder: &Path) -> Option<Self> {
-        let texts: BTreeMap<String, String> =
+        let encoded: BTreeMap<String, String> =
             serde_json::from_slice(&fs::read(folder.join(BLOCK_MAP_FILE)).ok()?).ok()?;
-        let decoded = |(target, text)| Some((target, BASE64_STANDARD.decode(text).ok()?));
-        texts.into_iter().map(decoded).collect::<Option<_>>().map(Self)
+        let decode = |(target, text)| Some((target, BASE64_STANDARD.decode(text).ok()?));
+        encoded.into_iter().map(decode).collect::<Option<_>>().map(Self)
     }
 
     pub(super) fn store(&self, folder: &Path) -> Result<(), String> {
-        let texts: BTreeMap<_, _> =
+        let encoded: BTreeMap<_, _> =
             self.0.iter().map(|(target, bits)| (target, BASE64_STANDARD.encode(bits))).collect();
         let path = folder.join(BLOCK_MAP_FILE);
-        fs::write(&path, serde_json::json!(texts).to_string()).map_err(with_path(&path))
+        fs::write(&path, serde_json::json!(encoded).to_string()).map_err(with_path(&path))
     }
 
     pub(super) fn record_write(&mut self, target: &str, offset: u64, data: &[u8]) {
         let Some(bits) = self.0.get_mut(target) else { return };
-        for (offset, part, is_zero) in split_at_blocks(offset, data) {
-            let block = (offset / BLOCK as u64) as usize;
-            match bits.get_mut(block / 8) {
-                Some(byte) if !is_zero => *byte |= 1 << (block % 8),
-                Some(byte) if part.len() == BLOCK => *byte &= !(1 << (block % 8)),
-                Some(_) | None => {}
+        for part in split_at_blocks(offset, data) {
+            let block = (part.offset / BLOCK_BYTES as u64) as usize;
+            let Some(byte) = bits.get_mut(block / 8) else { continue };
+            let mask = 1 << (block % 8);
+            if !part.is_zero() {
+                *byte |= mask;
+            } else if part.data.len() == BLOCK_BYTES {
+                // Zeros in just a part of a block say nothing about the rest of it.
+                *byte &= !mask;
             }
         }
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
-        self.0.values().flatten().map(|byte| u64::from(byte.count_ones())).sum::<u64>() * BLOCK as u64
+        self.0.values().flatten().map(|byte| u64::from(byte.count_ones())).sum::<u64>() * BLOCK_BYTES as u64
     }
 }
 
@@ -71,13 +90,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_counts_once_and_until_all_of_it_is_zero() {
+    fn a_block_is_counted_once_until_it_is_completely_zeroed() {
         let mut blocks = BlockMap::new(&[("vda".to_owned(), 1 << 20)].into());
-        for (offset, length, byte, expected) in
-            [(0, 3 * BLOCK, 1, 3), (BLOCK, BLOCK, 2, 3), (512, 2 * BLOCK, 0, 2), (5 * BLOCK - 1, 2, 1, 4)]
-        {
+        for (offset, length, byte, expected) in [
+            (0, 3 * BLOCK_BYTES, 1, 3),
+            (BLOCK_BYTES, BLOCK_BYTES, 2, 3),
+            (512, 2 * BLOCK_BYTES, 0, 2),
+            (5 * BLOCK_BYTES - 1, 2, 1, 4),
+        ] {
             blocks.record_write("vda", offset as u64, &vec![byte; length]);
-            assert_eq!(blocks.used_bytes(), expected * BLOCK as u64);
+            assert_eq!(blocks.used_bytes(), expected * BLOCK_BYTES as u64);
         }
     }
 }

@@ -1,5 +1,8 @@
-//! The repository of a virtual machine: a folder for each full backup with its increments, as virtnbdbackup writes them. A chain belongs to the
-//! cluster that its file `palisade-maker` names. No other chain is ever changed.
+//! The layout of a virtnbdbackup repository, and the rules for changing it.
+//!
+//! Each *chain* (a full backup with its increments) is a folder. Next to virtnbdbackup's own files, it has a *manifest*
+//! `palisade-N.json` for each complete backup, and the file `palisade-maker`, which names the cluster that owns the
+//! chain. Palisade never changes the chain of another cluster.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -21,15 +24,15 @@ use crate::backup::{BackupOrigin, SnapshotOwner};
 use crate::failure::JobFailure;
 use crate::{time, with_path};
 
-/// Has the id of the repository.
-const IDENTITY: &str = "palisade-repository";
-const MAKER: &str = "palisade-maker";
-/// Release 0.3.0 may have left an incomplete note under this name.
-const NEW: &str = "palisade-new";
-/// By this file, release 0.3.0 has continued a chain.
-const GUEST: &str = "palisade-guest";
-/// The tool's folder in a chain.
-const CHECKPOINTS: &str = "checkpoints";
+/// Holds the id of the repository.
+const IDENTITY_FILE: &str = "palisade-repository";
+const ORIGIN_FILE: &str = "palisade-maker";
+/// Release 0.3.0 may have left an incomplete manifest under this name.
+const LEGACY_PENDING_MANIFEST_FILE: &str = "palisade-new";
+/// Release 0.3.0 used this file to decide whether it could continue a chain.
+const LEGACY_GUEST_FILE: &str = "palisade-guest";
+/// The subfolder of a chain in which virtnbdbackup keeps the libvirt checkpoints.
+const CHECKPOINTS_FOLDER: &str = "checkpoints";
 
 /// All chains of one backup in one repository.
 pub(super) struct ChainRepository<'a> {
@@ -38,21 +41,22 @@ pub(super) struct ChainRepository<'a> {
     pub(super) domain: &'a str,
     /// This cluster and host.
     pub(super) local_origin: &'a BackupOrigin,
-    /// The machines of this cluster's hosts.
+    /// The machine ids of this cluster's hosts.
     pub(super) machine_ids: &'a BTreeSet<String>,
 }
 
+/// The content of [`ORIGIN_FILE`].
 #[derive(Serialize, Deserialize)]
-struct Stamp {
+struct ChainOrigin {
     #[serde(flatten)]
-    maker: BackupOrigin,
-    /// A copy that an administrator keeps under another name is not ours.
+    origin: BackupOrigin,
+    /// The name of the chain's folder. This protects a copy that an administrator keeps under another name.
     chain: String,
 }
 
 impl ChainRepository<'_> {
     pub(super) fn identity(&self) -> Result<RepositoryIdentity, String> {
-        let path = self.root.join(IDENTITY);
+        let path = self.root.join(IDENTITY_FILE);
         check_format(&path)?;
         let id = match fs::read_to_string(&path) {
             Ok(text) => text.trim().to_owned(),
@@ -64,7 +68,8 @@ impl ChainRepository<'_> {
         if !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Ok(RepositoryIdentity::Id(id));
         }
-        // An empty directory may be a mount point.
+
+        // A directory without backups counts as missing, because it may be a mount point with nothing mounted.
         for chain in file::list_names(&self.root)? {
             if !self.backup_numbers(&chain)?.is_empty() {
                 return Ok(RepositoryIdentity::WithoutId);
@@ -83,14 +88,14 @@ impl ChainRepository<'_> {
             .mode(0o700)
             .create(&self.root)
             .map_err(with_path(&self.root))?;
-        write(&self.root, IDENTITY, format!("{:032x}\n", random()?).as_bytes())
+        write_durably(&self.root, IDENTITY_FILE, format!("{:032x}\n", random_u128()?).as_bytes())
     }
 
     pub(super) fn folder(&self, chain: &str) -> PathBuf {
         self.root.join(chain)
     }
 
-    /// The names of all chains, and of whatever lies beside them.
+    /// Returns the names of all entries in the repository. Not all of them have to be chains.
     pub(super) fn chain_names(&self) -> Result<Vec<String>, String> {
         if self.identity()? == RepositoryIdentity::Missing {
             return Err(format!(
@@ -99,46 +104,47 @@ impl ChainRepository<'_> {
                 self.backup_name
             ));
         }
-        listed(&self.root)
+        list_existing_folder(&self.root)
     }
 
     pub(super) fn origin(&self, chain: &str) -> Option<BackupOrigin> {
-        let stamp: Stamp = GUEST_REPOSITORY.read(&self.folder(chain).join(MAKER)).ok()??;
-        (stamp.chain == chain).then_some(stamp.maker)
+        let record: ChainOrigin = GUEST_REPOSITORY.read(&self.folder(chain).join(ORIGIN_FILE)).ok()??;
+        if record.chain == chain { Some(record.origin) } else { None }
     }
 
-    /// Fails if a later release has written to the chain.
+    /// Fails if the chain has files in the format of a newer Palisade release.
     pub(super) fn check_formats(&self, chain: &str) -> Result<(), String> {
         let names = self
             .backup_numbers(chain)?
             .into_iter()
-            .map(note)
-            .chain([MAKER, super::blocks::BLOCK_MAP_FILE].map(str::to_owned));
+            .map(manifest_file_name)
+            .chain([ORIGIN_FILE, super::blocks::BLOCK_MAP_FILE].map(str::to_owned));
         names.map(|name| self.folder(chain).join(name)).try_for_each(|path| check_format(&path))
     }
 
-    /// Whether a present host of this cluster has begun the chain. A copy of the cluster with the same name may be writing to another one.
+    /// Whether a current host of this cluster started the chain. The name of the cluster is not enough, because a clone
+    /// of the cluster may be writing to the same repository.
     pub(super) fn is_own(&self, chain: &str) -> bool {
-        self.origin(chain).is_some_and(|maker| {
-            maker.owner(&self.local_origin.cluster, self.machine_ids) == SnapshotOwner::Own
+        self.origin(chain).is_some_and(|origin| {
+            origin.owner(&self.local_origin.cluster, self.machine_ids) == SnapshotOwner::Own
         })
     }
 
     pub(super) fn write_origin(&self, chain: &str) -> Result<(), String> {
-        let stamp = Stamp { maker: self.local_origin.clone(), chain: chain.to_owned() };
-        write(
+        let record = ChainOrigin { origin: self.local_origin.clone(), chain: chain.to_owned() };
+        write_durably(
             &self.folder(chain),
-            MAKER,
-            serde_json::json!(GUEST_REPOSITORY.versioned(&stamp)).to_string().as_bytes(),
+            ORIGIN_FILE,
+            serde_json::json!(GUEST_REPOSITORY.versioned(&record)).to_string().as_bytes(),
         )
     }
 
-    /// A name for a chain that no other chain has, whatever the clocks say.
-    pub(super) fn new_chain_name(begun: SystemTime) -> Result<String, String> {
-        Ok(format!("{}-{:08x}", time::format_utc(begun).replace(':', ""), random()? as u32))
+    /// Returns a name for a new chain. A random suffix keeps it unique even if a clock is wrong.
+    pub(super) fn new_chain_name(started_at: SystemTime) -> Result<String, String> {
+        Ok(format!("{}-{:08x}", time::format_utc(started_at).replace(':', ""), random_u128()? as u32))
     }
 
-    /// Makes the folder of a chain, unless this cluster has made it before.
+    /// Creates the folder of a chain, unless this cluster has already done so.
     pub(super) fn create_chain(&self, chain: &str) -> Result<(), String> {
         let folder = self.folder(chain);
         if self.is_own(chain) {
@@ -148,137 +154,158 @@ impl ChainRepository<'_> {
         self.write_origin(chain).inspect_err(|_| drop(remove_empty_folder(&folder)))
     }
 
-    /// The numbers of the notes in a chain, in their order.
+    /// Returns the numbers of a chain's manifests in ascending order.
     pub(super) fn backup_numbers(&self, chain: &str) -> Result<Vec<u32>, String> {
-        // Files and the folders of other users, such as `lost+found`, may lie beside the chains.
+        // The entry may be a plain file, or another user's folder such as `lost+found`.
         let names = file::list_names(&self.folder(chain))
             .or_else(ReadError::default_if_not_folder)
             .or_else(ReadError::default_if_denied)?;
-        Ok(numbers_in(&names))
+        Ok(manifest_numbers(&names))
     }
 
     pub(super) fn read_manifest(&self, chain: &str, number: u32) -> Result<BackupManifest, JobFailure> {
-        BackupManifest::load(&self.folder(chain).join(note(number)))
+        BackupManifest::load(&self.folder(chain).join(manifest_file_name(number)))
     }
 
-    /// The time and the disks of a backup whose note is damaged, by its description of the guest.
+    /// Derives the time and the disks of a backup from its copy of the guest's libvirt XML, if the manifest is damaged.
     pub(super) fn recover_metadata(&self, chain: &str, number: u32) -> Option<(SystemTime, Vec<PathBuf>)> {
         let paths =
             [Some(number), None].map(|number| self.folder(chain).join(names::domain_xml_file(number)));
         let path = paths.iter().find(|path| path.exists())?;
         let disks = backup_xml::file_disks_to_save(&fs::read_to_string(path).ok()?).ok()?.0;
         let files: Vec<_> = disks.into_iter().map(|disk| disk.file).collect();
-        let is_sound = !files.is_empty() && files.iter().all(|file| is_contained_path(file));
-        fs::metadata(path).ok()?.modified().ok().filter(|_| is_sound).map(|time| (time, files))
+        if files.is_empty() || !files.iter().all(|file| is_contained_path(file)) {
+            return None;
+        }
+        let time = fs::metadata(path).ok()?.modified().ok()?;
+        Some((time, files))
     }
 
-    /// A backup such as `CHAIN/2`, and its folder.
+    /// Returns the folder and the manifest of the backup with an id such as `CHAIN/2`.
     pub(super) fn find_backup(&self, id: &str) -> Result<(PathBuf, BackupManifest), JobFailure> {
         let (chain, number) =
             split_backup_id(id).ok_or_else(|| format!("{id} is not the name of a backup"))?;
         Ok((self.folder(chain), self.read_manifest(chain, number)?))
     }
 
-    /// Notes a complete backup, after its files are on the disk.
+    /// Marks a backup as complete by writing its manifest. The backup's files are flushed to disk first.
     pub(super) fn add_manifest(
         &self,
         chain: &str,
         number: u32,
-        point: &BackupManifest,
+        manifest: &BackupManifest,
     ) -> Result<(), String> {
         let folder = self.folder(chain);
-        for path in point.files.iter().map(|name| folder.join(name)) {
+        for path in manifest.files.iter().map(|name| folder.join(name)) {
             File::open(&path).and_then(|file| file.sync_all()).map_err(with_path(&path))?;
         }
-        write(&folder, &note(number), &GUEST_REPOSITORY.encode(point).map_err(|error| error.to_string())?)?;
+        write_durably(
+            &folder,
+            &manifest_file_name(number),
+            &GUEST_REPOSITORY.encode(manifest).map_err(|error| error.to_string())?,
+        )?;
         File::open(&self.root).and_then(|root| root.sync_all()).map_err(with_path(&self.root))
     }
 
-    /// SAFE-14: fails unless the chain names this cluster as its maker.
+    /// SAFE-14: returns permission to delete the chain's files. Fails unless the chain names this cluster as its origin.
     pub(super) fn verify_ownership(&self, chain: &str) -> Result<OwnChain, String> {
         let folder = self.folder(chain);
-        match self.origin(chain).is_some_and(|maker| maker.cluster == self.local_origin.cluster) {
-            true => Ok(OwnChain(folder)),
-            false => Err(format!("{} does not name this cluster, so it was not deleted", folder.display())),
+        if self.origin(chain).is_some_and(|origin| origin.cluster == self.local_origin.cluster) {
+            Ok(OwnChain(folder))
+        } else {
+            Err(format!("{} does not name this cluster, so it was not deleted", folder.display()))
         }
     }
 
-    /// Removes a chain of this cluster. Files that an administrator has put into its folder stay. If the removal is interrupted, the older
-    /// backups are still whole, or the rest counts as unfinished.
+    /// Removes a chain of this cluster, but keeps any files that an administrator has put into its folder.
+    ///
+    /// The manifests are removed first, newest first, and the origin file last. So after an interruption, either the
+    /// older backups are still complete, or [`Self::remove_unfinished`] removes the rest.
     pub(super) fn remove(&self, chain: &str) -> Result<(), String> {
         let folder = self.folder(chain);
         self.check_formats(chain)?;
-        let own = self.verify_ownership(chain)?;
-        let names = listed(&folder)?;
-        let descriptions: Vec<_> =
+        let own_chain = self.verify_ownership(chain)?;
+        let names = list_existing_folder(&folder)?;
+
+        let xml_files: Vec<_> =
             names.iter().filter(|name| names::is_domain_xml_file(name)).cloned().collect();
-        // Without its description, the boot files of a damaged backup stay.
-        let of_guest =
+        // Only the libvirt XML tells the names of the boot files. If it is unreadable, they are kept.
+        let boot_files_in =
             |name| backup_xml::boot_files(&fs::read_to_string(folder.join(name)).unwrap_or_default());
-        let mut boot_files: Vec<String> = descriptions.iter().flat_map(of_guest).collect();
+        let mut boot_files: Vec<String> = xml_files.iter().flat_map(boot_files_in).collect();
         boot_files.dedup();
-        let notes = numbers_in(&names).into_iter().rev().map(note);
-        let data = names.iter().filter(|name| {
+
+        let manifests = manifest_numbers(&names).into_iter().rev().map(manifest_file_name);
+        let data_files = names.iter().filter(|name| {
             names::is_backup_file(name, self.domain, &boot_files) && !names::is_domain_xml_file(name)
         });
-        let checkpoints = file::list_names(&folder.join(CHECKPOINTS))?.into_iter();
+        let checkpoints = file::list_names(&folder.join(CHECKPOINTS_FOLDER))?.into_iter();
         let checkpoints = checkpoints
             .filter(|name| name.strip_suffix(".xml").and_then(names::parse_checkpoint_number).is_some());
         let temporary = names.iter().filter(|name| file::is_temporary(name)).cloned();
-        let others = temporary.chain([NEW, GUEST, blocks::BLOCK_MAP_FILE, MAKER].map(str::to_owned));
-        let all = notes.chain(data.cloned()).chain(checkpoints.map(|name| format!("{CHECKPOINTS}/{name}")));
-        all.chain(descriptions).chain(others).try_for_each(|name| own.remove_named(&name))?;
+        let bookkeeping_files = temporary.chain(
+            [LEGACY_PENDING_MANIFEST_FILE, LEGACY_GUEST_FILE, blocks::BLOCK_MAP_FILE, ORIGIN_FILE]
+                .map(str::to_owned),
+        );
+
+        let first_files = manifests
+            .chain(data_files.cloned())
+            .chain(checkpoints.map(|name| format!("{CHECKPOINTS_FOLDER}/{name}")));
+        first_files
+            .chain(xml_files)
+            .chain(bookkeeping_files)
+            .try_for_each(|name| own_chain.remove_named(&name))?;
         // Both fail if other files are left.
-        drop((remove_empty_folder(&folder.join(CHECKPOINTS)), remove_empty_folder(&folder)));
+        drop(remove_empty_folder(&folder.join(CHECKPOINTS_FOLDER)));
+        drop(remove_empty_folder(&folder));
         Ok(())
     }
 
-    /// Frees the space that failed backups of this cluster take.
+    /// Removes the leftovers of this cluster's failed backups: chains without any manifest, and partial files.
     pub(super) fn remove_unfinished(&self) -> Result<(), String> {
         for chain in self.chain_names()?.iter().filter(|chain| self.is_own(chain)) {
             let folder = self.folder(chain);
-            // A folder that cannot be read is not an empty one.
-            let names = listed(&folder)?;
-            if numbers_in(&names).is_empty() {
+            // An unreadable folder must not be mistaken for one without manifests.
+            let names = list_existing_folder(&folder)?;
+            if manifest_numbers(&names).is_empty() {
                 self.remove(chain)?;
                 continue;
             }
             let is_partial =
                 |name: &&String| name.ends_with(".partial") && names::is_backup_file(name, self.domain, &[]);
-            names
-                .iter()
-                .filter(is_partial)
-                .try_for_each(|name| self.verify_ownership(chain)?.remove_named(name))?;
+            for name in names.iter().filter(is_partial) {
+                self.verify_ownership(chain)?.remove_named(name)?;
+            }
         }
         Ok(())
     }
 }
 
-/// The chain and the number in the name of a backup.
+/// Splits an id such as `CHAIN/2` into the chain's name and the backup's number.
 pub(super) fn split_backup_id(id: &str) -> Option<(&str, u32)> {
     id.split_once('/').and_then(|(chain, number)| Some((chain, number.parse().ok()?)))
 }
 
-fn note(number: u32) -> String {
+fn manifest_file_name(number: u32) -> String {
     format!("palisade-{number}.json")
 }
 
-fn numbers_in(names: &[String]) -> Vec<u32> {
-    let number = |name: &String| {
+fn manifest_numbers(names: &[String]) -> Vec<u32> {
+    let parse_number = |name: &String| {
         let number = name.strip_prefix("palisade-")?.strip_suffix(".json")?.parse().ok();
-        number.filter(|number| note(*number) == *name)
+        number.filter(|number| manifest_file_name(*number) == *name)
     };
-    let mut numbers: Vec<u32> = names.iter().filter_map(number).collect();
+    let mut numbers: Vec<u32> = names.iter().filter_map(parse_number).collect();
     numbers.sort_unstable();
     numbers
 }
 
-/// A missing folder is an error too, because its file system may be away.
-fn listed(folder: &Path) -> Result<Vec<String>, String> {
+/// Unlike [`file::list_names`], this fails for a missing folder, because its file system may not be mounted.
+fn list_existing_folder(folder: &Path) -> Result<Vec<String>, String> {
     file::entries(folder).map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Owns the files in the folder of a chain that this cluster has made.
+/// Permission to delete files in the folder of one of this cluster's chains.
 pub(super) struct OwnChain(PathBuf);
 
 impl destroy::OwnershipCheck for OwnChain {
@@ -298,15 +325,16 @@ fn check_format(path: &Path) -> Result<(), String> {
     GUEST_REPOSITORY.check_file_version(path).map_err(|error| error.to_string())
 }
 
-/// Writes a whole file or none, also if the host fails.
-fn write(folder: &Path, name: &str, content: &[u8]) -> Result<(), String> {
+/// Replaces a file atomically and durably, unless it has a newer release's format.
+fn write_durably(folder: &Path, name: &str, content: &[u8]) -> Result<(), String> {
     let path = folder.join(name);
     check_format(&path)?;
     file::replace(&path, content, FileAccess::Umask, Durability::PowerFailure).map_err(with_path(&path))
 }
 
-fn random() -> Result<u128, String> {
-    let (path, mut bytes) = (Path::new("/dev/urandom"), [0; 16]);
+fn random_u128() -> Result<u128, String> {
+    let path = Path::new("/dev/urandom");
+    let mut bytes = [0; 16];
     File::open(path).and_then(|mut file| file.read_exact(&mut bytes)).map_err(with_path(path))?;
     Ok(u128::from_be_bytes(bytes))
 }

@@ -1,4 +1,7 @@
-//! A guest has only one chain of checkpoints, so a second repository gets copies of the files in the first one.
+//! Fills the second repository with copies of the backups in the first.
+//!
+//! A guest has only one sequence of checkpoints. If each repository made its own backups, each would break the other's
+//! chain, and every backup would have to be a full one.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,7 +17,8 @@ use crate::run::JobRun;
 use crate::with_path;
 
 impl VirtNbdBackup<'_> {
-    /// The backup of the first repository that this one is to get. `None`: the first repository is away, or has failed.
+    /// Chooses the backup to copy from the `first` repository. Returns `None` if the guest has to be saved directly, for
+    /// example because the first repository is unreachable or its backup has failed.
     pub(super) fn backup_to_copy(
         &self,
         first: &Self,
@@ -24,18 +28,27 @@ impl VirtNbdBackup<'_> {
         if let Some(saved) = self.just_saved_id.take() {
             return Some(saved);
         }
-        // The first repository was not due. A backup from the guest would end its chain.
-        let recent = Duration::from_millis(self.backup.settings.schedule.longest_gap().0);
-        let is_due = |one: &BackupSnapshot| {
-            one.age().is_none_or(|age| age >= recent) || earlier.iter().any(|own| own.id == one.id)
-        };
+
+        // This run made no backup in the first repository, which may just not have been due. Saving the guest would end
+        // the chain there, so its newest backup is copied if that is recent enough.
+        let snapshots = first.snapshots(run).ok()?;
+        if run.is_requested_by_operator {
+            return None;
+        }
         let chains = first.chains();
-        let all = first.snapshots(run).ok().filter(|_| !run.is_requested_by_operator)?;
-        let newest =
-            all.into_iter().rfind(|one| one.chain.as_ref().is_some_and(|chain| chains.is_own(chain)));
-        let has_sums =
-            |id: &String| chains.find_backup(id).is_ok_and(|(_, point)| !point.checksums.is_empty());
-        newest.filter(|one| !is_due(one)).map(|one| one.id).filter(has_sums)
+        let newest = snapshots
+            .into_iter()
+            .rfind(|snapshot| snapshot.chain.as_ref().is_some_and(|chain| chains.is_own(chain)))?;
+
+        let backup_interval = Duration::from_millis(self.backup.settings.schedule.longest_gap().0);
+        let is_recent = newest.age().is_some_and(|age| age < backup_interval);
+        let is_already_copied = earlier.iter().any(|snapshot| snapshot.id == newest.id);
+        if !is_recent || is_already_copied {
+            return None;
+        }
+        // A backup by release 0.3.0 has no checksums, so its copy could not be verified.
+        let (_, manifest) = chains.find_backup(&newest.id).ok()?;
+        if manifest.checksums.is_empty() { None } else { Some(newest.id) }
     }
 
     /// Copies a backup, and the backups of its chain that this repository has missed. Damaged copies are replaced.
@@ -45,47 +58,53 @@ impl VirtNbdBackup<'_> {
         id: &str,
         run: &JobRun<'_>,
     ) -> Result<SavedBackup, JobError> {
-        let (from, to, mut intact) = (first.chains(), self.chains(), self.intact_files());
-        let (source, point) = from.find_backup(id)?;
-        let (chain, last) = chains::split_backup_id(id).unwrap_or_default();
-        to.create_chain(chain)?;
-        let folder = to.folder(chain);
-        let before = bytes_in(&folder);
-        for name in point.checksums.keys() {
-            if intact.check(&point, &folder, name, run)?.is_ok() {
+        let source = first.chains();
+        let destination = self.chains();
+        let mut intact = self.intact_files();
+        let (source_folder, manifest) = source.find_backup(id)?;
+        let (chain, copied_number) = chains::split_backup_id(id).unwrap_or_default();
+        destination.create_chain(chain)?;
+        let folder = destination.folder(chain);
+        let bytes_before = bytes_in(&folder);
+
+        for name in manifest.checksums.keys() {
+            if intact.check(&manifest, &folder, name, run)?.is_ok() {
                 continue;
             }
-            let (partial, path) = (folder.join(format!("{name}.partial")), folder.join(name));
-            // virtnbdrestore applies the files in the order of their times.
+
+            let partial = folder.join(format!("{name}.partial"));
+            let path = folder.join(name);
+            // Timestamps are preserved, because virtnbdrestore applies the files in that order.
             let mut copy = Command::new("cp");
             copy.args(["--preserve=timestamps", "--sparse=always", "--"])
-                .arg(source.join(name))
+                .arg(source_folder.join(name))
                 .arg(&partial);
-            let mut count = || {
-                run.report_progress(SAVING_STEP, bytes_in(&folder).saturating_sub(before), 0);
+            let mut report_progress = || {
+                run.report_progress(SAVING_STEP, bytes_in(&folder).saturating_sub(bytes_before), 0);
                 Ok(())
             };
-            run.run_polling(&mut copy, &mut |_| {}, &mut count)?.check_success()?;
-            to.verify_ownership(chain)?
+            run.run_polling(&mut copy, &mut |_| {}, &mut report_progress)?.check_success()?;
+
+            destination
+                .verify_ownership(chain)?
                 .claim(&path)
-                .and_then(|damaged| damaged.replace_with(&partial))
+                .and_then(|file| file.replace_with(&partial))
                 .map_err(with_path(&path))?;
-            if let Err(damage) = intact.check(&point, &folder, name, run)? {
+            if let Err(damage) = intact.check(&manifest, &folder, name, run)? {
                 first.forget_intact_files();
-                let effect = format!("the copy of {} has failed", source.join(name).display());
-                return Err(damage.with_prefix(&effect).into());
+                let context = format!("the copy of {} has failed", source_folder.join(name).display());
+                return Err(damage.with_prefix(&context).into());
             }
         }
-        for number in from
-            .backup_numbers(chain)?
-            .into_iter()
-            .filter(|number| *number < last && to.read_manifest(chain, *number).is_err())
-        {
-            from.read_manifest(chain, number)
-                .map_or(Ok(()), |missed| to.add_manifest(chain, number, &missed))?;
+
+        for number in source.backup_numbers(chain)? {
+            let is_missing = number < copied_number && destination.read_manifest(chain, number).is_err();
+            if is_missing && let Ok(missed) = source.read_manifest(chain, number) {
+                destination.add_manifest(chain, number, &missed)?;
+            }
         }
-        to.add_manifest(chain, last, &point)?;
+        destination.add_manifest(chain, copied_number, &manifest)?;
         intact.store();
-        Ok(SavedBackup { id: id.to_owned(), bytes: point.bytes, ..SavedBackup::default() })
+        Ok(SavedBackup { id: id.to_owned(), bytes: manifest.bytes, ..SavedBackup::default() })
     }
 }

@@ -1,5 +1,8 @@
-//! Whether the files of a chain are as they were made. An increment must not build on a damaged file, and reading the whole chain before each
-//! backup would take too long. So this host remembers the files that it has read, until the file system reports a change, or a restore fails.
+//! Checks that the files of a chain are unchanged since they were written.
+//!
+//! An increment must not build on a damaged file, but reading the whole chain before each backup would take too long. So
+//! this host remembers the files that it has found intact, until their metadata changes or a restore reports damage.
+//! In addition, a daily verification reads a part of the repository.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,142 +14,196 @@ use palisade_client::format_versions::GUEST_REPOSITORY;
 
 use super::chains::ChainRepository;
 use super::manifest::BackupManifest;
-use super::stream::{DiskLayer, FileChecksum, LayerReader};
+use super::stream::{CHUNK_BYTES, DiskLayer, FileChecksum, LayerReader};
 use crate::backup::tool::VERIFY_PARTS;
 use crate::failure::JobFailure;
 use crate::job::JobError;
 use crate::run::JobRun;
 use crate::with_path;
 
-/// The step in which the files of the repository are read.
-const READING: &str = "reading the saved files";
+const READING_STEP: &str = "reading the saved files";
 
-/// The files of the newest chain that this host has found intact.
+/// The files of the newest chain that this host has found intact, each identified by its [`fingerprint`].
 pub(super) struct IntactFiles {
-    file: PathBuf,
-    before: BTreeSet<String>,
-    now: BTreeSet<String>,
+    list_path: PathBuf,
+    /// The files that the previous backup found intact.
+    previous: BTreeSet<String>,
+    /// The files that this backup has found intact so far. Only these are stored.
+    confirmed: BTreeSet<String>,
 }
 
 impl IntactFiles {
-    pub(super) fn load(file: PathBuf) -> Self {
-        // Without these notes, each file is read again.
-        let before = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        Self { file, before: before.unwrap_or_default(), now: BTreeSet::new() }
+    pub(super) fn load(list_path: PathBuf) -> Self {
+        // If the list is missing or unreadable, every file is read again.
+        let previous = fs::read(&list_path).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        Self { list_path, previous: previous.unwrap_or_default(), confirmed: BTreeSet::new() }
     }
 
-    /// Checks one file of a backup. The inner error is its damage.
+    /// Checks one file of a backup. The inner error means that the file is damaged, and the outer one that the job was
+    /// stopped before it could tell.
     pub(super) fn check(
         &mut self,
-        point: &BackupManifest,
+        manifest: &BackupManifest,
         folder: &Path,
         name: &str,
         run: &JobRun<'_>,
     ) -> Result<Result<(), JobFailure>, JobError> {
         let path = folder.join(name);
-        let noted = point.checksums.get(name).and_then(|sum| state(&path, sum));
-        if let Some(state) = noted.filter(|state| self.before.contains(state)) {
-            self.now.insert(state);
+        if let Some(checksum) = manifest.checksums.get(name)
+            && let Some(fingerprint) = fingerprint(&path, checksum)
+            && self.previous.contains(&fingerprint)
+        {
+            self.confirmed.insert(fingerprint);
             return Ok(Ok(()));
         }
-        let mut ended = None;
-        let read = point.check_size(folder, name).map_err(JobError::from).and_then(|()| {
-            let mut progress = progress_callback(&path, run);
+
+        // The reader returns its own errors and those of the callback alike, so the latter are kept separately.
+        let mut interruption = None;
+        let result = manifest.check_size(folder, name).map_err(JobError::from).and_then(|()| {
+            let mut on_chunk = progress_callback(&path, run);
             LayerReader::open_raw(&path)?.read(&mut |_| {
-                progress().map_err(|why| {
-                    ended = Some(why);
+                on_chunk().map_err(|error| {
+                    interruption = Some(error);
                     String::new().into()
                 })
             })
         });
-        if let Some(ended) = ended {
-            return Err(ended);
+        if let Some(error) = interruption {
+            return Err(error);
         }
-        let found = read.map_err(JobError::into_failure);
-        Ok(found.and_then(|sum| point.check_checksum(folder, name, &sum).map(|()| self.add(&path, &sum))))
+
+        Ok(result.map_err(JobError::into_failure).and_then(|checksum| {
+            manifest.check_checksum(folder, name, &checksum)?;
+            self.add(&path, &checksum);
+            Ok(())
+        }))
     }
 
-    /// The file was just read.
-    pub(super) fn add(&mut self, path: &Path, sum: &FileChecksum) {
-        self.now.extend(state(path, sum));
+    /// Records that a file has just been read completely.
+    pub(super) fn add(&mut self, path: &Path, checksum: &FileChecksum) {
+        self.confirmed.extend(fingerprint(path, checksum));
     }
 
+    /// Saves the list. If that fails, the next backup just reads the whole chain.
     pub(super) fn store(&self) {
-        // Without this file, the next backup reads the chain.
-        let list = serde_json::json!(self.now).to_string();
-        drop(GUEST_REPOSITORY.check_file_version(&self.file).and_then(|()| fs::write(&self.file, list)));
+        let list = serde_json::json!(self.confirmed).to_string();
+        drop(
+            GUEST_REPOSITORY
+                .check_file_version(&self.list_path)
+                .and_then(|()| fs::write(&self.list_path, list)),
+        );
     }
 }
 
-/// No program can set the time of a file's last change of status.
-fn state(path: &Path, sum: &FileChecksum) -> Option<String> {
-    let file = fs::metadata(path).ok()?;
-    let times =
-        [file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()].map(|time| time.to_string());
-    Some(format!("{} {} {} [{}]", sum.sha256, file.len(), file.ino(), times.join(", ")))
+/// Returns a text that changes whenever the file is modified. It includes the ctime, which programs cannot set.
+fn fingerprint(path: &Path, checksum: &FileChecksum) -> Option<String> {
+    let metadata = fs::metadata(path).ok()?;
+    let times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()]
+        .map(|time| time.to_string());
+    Some(format!("{} {} {} [{}]", checksum.sha256, metadata.len(), metadata.ino(), times.join(", ")))
 }
 
-/// To be called for each piece of a file. It shows that the run does not hang, and says whether the run may go on.
+/// Returns a function to call for each chunk that is read from `path`. It reports progress, so that the job is not
+/// considered hung, and fails if the job has to stop.
 pub(super) fn progress_callback<'a>(
     path: &Path,
     run: &'a JobRun<'_>,
 ) -> impl FnMut() -> Result<(), JobError> + use<'a> {
-    /// Each report writes a file.
-    const PIECES: u64 = 256;
-    let (total, mut pieces) = (fs::metadata(path).map_or(0, |file| file.len()), 0);
+    /// Reports are rare because each one writes a file.
+    const CHUNKS_PER_REPORT: u64 = 256;
+    let total_bytes = fs::metadata(path).map_or(0, |metadata| metadata.len());
+    let mut chunk_count = 0;
     let run: &'a JobRun<'a> = run;
     move || {
-        if pieces % PIECES == 0 {
-            run.report_progress(READING, (pieces << 20).min(total), total);
+        if chunk_count % CHUNKS_PER_REPORT == 0 {
+            run.report_progress(
+                READING_STEP,
+                (chunk_count * CHUNK_BYTES as u64).min(total_bytes),
+                total_bytes,
+            );
         }
-        pieces += 1;
+        chunk_count += 1;
         run.pause(Duration::ZERO)
     }
 }
 
-/// Checks that each backup has all its files, and reads one of the [`VERIFY_PARTS`] of them, or all. Returns whether it has read anything.
+/// Checks that each backup has all its files, and reads those in one of the [`VERIFY_PARTS`], or all if `part` is
+/// `None`. Returns whether anything was read.
 pub(super) fn verify(
     chains: &ChainRepository<'_>,
     part: Option<u64>,
     run: &JobRun<'_>,
 ) -> Result<bool, JobError> {
     let mut has_read = false;
-    // The other cluster verifies its own chains.
-    for chain in chains
-        .chain_names()?
-        .iter()
-        .filter(|chain| chains.origin(chain).is_none_or(|maker| maker.cluster == chains.local_origin.cluster))
-    {
-        let (folder, mut seen) = (chains.folder(chain), BTreeSet::new());
-        for number in chains.backup_numbers(chain)? {
-            let point = chains.read_manifest(chain, number)?;
-            let mut files: BTreeMap<String, Option<DiskLayer>> =
-                point.checksums.keys().map(|name| (name.clone(), None)).collect();
-            for target in point.disks.keys() {
-                let layers = point.layers(&point.read_disk(&folder, target, run)?);
-                files.extend(layers.into_iter().map(|layer| (layer.file_name.clone(), Some(layer))));
-            }
-            for (name, layer) in files.into_iter().filter(|(name, _)| seen.insert(name.clone())) {
-                point.check_size(&folder, &name)?;
-                let (path, noted) = (folder.join(&name), point.recorded_sha256(&folder, &name));
-                if noted.as_deref().zip(part).is_some_and(|(sum, part)| part_of(sum) != part) {
-                    continue;
+    for chain in chains.chain_names()? {
+        // Another cluster verifies its own chains.
+        if chains.origin(&chain).is_some_and(|origin| origin.cluster != chains.local_origin.cluster) {
+            continue;
+        }
+
+        let folder = chains.folder(&chain);
+        let mut visited = BTreeSet::new();
+        for number in chains.backup_numbers(&chain)? {
+            let manifest = chains.read_manifest(&chain, number)?;
+            for (name, layer) in needed_files(&manifest, &folder, run)? {
+                if visited.insert(name.clone()) {
+                    has_read |= verify_file(&manifest, &folder, &name, layer.as_ref(), part, run)?;
                 }
-                let reader = layer
-                    .map_or_else(|| LayerReader::open_raw(&path), |layer| LayerReader::open(&path, &layer))?;
-                let sum = reader.read(&mut |_| run.pause(Duration::ZERO))?;
-                point.check_checksum(&folder, &name, &sum)?;
-                if noted.is_none() {
-                    let beside = path.with_added_extension("sha256");
-                    fs::write(&beside, sum.sha256).map_err(with_path(&beside))?;
-                }
-                has_read = true;
             }
         }
     }
     Ok(has_read)
 }
 
-fn part_of(sum: &str) -> u64 {
-    sum.get(..8).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0) % VERIFY_PARTS + 1
+/// Returns the names of the files that a backup needs. Those with disk data come with their place in the chain.
+fn needed_files(
+    manifest: &BackupManifest,
+    folder: &Path,
+    run: &JobRun<'_>,
+) -> Result<BTreeMap<String, Option<DiskLayer>>, JobError> {
+    let mut files: BTreeMap<_, _> = manifest.checksums.keys().map(|name| (name.clone(), None)).collect();
+    for target in manifest.disks.keys() {
+        for layer in manifest.layers(&manifest.read_disk(folder, target, run)?) {
+            files.insert(layer.file_name.clone(), Some(layer));
+        }
+    }
+    Ok(files)
+}
+
+/// Checks the size of a file, and also its content if the file belongs to `part`. Returns whether the file was read.
+fn verify_file(
+    manifest: &BackupManifest,
+    folder: &Path,
+    name: &str,
+    layer: Option<&DiskLayer>,
+    part: Option<u64>,
+    run: &JobRun<'_>,
+) -> Result<bool, JobError> {
+    manifest.check_size(folder, name)?;
+    let recorded_sha256 = manifest.recorded_sha256(folder, name);
+    if let Some(sha256) = &recorded_sha256
+        && part.is_some_and(|part| verify_part_of(sha256) != part)
+    {
+        return Ok(false);
+    }
+
+    let path = folder.join(name);
+    let reader = match layer {
+        Some(layer) => LayerReader::open(&path, layer)?,
+        None => LayerReader::open_raw(&path)?,
+    };
+    let checksum = reader.read(&mut |_| run.pause(Duration::ZERO))?;
+    manifest.check_checksum(folder, name, &checksum)?;
+
+    // A manifest of release 0.3.0 has no checksums, so the first one is saved next to the file.
+    if recorded_sha256.is_none() {
+        let checksum_path = path.with_added_extension("sha256");
+        fs::write(&checksum_path, checksum.sha256).map_err(with_path(&checksum_path))?;
+    }
+    Ok(true)
+}
+
+/// Assigns a file to one of the [`VERIFY_PARTS`] by its checksum.
+fn verify_part_of(sha256: &str) -> u64 {
+    sha256.get(..8).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0) % VERIFY_PARTS + 1
 }

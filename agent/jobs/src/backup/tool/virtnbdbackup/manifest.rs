@@ -1,4 +1,7 @@
-//! The note `palisade-N.json` of a complete backup. virtnbdbackup notes neither whether a backup is complete, nor which files it needs.
+//! The manifest `palisade-N.json`, which Palisade writes once a backup is complete.
+//!
+//! virtnbdbackup records neither whether a backup is complete nor which files it needs. The manifest does both, and has
+//! a checksum for each file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,36 +19,36 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// A chain with more backups is not valid (SAFE-12). A backup each minute makes half as many in a year.
-const CHAIN_MAX: u32 = 1 << 20;
+/// SAFE-12: bounds the work that a damaged manifest can cause. One backup per minute takes two years to get here.
+const MAX_CHAIN_LENGTH: u32 = 1 << 20;
 
-/// A complete backup. Release 0.3.0 has written the fields without a default.
+/// Describes a complete backup. Manifests of release 0.3.0 lack the fields that have a default.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct BackupManifest {
     pub(super) time: String,
-    /// The data on its disks. In release 0.3.0: the size of the full backup.
+    /// The size of the non-zero data on the disks. Release 0.3.0 stored the size of the full backup instead.
     pub(super) bytes: u64,
-    /// The file of each disk, by its target.
+    /// The path of each live disk image, keyed by the device name, such as `vda`.
     pub(super) disks: BTreeMap<String, PathBuf>,
-    /// The files of the chain that it needs. Release 0.3.0 has listed all files of the folder.
+    /// The files of the chain that this backup needs. Release 0.3.0 listed all files in the folder.
     pub(super) files: BTreeSet<String>,
-    /// Which of them is the description of the guest.
+    /// The file with the guest's libvirt XML.
     #[serde(rename = "description")]
     pub(super) domain_xml_file: String,
-    /// Each file as it was made.
+    /// The checksum of each file, keyed by its name.
     #[serde(default)]
     #[serde(rename = "sums")]
     pub(super) checksums: BTreeMap<String, FileChecksum>,
-    /// By the target of the disk.
+    /// Keyed by the device name of the disk.
     #[serde(default)]
     pub(super) images: BTreeMap<String, ImageMetadata>,
-    /// The folder with the guest's state. Absent: the backup has only disks.
+    /// The live folder with the guest's state, or `None` if the backup contains only disks.
     #[serde(default)]
     #[serde(rename = "state")]
     pub(super) state_folder: Option<PathBuf>,
 }
 
-/// The image of a disk at the time of a backup.
+/// The size and ownership of a disk image at the time of a backup.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct ImageMetadata {
     /// The size of the disk.
@@ -58,88 +61,96 @@ pub(super) struct ImageMetadata {
 impl BackupManifest {
     pub(super) fn load(path: &Path) -> Result<Self, JobFailure> {
         let text = fs::read(path).map_err(|error| damage_failure(path, &error.to_string()))?;
-        GUEST_REPOSITORY.check_version(&text).map_err(|newer| format!("{}: {newer}", path.display()))?;
-        // Its names become paths on this host.
-        let is_sound = |point: &Self| {
-            let mut names = point
-                .files
-                .iter()
-                .chain(point.checksums.keys())
-                .chain(point.disks.keys())
-                .chain([&point.domain_xml_file]);
-            names.all(|name| !name.contains('/'))
-                && point.disks.values().chain(&point.state_folder).all(|file| is_contained_path(file))
-                && !point.disks.is_empty()
-                && point.time().is_some()
-                && point.number() < CHAIN_MAX
-        };
-        let point = serde_json::from_slice(&text).ok().filter(is_sound);
-        point.ok_or_else(|| damage_failure(path, "it is not the note of a backup"))
+        GUEST_REPOSITORY.check_version(&text).map_err(|error| format!("{}: {error}", path.display()))?;
+        let manifest = serde_json::from_slice(&text).ok().filter(Self::is_valid);
+        manifest.ok_or_else(|| damage_failure(path, "it is not the note of a backup"))
+    }
+
+    fn is_valid(&self) -> bool {
+        // These names become paths on this host, so they must not lead out of their folders.
+        let mut names = self
+            .files
+            .iter()
+            .chain(self.checksums.keys())
+            .chain(self.disks.keys())
+            .chain([&self.domain_xml_file]);
+        names.all(|name| !name.contains('/'))
+            && self.disks.values().chain(&self.state_folder).all(|file| is_contained_path(file))
+            && !self.disks.is_empty()
+            && self.time().is_some()
+            && self.number() < MAX_CHAIN_LENGTH
     }
 
     pub(super) fn time(&self) -> Option<SystemTime> {
         time::parse(&self.time)
     }
 
-    /// Its place in the chain. In a second repository of release 0.3.0, the name of its note may have a lower number.
+    /// Returns the backup's position in its chain. The manifest's file name may have a lower number, if release 0.3.0
+    /// copied the backup to a second repository.
     pub(super) fn number(&self) -> u32 {
         names::parse_domain_xml_number(&self.domain_xml_file).unwrap_or(0)
     }
 
-    /// The description of the guest.
+    /// Reads and verifies the guest's libvirt XML.
     pub(super) fn read_xml(&self, folder: &Path, run: &JobRun<'_>) -> Result<String, JobError> {
         let path = folder.join(&self.domain_xml_file);
         self.check_checksum(folder, &self.domain_xml_file, &checksum_file(&path, run)?)?;
         Ok(fs::read_to_string(&path).map_err(|error| damage_failure(&path, &error.to_string()))?)
     }
 
-    /// A disk as the description has it.
+    /// Returns the disk `target` from the guest's libvirt XML.
     pub(super) fn read_disk(
         &self,
         folder: &Path,
         target: &str,
         run: &JobRun<'_>,
     ) -> Result<WritableDisk, JobError> {
-        let (path, xml) = (folder.join(&self.domain_xml_file), self.read_xml(folder, run)?);
-        let disks = backup_xml::file_disks_to_save(&xml).map_err(|why| damage_failure(&path, &why))?.0;
+        let path = folder.join(&self.domain_xml_file);
+        let xml = self.read_xml(folder, run)?;
+        let disks = backup_xml::file_disks_to_save(&xml).map_err(|error| damage_failure(&path, &error))?.0;
         let disk = disks.into_iter().find(|disk| disk.target == target);
         Ok(disk.ok_or_else(|| damage_failure(&path, &format!("it has no disk {target}")))?)
     }
 
-    /// The files of a disk in the order of the chain. They follow from the numbers, so that no file can be left out, and no file time counts.
+    /// Returns the files of a disk, oldest first. They are derived from the backup's number, so that a missing file is
+    /// noticed and file times do not matter.
     pub(super) fn layers(&self, disk: &WritableDisk) -> Vec<DiskLayer> {
-        let has_checkpoint = names::parse_domain_xml_number(&self.domain_xml_file).is_some();
-        (0..=self.number()).map(|number| names::disk_layer(disk, has_checkpoint.then_some(number))).collect()
+        match names::parse_domain_xml_number(&self.domain_xml_file) {
+            Some(last) => (0..=last).map(|number| names::disk_layer(disk, Some(number))).collect(),
+            None => vec![names::disk_layer(disk, None)],
+        }
     }
 
-    /// Whether a file is there with its size. This reads none of it.
+    /// Checks that a file exists and has the recorded size, without reading it.
     pub(super) fn check_size(&self, folder: &Path, name: &str) -> Result<(), JobFailure> {
         let path = folder.join(name);
-        let found = fs::metadata(&path).map_err(|error| damage_failure(&path, &error.to_string()))?.len();
-        match self.checksums.get(name).filter(|sum| sum.bytes != found) {
-            Some(sum) => {
-                Err(damage_failure(&path, &format!("it has {found} bytes instead of {}", sum.bytes)))
+        let actual = fs::metadata(&path).map_err(|error| damage_failure(&path, &error.to_string()))?.len();
+        match self.checksums.get(name).filter(|recorded| recorded.bytes != actual) {
+            Some(recorded) => {
+                Err(damage_failure(&path, &format!("it has {actual} bytes instead of {}", recorded.bytes)))
             }
             None => Ok(()),
         }
     }
 
-    /// The SHA-256 of a file. Release 0.3.0 has noted it beside the file, within a day.
+    /// Returns the expected SHA-256 of a file. For a backup by release 0.3.0, the first verification stores it in a
+    /// separate file.
     pub(super) fn recorded_sha256(&self, folder: &Path, name: &str) -> Option<String> {
-        let beside =
-            || fs::read_to_string(folder.join(format!("{name}.sha256"))).ok().filter(|sum| sum.len() == 64);
-        self.checksums.get(name).map(|sum| sum.sha256.clone()).or_else(beside)
+        if let Some(checksum) = self.checksums.get(name) {
+            return Some(checksum.sha256.clone());
+        }
+        fs::read_to_string(folder.join(format!("{name}.sha256"))).ok().filter(|sha256| sha256.len() == 64)
     }
 
-    /// Whether a file is as it was made.
+    /// Checks that the `actual` checksum of a file matches the recorded one.
     pub(super) fn check_checksum(
         &self,
         folder: &Path,
         name: &str,
-        found: &FileChecksum,
+        actual: &FileChecksum,
     ) -> Result<(), JobFailure> {
         match self.recorded_sha256(folder, name) {
-            Some(noted) if noted != found.sha256 => {
+            Some(recorded) if recorded != actual.sha256 => {
                 Err(damage_failure(&folder.join(name), "its checksum has changed"))
             }
             None if !self.checksums.is_empty() => {
@@ -150,12 +161,11 @@ impl BackupManifest {
     }
 }
 
-/// Whether a path stays below the folder into which it is restored.
+/// Whether a saved path is absolute, and cannot escape from the folder into which it is restored.
 pub(super) fn is_contained_path(file: &Path) -> bool {
     file.is_absolute() && !file.iter().any(|name| name == "..")
 }
 
-/// Reads a whole file.
 pub(super) fn checksum_file(path: &Path, run: &JobRun<'_>) -> Result<FileChecksum, JobError> {
     LayerReader::open_raw(path)?.read(&mut |_| run.pause(std::time::Duration::ZERO))
 }

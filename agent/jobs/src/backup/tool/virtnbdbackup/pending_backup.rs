@@ -1,36 +1,38 @@
-//! The backup that is being made. It is complete only after its files were read back, whatever the tool has said.
+//! A backup that is being made, and the check that completes it.
+//!
+//! The exit status of virtnbdbackup is not trusted. A backup counts as complete only after all its new files have been
+//! read back, which also yields the checksums for its manifest.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use palisade_libvirt::backup_xml;
+use palisade_libvirt::backup_xml::{self, WritableDisk};
 
 use super::blocks::BlockMap;
 use super::integrity::{self, IntactFiles};
 use super::manifest::{BackupManifest, ImageMetadata, checksum_file};
 use super::names;
-use super::stream::{DiskExtent, LayerReader};
+use super::stream::{DiskExtent, FileChecksum, LayerReader};
 use crate::backup::guest::bitmaps::RunningGuest;
 use crate::job::JobError;
 use crate::run::JobRun;
 use crate::with_path;
 
-/// The backup that is to be made.
 pub(super) struct PendingBackup {
     pub(super) chain: String,
-    /// Of its checkpoint. `None`: it has none, so no increment can follow.
+    /// `None` if the backup has no checkpoint, so that no increment can follow it.
     pub(super) checkpoint_number: Option<u32>,
-    /// The backup that it builds on, which is empty for a full one.
+    /// Starts as the manifest of the previous backup in the chain, or empty for a full backup.
     pub(super) manifest: BackupManifest,
     pub(super) blocks: BlockMap,
-    /// At least so many bytes of each disk have changed.
+    /// A lower bound on the changed bytes of each disk, keyed by its device name.
     pub(super) changed_bytes: BTreeMap<String, u64>,
 }
 
 impl PendingBackup {
-    /// Reads the new files, and notes them in the point.
+    /// Reads and checks the new files, and adds them to the manifest.
     pub(super) fn read_back(
         &mut self,
         guest: &RunningGuest<'_>,
@@ -38,9 +40,8 @@ impl PendingBackup {
         intact: &mut IntactFiles,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let point = &mut self.manifest;
-        point.domain_xml_file = names::domain_xml_file(self.checkpoint_number);
-        let path = folder.join(&point.domain_xml_file);
+        self.manifest.domain_xml_file = names::domain_xml_file(self.checkpoint_number);
+        let path = folder.join(&self.manifest.domain_xml_file);
         let xml = fs::read_to_string(&path).map_err(with_path(&path))?;
         if backup_xml::file_disks_to_save(&xml)?.0 != guest.disks {
             return Err(format!(
@@ -49,51 +50,77 @@ impl PendingBackup {
             )
             .into());
         }
-        let mut sums = BTreeMap::new();
+
+        let mut checksums = BTreeMap::new();
         for disk in &guest.disks {
-            let (layer, target) = (names::disk_layer(disk, self.checkpoint_number), &disk.target);
-            let (path, bytes) =
-                (folder.join(&layer.file_name), guest.disk_sizes.get(target).copied().unwrap_or(0));
-            let reader = LayerReader::open(&path, &layer)
-                .map_err(|why| why.with_prefix("the backup is incomplete"))?;
-            if reader.disk_bytes != bytes
-                || self.changed_bytes.get(target).is_some_and(|least| reader.data_bytes < *least)
-            {
-                return Err(format!(
-                    "the backup is incomplete: virtnbdbackup has saved only a part of disk {target}"
-                )
-                .into());
-            }
-            let mut progress = integrity::progress_callback(&path, run);
-            let sum = reader.read(&mut |piece| {
-                if let DiskExtent::Data(offset, data) = piece {
-                    self.blocks.record_write(target, offset, data);
-                }
-                progress()
-            })?;
-            sums.insert(layer.file_name, sum);
-            let live = fs::metadata(&disk.file).map_err(with_path(&disk.file))?;
-            let image =
-                ImageMetadata { bytes, user: live.uid(), group: live.gid(), mode: live.mode() & 0o777 };
-            point.images.insert(target.clone(), image);
-            point.disks.insert(target.clone(), disk.file.clone());
+            let disk_bytes = guest.disk_sizes.get(&disk.target).copied().unwrap_or(0);
+            let (name, checksum) = self.read_back_disk(disk, disk_bytes, folder, run)?;
+            checksums.insert(name, checksum);
         }
-        let settings =
+
+        let image_infos =
             guest.disks.iter().map(|disk| names::image_info_file(&disk.target, self.checkpoint_number));
         let boot_files = backup_xml::boot_files(&xml)
             .into_iter()
             .map(|name| names::boot_file(&name, self.checkpoint_number));
-        for name in settings
-            .chain(boot_files)
-            .chain([point.domain_xml_file.clone(), names::state_file(self.checkpoint_number)])
-            .filter(|name| folder.join(name).try_exists().unwrap_or(true))
-        {
-            sums.insert(name.clone(), checksum_file(&folder.join(name), run)?);
+        let xml_and_state =
+            [self.manifest.domain_xml_file.clone(), names::state_file(self.checkpoint_number)];
+        for name in image_infos.chain(boot_files).chain(xml_and_state) {
+            // Some of these files are optional. If it is unclear whether one exists, reading it reports the error.
+            let path = folder.join(&name);
+            if path.try_exists().unwrap_or(true) {
+                checksums.insert(name, checksum_file(&path, run)?);
+            }
         }
-        sums.iter().for_each(|(name, sum)| intact.add(&folder.join(name), sum));
-        point.files.extend(sums.keys().cloned());
-        point.checksums.extend(sums);
-        point.bytes = self.blocks.used_bytes();
+
+        for (name, checksum) in checksums {
+            intact.add(&folder.join(&name), &checksum);
+            self.manifest.files.insert(name.clone());
+            self.manifest.checksums.insert(name, checksum);
+        }
+        self.manifest.bytes = self.blocks.used_bytes();
         Ok(())
+    }
+
+    /// Reads the new file of a disk, and updates the block map and the manifest. Returns the file's name and checksum.
+    fn read_back_disk(
+        &mut self,
+        disk: &WritableDisk,
+        disk_bytes: u64,
+        folder: &Path,
+        run: &JobRun<'_>,
+    ) -> Result<(String, FileChecksum), JobError> {
+        let target = &disk.target;
+        let layer = names::disk_layer(disk, self.checkpoint_number);
+        let path = folder.join(&layer.file_name);
+        let reader = LayerReader::open(&path, &layer)
+            .map_err(|failure| failure.with_prefix("the backup is incomplete"))?;
+        let lacks_changes =
+            self.changed_bytes.get(target).is_some_and(|changed| reader.data_bytes < *changed);
+        if reader.disk_bytes != disk_bytes || lacks_changes {
+            return Err(format!(
+                "the backup is incomplete: virtnbdbackup has saved only a part of disk {target}"
+            )
+            .into());
+        }
+
+        let mut on_chunk = integrity::progress_callback(&path, run);
+        let checksum = reader.read(&mut |extent| {
+            if let DiskExtent::Data { offset, data } = extent {
+                self.blocks.record_write(target, offset, data);
+            }
+            on_chunk()
+        })?;
+
+        let live = fs::metadata(&disk.file).map_err(with_path(&disk.file))?;
+        let image = ImageMetadata {
+            bytes: disk_bytes,
+            user: live.uid(),
+            group: live.gid(),
+            mode: live.mode() & 0o777,
+        };
+        self.manifest.images.insert(target.clone(), image);
+        self.manifest.disks.insert(target.clone(), disk.file.clone());
+        Ok((layer.file_name, checksum))
     }
 }

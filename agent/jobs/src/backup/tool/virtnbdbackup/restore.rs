@@ -1,4 +1,6 @@
-//! Restores one disk. virtnbdrestore is not used for that: it ends with status 0 after a damaged file, orders the increments by their file
+//! Restores one disk by applying the files of its chain in order.
+//!
+//! virtnbdrestore is not used, because it exits with status 0 after a damaged file, orders the increments by their file
 //! times, fills the holes of an image, and writes missing firmware files to their live paths.
 
 use std::fs;
@@ -15,80 +17,123 @@ use crate::backup::guest::image::ImageWriter;
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// Makes the image `target` of a saved `disk`, in the format of `restored`. If a file of the backup is damaged, the image is not usable.
+/// Restores the saved `disk` to `image_path`, in the format of `restored`. After an error, the image is not usable.
 pub(super) fn restore_disk(
     folder: &Path,
-    point: &BackupManifest,
+    manifest: &BackupManifest,
     disk: &WritableDisk,
     restored: &WritableDisk,
-    target: &Path,
+    image_path: &Path,
     socket: PathBuf,
     run: &JobRun<'_>,
 ) -> Result<(), JobError> {
-    let layers = point.layers(disk);
-    let mut sizes = Vec::new();
+    let layers = manifest.layers(disk);
+    let mut disk_sizes = Vec::new();
     for layer in &layers {
-        point.check_size(folder, &layer.file_name)?;
-        sizes.push(LayerReader::open(&folder.join(&layer.file_name), layer)?.disk_bytes);
+        manifest.check_size(folder, &layer.file_name)?;
+        disk_sizes.push(LayerReader::open(&folder.join(&layer.file_name), layer)?.disk_bytes);
     }
-    let bytes =
-        point.images.get(&disk.target).map(|image| image.bytes).or(sizes.last().copied()).unwrap_or(0);
-    let options = if restored.format == disk.format { options(folder, point, restored) } else { Vec::new() };
-    let mut image = ImageWriter::create(target, restored, bytes, &options, socket, run)?;
-    for (place, layer) in layers.iter().enumerate() {
-        // Release 0.3.0 has continued a chain after a disk was resized.
-        let end = sizes.iter().skip(place).copied().fold(bytes, u64::min);
-        let sum = LayerReader::open(&folder.join(&layer.file_name), layer)?.read(&mut |piece| {
-            write(&mut image, &piece, end, place == 0)?;
+
+    let bytes = manifest
+        .images
+        .get(&disk.target)
+        .map(|image| image.bytes)
+        .or(disk_sizes.last().copied())
+        .unwrap_or(0);
+    let options =
+        if restored.format == disk.format { qcow2_options(folder, manifest, restored) } else { Vec::new() };
+    let mut image = ImageWriter::create(image_path, restored, bytes, &options, socket, run)?;
+
+    for (index, layer) in layers.iter().enumerate() {
+        // Release 0.3.0 continued a chain after a resize. Data beyond the smallest later size was discarded.
+        let end = disk_sizes.iter().skip(index).copied().fold(bytes, u64::min);
+        let mut writer = LayerWriter { image: &mut image, end, is_first_layer: index == 0 };
+        let checksum = LayerReader::open(&folder.join(&layer.file_name), layer)?.read(&mut |extent| {
+            writer.write_extent(&extent)?;
             run.pause(Duration::ZERO)
         })?;
-        point.check_checksum(folder, &layer.file_name, &sum)?;
+        manifest.check_checksum(folder, &layer.file_name, &checksum)?;
     }
     image.finish(run)
 }
 
-/// Writes a piece as far as it lies before `end`. An image that `is_new` has zeros already.
-fn write(image: &mut ImageWriter, piece: &DiskExtent<'_>, end: u64, is_new: bool) -> Result<(), String> {
-    let mut put = |offset: u64, length: u64, data: Option<&[u8]>| match (
-        length.min(end.saturating_sub(offset)),
-        data,
-    ) {
-        (0, _) => Ok(()),
-        (length, Some(data)) => image.write(offset, data.split_at(length as usize).0),
-        (_, None) if is_new => Ok(()),
-        (length, None) => image.write_zeros(offset, length),
-    };
-    match *piece {
-        DiskExtent::Zeros(offset, length) => put(offset, length, None),
-        DiskExtent::Data(offset, data)
-            if blocks::split_at_blocks(offset, data).all(|(.., is_zero)| !is_zero) =>
-        {
-            put(offset, data.len() as u64, Some(data))
+/// Writes the extents of one file of the chain to the image.
+struct LayerWriter<'a> {
+    image: &'a mut ImageWriter,
+    /// Everything from this offset on is dropped.
+    end: u64,
+    /// A new image reads as zeros, so the first layer need not write any.
+    is_first_layer: bool,
+}
+
+impl LayerWriter<'_> {
+    fn write_extent(&mut self, extent: &DiskExtent<'_>) -> Result<(), String> {
+        let (offset, data) = match *extent {
+            DiskExtent::Zeros { offset, length } => return self.write_zeros(offset, length),
+            DiskExtent::Data { offset, data } => (offset, data),
+        };
+        if !blocks::split_at_blocks(offset, data).any(|part| part.is_zero()) {
+            return self.write_data(offset, data);
         }
-        DiskExtent::Data(offset, data) => {
-            blocks::split_at_blocks(offset, data).try_for_each(|(offset, part, is_zero)| {
-                put(offset, part.len() as u64, (!is_zero).then_some(part))
-            })
+
+        // Blocks of zeros are written separately, to keep the image sparse.
+        for part in blocks::split_at_blocks(offset, data) {
+            if part.is_zero() {
+                self.write_zeros(part.offset, part.data.len() as u64)?;
+            } else {
+                self.write_data(part.offset, part.data)?;
+            }
         }
+        Ok(())
+    }
+
+    fn write_data(&mut self, offset: u64, data: &[u8]) -> Result<(), String> {
+        let length = self.length_before_end(offset, data.len() as u64);
+        if length == 0 {
+            return Ok(());
+        }
+        self.image.write(offset, data.split_at(length as usize).0)
+    }
+
+    fn write_zeros(&mut self, offset: u64, length: u64) -> Result<(), String> {
+        let length = self.length_before_end(offset, length);
+        if length == 0 || self.is_first_layer {
+            return Ok(());
+        }
+        self.image.write_zeros(offset, length)
+    }
+
+    fn length_before_end(&self, offset: u64, length: u64) -> u64 {
+        length.min(self.end.saturating_sub(offset))
     }
 }
 
-/// The settings of the saved qcow2 image, as far as they are known. The new image has neither a backing file nor a separate data file.
-fn options(folder: &Path, point: &BackupManifest, disk: &WritableDisk) -> Vec<String> {
-    let name = names::image_info_file(&disk.target, names::parse_domain_xml_number(&point.domain_xml_file));
+/// Returns the `qemu-img create` options that reproduce the saved qcow2 image, as far as its settings are known. The
+/// saved image's backing file and separate data file are not reproduced.
+fn qcow2_options(folder: &Path, manifest: &BackupManifest, disk: &WritableDisk) -> Vec<String> {
+    let name =
+        names::image_info_file(&disk.target, names::parse_domain_xml_number(&manifest.domain_xml_file));
     let info: Value =
         serde_json::from_slice(&fs::read(folder.join(name)).unwrap_or_default()).unwrap_or_default();
     let setting = |name: &str| info.pointer("/format-specific/data").and_then(|settings| settings.get(name));
-    let is_cluster = |bytes: &u64| bytes.is_power_of_two() && (512..=2 << 20).contains(bytes);
-    let cluster = info.get("cluster-size").and_then(Value::as_u64).filter(is_cluster);
-    // Version 2 cannot note zeros.
-    let is_old = setting("compat").is_some_and(|version| version == "0.10") && !disk.has_backing;
-    let is_on = |name| setting(name) == Some(&Value::Bool(true));
-    let switches = [
-        (is_old, "compat=0.10"),
-        (is_on("lazy-refcounts"), "lazy_refcounts=on"),
-        (is_on("extended-l2"), "extended_l2=on"),
-    ];
-    let switches = switches.into_iter().filter(|(is_on, _)| *is_on).map(|(_, option)| option.to_owned());
-    cluster.map(|bytes| format!("cluster_size={bytes}")).into_iter().chain(switches).collect()
+    let is_enabled = |name| setting(name) == Some(&Value::Bool(true));
+
+    let mut options = Vec::new();
+    if let Some(bytes) = info.get("cluster-size").and_then(Value::as_u64)
+        && bytes.is_power_of_two()
+        && (512..=2 << 20).contains(&bytes)
+    {
+        options.push(format!("cluster_size={bytes}"));
+    }
+    // qcow2 version 2 has no zero clusters, which an image needs to hide the data of a backing file.
+    if setting("compat").is_some_and(|version| version == "0.10") && !disk.has_backing {
+        options.push("compat=0.10".to_owned());
+    }
+    if is_enabled("lazy-refcounts") {
+        options.push("lazy_refcounts=on".to_owned());
+    }
+    if is_enabled("extended-l2") {
+        options.push("extended_l2=on".to_owned());
+    }
+    options
 }

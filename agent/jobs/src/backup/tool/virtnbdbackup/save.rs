@@ -1,4 +1,8 @@
-//! Makes a backup of the running guest. An increment is made only if the guest's bitmaps provably count from the last backup of an intact chain.
+//! Backs up a running guest with virtnbdbackup, and decides between a full and an incremental backup.
+//!
+//! An increment contains the blocks that QEMU's dirty bitmaps report as changed. It is only correct if the bitmaps
+//! started at the last backup of an intact chain. So each successful backup leaves a *mark* with its id in the guest's
+//! QEMU process. If the mark is missing or anything else is in doubt, a full backup starts a new chain.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -31,13 +35,19 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::truncate_line;
 
-/// From version 2.21 on, an increment leaves out the blocks that the guest has discarded or zeroed. A restore would bring back their old data.
-const ALL_CHANGES: &str = "--no-sparse-detection";
-/// A file system with fewer free blocks is full.
-const FULL_BLOCKS: nix::libc::fsblkcnt_t = 256;
-/// So much of the tool's log is read (SAFE-12), and so much of it is shown.
-const LOG_MAX: u64 = 1 << 20;
-const REASON_MAX: usize = 400;
+/// Without this option, version 2.21 and later omit the blocks that the guest has discarded or zeroed from an increment.
+/// A restore would then bring back their old data.
+const ALL_CHANGES_OPTION: &str = "--no-sparse-detection";
+/// A file system with fewer free blocks is considered full.
+const MIN_FREE_BLOCKS: nix::libc::fsblkcnt_t = 256;
+/// SAFE-12: limits how much of virtnbdbackup's log is searched for an error.
+const MAX_LOG_BYTES: u64 = 1 << 20;
+const MAX_ERROR_BYTES: usize = 400;
+
+enum BackupPlan {
+    Increment(Box<PendingBackup>),
+    Full { reason: String },
+}
 
 impl VirtNbdBackup<'_> {
     pub(super) fn save_guest(
@@ -45,46 +55,53 @@ impl VirtNbdBackup<'_> {
         earlier: &[BackupSnapshot],
         run: &JobRun<'_>,
     ) -> Result<SavedBackup, JobError> {
-        let (chains, mut intact) = (self.chains(), self.intact_files());
+        let chains = self.chains();
+        let mut intact = self.intact_files();
         guest::check_no_backup_job(self.domain)?;
         let guest = RunningGuest::read(self.domain, run)?;
-        let mut next = match self.increment(&guest, earlier, &mut intact, run)? {
-            Ok(increment) => increment,
-            Err(why) => {
-                eprintln!("making a full backup, because {why}");
+
+        let mut next = match self.plan_backup(&guest, earlier, &mut intact, run)? {
+            BackupPlan::Increment(increment) => *increment,
+            BackupPlan::Full { reason } => {
+                eprintln!("making a full backup, because {reason}");
                 PendingBackup {
                     chain: ChainRepository::new_chain_name(SystemTime::now())?,
-                    checkpoint_number: guest.checkpoint_obstacle().is_none().then_some(0),
+                    checkpoint_number: if guest.checkpoint_obstacle().is_none() { Some(0) } else { None },
                     manifest: BackupManifest::default(),
                     blocks: BlockMap::new(&guest.disk_sizes),
                     changed_bytes: BTreeMap::new(),
                 }
             }
         };
+
         chains.create_chain(&next.chain)?;
         // Whatever goes wrong from here on, the next backup is a full one.
         guest.remove_marks(run)?;
         if next.checkpoint_number == Some(0) {
             guest.remove_checkpoints(run)?;
         }
-        let (folder, number) = (chains.folder(&next.chain), next.checkpoint_number.unwrap_or(0));
-        let (id, before) = (format!("{}/{number}", next.chain), bytes_in(&folder));
+
+        let folder = chains.folder(&next.chain);
+        let number = next.checkpoint_number.unwrap_or(0);
+        let id = format!("{}/{number}", next.chain);
+        let bytes_before = bytes_in(&folder);
         next.manifest.time =
             humantime::format_rfc3339_millis(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string();
-        // The tool makes a full backup only into an empty folder, so the state is written afterwards.
+        // The state is captured now but written later, because virtnbdbackup needs an empty folder for a full backup.
         let state = palisade_guests::backup::capture_state(self.domain)?;
-        self.run_tool(&guest, next.checkpoint_number, &folder, run)?;
+        self.run_virtnbdbackup(&guest, next.checkpoint_number, &folder, run)?;
         next.add_state(state, &folder)?;
 
-        let after = RunningGuest::read(self.domain, run)?;
-        if !after.has_same_process_and_disks(&guest) {
+        let guest_after = RunningGuest::read(self.domain, run)?;
+        if !guest_after.has_same_process_and_disks(&guest) {
             return Err("the backup is incomplete: the guest has restarted or got other disks meanwhile"
                 .to_owned()
                 .into());
         }
         if let Some(number) = next.checkpoint_number {
-            after.mark_backup(&id, number, run)?;
+            guest_after.mark_backup(&id, number, run)?;
         }
+
         next.read_back(&guest, &folder, &mut intact, run)?;
         next.blocks.store(&folder)?;
         chains.add_manifest(&next.chain, number, &next.manifest)?;
@@ -92,86 +109,97 @@ impl VirtNbdBackup<'_> {
         Ok(SavedBackup {
             id,
             bytes: next.manifest.bytes,
-            added_bytes: Some(bytes_in(&folder).saturating_sub(before)),
+            added_bytes: Some(bytes_in(&folder).saturating_sub(bytes_before)),
             ..SavedBackup::default()
         })
     }
 
-    /// The next increment, or why none can be made. The guest names the chain, so neither a clock nor the state of the repository can mislead.
-    fn increment(
+    /// Plans an increment if one is possible, and all files that it would build on are intact.
+    fn plan_backup(
         &self,
         guest: &RunningGuest<'_>,
         earlier: &[BackupSnapshot],
         intact: &mut IntactFiles,
         run: &JobRun<'_>,
-    ) -> Result<Result<PendingBackup, String>, JobError> {
-        let next = match self.following(guest, earlier) {
+    ) -> Result<BackupPlan, JobError> {
+        let next = match self.next_increment(guest, earlier) {
             Ok(next) => next,
-            Err(why) => return Ok(Err(why)),
+            Err(reason) => return Ok(BackupPlan::Full { reason }),
         };
+        let folder = self.chains().folder(&next.chain);
         for name in &next.manifest.files {
-            if let Err(damage) =
-                intact.check(&next.manifest, &self.chains().folder(&next.chain), name, run)?
-            {
-                return Ok(Err(damage.message));
+            if let Err(damage) = intact.check(&next.manifest, &folder, name, run)? {
+                return Ok(BackupPlan::Full { reason: damage.message });
             }
         }
-        Ok(Ok(next))
+        Ok(BackupPlan::Increment(Box::new(next)))
     }
 
-    fn following(
+    /// Returns the increment that follows the last backup, or the reason why there can be none. The guest's mark
+    /// identifies that backup, so neither a wrong clock nor a changed repository can lead to the wrong one.
+    fn next_increment(
         &self,
         guest: &RunningGuest<'_>,
         earlier: &[BackupSnapshot],
     ) -> Result<PendingBackup, String> {
-        guest.checkpoint_obstacle().map_or(Ok(()), Err)?;
+        if let Some(obstacle) = guest.checkpoint_obstacle() {
+            return Err(obstacle);
+        }
         let id =
             guest.marked_backup_id().ok_or("no backup has succeeded since the guest has opened its disks")?;
         let chains = self.chains();
-        let is_last = |(chain, number): &(&str, u32)| {
+        let is_last_of_own_chain = |(chain, number): &(&str, u32)| {
             chains.is_own(chain)
                 && chains.backup_numbers(chain).is_ok_and(|numbers| numbers.last() == Some(number))
         };
         let (chain, number) = chains::split_backup_id(id)
-            .filter(is_last)
+            .filter(is_last_of_own_chain)
             .ok_or_else(|| format!("the repository lacks the last backup {id}"))?;
-        let of_chain: Vec<_> =
-            earlier.iter().filter(|one| one.chain.as_deref() == Some(chain)).cloned().collect();
-        // A clock that was put back could keep a chain young for ever.
-        if needs_full(&of_chain, self.full_every) || of_chain.iter().any(|one| one.age().is_none()) {
+
+        let chain_snapshots: Vec<_> =
+            earlier.iter().filter(|snapshot| snapshot.chain.as_deref() == Some(chain)).cloned().collect();
+        // A backup from the future means that the clock was set back, which could keep the chain from ever ageing.
+        let has_future_backup = chain_snapshots.iter().any(|snapshot| snapshot.age().is_none());
+        if needs_full(&chain_snapshots, self.full_every) || has_future_backup {
             return Err(
                 "the last full backup is older than `full_every`, or the clock has changed".to_owned()
             );
         }
-        let (folder, point) =
-            (chains.folder(chain), chains.read_manifest(chain, number).map_err(|why| why.message)?);
-        let files = guest.disks.iter().map(|disk| (&disk.target, &disk.file));
-        let sizes = point.images.iter().map(|(target, image)| (target, &image.bytes));
-        if files.collect::<BTreeMap<_, _>>().into_iter().ne(&point.disks) || sizes.ne(&guest.disk_sizes) {
+
+        let manifest = chains.read_manifest(chain, number).map_err(|failure| failure.message)?;
+        if !has_same_disks(guest, &manifest) {
             return Err("a disk was added, removed, moved or resized".to_owned());
         }
-        let changed = guest
+        let changed_bytes = guest
             .changed_bytes_since(id, number)
             .ok_or("another program has changed the guest's checkpoints or bitmaps")?;
-        // The tool takes the parent of an increment from this list.
-        let listed = fs::read(folder.join(format!("{}.cpt", libvirt_name(self.domain)))).unwrap_or_default();
-        let listed: Vec<String> = serde_json::from_slice(&listed).unwrap_or_default();
-        let blocks =
-            BlockMap::load(&folder).filter(|_| listed.into_iter().eq((0..=number).map(checkpoint_name)));
-        let blocks = blocks.ok_or_else(|| format!("files of {} have changed", folder.display()))?;
+
+        let folder = chains.folder(chain);
+        let has_expected_checkpoints =
+            self.read_checkpoint_list(&folder).into_iter().eq((0..=number).map(checkpoint_name));
+        let blocks = match BlockMap::load(&folder) {
+            Some(blocks) if has_expected_checkpoints => blocks,
+            Some(_) | None => return Err(format!("files of {} have changed", folder.display())),
+        };
         Ok(PendingBackup {
             chain: chain.to_owned(),
             checkpoint_number: Some(number + 1),
-            manifest: point,
+            manifest,
             blocks,
-            changed_bytes: changed,
+            changed_bytes,
         })
     }
 
-    fn run_tool(
+    /// Reads the list from which virtnbdbackup takes the parent of an increment. An unreadable list counts as empty.
+    fn read_checkpoint_list(&self, folder: &Path) -> Vec<String> {
+        let json = fs::read(folder.join(format!("{}.cpt", libvirt_name(self.domain)))).unwrap_or_default();
+        serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    fn run_virtnbdbackup(
         &self,
         guest: &RunningGuest<'_>,
-        number: Option<u32>,
+        checkpoint_number: Option<u32>,
         folder: &Path,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
@@ -180,61 +208,78 @@ impl VirtNbdBackup<'_> {
             .args(["--noprogress", "--uri", palisade_libvirt::SYSTEM_URI])
             .arg(format!("--domain={}", libvirt_name(self.domain)));
         command.arg("--output").arg(folder).arg("--socketfile").arg(guest::backup_socket_path(self.domain)?);
-        command.args(
-            (!guest.read_only_disks.is_empty())
-                .then(|| format!("--exclude={}", guest.read_only_disks.join(","))),
-        );
-        let allocated = |file| fs::metadata(file).map_or(0, |found| found.blocks() * 512);
-        let mut total = guest.disks.iter().map(|disk| allocated(&disk.file)).sum();
-        match number {
-            None => command.args(["--level", "copy", "--raw"]),
-            Some(0) => command.args(["--level", "full"]),
-            Some(_) => {
-                total = 0;
-                let has_option =
-                    run.query(Command::new("virtnbdbackup").arg("--help"))?.contains(ALL_CHANGES);
-                command.args(["--level", "inc"]).args(has_option.then_some(ALL_CHANGES))
+        if !guest.read_only_disks.is_empty() {
+            command.arg(format!("--exclude={}", guest.read_only_disks.join(",")));
+        }
+
+        let allocated_bytes = |file| fs::metadata(file).map_or(0, |metadata| metadata.blocks() * 512);
+        let mut total_bytes = guest.disks.iter().map(|disk| allocated_bytes(&disk.file)).sum();
+        match checkpoint_number {
+            None => {
+                command.args(["--level", "copy", "--raw"]);
             }
-        };
+            Some(0) => {
+                command.args(["--level", "full"]);
+            }
+            Some(_) => {
+                // The size of an increment is not known in advance.
+                total_bytes = 0;
+                command.args(["--level", "inc"]);
+                if run.query(Command::new("virtnbdbackup").arg("--help"))?.contains(ALL_CHANGES_OPTION) {
+                    command.arg(ALL_CHANGES_OPTION);
+                }
+            }
+        }
+
         let scratch = ScratchFolder::choose(self.domain, &guest.disks, &guest.disk_sizes, run)?;
         command.arg("--scratchdir").arg(&scratch.path);
-        let before = bytes_in(folder);
+        let bytes_before = bytes_in(folder);
         GuestBackupGuard::run_guarded(self.domain, &guest.disk_sizes, &scratch, run, |guard| {
-            let ended = run.run_polling(&mut command, &mut |_| {}, &mut || {
+            let exit = run.run_polling(&mut command, &mut |_| {}, &mut || {
                 guard.note_repository_answer(run)?;
-                // This waits while the repository takes no writes, which the guard notices. The tool reports an error itself.
+                // This write blocks if the repository hangs, which the guard then notices. An error is ignored, because
+                // virtnbdbackup reports it too.
                 drop(File::open(folder).and_then(|folder| folder.set_modified(SystemTime::now())));
-                run.report_progress(SAVING_STEP, bytes_in(folder).saturating_sub(before), total);
+                run.report_progress(SAVING_STEP, bytes_in(folder).saturating_sub(bytes_before), total_bytes);
                 Ok(())
             })?;
-            Ok(ended.check_success())
+            Ok(exit.check_success())
         })?
-        .map_err(|why| reason(folder).unwrap_or_else(|| why.into()).into())
+        .map_err(|message| diagnose_failure(folder).unwrap_or_else(|| message.into()).into())
     }
 }
 
-/// Whether the disk of this folder has no room for a backup.
-pub(super) fn is_disk_full(folder: &Path) -> bool {
-    statvfs(folder).is_ok_and(|disk| disk.blocks_available() < FULL_BLOCKS)
+/// Whether the guest's disks still have the paths and sizes that the manifest records.
+fn has_same_disks(guest: &RunningGuest<'_>, manifest: &BackupManifest) -> bool {
+    let live_paths: BTreeMap<_, _> = guest.disks.iter().map(|disk| (&disk.target, &disk.file)).collect();
+    let saved_sizes = manifest.images.iter().map(|(target, image)| (target, &image.bytes));
+    live_paths.into_iter().eq(&manifest.disks) && saved_sizes.eq(&guest.disk_sizes)
 }
 
-/// Why the tool has failed. Its exit status is 1 for every error, and the last lines of its output seldom tell.
-fn reason(folder: &Path) -> Option<JobFailure> {
+/// Whether the file system of `folder` has no space left for a backup.
+pub(super) fn is_disk_full(folder: &Path) -> bool {
+    statvfs(folder).is_ok_and(|disk| disk.blocks_available() < MIN_FREE_BLOCKS)
+}
+
+/// Looks for the cause of a failure in virtnbdbackup's newest log file. Its exit status is 1 for every error, and the
+/// last lines of its output rarely show the cause.
+fn diagnose_failure(folder: &Path) -> Option<JobFailure> {
     if is_disk_full(folder) {
         let text = format!("no room in {}. Free some space, or keep fewer backups", folder.display());
         return Some(JobFailure::new(JobFailureCause::Full, text));
     }
-    // Without its log, the failure of the tool is reported as it is.
+
     let files = file::list(folder).ok()?.into_iter();
-    let logs = files.filter(|file| file.extension().is_some_and(|end| end == "log"));
+    let logs = files.filter(|file| file.extension().is_some_and(|extension| extension == "log"));
     let log =
         File::open(logs.max_by_key(|log| fs::metadata(log).and_then(|log| log.modified()).ok())?).ok()?;
-    let mut lines = BufReader::new(log.take(LOG_MAX)).lines().map_while(Result::ok);
+    let mut lines = BufReader::new(log.take(MAX_LOG_BYTES)).lines().map_while(Result::ok);
     let line = lines.find(|line| [" ERROR ", " CRITICAL "].iter().any(|level| line.contains(level)))?;
     let error = line.split_once("]: ")?.1;
-    // Python writes an error of the system as `[Errno 122] WrittenDisk quota exceeded`, before the name of the file.
+
+    // Python prints a system error as `[Errno 122] Disk quota exceeded`, followed by the name of the file.
     let errno = error.split_once("[Errno ").and_then(|(_, rest)| rest.split_once(']')?.0.parse::<i32>().ok());
-    let has_no_room = errno.is_some_and(|errno| [nix::libc::ENOSPC, nix::libc::EDQUOT].contains(&errno));
-    let cause = if has_no_room { JobFailureCause::Full } else { JobFailureCause::Other };
-    Some(JobFailure::new(cause, format!("virtnbdbackup: {}", truncate_line(error, REASON_MAX))))
+    let is_out_of_space = errno.is_some_and(|errno| [nix::libc::ENOSPC, nix::libc::EDQUOT].contains(&errno));
+    let cause = if is_out_of_space { JobFailureCause::Full } else { JobFailureCause::Other };
+    Some(JobFailure::new(cause, format!("virtnbdbackup: {}", truncate_line(error, MAX_ERROR_BYTES))))
 }

@@ -1,4 +1,6 @@
-//! The guest's state in a backup: its definition, UEFI variables, TPM and list of snapshots. It is restored as one more path beside the disks.
+//! Saves and restores a guest's *state*: its definition, UEFI variables, TPM and list of snapshots.
+//!
+//! The state is one file in the chain's folder. A restore treats it as one more path, next to the disks.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,14 +18,14 @@ use crate::run::JobRun;
 use crate::with_path;
 
 impl PendingBackup {
-    /// Adds the state, and the folder in which the guest has it.
+    /// Writes the state into the chain's `folder`, and records the live folder that it came from.
     pub(super) fn add_state(
         &mut self,
-        (place, bytes): (PathBuf, Vec<u8>),
+        (state_folder, bytes): (PathBuf, Vec<u8>),
         folder: &Path,
     ) -> Result<(), String> {
         let path = folder.join(names::state_file(self.checkpoint_number));
-        self.manifest.state_folder = Some(place);
+        self.manifest.state_folder = Some(state_folder);
         file::replace(&path, &bytes, FileAccess::Private, Durability::ProcessCrash).map_err(with_path(&path))
     }
 }
@@ -32,25 +34,25 @@ impl VirtNbdBackup<'_> {
     pub(super) fn fetch_state(
         &self,
         folder: &Path,
-        point: &BackupManifest,
+        manifest: &BackupManifest,
         fetch: &FetchRequest<'_>,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
         let bytes = match fetch.guest_state {
-            // The repository may have changed since the restore was planned.
-            Some(checked) => checked.to_vec(),
+            // Use what was validated when the restore was planned, because the repository may have changed since.
+            Some(validated) => validated.to_vec(),
             None if fetch.guest_placement.is_some() => {
                 return Err("the backup has changed. Run the command again".to_owned().into());
             }
-            None => read(folder, point, run)?,
+            None => read(folder, manifest, run)?,
         };
         Ok(restore::restore_guest_state(&bytes, fetch)?)
     }
 }
 
-pub(super) fn read(folder: &Path, point: &BackupManifest, run: &JobRun<'_>) -> Result<Vec<u8>, JobError> {
-    let name = names::state_file(names::parse_domain_xml_number(&point.domain_xml_file));
+pub(super) fn read(folder: &Path, manifest: &BackupManifest, run: &JobRun<'_>) -> Result<Vec<u8>, JobError> {
+    let name = names::state_file(names::parse_domain_xml_number(&manifest.domain_xml_file));
     let path = folder.join(&name);
-    point.check_checksum(folder, &name, &checksum_file(&path, run)?)?;
+    manifest.check_checksum(folder, &name, &checksum_file(&path, run)?)?;
     Ok(fs::read(&path).map_err(|error| damage_failure(&path, &error.to_string()))?)
 }
