@@ -1,6 +1,14 @@
-//! Notifications. `incident_watcher` and `ups_incident` turn the state of the cluster into problems, `debounce` and `incidents` make incidents of them in the
-//! note of this host's `incident_note`, and `delivery_schedule` says when which host sends. The `job` `notify-NAME` does so: `message` and `webhook_formats` word a message, and `send` and
-//! `curl` hand it over.
+//! Notifies people about problems by mail, by webhook or through a command.
+//!
+//! A *problem* is one thing that is wrong, such as a workload that is down. Problems that start close together form an
+//! *incident*. Incidents and one-off messages are stored as *notices* in a *note*, which is a small document that the
+//! hosts replicate. So any host can send a notice, and all hosts know what has been sent.
+//!
+//! - [`incident_watcher`] polls the cluster, and [`problems`] and [`ups_incident`] derive problems from its status.
+//! - [`debounce`] waits until a problem has lasted long enough, and [`incidents`] adds it to an incident.
+//! - [`incident_note`] chooses the note, and [`delivery_schedule`] decides when which host sends.
+//! - [`job`] sends to one channel. [`message`] and [`webhook_formats`] build the message, and [`send`] and [`curl`]
+//!   transmit it.
 
 mod curl;
 mod debounce;
@@ -10,6 +18,7 @@ mod incident_watcher;
 mod incidents;
 mod job;
 mod message;
+mod problems;
 #[cfg(test)]
 mod receivers;
 mod send;
@@ -31,15 +40,14 @@ pub(crate) use incident_watcher::{IncidentWatcher, POLL_INTERVAL};
 pub(crate) use job::jobs;
 pub use job::request_test;
 
-/// The most bytes of a server's answer that are kept.
+/// A server's response is truncated to this length before it is stored.
 const MAX_ANSWER_BYTES: usize = 240;
-/// The longest mute.
-const MUTE_MAX_MS: u64 = 24 * 3_600_000;
+const MAX_MUTE_MS: u64 = 24 * 3_600_000;
 
-/// The incidents of the cluster, and then those that this host has had without a quorum.
+/// Returns the cluster's notices, followed by those that this host recorded while it had no quorum.
 ///
 /// # Errors
-/// The agent does not answer.
+/// Fails if the agent does not respond.
 pub fn read_all_notices() -> Result<Notices, String> {
     let status = crate::agent::status()?;
     let mut notices = read_notices(NOTICES_NOTE, &status)?;
@@ -47,17 +55,22 @@ pub fn read_all_notices() -> Result<Notices, String> {
     Ok(notices)
 }
 
+/// Returns the name of the note that this host uses while it has no quorum.
 fn local_note_name(status: &Status) -> String {
     host_note_name(status.host_named(&status.host).map_or(0, |host| host.id))
 }
 
 fn read_notices(note: &str, status: &Status) -> Result<Notices, String> {
-    // Most hosts have never been without a quorum for long.
+    // A host's own note usually does not exist, in which case the request to the agent is skipped.
     let may_exist = note == NOTICES_NOTE || status.notes.iter().any(|head| head.name == note);
-    Ok(if may_exist { notes::read(note)?.unwrap_or_default() } else { Notices::default() })
+    if !may_exist {
+        return Ok(Notices::default());
+    }
+    Ok(notes::read(note)?.unwrap_or_default())
 }
 
-/// Sends a message of a drill or a plan to the channels that want it. A second message with the same `key` is dropped.
+/// Queues a one-off message about a drill or a plan for the channels that subscribe to `event`. A second message with
+/// the same `key` is dropped.
 pub(crate) fn post_message(
     cluster: &Cluster,
     event: NotifyEvent,
@@ -73,66 +86,71 @@ pub(crate) fn post_message(
     })
 }
 
-/// The order `acknowledge`.
-pub(crate) fn acknowledge(by: &str) -> Result<String, String> {
-    let mut told = "acknowledged: the alarm ends on this host".to_owned();
-    let (status, mut own) = (crate::agent::status().unwrap_or_default(), Vec::new());
-    // The agent ends these alarms when it records the order.
+/// Carries out an operator's order to acknowledge all open incidents. Returns the reply for the operator.
+pub(crate) fn acknowledge(operator: &str) -> Result<String, String> {
+    let mut reply = "acknowledged: the alarm ends on this host".to_owned();
+    let status = crate::agent::status().unwrap_or_default();
+    // The agent ends these alarms when it records the order, so the order is useful even without an incident.
     let ends_alarm =
         [AlarmCode::DataLost, AlarmCode::SplitBrain].into_iter().any(|code| status.alarm(code).is_some());
-    let note = local_note_name(&status);
-    if status.notes.iter().any(|head| head.name == note && head.state == NoteState::Waiting) {
-        update_notices(&note, |notices| {
-            own = incidents::acknowledge(notices, by);
+
+    let local_note = local_note_name(&status);
+    let mut local_labels = Vec::new();
+    if status.notes.iter().any(|head| head.name == local_note && head.state == NoteState::Waiting) {
+        update_notices(&local_note, |notices| {
+            local_labels = incidents::acknowledge(notices, operator);
             Ok(None)
         })?;
     }
+
     update_notices(NOTICES_NOTE, |notices| {
-        let numbers = [incidents::acknowledge(notices, by), own.clone()].concat();
-        if numbers.is_empty() {
-            return if ends_alarm {
-                Ok(None)
-            } else {
-                Err("no notification waits for an acknowledgement".to_owned())
-            };
+        let labels = [incidents::acknowledge(notices, operator), local_labels.clone()].concat();
+        if !labels.is_empty() {
+            reply = format!("acknowledged, and no longer repeated: incident {}", labels.join(", "));
+        } else if !ends_alarm {
+            return Err("no notification waits for an acknowledgement".to_owned());
         }
-        told = format!("acknowledged, and no longer repeated: incident {}", numbers.join(", "));
         Ok(None)
     })?;
-    Ok(told)
+    Ok(reply)
 }
 
-/// The orders `notify-mute` and, without a length, `notify-unmute`.
-pub(crate) fn mute(length_ms: u64, by: &str, reason: &str) -> Result<String, String> {
-    if length_ms > MUTE_MAX_MS {
+/// Carries out an operator's order to mute notifications, or to unmute them if `length_ms` is zero. Returns the reply
+/// for the operator.
+pub(crate) fn mute(length_ms: u64, operator: &str, reason: &str) -> Result<String, String> {
+    if length_ms > MAX_MUTE_MS {
         return Err("notifications can be muted for at most 24 h".to_owned());
     }
-    let (from_ms, by) = (now_ms(), crate::truncate_line(&format!("{by} ({reason})"), MAX_ANSWER_BYTES));
+    let is_unmute = length_ms == 0;
+    let ordered_at_ms = now_ms();
+    let until_ms = ordered_at_ms + length_ms;
+    let operator_and_reason = crate::truncate_line(&format!("{operator} ({reason})"), MAX_ANSWER_BYTES);
+
     update_notices(NOTICES_NOTE, |notices| {
-        let earlier = notices.mute_at(from_ms).map(|mute| mute.from_ms);
-        if length_ms == 0 && earlier.is_none() {
+        let muted_since_ms = notices.mute_at(ordered_at_ms).map(|mute| mute.from_ms);
+        if is_unmute && muted_since_ms.is_none() {
             return Err("notifications are not muted".to_owned());
         }
         notices.mute = Some(MutePeriod {
-            from_ms: earlier.unwrap_or(from_ms),
-            until_ms: from_ms + length_ms,
-            operator_and_reason: by.clone(),
+            from_ms: muted_since_ms.unwrap_or(ordered_at_ms),
+            until_ms,
+            operator_and_reason: operator_and_reason.clone(),
         });
         Ok(None)
     })?;
-    Ok(match length_ms {
-        0 => "notifications are sent again".to_owned(),
-        _ => format!(
-            "no notification is sent until {}, not even about an outage",
-            format_utc_ms(from_ms + length_ms)
-        ),
-    })
+
+    if is_unmute {
+        Ok("notifications are sent again".to_owned())
+    } else {
+        Ok(format!("no notification is sent until {}, not even about an outage", format_utc_ms(until_ms)))
+    }
 }
 
-/// The head of the note says that notifications are muted, until the coordinator writes it anew.
-fn end_mute(status: &Status) -> Result<(), String> {
-    let is_shown = status.notes.iter().any(|head| head.state == NoteState::Muted);
-    if is_shown
+/// Makes the coordinator rewrite the note after a mute has expired. The summary in the note's head is only computed on
+/// a write, so the status would otherwise keep showing the mute.
+fn clear_expired_mute(status: &Status) -> Result<(), String> {
+    let is_shown_as_muted = status.notes.iter().any(|head| head.state == NoteState::Muted);
+    if is_shown_as_muted
         && status.coordinator.as_ref() == Some(&status.host)
         && notes::read::<Notices>(NOTICES_NOTE)?.is_some_and(|notices| notices.mute_at(now_ms()).is_none())
     {
@@ -143,7 +161,7 @@ fn end_mute(status: &Status) -> Result<(), String> {
     Ok(())
 }
 
-/// `apply` returns what the journals say about the change.
+/// Changes the notices in a note. If `apply` returns a text, the hosts write it to their journals.
 fn update_notices(
     note: &str,
     mut apply: impl FnMut(&mut Notices) -> Result<Option<String>, String>,
@@ -162,16 +180,17 @@ impl NoteContent for Notices {
     fn head(&self) -> NoteHead {
         let waiting: Vec<String> =
             self.all.iter().filter(|notice| notice.awaits_acknowledgement()).map(Notice::label).collect();
-        let (state, summary) = match waiting.as_slice() {
-            _ if let Some(MutePeriod { until_ms, operator_and_reason: by, .. }) = self.mute_at(now_ms()) => (
-                NoteState::Muted,
-                format!(
-                    "notifications are muted until {} by {by}. To end this, run `palisade notify unmute`",
-                    format_utc_ms(*until_ms)
-                ),
-            ),
-            [] => (NoteState::Quiet, "no notification waits for an acknowledgement".to_owned()),
-            numbers => (NoteState::Waiting, format!("not acknowledged yet: incident {}", numbers.join(", "))),
+        let (state, summary) = if let Some(mute) = self.mute_at(now_ms()) {
+            let summary = format!(
+                "notifications are muted until {} by {}. To end this, run `palisade notify unmute`",
+                format_utc_ms(mute.until_ms),
+                mute.operator_and_reason
+            );
+            (NoteState::Muted, summary)
+        } else if waiting.is_empty() {
+            (NoteState::Quiet, "no notification waits for an acknowledgement".to_owned())
+        } else {
+            (NoteState::Waiting, format!("not acknowledged yet: incident {}", waiting.join(", ")))
         };
         NoteHead { state, summary, ..NoteHead::default() }
     }

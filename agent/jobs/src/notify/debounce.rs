@@ -1,146 +1,224 @@
-//! The memory of one host between two looks: which problems have lasted long enough, which are over, and whether it is this host's turn to
-//! send. Nothing here reads a clock or sends.
+//! Tracks how long problems have lasted, and when it is this host's turn to send. This module does no I/O.
+//!
+//! A problem is reported only after it has lasted for its *hold time*, and is resolved only after it has been absent
+//! for a while. That keeps short or flapping problems from causing a stream of messages. The state is in memory, and
+//! each host has its own.
 
 use std::collections::BTreeMap;
 
-use palisade_client::notices::{NoticeProblem, Notices};
+use palisade_client::notices::{Notice, NoticeProblem, Notices};
 use palisade_config::NotifyChannel;
 
 use super::delivery_schedule;
 use super::incidents::{self, ObservedProblem, workload_down_key};
 
-/// A problem is over when it was not seen for so long.
-const OVER_MS: u64 = 10_000;
+/// A problem is resolved once it has been absent for this long.
+const RESOLVE_DELAY_MS: u64 = 10_000;
 
-/// All times are those of a clock that is never set.
-#[derive(Default)]
-pub(super) struct ProblemDebouncer {
-    /// Since when each present problem has been seen. Each workload that is down has a key of its own.
-    seen: BTreeMap<String, u64>,
-    /// One of them has not lasted long enough yet.
-    has_young_problem: bool,
-    /// Since when each problem of an incident has not been seen.
-    missed: BTreeMap<String, u64>,
-    /// For each message that is due, by its channel, its incident and its number: when this host's turn comes, and the last attempt that
-    /// it knows.
-    due: BTreeMap<(String, String, u32), (u64, u64)>,
+/// A problem that exists now, and is reported if it lasts for `hold_ms`.
+pub(super) struct ProblemCandidate {
+    pub(super) problem: ObservedProblem,
+    pub(super) hold_ms: u64,
 }
 
-/// What one look changes in the incidents.
+/// The current time on both clocks.
+#[derive(Clone, Copy)]
+pub(super) struct PollTime {
+    pub(super) monotonic_ms: u64,
+    pub(super) unix_ms: u64,
+}
+
+/// The stored times are those of a monotonic clock, unless noted otherwise.
 #[derive(Default)]
-pub(super) struct Findings {
+pub(super) struct ProblemDebouncer {
+    /// When each current problem was first seen, by its key. Each workload that is down has a key of its own.
+    present_since_ms: BTreeMap<String, u64>,
+    /// Whether a current problem has not reached its hold time yet.
+    has_held_problem: bool,
+    /// When each open problem of an incident was first found to be absent, by its key.
+    absent_since_ms: BTreeMap<String, u64>,
+    /// This host's turn for each message that is due.
+    turns: BTreeMap<MessageKey, SendTurn>,
+}
+
+/// Identifies the next message about one notice to one channel.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MessageKey {
+    channel: String,
+    notice_label: String,
+    delivered_count: u32,
+}
+
+struct SendTurn {
+    starts_at_ms: u64,
+    /// The Unix time of the last attempt by any host, as known when the turn was computed.
+    last_attempt_ms: u64,
+}
+
+/// The changes to the incidents that result from one poll.
+#[derive(Default)]
+pub(super) struct IncidentChanges {
     outages: Vec<ObservedProblem>,
     pub(super) other_problems: Vec<ObservedProblem>,
-    over: Vec<String>,
-    /// Whether this host sees all problems, and so can count those that find no room.
+    resolved_keys: Vec<String>,
+    /// Whether this host sees all problems, and so can count those that do not fit into any incident.
     pub(super) sees_all_problems: bool,
 }
 
-impl Findings {
+impl IncidentChanges {
     pub(super) fn apply(&self, notices: &mut Notices, unix_ms: u64) {
-        let outages = incidents::add_workload_outages(notices, &self.outages, unix_ms);
-        let others =
-            self.other_problems.iter().filter(|seen| !incidents::add_problem(notices, seen, unix_ms)).count();
-        incidents::resolve_problems(notices, |key| self.over.iter().any(|over| over == key), unix_ms);
+        let mut unlisted_count = incidents::add_workload_outages(notices, &self.outages, unix_ms);
+        for problem in &self.other_problems {
+            if !incidents::add_problem(notices, problem, unix_ms) {
+                unlisted_count += 1;
+            }
+        }
+        incidents::resolve_problems(
+            notices,
+            |key| self.resolved_keys.iter().any(|resolved| resolved == key),
+            unix_ms,
+        );
         if self.sees_all_problems {
-            incidents::set_unlisted_count(notices, outages + others);
+            incidents::set_unlisted_count(notices, unlisted_count);
         }
     }
 }
 
 impl ProblemDebouncer {
-    /// Whether time alone will begin or end a problem.
+    /// Whether a problem will be reported or resolved just because time passes.
     pub(super) fn has_pending_changes(&self) -> bool {
-        self.has_young_problem || !self.missed.is_empty()
+        self.has_held_problem || !self.absent_since_ms.is_empty()
     }
 
-    /// Each problem comes with the ms for which it has to last. A problem of an incident that is not among them ends if `may_end` says so.
+    /// Takes the problems that exist now, and returns the resulting changes to `notices`. An open problem that is no
+    /// longer among the `candidates` is only resolved if `may_resolve` allows it.
     pub(super) fn poll(
         &mut self,
-        problems: &[(ObservedProblem, u64)],
+        candidates: &[ProblemCandidate],
         notices: &Notices,
-        may_end: impl Fn(&NoticeProblem) -> bool,
+        may_resolve: impl Fn(&NoticeProblem) -> bool,
         now_ms: u64,
-    ) -> Findings {
-        let (mut findings, before) = (Findings::default(), std::mem::take(&mut self.seen));
-        self.has_young_problem = false;
-        for (seen, hold_ms) in problems {
-            let mut lasts = |key: String| {
-                let since_ms = before.get(&key).copied().unwrap_or(now_ms);
-                self.seen.insert(key, since_ms);
+    ) -> IncidentChanges {
+        let mut changes = self.track_present_problems(candidates, now_ms);
+        changes.resolved_keys = self.track_absent_problems(notices, may_resolve, now_ms);
+        changes
+    }
+
+    /// Returns the problems that have lasted for their hold time.
+    fn track_present_problems(&mut self, candidates: &[ProblemCandidate], now_ms: u64) -> IncidentChanges {
+        let mut changes = IncidentChanges::default();
+        let previous = std::mem::take(&mut self.present_since_ms);
+        self.has_held_problem = false;
+        for ProblemCandidate { problem, hold_ms } in candidates {
+            let mut record_and_check_age = |key: String| {
+                let since_ms = previous.get(&key).copied().unwrap_or(now_ms);
+                self.present_since_ms.insert(key, since_ms);
                 let has_lasted = now_ms - since_ms >= *hold_ms;
-                self.has_young_problem |= !has_lasted;
+                self.has_held_problem |= !has_lasted;
                 has_lasted
             };
-            if seen.down_workloads.is_empty() {
-                findings.other_problems.extend(lasts(seen.key.clone()).then(|| seen.clone()));
-            } else {
-                let lasting: Vec<String> = seen
-                    .down_workloads
-                    .iter()
-                    .filter(|name| lasts(workload_down_key(name)))
-                    .cloned()
-                    .collect();
-                // The words of the cause name all of its workloads.
-                let what = if lasting == seen.down_workloads {
-                    seen.summary.clone()
-                } else {
-                    format!("{} is down", lasting.concat())
-                };
-                findings.outages.push(ObservedProblem {
-                    down_workloads: lasting,
-                    summary: what,
-                    ..seen.clone()
-                });
+
+            if problem.down_workloads.is_empty() {
+                if record_and_check_age(problem.key.clone()) {
+                    changes.other_problems.push(problem.clone());
+                }
+                continue;
             }
+
+            let mut down_workloads = problem.down_workloads.clone();
+            down_workloads.retain(|name| record_and_check_age(workload_down_key(name)));
+            // The original summary names all workloads, so it is wrong for a subset. The replacement is only used if
+            // one workload remains, because `incidents` writes its own summary for several.
+            let summary = if down_workloads == problem.down_workloads {
+                problem.summary.clone()
+            } else {
+                format!("{} is down", down_workloads.concat())
+            };
+            changes.outages.push(ObservedProblem { down_workloads, summary, ..problem.clone() });
         }
-        let open = notices
+        changes
+    }
+
+    /// Returns the keys of the open problems that have been absent for long enough to be resolved.
+    fn track_absent_problems(
+        &mut self,
+        notices: &Notices,
+        may_resolve: impl Fn(&NoticeProblem) -> bool,
+        now_ms: u64,
+    ) -> Vec<String> {
+        let open_problems = notices
             .all
             .iter()
             .flat_map(|notice| &notice.problems)
-            .filter(|item| !item.is_over && may_end(item));
-        let keys = open.flat_map(|item| match item.workloads_down.as_slice() {
-            [] => vec![item.key.clone()],
+            .filter(|problem| !problem.is_over && may_resolve(problem));
+        let open_keys = open_problems.flat_map(|problem| match problem.workloads_down.as_slice() {
+            [] => vec![problem.key.clone()],
             names => names.iter().map(|name| workload_down_key(name)).collect(),
         });
-        let missed = keys.filter(|key| !self.seen.contains_key(key));
-        self.missed =
-            missed.map(|key| (key.clone(), self.missed.get(&key).copied().unwrap_or(now_ms))).collect();
-        findings.over = self
-            .missed
+
+        let previous = std::mem::take(&mut self.absent_since_ms);
+        for key in open_keys {
+            if !self.present_since_ms.contains_key(&key) {
+                let since_ms = previous.get(&key).copied().unwrap_or(now_ms);
+                self.absent_since_ms.insert(key, since_ms);
+            }
+        }
+        self.absent_since_ms
             .iter()
-            .filter(|(_, since_ms)| now_ms - **since_ms >= OVER_MS)
+            .filter(|(_, since_ms)| now_ms - **since_ms >= RESOLVE_DELAY_MS)
             .map(|(key, _)| key.clone())
-            .collect();
-        findings
+            .collect()
     }
 
-    /// The channels to which the host `me` has to send now. `members` are the ids of the hosts, in the order of their turns.
+    /// Returns the channels to which the host `own_id` has to send now. `sender_ids` lists the hosts in the order in
+    /// which they take turns.
     pub(super) fn due_channels<'c>(
         &mut self,
         notices: &Notices,
         channels: &'c [NotifyChannel],
-        (members, me): (&[u8], u8),
-        (now_ms, unix_ms): (u64, u64),
+        sender_ids: &[u8],
+        own_id: u8,
+        now: PollTime,
     ) -> Vec<&'c NotifyChannel> {
-        let before = std::mem::take(&mut self.due);
-        let mut is_my_turn = |channel: &NotifyChannel| {
-            let turns = delivery_schedule::due_notices(notices, channel, unix_ms).map(|notice| {
-                let sent = notice.deliveries.get(&channel.name);
-                let (count, attempt) =
-                    sent.map_or((0, 0), |sent| (sent.delivered_count, sent.last_attempt_ms));
-                let (key, turn_ms) = (
-                    (channel.name.clone(), notice.label(), count),
-                    now_ms + delivery_schedule::send_delay_ms(sent, members, me),
-                );
-                // The failure of another host never puts this host's turn off.
-                let earlier = before.get(&key).filter(|(at_ms, known)| *known == attempt || *at_ms >= now_ms);
-                let turn_ms = earlier.map_or(turn_ms, |(at_ms, _)| turn_ms.min(*at_ms));
-                self.due.insert(key, (turn_ms, attempt));
-                now_ms >= turn_ms
-            });
-            turns.collect::<Vec<_>>().contains(&true)
-        };
-        channels.iter().filter(|channel| is_my_turn(channel)).collect()
+        let previous_turns = std::mem::take(&mut self.turns);
+        let mut due_channels = Vec::new();
+        for channel in channels {
+            let mut is_own_turn = false;
+            for notice in delivery_schedule::due_notices(notices, channel, now.unix_ms) {
+                let delivery = notice.deliveries.get(&channel.name);
+                let last_attempt_ms = delivery.map_or(0, |delivery| delivery.last_attempt_ms);
+                let key = MessageKey::new(channel, notice);
+                let mut starts_at_ms =
+                    now.monotonic_ms + delivery_schedule::send_delay_ms(delivery, sender_ids, own_id);
+
+                // Another host's failed attempt can bring an upcoming turn forward, but never postpones it. A turn that
+                // has passed is replaced once there has been a new attempt.
+                if let Some(previous) = previous_turns.get(&key)
+                    && (previous.last_attempt_ms == last_attempt_ms
+                        || previous.starts_at_ms >= now.monotonic_ms)
+                {
+                    starts_at_ms = starts_at_ms.min(previous.starts_at_ms);
+                }
+                self.turns.insert(key, SendTurn { starts_at_ms, last_attempt_ms });
+                is_own_turn |= now.monotonic_ms >= starts_at_ms;
+            }
+            if is_own_turn {
+                due_channels.push(channel);
+            }
+        }
+        due_channels
+    }
+}
+
+impl MessageKey {
+    fn new(channel: &NotifyChannel, notice: &Notice) -> Self {
+        Self {
+            channel: channel.name.clone(),
+            notice_label: notice.label(),
+            delivered_count: notice
+                .deliveries
+                .get(&channel.name)
+                .map_or(0, |delivery| delivery.delivered_count),
+        }
     }
 }

@@ -1,42 +1,46 @@
-//! In which note a host keeps incidents, and what it does there. Nothing here reads a clock or sends.
+//! Decides in which note a host records incidents, and what it may do there. This module does no I/O.
 //!
-//! After a split, the note of the side with the quorum replaces that of the other side. An alert that only the replaced note knew would never
-//! be resolved, and the next incident would get its id. So a host without a quorum has a note and ids of its own, and hands these incidents
-//! to the cluster when it is back.
+//! After a network partition, the note of the side with quorum replaces that of the other side. An alert that only the
+//! replaced note knew about would never be resolved, and the next incident would reuse its id. So a host without quorum
+//! uses its own note and its own ids, and hands these incidents over to the cluster when it rejoins.
 
 use palisade_client::notices::{NOTICES_NOTE, Notices, host_note_name};
 
-/// So many members look for outages. Each gives the one before it a look's time, because the coordinator knows more about the cause.
-const LOOKOUTS: usize = 3;
+/// The number of members that watch for outages. Each waits one poll longer than the one before it, because the first,
+/// which is the coordinator, knows most about the cause.
+const MAX_WATCHING_HOSTS: usize = 3;
 
-/// The place of this host in the cluster.
+/// This host's role in reporting incidents.
 pub(super) struct NotifierHost {
     pub(super) name: String,
     pub(super) id: u8,
     pub(super) is_quorate: bool,
-    /// The ids of the hosts that send, in the order of their turns. Without a quorum, that is this host, unless it reaches a host with one.
+    /// The hosts that send, in the order in which they take turns. Without quorum, this is just this host, or nobody if
+    /// it can reach a host that has quorum.
     pub(super) sender_ids: Vec<u8>,
 }
 
 impl NotifierHost {
-    /// The name of the note in which this host keeps incidents now.
     pub(super) fn note_name(&self) -> String {
         if self.is_quorate { NOTICES_NOTE.to_owned() } else { host_note_name(self.id) }
     }
 
-    /// Its place among the hosts that add problems. The first one sees all of them.
+    /// Returns this host's position among those that add problems, if it is one of them. Rank 0 sees all problems.
     pub(super) fn sender_rank(&self) -> Option<usize> {
-        self.sender_ids.iter().position(|id| *id == self.id).filter(|rank| *rank < LOOKOUTS)
+        self.sender_ids.iter().position(|id| *id == self.id).filter(|rank| *rank < MAX_WATCHING_HOSTS)
     }
 
-    /// Whether it says that problems are over. Without a quorum, it does not know what has become of them.
+    /// Whether this host resolves problems. Without quorum, it cannot know what has become of them.
     pub(super) fn can_resolve(&self) -> bool {
         self.is_quorate && self.sender_rank() == Some(0)
     }
 
-    /// Gives the incidents of a host without a quorum its name.
+    /// If this host has no quorum, labels the incidents with its name, so that their ids differ from the cluster's.
     pub(super) fn label_incidents(&self, notices: &mut Notices) {
-        for notice in notices.all.iter_mut().filter(|_| !self.is_quorate) {
+        if self.is_quorate {
+            return;
+        }
+        for notice in &mut notices.all {
             notice.host_without_quorum = Some(self.name.clone());
         }
     }

@@ -1,117 +1,128 @@
-//! Turns the state of the cluster into the problems of incidents, and asks for the jobs that have to send.
+//! Watches the cluster for problems, records them as incidents, and starts the jobs that send them.
 //!
-//! The coordinator does this for all members. The next two members look for outages too, in case its `palisade-jobs` does not run. A host
-//! without a quorum does it for itself, unless a host that it reaches has a quorum (`seat`).
+//! The coordinator does this for all members. The next two members also watch for outages, in case `palisade-jobs` is
+//! not running on the coordinator. A host without quorum watches for itself, unless it can reach a host that has quorum
+//! (see [`super::incident_note`]).
+//!
+//! Most problems come from the current status (see [`super::problems`]). Lost hosts come from the journal instead,
+//! because a fenced host may already be back at the next poll.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use palisade_client::jobs::{JobFiles, JobStatus};
+use palisade_client::jobs::JobFiles;
 use palisade_client::notices::{NOTICES_NOTE, NoticeProblem, Notices, NotifyEvent, host_note_name};
-use palisade_client::status::{CoverageGapCause, HostHealth, HostState, NoteHead};
-use palisade_client::verdict::{ClusterVerdict, Problem, ProblemTopic, STARTING_TOPIC_PREFIX};
+use palisade_client::status::{HostState, NoteHead};
 use palisade_client::{Status, routes};
 use palisade_config::{Cluster, NotifyChannel};
-use palisade_core::record::{AlarmCode, Event, ProofBasis};
+use palisade_core::record::{Event, ProofBasis};
 use palisade_os::time::duration_ms;
 use serde::Deserialize;
 
-use super::debounce::ProblemDebouncer;
+use super::debounce::{IncidentChanges, PollTime, ProblemDebouncer};
 use super::incident_note::NotifierHost;
 use super::incidents::{self, ObservedProblem};
+use super::problems::{self, MISSING_KEY_PREFIX};
 use super::{delivery_schedule, ups_incident};
 use crate::agent;
 use crate::time::now_ms;
 
-/// The time between two looks, unless [`IncidentWatcher::is_idle`].
+/// The time between two polls, unless the watcher [is idle](IncidentWatcher::is_idle).
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A workload is seen down for so long before it is told, so no outage of more than 4 s is missed. Most takeovers are over by then, and the
-/// lost host is told instead.
-pub(super) const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(3);
-/// An alarm is sent only after it has lasted this long.
-const ALARM_DELAY: Duration = Duration::from_secs(30);
-/// A workload that a host stops or starts, or a host that has just booted, is reported only after this time.
-const UNDER_WAY: Duration = Duration::from_secs(300);
-/// A new process tells the losses of this time, unless an incident has them.
-const RECENT: Duration = Duration::from_secs(300);
-/// How often the journal is read while the same hosts stay members.
+/// A new process reads the journal from its start, and ignores hosts that were lost longer ago than this.
+const MAX_HOST_LOSS_AGE: Duration = Duration::from_secs(300);
+/// How often the journal is read while the states of the hosts do not change.
 const JOURNAL_INTERVAL: Duration = Duration::from_secs(10);
-/// A host that was not heard for longer is not asked.
-const HEARD_MS: u64 = 2000;
-/// The key of a lost host begins with this, followed by its name and its life.
-const LOST: &str = "lost ";
-/// The key of a host that is not a member begins with this, followed by its name.
-const MISSING: &str = "missing ";
+/// A host is only asked whether it has quorum if its last heartbeat is more recent than this.
+const MAX_HEARTBEAT_AGE_MS: u64 = 2000;
+/// The key for a lost host is this prefix, followed by the host's name and incarnation.
+const LOST_KEY_PREFIX: &str = "lost ";
 
-/// The memory between two looks.
+/// The state that is kept between polls.
 #[derive(Default)]
 pub(crate) struct IncidentWatcher {
-    /// Nothing is urgent until the agent has news.
+    /// Whether the next poll can wait until the agent reports a change.
     pub(crate) is_idle: bool,
-    lookout: ProblemDebouncer,
-    begun: Option<Instant>,
-    /// The number of the next record of this host's journal.
-    next: u64,
-    /// The hosts on which a drill causes a fault.
-    drilled: BTreeSet<String>,
-    /// The losses that no incident has yet.
-    losses: Vec<ObservedProblem>,
-    /// The state and the life of each host, and since when they have been so.
-    hosts: Option<(Vec<HostLife>, Instant)>,
-    /// When the journal last had no new record.
-    journal_read: Option<Instant>,
-    /// The incidents of the cluster, with the head that their note had.
-    shared: Option<(Option<NoteHead>, Notices)>,
+    debouncer: ProblemDebouncer,
+    /// The origin of the debouncer's monotonic clock.
+    started_at: Option<Instant>,
+    /// The number of the next record to read from this host's journal.
+    next_record: u64,
+    /// The hosts on which a drill is causing a fault. Their loss is expected, and not reported.
+    drill_targets: BTreeSet<String>,
+    /// The lost hosts that have not been added to an incident yet.
+    pending_losses: Vec<ObservedProblem>,
+    host_states: Option<HostStates>,
+    /// When the journal was read to its end. `None` if there may be more records.
+    journal_exhausted_at: Option<Instant>,
+    cluster_notices: Option<CachedNotices>,
 }
 
-type HostLife = (HostState, Option<String>);
+struct HostStates {
+    /// The state and the incarnation of each host.
+    states: Vec<(HostState, Option<String>)>,
+    changed_at: Instant,
+}
 
-#[derive(Deserialize)]
-struct Records {
-    entries: Vec<Line>,
+/// The content of the cluster's note, which stays valid for as long as the note's head is unchanged.
+struct CachedNotices {
+    head: Option<NoteHead>,
+    notices: Notices,
 }
 
 #[derive(Deserialize)]
-struct Line {
+struct JournalPage {
+    entries: Vec<JournalEntry>,
+}
+
+#[derive(Deserialize)]
+struct JournalEntry {
+    /// The number of the record.
     n: u64,
     time: String,
     event: serde_json::Value,
 }
 
 impl IncidentWatcher {
-    /// Returns whether a job was asked for.
+    /// Updates the incidents, and requests a job for each channel that is due. Returns whether any job was requested.
     pub(crate) fn poll(&mut self, cluster: &Cluster, status: &Status) -> Result<bool, String> {
         self.is_idle = cluster.notify_channels.is_empty();
-        super::end_mute(status)?;
+        super::clear_expired_mute(status)?;
         if cluster.notify_channels.is_empty() {
             return Ok(false);
         }
+
         self.read_journal(status);
-        let (now, seat) = (duration_ms(self.begun.get_or_insert_with(Instant::now).elapsed()), seat(status));
-        if seat.is_quorate && hand_over(&host_note_name(seat.id), status)? {
-            self.shared = None;
+        let monotonic_ms = duration_ms(self.started_at.get_or_insert_with(Instant::now).elapsed());
+        let host = notifier_host(status);
+        if host.is_quorate && hand_over_local_incidents(&host_note_name(host.id), status)? {
+            self.cluster_notices = None;
         }
-        let (note, shared) = (seat.note_name(), self.read_shared(status)?);
-        let before = if seat.is_quorate { shared.clone() } else { super::read_notices(&note, status)? };
-        let mut problems = seat.sender_rank().map(|rank| problems(status, rank)).unwrap_or_default();
-        problems.iter_mut().for_each(|(seen, _)| incidents::adopt_existing_key(&before, seen));
-        // A host that has lost its quorum does not repeat the standing alarms.
-        problems.retain(|(seen, _)| {
-            seat.is_quorate
-                || seen.event != NotifyEvent::Alarm
-                || incidents::find_open_problem(&shared, |key| key == seen.key).is_none()
-        });
-        let may_end = |item: &NoticeProblem| seat.can_resolve() && !is_still_away(item, status);
-        let mut findings = self.lookout.poll(&problems, &before, may_end, now);
-        let losses = self.losses.iter().filter(|lost| {
-            !incidents::has_key(&before, &lost.key) && !incidents::has_key(&shared, &lost.key)
-        });
-        findings.other_problems.retain(|seen| !is_told_as_lost(seen, &before));
-        findings.other_problems.splice(0..0, losses.cloned());
-        findings.sees_all_problems = seat.sender_rank() == Some(0);
+        let notices = self.update_incidents(&host, status, monotonic_ms)?;
+
+        let channels = if host.sender_ids.is_empty() { &[] } else { cluster.notify_channels.as_slice() };
+        let has_requested_job = self.request_jobs(&notices, channels, &host, monotonic_ms)?;
+        self.is_idle = self.may_idle(&notices, channels, status);
+        Ok(has_requested_job)
+    }
+
+    /// Records new and resolved problems in the note that `host` uses. Returns its notices, with the cluster's mute.
+    fn update_incidents(
+        &mut self,
+        host: &NotifierHost,
+        status: &Status,
+        monotonic_ms: u64,
+    ) -> Result<Notices, String> {
+        let note = host.note_name();
+        let cluster_notices = self.read_cluster_notices(status)?;
+        let before =
+            if host.is_quorate { cluster_notices.clone() } else { super::read_notices(&note, status)? };
+        let changes = self.find_changes(host, status, &before, &cluster_notices, monotonic_ms);
+
+        // The changes are tried on a copy first, so that the note is only written if necessary.
         let apply = |notices: &mut Notices| {
-            findings.apply(notices, now_ms());
-            seat.label_incidents(notices);
+            changes.apply(notices, now_ms());
+            host.label_incidents(notices);
         };
         let mut after = before.clone();
         apply(&mut after);
@@ -122,382 +133,263 @@ impl IncidentWatcher {
                 Ok(None)
             })?;
         }
-        self.losses.clear();
-        after.mute = shared.mute;
-        let channels = if seat.sender_ids.is_empty() { &[] } else { cluster.notify_channels.as_slice() };
-        let mut turns =
-            self.lookout.due_channels(&after, channels, (&seat.sender_ids, seat.id), (now, now_ms()));
-        turns.extend(channels.iter().filter(|channel| has_void_failure(channel, &after)));
-        // A run that is under way has not noted its messages yet.
-        let jobs: Vec<String> = turns
+        self.pending_losses.clear();
+
+        after.mute = cluster_notices.mute;
+        Ok(after)
+    }
+
+    /// Compares the current problems with `notices`, which are the `cluster_notices` if this host has quorum.
+    fn find_changes(
+        &mut self,
+        host: &NotifierHost,
+        status: &Status,
+        notices: &Notices,
+        cluster_notices: &Notices,
+        monotonic_ms: u64,
+    ) -> IncidentChanges {
+        let mut candidates =
+            host.sender_rank().map(|rank| problems::observe(status, rank)).unwrap_or_default();
+        for candidate in &mut candidates {
+            incidents::adopt_existing_key(notices, &mut candidate.problem);
+        }
+        if !host.is_quorate {
+            // Do not repeat the alarms that the cluster had already reported.
+            candidates.retain(|candidate| {
+                candidate.problem.event != NotifyEvent::Alarm
+                    || incidents::find_open_problem(cluster_notices, |key| key == candidate.problem.key)
+                        .is_none()
+            });
+        }
+
+        let may_resolve =
+            |problem: &NoticeProblem| host.can_resolve() && !is_host_still_down(problem, status);
+        let mut changes = self.debouncer.poll(&candidates, notices, may_resolve, monotonic_ms);
+        changes.other_problems.retain(|problem| !is_already_reported_as_lost(problem, notices));
+
+        let new_losses = self.pending_losses.iter().filter(|loss| {
+            !incidents::has_key(notices, &loss.key) && !incidents::has_key(cluster_notices, &loss.key)
+        });
+        changes.other_problems.splice(0..0, new_losses.cloned());
+        changes.sees_all_problems = host.sender_rank() == Some(0);
+        changes
+    }
+
+    /// Requests a run of the job for each channel that needs one. Returns whether there was any.
+    fn request_jobs(
+        &mut self,
+        notices: &Notices,
+        channels: &[NotifyChannel],
+        host: &NotifierHost,
+        monotonic_ms: u64,
+    ) -> Result<bool, String> {
+        let now = PollTime { monotonic_ms, unix_ms: now_ms() };
+        let mut due_channels = self.debouncer.due_channels(notices, channels, &host.sender_ids, host.id, now);
+        due_channels.extend(channels.iter().filter(|channel| has_obsolete_failure(channel, notices)));
+
+        // A running job has not recorded its deliveries yet, so its messages only appear to be due.
+        let jobs: Vec<String> = due_channels
             .into_iter()
             .map(NotifyChannel::job_name)
             .filter(|job| !JobFiles(job).is_running())
             .collect();
-        jobs.iter().try_for_each(|job| JobFiles(job).request_run()).map_err(|error| error.to_string())?;
-        let has_read_all = self.journal_read.is_some()
-            && self.hosts.as_ref().is_some_and(|(_, changed)| changed.elapsed() > JOURNAL_INTERVAL);
-        let soon_ms = now_ms() + duration_ms(crate::scheduler::POLL_INTERVAL);
-        let sends_soon = channels
-            .iter()
-            .any(|channel| delivery_schedule::due_notices(&after, channel, soon_ms).next().is_some());
-        self.is_idle =
-            has_read_all && !sends_soon && !self.lookout.has_pending_changes() && shows_each_outage(status);
+        for job in &jobs {
+            JobFiles(job).request_run().map_err(|error| error.to_string())?;
+        }
         Ok(!jobs.is_empty())
     }
 
-    /// Only a change of the hosts brings a record that must not wait.
+    /// Whether nothing needs to be done before the agent reports a change, or the scheduler polls anyway.
+    fn may_idle(&self, notices: &Notices, channels: &[NotifyChannel], status: &Status) -> bool {
+        let has_read_journal = self.journal_exhausted_at.is_some() && self.are_hosts_stable();
+        let next_scheduled_poll_ms = now_ms() + duration_ms(crate::scheduler::POLL_INTERVAL);
+        let has_message_due_soon = channels.iter().any(|channel| {
+            delivery_schedule::due_notices(notices, channel, next_scheduled_poll_ms).next().is_some()
+        });
+        has_read_journal
+            && !has_message_due_soon
+            && !self.debouncer.has_pending_changes()
+            && would_status_show_any_outage(status)
+    }
+
+    fn are_hosts_stable(&self) -> bool {
+        self.host_states.as_ref().is_some_and(|hosts| hosts.changed_at.elapsed() > JOURNAL_INTERVAL)
+    }
+
+    /// Reads new journal records. Urgent ones only appear when the state of a host changes, so while all hosts are
+    /// stable, the journal is read less often.
     fn read_journal(&mut self, status: &Status) {
-        let hosts: Vec<HostLife> =
+        let states: Vec<_> =
             status.hosts.iter().map(|host| (host.state.clone(), host.incarnation.clone())).collect();
-        self.hosts.take_if(|(before, _)| *before != hosts);
-        let (_, changed) = self.hosts.get_or_insert((hosts, Instant::now()));
-        if changed.elapsed() > JOURNAL_INTERVAL
-            && self.journal_read.is_some_and(|at| at.elapsed() < JOURNAL_INTERVAL)
-        {
+        if self.host_states.as_ref().is_none_or(|previous| previous.states != states) {
+            self.host_states = Some(HostStates { states, changed_at: Instant::now() });
+        }
+        let was_read_recently =
+            self.journal_exhausted_at.is_some_and(|read_at| read_at.elapsed() < JOURNAL_INTERVAL);
+        if self.are_hosts_stable() && was_read_recently {
             return;
         }
-        // A journal that cannot be read has an alarm, which must still be sent.
-        if let Ok(records) = agent::send(&routes::records::<Records>(self.next)) {
-            records.entries.iter().for_each(|line| self.take_record(line));
-            self.journal_read = records.entries.is_empty().then(Instant::now);
+
+        // An error is ignored, because an unreadable journal raises an alarm that still has to be sent.
+        if let Ok(page) = agent::send(&routes::records::<JournalPage>(self.next_record)) {
+            for entry in &page.entries {
+                self.process_journal_entry(entry);
+            }
+            self.journal_exhausted_at = if page.entries.is_empty() { Some(Instant::now()) } else { None };
         }
     }
 
-    fn read_shared(&mut self, status: &Status) -> Result<Notices, String> {
+    fn read_cluster_notices(&mut self, status: &Status) -> Result<Notices, String> {
         let head = status.notes.iter().find(|head| head.name == NOTICES_NOTE).cloned();
-        let known = self.shared.take().filter(|(before, _)| *before == head);
-        let notices =
-            known.map_or_else(|| super::read_notices(NOTICES_NOTE, status), |(_, notices)| Ok(notices))?;
-        self.shared = Some((head, notices.clone()));
+        let notices = match self.cluster_notices.take() {
+            Some(cached) if cached.head == head => cached.notices,
+            Some(_) | None => super::read_notices(NOTICES_NOTE, status)?,
+        };
+        self.cluster_notices = Some(CachedNotices { head, notices: notices.clone() });
         Ok(notices)
     }
 
-    /// The host that has proven a death tells it, because a lost host may be back before the next look.
-    fn take_record(&mut self, line: &Line) {
-        self.next = line.n.saturating_add(1);
-        let Ok(event) = Event::deserialize(&line.event) else { return };
+    /// Tracks the targets of drills, and queues a problem for each host that this host itself has confirmed off.
+    fn process_journal_entry(&mut self, entry: &JournalEntry) {
+        self.next_record = entry.n.saturating_add(1);
+        let Ok(event) = Event::deserialize(&entry.event) else { return };
         if let Event::Job(job) = &event
             && let Some(host) = &job.fault_host
         {
-            _ = if job.report.is_some() {
-                self.drilled.remove(host)
+            if job.report.is_some() {
+                self.drill_targets.remove(host);
             } else {
-                self.drilled.insert(host.clone())
-            };
+                self.drill_targets.insert(host.clone());
+            }
         }
-        let is_old = crate::time::parse(&line.time)
-            .and_then(|time| time.elapsed().ok())
-            .is_some_and(|age| age > RECENT);
-        if let Event::Dead(dead) = &event
-            && !matches!(dead.basis, Some(ProofBasis::Left { .. } | ProofBasis::ReportedByPeer { .. }))
-            && !self.drilled.remove(&dead.victim.host)
-            && !is_old
-        {
-            let (host, life) = (&dead.victim.host, &dead.victim.life);
-            let more =
-                format!("It is confirmed off: {}. `palisade why {host}` shows what happened", dead.evidence);
-            self.losses.push(ObservedProblem::new(
-                &format!("{LOST}{host} {life}"),
-                NotifyEvent::HostLost,
-                &format!("host {host} was lost"),
-                &more,
-            ));
+
+        let Event::Dead(dead) = &event else { return };
+        // A host that has left is not lost, and a death that a peer has confirmed is reported by that peer.
+        if matches!(dead.basis, Some(ProofBasis::Left { .. } | ProofBasis::ReportedByPeer { .. })) {
+            return;
         }
+        let host = &dead.victim.host;
+        let was_drill_target = self.drill_targets.remove(host);
+        let age = crate::time::parse(&entry.time).and_then(|time| time.elapsed().ok());
+        if was_drill_target || age.is_some_and(|age| age > MAX_HOST_LOSS_AGE) {
+            return;
+        }
+
+        let details =
+            format!("It is confirmed off: {}. `palisade why {host}` shows what happened", dead.evidence);
+        self.pending_losses.push(ObservedProblem::new(
+            &format!("{LOST_KEY_PREFIX}{host} {}", dead.victim.life),
+            NotifyEvent::HostLost,
+            &format!("host {host} was lost"),
+            &details,
+        ));
     }
 }
 
-/// Whether the next outage changes this status. A host that needs attention already has no way to signal one more problem.
-fn shows_each_outage(status: &Status) -> bool {
-    let elsewhere =
-        status.workloads.iter().flat_map(|one| &one.busy_hosts).filter(|name| **name != status.host);
-    status.quorate && elsewhere.filter_map(|name| status.host_named(name)).all(|host| !host.needs_attention)
+/// Whether any new outage would change this host's status. Another host signals problems with a single flag, so once
+/// that is set, a further outage there is only found by polling.
+fn would_status_show_any_outage(status: &Status) -> bool {
+    let mut other_busy_hosts = status
+        .workloads
+        .iter()
+        .flat_map(|workload| &workload.busy_hosts)
+        .filter(|name| **name != status.host)
+        .filter_map(|name| status.host_named(name));
+    status.quorate && other_busy_hosts.all(|host| !host.needs_attention)
 }
 
-/// Gives the cluster the incidents that this host has had without a quorum, so that any member can resolve them.
-/// Returns whether there were any.
-fn hand_over(note: &str, status: &Status) -> Result<bool, String> {
-    let (own, mut taken) = (super::read_notices(note, status)?, Vec::new());
-    if own.all.is_empty()
-        || incidents::adopt_local_incidents(&mut super::read_notices(NOTICES_NOTE, status)?, &own, now_ms())
-            .is_empty()
-    {
+/// Moves the incidents that this host recorded without quorum to the cluster's note, so that any member can resolve
+/// them. Returns whether any were moved.
+fn hand_over_local_incidents(local_note: &str, status: &Status) -> Result<bool, String> {
+    let local = super::read_notices(local_note, status)?;
+    if local.all.is_empty() {
         return Ok(false);
     }
+    // Try it on a copy first, so that nothing is written while the cluster's note is full.
+    let mut copy = super::read_notices(NOTICES_NOTE, status)?;
+    if incidents::adopt_local_incidents(&mut copy, &local, now_ms()).is_empty() {
+        return Ok(false);
+    }
+
+    let mut adopted_numbers = Vec::new();
     super::update_notices(NOTICES_NOTE, |notices| {
-        taken = incidents::adopt_local_incidents(notices, &own, now_ms());
+        adopted_numbers = incidents::adopt_local_incidents(notices, &local, now_ms());
         Ok(None)
     })?;
-    super::update_notices(note, |own| {
-        own.all.retain(|notice| !taken.contains(&notice.number));
+    super::update_notices(local_note, |notices| {
+        notices.all.retain(|notice| !adopted_numbers.contains(&notice.number));
         Ok(None)
-    })
-    .map(|()| true)
+    })?;
+    Ok(true)
 }
 
-/// Whether this host's last attempt has failed because of the service, which works again. A run with nothing to send ends that alarm.
-fn has_void_failure(channel: &NotifyChannel, notices: &Notices) -> bool {
+/// Whether this host's job failed while the channel's service was down, and the service has since recovered. Running
+/// the job with nothing to send then clears its alarm.
+fn has_obsolete_failure(channel: &NotifyChannel, notices: &Notices) -> bool {
     let Some(service) = notices.services.get(&channel.name).filter(|service| !service.is_down) else {
         return false;
     };
     let record = JobFiles(&channel.job_name()).read_record().unwrap_or_default();
-    record.outcome.is_some_and(|end| end.failure.is_some())
-        && record.last_started_at.is_some_and(|begun| begun.unix_ms < service.recovered_at_ms)
+    record.outcome.is_some_and(|outcome| outcome.failure.is_some())
+        && record.last_started_at.is_some_and(|started_at| started_at.unix_ms < service.recovered_at_ms)
         && delivery_schedule::due_notices(notices, channel, now_ms()).next().is_none()
 }
 
-/// Whether a host that was lost, or has shut down for its UPS, is not back yet.
-fn is_still_away(item: &NoticeProblem, status: &Status) -> bool {
-    let lost = item.key.strip_prefix(LOST).and_then(|rest| rest.split(' ').next());
-    let mut hosts = lost
+/// Whether the problem is about a host that was lost or shut down by its UPS, and that host is not back yet.
+fn is_host_still_down(problem: &NoticeProblem, status: &Status) -> bool {
+    let lost_host = problem.key.strip_prefix(LOST_KEY_PREFIX).and_then(|rest| rest.split(' ').next());
+    lost_host
         .into_iter()
-        .chain(ups_incident::shut_down_hosts(item))
-        .filter_map(|name| status.host_named(name));
-    hosts.any(|host| !matches!(host.state, HostState::Member | HostState::Maintenance))
+        .chain(ups_incident::shut_down_hosts(problem))
+        .filter_map(|name| status.host_named(name))
+        .any(|host| !matches!(host.state, HostState::Member | HostState::Maintenance))
 }
 
-fn seat(status: &Status) -> NotifierHost {
-    let id = |name: &String| Some(status.host_named(name)?.id);
-    let mut heard = status
-        .hosts
-        .iter()
-        .filter(|host| host.name != status.host && host.heard_ago_ms.is_some_and(|ms| ms < HEARD_MS));
-    let senders = if status.quorate {
-        let others = status.view.iter().filter(|name| status.coordinator.as_ref() != Some(name));
-        status.coordinator.iter().chain(others).filter_map(id).collect()
+fn notifier_host(status: &Status) -> NotifierHost {
+    let id_of = |name: &String| Some(status.host_named(name)?.id);
+    let sender_ids = if status.quorate {
+        let other_members = status.view.iter().filter(|name| status.coordinator.as_ref() != Some(name));
+        status.coordinator.iter().chain(other_members).filter_map(id_of).collect()
+    } else if reaches_quorate_host(status) {
+        Vec::new()
     } else {
-        let is_alone = !heard.any(|host| agent::status_at(&host.name).is_ok_and(|there| there.quorate));
-        id(&status.host).filter(|_| is_alone).into_iter().collect()
+        id_of(&status.host).into_iter().collect()
     };
     NotifierHost {
         name: status.host.clone(),
-        id: id(&status.host).unwrap_or(0),
+        id: id_of(&status.host).unwrap_or(0),
         is_quorate: status.quorate,
-        sender_ids: senders,
+        sender_ids,
     }
 }
 
-/// Whether it says of a host that it is missing, while an incident says that it was lost.
-fn is_told_as_lost(seen: &ObservedProblem, notices: &Notices) -> bool {
-    let Some(host) = seen.key.strip_prefix(MISSING) else { return false };
-    let begin = format!("{LOST}{host} ");
-    incidents::find_open_problem(notices, |key| key.starts_with(&begin)).is_some()
-}
-
-/// The problems of the cluster and of each member, with the ms for which each has to last. `rank` is 0 on the coordinator.
-fn problems(status: &Status, rank: usize) -> Vec<(ObservedProblem, u64)> {
-    let failed_probes = |name: &&String| {
-        status
-            .host_named(name)
-            .is_some_and(|host| host.needs_attention || host.health != Some(HostHealth::Healthy))
-    };
-    let others = status
-        .view
+fn reaches_quorate_host(status: &Status) -> bool {
+    status
+        .hosts
         .iter()
-        .filter(|name| **name != status.host && status.quorate && rank == 0)
-        .filter(failed_probes);
-    let others: Vec<Status> = others.filter_map(|name| agent::status_at(name).ok()).collect();
-    // A guest that migrates is not down. Its own host reports a guest that is paused.
-    let mut known = status.clone();
-    let mut hosts = status.hosts_with_guest_details();
-    hosts.retain(|host| status.workloads.iter().any(|one| one.transitioning_hosts.contains(host)));
-    hosts
-        .iter()
-        .filter_map(|name| agent::status_at(name).ok())
-        .for_each(|there| known.merge_guests_from(&there));
-    let elsewhere = known.workloads.iter_mut().filter(|one| one.running_host() != Some(&status.host));
-    elsewhere.filter_map(|one| one.guest.as_mut()).for_each(|guest| guest.pause_reason = None);
-    let of_cluster =
-        ClusterVerdict::for_cluster(&known, |name| others.iter().any(|other| other.host == name));
-    let verdicts = [(status, of_cluster)]
-        .into_iter()
-        .chain(others.iter().map(|other| (other, ClusterVerdict::for_host(other))));
-    let mut all: Vec<(ObservedProblem, u64)> = ups_incident::observe_ups_shutdown(status)
-        .map(|seen| (seen, duration_ms(POLL_INTERVAL) * rank as u64))
-        .into_iter()
-        .collect();
-    for (reporter, verdict) in verdicts {
-        let unplanned = verdict.problems.iter().filter(|problem| !problem.planned);
-        for (seen, hold) in unplanned.map(|problem| seen(problem, reporter)) {
-            if all.iter().all(|(known, _)| known.key != seen.key)
-                && (rank == 0 || !seen.down_workloads.is_empty())
-            {
-                let has_remedy = seen.has_hint && rank == 0;
-                all.push((
-                    ObservedProblem { has_hint: has_remedy, ..seen },
-                    duration_ms(hold) + duration_ms(POLL_INTERVAL) * rank as u64,
-                ));
-            }
-        }
-    }
-    all
+        .filter(|host| {
+            host.name != status.host && host.heard_ago_ms.is_some_and(|age_ms| age_ms < MAX_HEARTBEAT_AGE_MS)
+        })
+        .any(|host| agent::status_at(&host.name).is_ok_and(|peer_status| peer_status.quorate))
 }
 
-/// Whether a member has just come back, so that its copies may still catch up.
-fn has_just_rebooted(status: &Status) -> bool {
-    status.hosts.iter().any(|host| {
-        host.state == HostState::Member
-            && status.former_incarnations.contains(&host.name)
-            && host.state_for_ms.is_some_and(|since| since < duration_ms(UNDER_WAY))
-    })
-}
-
-/// For so long, the lack of a quorum is not told: the cable of this host may be out for a time that the cluster bears.
-fn without_quorum(status: &Status) -> Duration {
-    let borne =
-        status.outage_tolerance.as_ref().map(|bears| Duration::from_millis(bears.one_host_cut_off_ms));
-    OUTAGE_REPORT_DELAY + borne.filter(|borne| *borne > OUTAGE_REPORT_DELAY).unwrap_or_default()
-}
-
-/// Whether a failed job runs again, or has just succeeded. Its probe looks too seldom to know that.
-fn may_be_mended(job: &JobStatus) -> bool {
-    match job.failure {
-        Some(_) => job.progress.is_some(),
-        None => {
-            job.warning.is_none() && job.last_success_ago_ms.is_some_and(|age| age < duration_ms(UNDER_WAY))
-        }
-    }
-}
-
-fn seen(problem: &Problem, status: &Status) -> (ObservedProblem, Duration) {
-    // A long text is cut at its end, so the remedy comes first.
-    let more = [&problem.remedy, &problem.reason].into_iter().flatten();
-    // The forecast changes with each step of a failover. Such a change must not cause another message.
-    let is_lasting = |one: &&Problem| !matches!(one.topic, ProblemTopic::CoverageGap(..));
-    let more: Vec<&str> = more
-        .chain(problem.consequences.iter().filter(is_lasting).map(|one| &one.description))
-        .map(String::as_str)
-        .collect();
-    let (more, host, what) = (more.join(". "), &status.host, &problem.description);
-    // The drill tells its result by itself.
-    let is_drill = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
-    let one = |key: String, event, what: &str, hold| {
-        (
-            ObservedProblem {
-                has_hint: problem.remedy.is_some(),
-                ..ObservedProblem::new(&key, event, what, &more)
-            },
-            hold,
-        )
-    };
-    let of_host = || format!("{host}: {what}");
-    // Version 0.3 does not name the note of an alarm.
-    let note = |code: AlarmCode, name: Option<&String>| {
-        status
-            .notes
-            .iter()
-            .find(|head| head.alarm == Some(code) && name.is_none_or(|name| head.name == *name))
-    };
-    match &problem.topic {
-        ProblemTopic::Down(_) if !status.quorate => one(
-            format!("quorum {host}"),
-            NotifyEvent::WorkloadOrQuorumDown,
-            what,
-            if status.admitted { without_quorum(status) } else { UNDER_WAY },
-        ),
-        ProblemTopic::Down(names) => {
-            let is_under_way = names.iter().filter_map(|name| status.workload_named(name)).all(|workload| {
-                workload.is_down()
-                    && workload.awaits_fencing_of.is_empty()
-                    && !workload.busy_hosts.is_empty()
-                    && problem.reason.is_none()
-            });
-            let hold = match () {
-                () if is_under_way => UNDER_WAY,
-                () if is_drill => ALARM_DELAY,
-                () => OUTAGE_REPORT_DELAY,
-            };
-            let (seen, hold) = one(
-                incidents::workload_down_key(&names.join(" ")),
-                NotifyEvent::WorkloadOrQuorumDown,
-                what,
-                hold,
-            );
-            (ObservedProblem { down_workloads: names.clone(), ..seen }, hold)
-        }
-        ProblemTopic::Alarm(code @ AlarmCode::PlanWaits, about) => {
-            // Each question and each halt is a version of its own.
-            let key = note(*code, about.plan_or_drill.as_ref())
-                .map(|head| format!("{} {}", head.name, head.version));
-            one(format!("waits {}", key.unwrap_or_default()), NotifyEvent::Plan, what, Duration::ZERO)
-        }
-        ProblemTopic::Alarm(code @ AlarmCode::DrillFailed, about) => one(
-            format!("failed {}", note(*code, about.plan_or_drill.as_ref()).map_or("", |head| &head.name)),
-            NotifyEvent::Drill,
-            what,
-            Duration::ZERO,
-        ),
-        // Both hosts have this alarm.
-        ProblemTopic::Alarm(code @ AlarmCode::SplitBrain, about) => one(
-            format!("{} {}", code.stored_key(), about.workload.as_deref().unwrap_or_default()),
-            NotifyEvent::WorkloadOrQuorumDown,
-            what,
-            Duration::ZERO,
-        ),
-        ProblemTopic::Alarm(code, about) => {
-            let about = [
-                &about.site,
-                &about.host,
-                &about.workload,
-                &about.device,
-                &about.probe,
-                &about.storage,
-                &about.host_part,
-            ];
-            let about: Vec<&str> = about.into_iter().flatten().map(String::as_str).collect();
-            let hold = if *code == AlarmCode::ReplicaMissing && has_just_rebooted(status) {
-                UNDER_WAY
-            } else {
-                ALARM_DELAY
-            };
-            one(format!("{} {}", code.stored_key(), about.join(" ")), NotifyEvent::Alarm, &of_host(), hold)
-        }
-        // A server needs minutes to boot.
-        ProblemTopic::HostMissing(name) => one(
-            format!("{MISSING}{name}"),
-            NotifyEvent::Alarm,
-            what,
-            if is_drill { UNDER_WAY * 3 } else { ALARM_DELAY },
-        ),
-        ProblemTopic::FailingProbe(name) => {
-            let hold = match () {
-                () if is_drill => UNDER_WAY * 3,
-                () if status.jobs.iter().any(|job| job.name == *name && may_be_mended(job)) => UNDER_WAY,
-                () => ALARM_DELAY,
-            };
-            one(format!("probe {host} {name}"), NotifyEvent::Alarm, &of_host(), hold)
-        }
-        ProblemTopic::CoverageGap(cause, workloads) => {
-            let hold = match () {
-                // The budget is spent after each fence, which has been told.
-                () if *cause == CoverageGapCause::FenceBudgetSpent || is_drill => UNDER_WAY * 3,
-                () if has_just_rebooted(status) => UNDER_WAY,
-                () => ALARM_DELAY,
-            };
-            let first = workloads.first().map_or("", String::as_str);
-            one(format!("uncovered {} {first}", serde_json::json!(cause)), NotifyEvent::Alarm, what, hold)
-        }
-        // The start has a time limit, after which the workload is down.
-        ProblemTopic::NamedState(name) if name.starts_with(STARTING_TOPIC_PREFIX) => {
-            one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), UNDER_WAY)
-        }
-        ProblemTopic::NamedState(name) => {
-            one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY)
-        }
-        ProblemTopic::Other => one(format!("other {host}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY),
-    }
+/// Whether the problem is that a host is missing, and an open incident already reports that host as lost.
+fn is_already_reported_as_lost(problem: &ObservedProblem, notices: &Notices) -> bool {
+    let Some(host) = problem.key.strip_prefix(MISSING_KEY_PREFIX) else { return false };
+    let key_prefix = format!("{LOST_KEY_PREFIX}{host} ");
+    incidents::find_open_problem(notices, |key| key.starts_with(&key_prefix)).is_some()
 }
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::record::AlarmSubject;
-
     use super::*;
 
     #[test]
     fn only_another_host_that_needs_attention_can_hide_the_outage_of_its_workload() {
         use palisade_client::status::{HostStatus, WorkloadStatus};
-        for (on, needs_attention, is_shown) in [("a", true, true), ("b", false, true), ("b", true, false)] {
+        for (workload_host, needs_attention, is_shown) in
+            [("a", true, true), ("b", false, true), ("b", true, false)]
+        {
             let host =
                 |name: &str| HostStatus { name: name.to_owned(), needs_attention, ..HostStatus::default() };
             let status = Status {
@@ -505,51 +397,12 @@ mod tests {
                 quorate: true,
                 hosts: vec![host("a"), host("b")],
                 workloads: vec![WorkloadStatus {
-                    busy_hosts: vec![on.to_owned()],
+                    busy_hosts: vec![workload_host.to_owned()],
                     ..WorkloadStatus::default()
                 }],
                 ..Status::default()
             };
-            assert_eq!(shows_each_outage(&status), is_shown, "on {on}");
+            assert_eq!(would_status_show_any_outage(&status), is_shown, "on {workload_host}");
         }
-    }
-
-    #[test]
-    fn the_failure_of_a_job_is_not_sent_right_after_its_repair() {
-        let problem = Problem {
-            topic: ProblemTopic::FailingProbe("backup-shop".to_owned()),
-            ..Problem::alarm("failed")
-        };
-        for (name, has_failed, succeeded_ms, hold) in [
-            ("backup-shop", false, 17_000, UNDER_WAY),
-            ("backup-shop", true, 17_000, ALARM_DELAY),
-            ("backup-shop", false, 86_400_000, ALARM_DELAY),
-            ("backup-wiki", false, 17_000, ALARM_DELAY),
-        ] {
-            let job = JobStatus {
-                name: name.to_owned(),
-                failure: has_failed.then(|| "the repository does not exist".to_owned()),
-                last_success_ago_ms: Some(succeeded_ms),
-                ..JobStatus::default()
-            };
-            let status = Status { jobs: vec![job], ..Status::default() };
-            assert_eq!(seen(&problem, &status).1, hold, "{:?}", status.jobs);
-        }
-    }
-
-    #[test]
-    fn a_split_brain_is_sent_at_once_and_once_for_both_hosts() {
-        let [of_a, of_b] = ["a", "b"].map(|host| {
-            let mut status = Status { host: host.to_owned(), quorate: true, ..Status::default() };
-            let about = AlarmSubject {
-                host: Some(host.to_owned()),
-                workload: Some("db".to_owned()),
-                ..AlarmSubject::default()
-            };
-            status.add_alarm_about(AlarmCode::SplitBrain, about, "split brain".to_owned());
-            let (seen, hold) = seen(ClusterVerdict::from_status(&status).problems.first().unwrap(), &status);
-            (seen.key, seen.event, hold)
-        });
-        assert_eq!((&of_a.0, of_a.1, of_a.2), (&of_b.0, NotifyEvent::WorkloadOrQuorumDown, Duration::ZERO));
     }
 }

@@ -1,4 +1,8 @@
-//! The job `notify-NAME`: sends what is due to one channel, a test, or a ping.
+//! The job `notify-NAME`, which sends to one channel.
+//!
+//! A run sends a test message if one was requested, and otherwise all notices that are due. The incident watcher
+//! requests these runs. A *health ping* channel works the other way round: it is pinged regularly while nothing is
+//! wrong, and an outside service raises the alarm when the pings stop.
 
 use std::time::Duration;
 
@@ -7,7 +11,9 @@ use palisade_client::jobs::JobFiles;
 use palisade_client::notices::{NOTICES_NOTE, Notice, Notices};
 use palisade_config::{Cluster, NotifyChannel, NotifyTransport, Webhook};
 
-use super::delivery_schedule::{self, DeliveryFault};
+use super::delivery_schedule::{
+    self, DeliveryAttempt, DeliveryFault, FAST_RETRY_DELAY_MS, SLOW_RETRY_DELAY_MS,
+};
 use super::message::{NotificationMessage, NotificationOrigin};
 use super::send::{self, DeliveryAccepted, DeliveryError};
 use super::{MAX_ANSWER_BYTES, update_notices};
@@ -16,26 +22,26 @@ use crate::notes;
 use crate::run::JobRun;
 use crate::time::now_ms;
 
-/// So many failures in a row raise no alarm, if the service has asked for a pause.
-const PAUSES_MAX: u32 = 3;
-/// The end of the name of a request for a test. No channel has a plus in its name.
-const TEST: &str = "+test";
+/// If the service asks for a pause, this many consecutive failures are tolerated before the job raises an alarm.
+const MAX_TOLERATED_PAUSES: u32 = 3;
+/// Appended to the job's name to request a test. This cannot collide, because no channel has a plus in its name.
+const TEST_REQUEST_SUFFIX: &str = "+test";
 
-struct Notify {
+struct NotifyJob {
     name: String,
     channel: NotifyChannel,
-    sender: NotificationOrigin,
+    origin: NotificationOrigin,
     host_id: u8,
-    /// The note in which this host keeps incidents now.
+    /// The name of the note in which this host currently records incidents.
     note: String,
     is_coordinator: bool,
 }
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
-    let job = |channel: &NotifyChannel| Notify {
+    let job = |channel: &NotifyChannel| NotifyJob {
         name: channel.job_name(),
         channel: channel.clone(),
-        sender: NotificationOrigin {
+        origin: NotificationOrigin {
             cluster: cluster.name.clone(),
             host: status.host.clone(),
             page_url: cluster.web_url.clone(),
@@ -47,25 +53,30 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     cluster.notify_channels.iter().map(|channel| Box::new(job(channel)) as Box<dyn Job>).collect()
 }
 
-/// Has the next run of the channel's job send a test.
+/// Makes the next run of the channel's job send a test message.
 ///
 /// # Errors
-/// /run is full.
+/// Fails if the request cannot be written to /run.
 pub fn request_test(channel: &NotifyChannel) -> std::io::Result<()> {
-    JobFiles(&(channel.job_name() + TEST)).request_run()
+    JobFiles(&test_request_name(channel)).request_run()
 }
 
-impl Notify {
+fn test_request_name(channel: &NotifyChannel) -> String {
+    channel.job_name() + TEST_REQUEST_SUFFIX
+}
+
+impl NotifyJob {
     fn is_ping(&self) -> bool {
         matches!(self.channel.transport, NotifyTransport::HealthPing(_))
     }
 
-    fn read(&self) -> Result<Notices, String> {
+    /// Reads this host's current note, with the mute from the cluster's note.
+    fn read_notices(&self) -> Result<Notices, String> {
         let read = |note| notes::read::<Notices>(note).map(Option::unwrap_or_default);
         Ok(Notices { mute: read(NOTICES_NOTE)?.mute, ..read(&self.note)? })
     }
 
-    /// Sends a message, and has every member record what came of it. A test has no `notice`.
+    /// Sends a message, and records the result in the note and the journals. A test message has no `notice`.
     fn deliver(
         &self,
         message: &NotificationMessage,
@@ -73,26 +84,32 @@ impl Notify {
         run: &JobRun<'_>,
     ) -> Result<JobOutput, DeliveryError> {
         let result = send::send(&self.channel.transport, message, run);
-        let (what, host, channel) = (message.label(), &self.sender.host, &self.channel.name);
-        let (did, answer, fault) = match &result {
-            Ok(DeliveryAccepted::AllRecipients(answer) | DeliveryAccepted::SomeRecipients(answer)) => {
-                ("has sent", answer, None)
+
+        let label = message.label();
+        let host = &self.origin.host;
+        let channel = &self.channel.name;
+        let (verb, response, fault) = match &result {
+            Ok(DeliveryAccepted::AllRecipients(response) | DeliveryAccepted::SomeRecipients(response)) => {
+                ("has sent", response, None)
             }
-            Err(DeliveryError { failure: why, fault }) => ("could not send", &why.message, Some(*fault)),
+            Err(DeliveryError { failure, fault }) => ("could not send", &failure.message, Some(*fault)),
         };
-        let answer = crate::truncate_line(answer, MAX_ANSWER_BYTES);
-        let text = format!("{host} {did} {what} to channel {channel}: {answer}");
+        let response = crate::truncate_line(response, MAX_ANSWER_BYTES);
+        let text = format!("{host} {verb} {label} to channel {channel}: {response}");
         update_notices(&self.note, |notices| {
             if let Some(notice) = notice {
-                delivery_schedule::record_delivery(
-                    notices,
-                    (notice, &self.channel, self.host_id),
-                    (&answer, fault),
-                    now_ms(),
-                );
+                let attempt = DeliveryAttempt {
+                    notice,
+                    channel: &self.channel,
+                    host_id: self.host_id,
+                    response: &response,
+                    fault,
+                };
+                delivery_schedule::record_delivery(notices, &attempt, now_ms());
             }
             Ok(Some(text.clone()))
         })?;
+
         let alarm = format!("{text}. Correct the cause, then run `palisade notify test {channel}` on {host}");
         match result {
             Ok(DeliveryAccepted::AllRecipients(_)) => Ok(text.into()),
@@ -100,76 +117,84 @@ impl Notify {
                 Ok(JobOutput { warning: Some(alarm.into()), ..text.into() })
             }
             Ok(DeliveryAccepted::SomeRecipients(_)) => Err(alarm.into()),
-            Err(DeliveryError { failure: why, fault }) => {
-                Err(DeliveryError { failure: why.map_message(|_| alarm), fault })
+            Err(DeliveryError { failure, fault }) => {
+                Err(DeliveryError { failure: failure.map_message(|_| alarm), fault })
             }
         }
     }
 
+    /// Sends a health ping, unless there is an open problem that the channel subscribes to. During a mute, the ping is
+    /// always sent, so that the outside service stays quiet too.
     fn ping(&self, webhook: &Webhook, run: &JobRun<'_>) -> Result<String, JobError> {
-        let notices = self.read()?;
-        let mut items = notices
+        let notices = self.read_notices()?;
+        let open_problem = notices
             .all
             .iter()
             .flat_map(|notice| &notice.problems)
-            .filter(|_| notices.mute_at(now_ms()).is_none());
-        match items.find(|item| !item.is_over && self.channel.events.contains(&item.event)) {
-            Some(item) => Ok(format!("no ping was sent, because {}", item.description)),
-            None => send::ping(webhook, run),
+            .find(|problem| !problem.is_over && self.channel.events.contains(&problem.event));
+        if let Some(problem) = open_problem
+            && notices.mute_at(now_ms()).is_none()
+        {
+            return Ok(format!("no ping was sent, because {}", problem.description));
         }
+        send::ping(webhook, run)
     }
 
+    /// Sends the notices that are due, newest first, and returns the first error. A rejected message does not hold back
+    /// the others, unless the service asks for a pause.
     fn send_due(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        let (notices, mut result) = (self.read()?, Ok("nothing was due".to_owned().into()));
-        // The newest first. A message that the server rejects does not keep the others back.
-        for notice in delivery_schedule::due_notices(&notices, &self.channel, now_ms())
-            .collect::<Vec<_>>()
-            .into_iter()
-            .rev()
-        {
-            let message = NotificationMessage::from_notice(notice, &self.channel, &self.sender, now_ms());
-            let failures =
-                notice.deliveries.get(&self.channel.name).map_or(0, |sent| sent.consecutive_failures);
+        let notices = self.read_notices()?;
+        let due_notices: Vec<_> = delivery_schedule::due_notices(&notices, &self.channel, now_ms()).collect();
+        let mut result = Ok("nothing was due".to_owned().into());
+        for notice in due_notices.into_iter().rev() {
+            let message = NotificationMessage::from_notice(notice, &self.channel, &self.origin, now_ms());
             match self.deliver(&message, Some(notice), run) {
-                Err(DeliveryError { failure: why, fault: DeliveryFault::ServiceError(1..) })
-                    if failures < PAUSES_MAX =>
-                {
+                Err(DeliveryError {
+                    failure,
+                    fault: DeliveryFault::ServiceError { retry_after_ms: 1.. },
+                }) => {
+                    let delivery = notice.deliveries.get(&self.channel.name);
+                    if delivery.is_some_and(|delivery| delivery.consecutive_failures >= MAX_TOLERATED_PAUSES)
+                    {
+                        return result.and(Err(failure.into()));
+                    }
+                    eprintln!("{failure}");
                     let text = format!("the service of channel {} has asked for a pause", self.channel.name);
-                    eprintln!("{why}");
                     return result.map(|_| text.into());
                 }
-                Err(DeliveryError { failure: why, fault: DeliveryFault::ServiceError(1..) }) => {
-                    return result.and(Err(why.into()));
-                }
-                sent => result = result.and(sent.map_err(|refusal| refusal.failure.into())),
+                outcome => result = result.and(outcome.map_err(|error| error.failure.into())),
             }
         }
         result
     }
 }
 
-impl Job for Notify {
+impl Job for NotifyJob {
     fn name(&self) -> &str {
         &self.name
     }
 
     fn interval(&self) -> Duration {
-        let ping = self.channel.repeat_interval.filter(|_| self.is_ping());
-        ping.map_or(ON_DEMAND_INTERVAL, |every| Duration::from_millis(every.0))
+        match self.channel.repeat_interval {
+            Some(interval) if self.is_ping() => Duration::from_millis(interval.0),
+            Some(_) | None => ON_DEMAND_INTERVAL,
+        }
     }
 
     fn time_limit(&self) -> Duration {
         Duration::from_secs(600)
     }
 
-    /// The watch asks for a run on the host that has to send.
+    /// Only the coordinator pings. Any host may run the job for other purposes, because a run is only requested on the
+    /// host that has to send.
     fn assignment(&self, _: &Status) -> JobAssignment {
-        match self.is_ping()
+        if self.is_ping()
             && !self.is_coordinator
-            && !JobFiles(&(self.channel.job_name() + TEST)).is_run_requested()
+            && !JobFiles(&test_request_name(&self.channel)).is_run_requested()
         {
-            true => JobAssignment::NotAssigned("the coordinator pings".to_owned()),
-            false => JobAssignment::Assigned,
+            JobAssignment::NotAssigned("the coordinator pings".to_owned())
+        } else {
+            JobAssignment::Assigned
         }
     }
 
@@ -178,14 +203,13 @@ impl Job for Notify {
     }
 
     fn retry_delay(&self) -> Duration {
-        let [soon, late] = delivery_schedule::RETRY_DELAYS_MS;
-        Duration::from_millis(if self.is_ping() { late } else { soon })
+        Duration::from_millis(if self.is_ping() { SLOW_RETRY_DELAY_MS } else { FAST_RETRY_DELAY_MS })
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        if JobFiles(&(self.channel.job_name() + TEST)).take_run_request() {
-            let test = NotificationMessage::test_message(&self.sender, now_ms());
-            return self.deliver(&test, None, run).map_err(|refusal| refusal.failure.into());
+        if JobFiles(&test_request_name(&self.channel)).take_run_request() {
+            let test = NotificationMessage::test_message(&self.origin, now_ms());
+            return self.deliver(&test, None, run).map_err(|error| error.failure.into());
         }
         match &self.channel.transport {
             NotifyTransport::HealthPing(webhook) => self.ping(webhook, run).map(JobOutput::from),

@@ -1,4 +1,4 @@
-//! Hands a message to `sendmail`, `curl` or the administrator's own program, and returns what they have answered.
+//! Passes a message to `sendmail`, `curl` or the administrator's own program, and returns the response.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,77 +14,98 @@ use crate::job::JobError;
 use crate::program;
 use crate::run::JobRun;
 
-/// A program that needs longer has failed.
-const LIMIT: Duration = Duration::from_secs(45);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The answer of a server that has taken a message.
+/// The response of a server that has accepted a message.
 pub(super) enum DeliveryAccepted {
     AllRecipients(String),
-    /// It has rejected some of the recipients.
+    /// The server has rejected at least one recipient.
     SomeRecipients(String),
 }
 
-/// Why a message was not taken.
 pub(super) struct DeliveryError {
     pub(super) failure: JobFailure,
     pub(super) fault: DeliveryFault,
 }
 
 impl<T: Into<JobError>> From<T> for DeliveryError {
-    fn from(why: T) -> Self {
-        Self { failure: why.into().into_failure(), fault: DeliveryFault::PossiblyLocal }
+    fn from(error: T) -> Self {
+        Self { failure: error.into().into_failure(), fault: DeliveryFault::PossiblyLocal }
     }
 }
 
 pub(super) fn send(
-    by: &NotifyTransport,
+    transport: &NotifyTransport,
     message: &NotificationMessage,
     run: &JobRun<'_>,
 ) -> Result<DeliveryAccepted, DeliveryError> {
-    Ok(DeliveryAccepted::AllRecipients(match by {
+    let response = match transport {
         NotifyTransport::Mail(mail) => {
             let text = message.to_mail(&mail.to, mail.from.as_deref());
-            match &mail.relay {
-                Some(relay) => return Ok(CurlRequest::send_mail(mail, relay, &text, run)?),
-                None => sendmail(mail, &text, run)?,
+            if let Some(relay) = &mail.relay {
+                return Ok(CurlRequest::send_mail(mail, relay, &text, run)?);
             }
+            sendmail(mail, &text, run)?
         }
-        NotifyTransport::Webhook(webhook) => {
-            let (mut curl, url) = CurlRequest::for_webhook(webhook)?;
-            let key = webhook.routing_key.as_ref().map(|key| curl.read_secret(key)).transpose()?;
-            let posts = webhook_formats::build_posts(webhook, &url, key.as_deref(), message)?;
-            posts
-                .iter()
-                .try_fold(String::new(), |_, post| curl.clone().send_http(webhook, Some(post), run))?
-        }
+        NotifyTransport::Webhook(webhook) => post_to_webhook(webhook, message, run)?,
         NotifyTransport::HealthPing(webhook) => ping(webhook, run)?,
-        NotifyTransport::Command(words) => {
-            let mut command = program::command_from_argv(words);
+        NotifyTransport::Command(argv) => {
+            let mut command = program::command_from_argv(argv);
             command.env("PALISADE_ID", &message.id).env("PALISADE_STATE", message.state.name());
             command.env("PALISADE_SUBJECT", &message.subject).env("PALISADE_TEXT", &message.text);
-            told("the program has succeeded", &mut command, &webhook_formats::generic_json(message)?, run)?
+            run_with_message(
+                "the program has succeeded",
+                &mut command,
+                &webhook_formats::generic_json(message)?,
+                run,
+            )?
         }
-    }))
+    };
+    Ok(DeliveryAccepted::AllRecipients(response))
+}
+
+/// Sends the requests for a message in order, and returns the response to the last one.
+fn post_to_webhook(
+    webhook: &Webhook,
+    message: &NotificationMessage,
+    run: &JobRun<'_>,
+) -> Result<String, DeliveryError> {
+    let (mut curl, url) = CurlRequest::for_webhook(webhook)?;
+    let routing_key = webhook.routing_key.as_ref().map(|secret| curl.read_secret(secret)).transpose()?;
+    let mut response = String::new();
+    for post in webhook_formats::build_posts(webhook, &url, routing_key.as_deref(), message)? {
+        response = curl.clone().send_http(webhook, Some(&post), run)?;
+    }
+    Ok(response)
 }
 
 pub(super) fn ping(webhook: &Webhook, run: &JobRun<'_>) -> Result<String, JobError> {
-    CurlRequest::for_webhook(webhook)?
-        .0
-        .send_http(webhook, None, run)
-        .map_err(|refusal| refusal.failure.into())
+    let (curl, _) = CurlRequest::for_webhook(webhook)?;
+    curl.send_http(webhook, None, run).map_err(|error| error.failure.into())
 }
 
 fn sendmail(Mail { to, from, .. }: &Mail, text: &str, run: &JobRun<'_>) -> Result<String, JobError> {
-    let missing = "`sendmail` is missing. Install a mail program, such as the package msmtp-mta or postfix, or name a relay in `smtp`";
-    let mut command = Command::new(program::find("sendmail").ok_or(missing.to_owned())?);
-    // Without -odi, Exim delivers in a process of its own, which ends with this job. Other programs ignore the option.
-    command.args(["-i", "-odi"]).args(from.iter().flat_map(|from| ["-f", from])).arg("--").args(to);
-    told("sendmail has accepted the mail", &mut command, text, run)
+    let missing_message = "`sendmail` is missing. Install a mail program, such as the package msmtp-mta or postfix, or name a relay in `smtp`";
+    let mut command = Command::new(program::find("sendmail").ok_or(missing_message.to_owned())?);
+    // Without `-odi`, Exim delivers in a background process, which is killed when this job ends. Others ignore the
+    // option.
+    command.args(["-i", "-odi"]);
+    if let Some(from) = from {
+        command.args(["-f", from]);
+    }
+    command.arg("--").args(to);
+    run_with_message("sendmail has accepted the mail", &mut command, text, run)
 }
 
-fn told(success: &str, command: &mut Command, input: &str, run: &JobRun<'_>) -> Result<String, JobError> {
-    let (ended, lines) = run.run_within(LIMIT, command, input.as_bytes())?;
-    ended.check_success()?;
-    let words = [lines, ended.stderr_lines].concat().join(" ");
-    Ok(if words.is_empty() { success.to_owned() } else { format!("{success}: {words}") })
+/// Runs a program that reads the message from its standard input. Returns `success`, followed by any output.
+fn run_with_message(
+    success: &str,
+    command: &mut Command,
+    input: &str,
+    run: &JobRun<'_>,
+) -> Result<String, JobError> {
+    let (exit, lines) = run.run_within(PROGRAM_TIMEOUT, command, input.as_bytes())?;
+    exit.check_success()?;
+    let output = [lines, exit.stderr_lines].concat().join(" ");
+    Ok(if output.is_empty() { success.to_owned() } else { format!("{success}: {output}") })
 }

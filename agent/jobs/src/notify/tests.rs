@@ -1,14 +1,16 @@
-//! Three hosts that watch one cluster and share the note, second by second.
+//! Simulates three hosts that watch one cluster and share its note, second by second, and checks the messages that
+//! arrive.
 
 use palisade_client::notes::NOTE_BYTES_MAX;
 use palisade_client::notices::{MutePeriod, NoticeState, Notices, NotifyEvent};
 use palisade_config::{Cluster, NotifyChannel};
 use proptest::prelude::*;
 
-use super::debounce::ProblemDebouncer;
+use super::debounce::{PollTime, ProblemCandidate, ProblemDebouncer};
+use super::delivery_schedule::{self, DeliveryAttempt, DeliveryFault};
 use super::incidents::{self, ObservedProblem};
 use super::message::{self, NotificationMessage};
-use super::{delivery_schedule, incident_watcher};
+use super::problems::OUTAGE_REPORT_DELAY;
 
 pub(super) fn channel(settings: &str) -> NotifyChannel {
     let text = format!(
@@ -19,7 +21,7 @@ pub(super) fn channel(settings: &str) -> NotifyChannel {
     Cluster::parse(&text, "test").unwrap_or_else(|error| panic!("{error}")).notify_channels.remove(0)
 }
 
-pub(super) fn sender(cluster: &str) -> message::NotificationOrigin {
+pub(super) fn origin(cluster: &str) -> message::NotificationOrigin {
     message::NotificationOrigin {
         cluster: cluster.to_owned(),
         host: "a".to_owned(),
@@ -28,43 +30,46 @@ pub(super) fn sender(cluster: &str) -> message::NotificationOrigin {
 }
 
 #[test]
-fn a_host_rests_only_while_no_problem_is_about_to_begin_or_end() {
-    let mut bench = Bench::new("", [Sender::Works; 3]);
+fn changes_are_pending_only_while_a_problem_is_about_to_start_or_end() {
+    let mut simulation = Simulation::new("", [SendBehaviour::Works; 3]);
     for (seconds, causes, is_waiting) in
         [(1, &[][..], false), (1, &["db"], true), (5, &["db"], false), (5, &[], true), (10, &[], false)]
     {
-        bench.lasts(seconds, causes);
-        assert_eq!(bench.hosts[0].0.has_pending_changes(), is_waiting, "at second {}", bench.second);
+        simulation.run_for(seconds, causes);
+        assert_eq!(
+            simulation.hosts[0].0.has_pending_changes(),
+            is_waiting,
+            "at second {}",
+            simulation.second
+        );
     }
 }
 
-/// What becomes of a host's attempts to send.
+/// How a host's attempts to send turn out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sender {
+enum SendBehaviour {
     Works,
-    /// They fail after so many seconds.
+    /// Each attempt fails after this many seconds.
     Fails(u64),
-    /// Its `palisade-jobs` does not run.
+    /// `palisade-jobs` is not running on the host.
     Absent,
 }
 
-struct Bench {
+struct Simulation {
     notices: Notices,
     channel: NotifyChannel,
-    hosts: [(ProblemDebouncer, Sender); 3],
-    /// The attempts that are under way: the second of their end, the host, and the notice.
+    hosts: [(ProblemDebouncer, SendBehaviour); 3],
+    /// The attempts in progress, each as the second in which it ends, the host, and the notice.
     attempts: Vec<(u64, u8, palisade_client::notices::Notice)>,
     second: u64,
     /// The messages that have arrived, each with its second.
     sent: Vec<(u64, NotificationMessage)>,
 }
 
-impl Bench {
-    fn new(settings: &str, senders: [Sender; 3]) -> Self {
-        let (channel, hosts) = (
-            channel(&format!("mail = ['root']\n{settings}")),
-            senders.map(|sender| (ProblemDebouncer::default(), sender)),
-        );
+impl Simulation {
+    fn new(settings: &str, senders: [SendBehaviour; 3]) -> Self {
+        let channel = channel(&format!("mail = ['root']\n{settings}"));
+        let hosts = senders.map(|sender| (ProblemDebouncer::default(), sender));
         Self {
             notices: Notices::default(),
             channel,
@@ -75,9 +80,9 @@ impl Bench {
         }
     }
 
-    /// These causes last for so many seconds, and no others. Each has the names of its workloads, or is an alarm with a `!`.
-    fn lasts(&mut self, seconds: u64, causes: &[&str]) {
-        let seen = |cause: &&str| match cause.strip_prefix('!') {
+    /// Simulates `seconds` with exactly these problems. Each is a list of workloads that are down, or `!` and an alarm.
+    fn run_for(&mut self, seconds: u64, causes: &[&str]) {
+        let to_problem = |cause: &&str| match cause.strip_prefix('!') {
             Some(alarm) => ObservedProblem::new(alarm, NotifyEvent::Alarm, alarm, ""),
             None => {
                 let workloads = cause.split(' ').map(str::to_owned).collect();
@@ -92,53 +97,59 @@ impl Bench {
                 }
             }
         };
-        let problems: Vec<ObservedProblem> = causes.iter().map(seen).collect();
+        let problems: Vec<ObservedProblem> = causes.iter().map(to_problem).collect();
         for _ in 0..seconds {
-            (0..3).for_each(|host| self.look(host, &problems));
+            for host in 0..3 {
+                self.poll(host, &problems);
+            }
             let now_ms = self.second * 1000;
             for (_, host, notice) in self.attempts.extract_if(.., |(end, ..)| *end <= self.second) {
-                let fault = (self.hosts[usize::from(host)].1 != Sender::Works)
-                    .then_some(delivery_schedule::DeliveryFault::PossiblyLocal);
-                let message = || {
-                    (
-                        self.second,
-                        NotificationMessage::from_notice(&notice, &self.channel, &sender("x"), now_ms),
-                    )
+                let works = self.hosts[usize::from(host)].1 == SendBehaviour::Works;
+                if works {
+                    let message =
+                        NotificationMessage::from_notice(&notice, &self.channel, &origin("x"), now_ms);
+                    self.sent.push((self.second, message));
+                }
+                let fault = if works { None } else { Some(DeliveryFault::PossiblyLocal) };
+                let attempt = DeliveryAttempt {
+                    notice: &notice,
+                    channel: &self.channel,
+                    host_id: host,
+                    response: "",
+                    fault,
                 };
-                self.sent.extend(fault.is_none().then(message));
-                delivery_schedule::record_delivery(
-                    &mut self.notices,
-                    (&notice, &self.channel, host),
-                    ("", fault),
-                    now_ms,
-                );
+                delivery_schedule::record_delivery(&mut self.notices, &attempt, now_ms);
             }
             self.second += 1;
         }
     }
 
-    fn look(&mut self, host: u8, problems: &[ObservedProblem]) {
-        let ((lookout, sender), now_ms) = (&mut self.hosts[usize::from(host)], self.second * 1000);
-        let takes = match *sender {
-            Sender::Works => 0,
-            Sender::Fails(after) => after,
-            Sender::Absent => return,
+    fn poll(&mut self, host: u8, problems: &[ObservedProblem]) {
+        let (debouncer, sender) = &mut self.hosts[usize::from(host)];
+        let now_ms = self.second * 1000;
+        let attempt_seconds = match *sender {
+            SendBehaviour::Works => 0,
+            SendBehaviour::Fails(after) => after,
+            SendBehaviour::Absent => return,
         };
-        let hold_ms = (incident_watcher::OUTAGE_REPORT_DELAY.as_secs() + u64::from(host)) * 1000;
-        let problems = problems.iter().filter(|seen| host == 0 || !seen.down_workloads.is_empty());
-        let problems: Vec<_> = problems.map(|seen| (seen.clone(), hold_ms)).collect();
-        let mut findings = lookout.poll(&problems, &self.notices, |_| host == 0, now_ms);
-        findings.sees_all_problems = host == 0;
-        findings.apply(&mut self.notices, now_ms);
-        let turns = lookout.due_channels(
+        let hold_ms = (OUTAGE_REPORT_DELAY.as_secs() + u64::from(host)) * 1000;
+        let problems = problems.iter().filter(|problem| host == 0 || !problem.down_workloads.is_empty());
+        let problems: Vec<_> =
+            problems.map(|problem| ProblemCandidate { problem: problem.clone(), hold_ms }).collect();
+        let mut changes = debouncer.poll(&problems, &self.notices, |_| host == 0, now_ms);
+        changes.sees_all_problems = host == 0;
+        changes.apply(&mut self.notices, now_ms);
+        let due_channels = debouncer.due_channels(
             &self.notices,
             std::slice::from_ref(&self.channel),
-            (&[0, 1, 2], host),
-            (now_ms, now_ms),
+            &[0, 1, 2],
+            host,
+            PollTime { monotonic_ms: now_ms, unix_ms: now_ms },
         );
-        if !turns.is_empty() && self.attempts.iter().all(|(_, by, _)| *by != host) {
-            let all = delivery_schedule::due_notices(&self.notices, &self.channel, now_ms);
-            self.attempts.extend(all.map(|notice| (self.second + takes, host, notice.clone())));
+        if !due_channels.is_empty() && self.attempts.iter().all(|(_, attempt_host, _)| *attempt_host != host)
+        {
+            let due = delivery_schedule::due_notices(&self.notices, &self.channel, now_ms);
+            self.attempts.extend(due.map(|notice| (self.second + attempt_seconds, host, notice.clone())));
         }
     }
 
@@ -150,22 +161,22 @@ impl Bench {
     }
 }
 
-const SOUND: [Sender; 3] = [Sender::Works; 3];
+const ALL_WORKING: [SendBehaviour; 3] = [SendBehaviour::Works; 3];
 
 #[test]
 fn an_incident_is_repeated_until_it_is_acknowledged_and_again_when_it_gets_worse() {
     use NoticeState::{Acknowledged, Open, Resolved};
-    let mut bench = Bench::new("", SOUND);
-    bench.lasts(1000, &["db", "!clock"]);
-    assert_eq!(incidents::acknowledge(&mut bench.notices, "anna"), ["1"]);
-    bench.lasts(3000, &["db", "!clock"]);
-    // An acknowledged alarm that stands for long must not hide the next outage.
-    bench.lasts(1100, &["!clock"]);
-    bench.lasts(100, &["!clock", "web"]);
-    assert_eq!(incidents::acknowledge(&mut bench.notices, "anna"), ["2"]);
-    bench.lasts(100, &["!clock", "web"]);
-    bench.lasts(100, &["!clock", "web", "db"]);
-    bench.lasts(5000, &[]);
+    let mut simulation = Simulation::new("", ALL_WORKING);
+    simulation.run_for(1000, &["db", "!clock"]);
+    assert_eq!(incidents::acknowledge(&mut simulation.notices, "anna"), ["1"]);
+    simulation.run_for(3000, &["db", "!clock"]);
+    // A long-standing acknowledged alarm must not hide the next outage.
+    simulation.run_for(1100, &["!clock"]);
+    simulation.run_for(100, &["!clock", "web"]);
+    assert_eq!(incidents::acknowledge(&mut simulation.notices, "anna"), ["2"]);
+    simulation.run_for(100, &["!clock", "web"]);
+    simulation.run_for(100, &["!clock", "web", "db"]);
+    simulation.run_for(5000, &[]);
     let expected = [
         (3, 1, Open),
         (903, 1, Open),
@@ -177,34 +188,36 @@ fn an_incident_is_repeated_until_it_is_acknowledged_and_again_when_it_gets_worse
         (5410, 1, Resolved),
         (5410, 2, Resolved),
     ];
-    assert_eq!(bench.states(), expected);
+    assert_eq!(simulation.states(), expected);
 }
 
 #[test]
-fn a_problem_that_comes_and_goes_is_one_incident_with_few_messages_and_follows_resolved_at_once() {
-    let mut bench = Bench::new("", SOUND);
+fn a_flapping_problem_is_one_incident_with_few_messages_and_reopens_at_once() {
+    let mut simulation = Simulation::new("", ALL_WORKING);
     for _ in 0..60 {
-        let is_resolved = bench.sent.last().is_some_and(|(_, last)| last.state == NoticeState::Resolved);
-        bench.lasts(4, &["db"]);
-        assert!(!is_resolved || bench.sent.last().is_some_and(|(_, last)| last.state == NoticeState::Open));
-        bench.lasts(26, &["db"]);
-        bench.lasts(30, &[]);
+        let is_resolved = simulation.sent.last().is_some_and(|(_, last)| last.state == NoticeState::Resolved);
+        simulation.run_for(4, &["db"]);
+        assert!(
+            !is_resolved || simulation.sent.last().is_some_and(|(_, last)| last.state == NoticeState::Open)
+        );
+        simulation.run_for(26, &["db"]);
+        simulation.run_for(30, &[]);
     }
-    bench.lasts(2000, &[]);
-    let states = bench.states();
+    simulation.run_for(2000, &[]);
+    let states = simulation.states();
     assert!(states.len() <= 16 && states.iter().all(|(_, number, _)| *number == 1), "{states:?}");
     assert_eq!(states.last().map(|(.., state)| state), Some(&NoticeState::Resolved));
 }
 
 #[test]
 fn the_workloads_of_a_lost_host_are_one_problem() {
-    let (mut bench, guests) =
-        (Bench::new("events = ['Down']\nrepeat = 'never'", SOUND), "g1 g2 g3 g4 g5 g6 g7 g8 g9 g10 g11 g12");
-    bench.lasts(100, &["!clock"]);
-    bench.lasts(100, &["!clock", guests]);
-    bench.lasts(10, &[guests, "erp"]);
-    bench.lasts(5000, &["g1 g2", "erp"]);
-    let subjects: Vec<&str> = bench.sent.iter().map(|(_, message)| message.subject.as_str()).collect();
+    let mut simulation = Simulation::new("events = ['Down']\nrepeat = 'never'", ALL_WORKING);
+    let guests = "g1 g2 g3 g4 g5 g6 g7 g8 g9 g10 g11 g12";
+    simulation.run_for(100, &["!clock"]);
+    simulation.run_for(100, &["!clock", guests]);
+    simulation.run_for(10, &[guests, "erp"]);
+    simulation.run_for(5000, &["g1 g2", "erp"]);
+    let subjects: Vec<&str> = simulation.sent.iter().map(|(_, message)| message.subject.as_str()).collect();
     assert_eq!(
         subjects[..2],
         [
@@ -213,161 +226,189 @@ fn the_workloads_of_a_lost_host_are_one_problem() {
         ]
     );
     assert!(
-        subjects.len() == 3 && bench.sent[2].1.text.contains("g12. Of these, 10 run again"),
+        subjects.len() == 3 && simulation.sent[2].1.text.contains("g12. Of these, 10 run again"),
         "{:?}",
-        bench.sent
+        simulation.sent
     );
 }
 
 #[test]
 fn every_alarm_is_sent_or_counted() {
-    let alarms: Vec<String> = (0..50).map(|at| format!("!alarm-{at:02}")).collect();
-    let mut bench = Bench::new("", SOUND);
+    let alarms: Vec<String> = (0..50).map(|index| format!("!alarm-{index:02}")).collect();
+    let mut simulation = Simulation::new("", ALL_WORKING);
     for count in [7, 8, 50] {
-        bench.lasts(100, &alarms[..count].iter().map(String::as_str).collect::<Vec<_>>());
+        simulation.run_for(100, &alarms[..count].iter().map(String::as_str).collect::<Vec<_>>());
         let is_sent =
-            |alarm: &&String| bench.sent.iter().any(|(_, message)| message.text.contains(&alarm[1..]));
+            |alarm: &&String| simulation.sent.iter().any(|(_, message)| message.text.contains(&alarm[1..]));
         assert_eq!(alarms.iter().filter(is_sent).count(), count.min(42));
     }
-    let (_, last) = bench.sent.last().unwrap();
+    let (_, last) = simulation.sent.last().unwrap();
     assert!(
         last.text.contains("no message has room for: 8.") && last.text.ends_with("\nhttps://ha.lan:9754\n"),
         "{}",
         last.text
     );
-    bench.lasts(5, &alarms.iter().map(String::as_str).chain(["db"]).collect::<Vec<_>>());
-    assert!(bench.sent.iter().any(|(_, message)| message.subject.starts_with("[x] DOWN: db is down")));
+    simulation.run_for(5, &alarms.iter().map(String::as_str).chain(["db"]).collect::<Vec<_>>());
+    assert!(simulation.sent.iter().any(|(_, message)| message.subject.starts_with("[x] DOWN: db is down")));
 }
 
 #[test]
-fn a_channel_hears_how_many_notifications_it_has_missed() {
-    let mut bench = Bench::new("", [Sender::Fails(0); 3]);
+fn a_channel_is_told_how_many_notifications_it_has_missed() {
+    let mut simulation = Simulation::new("", [SendBehaviour::Fails(0); 3]);
     for number in 0..11 {
         incidents::add_message(
-            &mut bench.notices,
+            &mut simulation.notices,
             NotifyEvent::Plan,
             &number.to_string(),
             "news",
-            bench.second * 1000,
+            simulation.second * 1000,
         );
-        bench.lasts(2, &[]);
+        simulation.run_for(2, &[]);
     }
-    bench.hosts[0].1 = Sender::Works;
-    bench.lasts(200, &[]);
-    let counts = bench.sent.iter().filter_map(|(_, message)| {
+    simulation.hosts[0].1 = SendBehaviour::Works;
+    simulation.run_for(200, &[]);
+    let counts = simulation.sent.iter().filter_map(|(_, message)| {
         message.text.split_once("did not take them: ")?.1[..1].parse::<usize>().ok()
     });
-    assert_eq!((bench.sent.len(), counts.sum::<usize>()), (8, 3));
+    assert_eq!((simulation.sent.len(), counts.sum::<usize>()), (8, 3));
 }
 
 #[test]
-fn a_channel_that_no_longer_wants_an_event_resolves_its_alert() {
-    let mut bench = Bench::new("", SOUND);
-    bench.lasts(100, &["!clock"]);
-    bench.channel = channel("mail = ['root']\nevents = ['down']");
-    bench.lasts(5000, &["!clock"]);
-    assert_eq!(bench.states(), [(3, 1, NoticeState::Open), (100, 1, NoticeState::Resolved)]);
+fn unsubscribing_from_an_event_resolves_its_open_alert() {
+    let mut simulation = Simulation::new("", ALL_WORKING);
+    simulation.run_for(100, &["!clock"]);
+    simulation.channel = channel("mail = ['root']\nevents = ['down']");
+    simulation.run_for(5000, &["!clock"]);
+    assert_eq!(simulation.states(), [(3, 1, NoticeState::Open), (100, 1, NoticeState::Resolved)]);
 }
 
 #[test]
-fn a_mute_ends_and_then_only_what_lasts_is_sent() {
-    let mut bench = Bench::new("repeat = 'never'", SOUND);
-    bench.notices.mute =
+fn after_a_mute_only_problems_that_are_still_open_are_sent() {
+    let mut simulation = Simulation::new("repeat = 'never'", ALL_WORKING);
+    simulation.notices.mute =
         Some(MutePeriod { from_ms: 0, until_ms: 2_000_000, operator_and_reason: String::new() });
-    bench.lasts(100, &["db"]);
-    bench.lasts(1000, &[]);
-    bench.lasts(2000, &["web"]);
-    assert_eq!(bench.states(), [(2000, 2, NoticeState::Open)]);
+    simulation.run_for(100, &["db"]);
+    simulation.run_for(1000, &[]);
+    simulation.run_for(2000, &["web"]);
+    assert_eq!(simulation.states(), [(2000, 2, NoticeState::Open)]);
 }
 
 #[test]
 fn safe_12_the_note_fits_into_a_request_and_keeps_the_worst() {
-    let (mut notices, long) = (Notices::default(), "ä".repeat(2000));
-    let (mut channel, answer) =
-        (channel("mail = ['root']"), crate::truncate_line(&long, super::MAX_ANSWER_BYTES));
+    let mut notices = Notices::default();
+    let long_text = "ä".repeat(2000);
+    let mut channel = channel("mail = ['root']");
+    let response = crate::truncate_line(&long_text, super::MAX_ANSWER_BYTES);
     for round in 0..20 {
         let now_ms = round * 600_000;
-        for at in 0..40 {
+        for index in 0..40 {
             incidents::add_problem(
                 &mut notices,
-                &ObservedProblem::new(&format!("{round} {at} {long}"), NotifyEvent::Alarm, &long, &long),
+                &ObservedProblem::new(
+                    &format!("{round} {index} {long_text}"),
+                    NotifyEvent::Alarm,
+                    &long_text,
+                    &long_text,
+                ),
                 now_ms,
             );
         }
-        let workloads = (0..32).map(|at| format!("{:064}", round % 8 * 32 + at)).collect();
+        let workloads = (0..32).map(|index| format!("{:064}", round % 8 * 32 + index)).collect();
         incidents::add_workload_outages(
             &mut notices,
             &[ObservedProblem {
                 down_workloads: workloads,
-                ..ObservedProblem::new("", NotifyEvent::WorkloadOrQuorumDown, &long, &long)
+                ..ObservedProblem::new("", NotifyEvent::WorkloadOrQuorumDown, &long_text, &long_text)
             }],
             now_ms,
         );
         for number in 0..8 {
             channel.name = format!("{number:064}");
             for notice in notices.all.clone() {
-                for fault in [None, Some(delivery_schedule::DeliveryFault::ServiceError(1))] {
+                for fault in [None, Some(DeliveryFault::ServiceError { retry_after_ms: 1 })] {
                     delivery_schedule::record_delivery(
                         &mut notices,
-                        (&notice, &channel, 31),
-                        (&answer, fault),
+                        &DeliveryAttempt {
+                            notice: &notice,
+                            channel: &channel,
+                            host_id: 31,
+                            response: &response,
+                            fault,
+                        },
                         now_ms + 1,
                     );
                 }
             }
         }
-        incidents::add_message(&mut notices, NotifyEvent::Plan, &format!("{round} {long}"), &long, now_ms);
+        incidents::add_message(
+            &mut notices,
+            NotifyEvent::Plan,
+            &format!("{round} {long_text}"),
+            &long_text,
+            now_ms,
+        );
     }
-    let items = notices.all.iter().flat_map(|notice| &notice.problems);
-    assert_eq!(items.flat_map(incidents::down_workloads).count(), 256);
+    let problems = notices.all.iter().flat_map(|notice| &notice.problems);
+    assert_eq!(problems.flat_map(incidents::down_workloads).count(), 256);
     let bytes = serde_json::to_vec(&notices).unwrap().len();
     assert!(bytes + 2048 < NOTE_BYTES_MAX, "{bytes}");
 }
 
-fn senders() -> impl Strategy<Value = [Sender; 3]> {
-    let broken =
-        || prop_oneof![Just(Sender::Works), (0..=10_u64).prop_map(Sender::Fails), Just(Sender::Absent)];
-    ([broken(), broken(), broken()], 0..3_usize).prop_map(|(mut all, works)| {
-        all[works] = Sender::Works;
-        all
+fn senders() -> impl Strategy<Value = [SendBehaviour; 3]> {
+    let any_behaviour = || {
+        prop_oneof![
+            Just(SendBehaviour::Works),
+            (0..=10_u64).prop_map(SendBehaviour::Fails),
+            Just(SendBehaviour::Absent)
+        ]
+    };
+    ([any_behaviour(), any_behaviour(), any_behaviour()], 0..3_usize).prop_map(|(mut senders, working)| {
+        senders[working] = SendBehaviour::Works;
+        senders
     })
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// An outage needs no message of its own while the last one calls the workload down.
+    /// An outage needs no new message if the previous one still lists the workload as down.
     #[test]
     fn every_outage_is_named_within_30_s_while_a_member_can_send(
         senders in senders(),
         phases in prop::collection::vec((prop::collection::vec(0..24_u8, 24), 0..24_u8, 1..60_u64, any::<bool>()), 1..12),
     ) {
-        let mut bench = Bench::new("", senders);
-        // Without the coordinator, the next member needs one more look, and no outage is said to be over.
-        let least = 4 + senders.iter().take_while(|sender| **sender == Sender::Absent).count() as u64;
-        let (mut outages, mut since) = (Vec::new(), [None; 24]);
+        let mut simulation = Simulation::new("", senders);
+        // For each absent host, the next one needs one more poll. Without the coordinator, no outage is resolved.
+        let min_outage_seconds = 4 + senders.iter().take_while(|sender| **sender == SendBehaviour::Absent).count() as u64;
+        let mut outages = Vec::new();
+        let mut down_since = [None; 24];
         for (cause_of, causes, seconds, is_acknowledged) in phases.into_iter().chain([(vec![0; 24], 0, 40, false)]) {
-            for (at, since) in since.iter_mut().enumerate() {
-                match (cause_of[at] < causes, *since) {
-                    (true, None) => *since = Some(bench.second),
-                    (false, Some(began)) => outages.extend(since.take().filter(|_| bench.second - began > least).map(|_| (at, began))),
+            for (index, down_since) in down_since.iter_mut().enumerate() {
+                match (cause_of[index] < causes, *down_since) {
+                    (true, None) => *down_since = Some(simulation.second),
+                    (false, Some(began)) => {
+                        *down_since = None;
+                        if simulation.second - began > min_outage_seconds {
+                            outages.push((index, began));
+                        }
+                    }
                     (true, Some(_)) | (false, None) => {}
                 }
             }
-            let names = |cause| (0..24).filter(|at| cause_of[*at] == cause).map(|at| format!("w{at:02}")).collect::<Vec<_>>().join(" ");
+            let names = |cause| (0..24).filter(|index| cause_of[*index] == cause).map(|index| format!("w{index:02}")).collect::<Vec<_>>().join(" ");
             let causes: Vec<String> = (0..causes).map(names).filter(|names| !names.is_empty()).collect();
             if is_acknowledged {
-                incidents::acknowledge(&mut bench.notices, "anna");
+                incidents::acknowledge(&mut simulation.notices, "anna");
             }
-            bench.lasts(seconds, &causes.iter().map(String::as_str).collect::<Vec<_>>());
+            simulation.run_for(seconds, &causes.iter().map(String::as_str).collect::<Vec<_>>());
         }
-        for (at, began) in outages {
-            let name = format!("w{at:02}");
-            let is_told = bench.sent.iter().any(|(second, message)| (began..=began + 30).contains(second) && message.text.contains(&name));
+        for (index, began) in outages {
+            let name = format!("w{index:02}");
+            let is_reported = simulation.sent.iter().any(|(second, message)| (began..=began + 30).contains(second) && message.text.contains(&name));
             let mut earlier = std::collections::BTreeMap::new();
-            earlier.extend(bench.sent.iter().filter(|(second, _)| *second < began).map(|(_, message)| (message.incident_number, message)));
-            let is_known = earlier.values().flat_map(|message| &message.problems).any(|told| !told.is_over && told.summary.contains(&name));
-            prop_assert!(is_told || is_known, "{name} from {began}: {:?}", bench.states());
+            earlier.extend(simulation.sent.iter().filter(|(second, _)| *second < began).map(|(_, message)| (message.incident_number, message)));
+            let was_already_reported = earlier.values().flat_map(|message| &message.problems).any(|problem| !problem.is_over && problem.summary.contains(&name));
+            prop_assert!(is_reported || was_already_reported, "{name} from {began}: {:?}", simulation.states());
         }
     }
 }

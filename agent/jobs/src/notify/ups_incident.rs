@@ -1,7 +1,10 @@
-//! The incident of a UPS that has run out. It has to be sent before the last host is off, and is resolved when all of them are back.
+//! Reports that hosts are shutting down because their UPS is empty.
+//!
+//! The message has to go out before the last host is off, so the shutdown can ask whether it has been sent. The
+//! incident is resolved when all the hosts are back.
 
 use palisade_client::Status;
-use palisade_client::notices::{NOTICES_NOTE, NoticeProblem, NotifyEvent};
+use palisade_client::notices::{NOTICES_NOTE, NoticeProblem, Notices, NotifyEvent};
 use palisade_client::plans::PlanRun;
 use palisade_config::{NotifyChannel, NotifyTransport, POWER_DOWN_PLAN};
 
@@ -9,59 +12,66 @@ use super::incidents::{self, ObservedProblem};
 use crate::notes;
 use crate::time::now_ms;
 
-/// The key of the problem is this, followed by the names of the hosts.
-const KEY: &str = "power-down ";
+/// The key of the problem is this prefix, followed by the names of the hosts.
+const POWER_DOWN_KEY_PREFIX: &str = "power-down ";
 
-/// The problem, while hosts shut down for a UPS.
+/// Returns a problem while hosts are shutting down for their UPS.
 pub(super) fn observe_ups_shutdown(status: &Status) -> Option<ObservedProblem> {
     let head = status
         .notes
         .iter()
         .find(|head| head.plan_name() == Some(POWER_DOWN_PLAN) && head.runs_on.is_some())?;
-    let run = notes::read::<PlanRun>(&head.name).ok()??;
-    let hosts: Vec<&str> = run.shutdown_incarnations.keys().map(String::as_str).collect();
-    let more = format!(
+    let plan_run = notes::read::<PlanRun>(&head.name).ok()??;
+    let hosts: Vec<&str> = plan_run.shutdown_incarnations.keys().map(String::as_str).collect();
+    if plan_run.ups_stop_timeout_ms.is_none() || hosts.is_empty() {
+        return None;
+    }
+
+    let details = format!(
         "The order is from {}: {}. The workloads start by themselves when the power returns",
-        run.ordered_by, run.reason
+        plan_run.ordered_by, plan_run.reason
     );
-    // Hosts that stay on leave the run. By its words, the problem keeps its first key.
-    let what = "the UPS is empty, and its hosts shut down";
-    (run.ups_stop_timeout_ms.is_some() && !hosts.is_empty()).then(|| {
-        ObservedProblem::new(
-            &format!("{KEY}{}", hosts.join(" ")),
-            NotifyEvent::WorkloadOrQuorumDown,
-            what,
-            &more,
-        )
-    })
+    // The key changes if a host that stays on is removed from the plan. The summary is constant, so that
+    // `adopt_existing_key` still recognises the problem.
+    let summary = "the UPS is empty, and its hosts shut down";
+    let key = format!("{POWER_DOWN_KEY_PREFIX}{}", hosts.join(" "));
+    Some(ObservedProblem::new(&key, NotifyEvent::WorkloadOrQuorumDown, summary, &details))
 }
 
-/// The hosts that were told to shut down, if it is this problem.
-pub(super) fn shut_down_hosts(item: &NoticeProblem) -> impl Iterator<Item = &str> {
-    item.key.strip_prefix(KEY).into_iter().flat_map(|hosts| hosts.split(' '))
+/// Returns the hosts that were told to shut down, or none if `problem` is not about a UPS.
+pub(super) fn shut_down_hosts(problem: &NoticeProblem) -> impl Iterator<Item = &str> {
+    problem.key.strip_prefix(POWER_DOWN_KEY_PREFIX).into_iter().flat_map(|hosts| hosts.split(' '))
 }
 
-/// Whether a channel still has to get the message.
+/// Whether the message about the shutdown still has to reach a channel, so that it is worth waiting for.
 pub(crate) fn is_shutdown_notice_unsent(channels: &[NotifyChannel]) -> bool {
-    let wants = |channel: &&NotifyChannel| {
+    let is_subscribed = |channel: &&NotifyChannel| {
         channel.events.contains(&NotifyEvent::WorkloadOrQuorumDown)
             && !matches!(channel.transport, NotifyTransport::HealthPing(_))
     };
-    let Some(status) = channels.iter().find(wants).and_then(|_| crate::agent::status().ok()) else {
+    let subscribed: Vec<_> = channels.iter().filter(is_subscribed).collect();
+    if subscribed.is_empty() {
         return false;
-    };
+    }
+    let Ok(status) = crate::agent::status() else { return false };
+
     let notes = [NOTICES_NOTE, &super::local_note_name(&status)]
         .map(|note| super::read_notices(note, &status).unwrap_or_default());
-    let has_got = |channel: &NotifyChannel| {
-        notes
-            .iter()
-            .filter_map(|notices| incidents::find_open_problem(notices, |key| key.starts_with(KEY)))
-            .any(|(notice, item)| {
-                notice.deliveries.get(&channel.name).is_some_and(|sent| {
-                    sent.delivered_revision >= item.added_in_revision.max(item.returned_in_revision)
-                })
-            })
+    if notes.iter().any(|notices| notices.mute_at(now_ms()).is_some()) {
+        return false;
+    }
+    !subscribed.iter().all(|channel| notes.iter().any(|notices| was_delivered(notices, channel)))
+}
+
+fn was_delivered(notices: &Notices, channel: &NotifyChannel) -> bool {
+    let Some((notice, problem)) =
+        incidents::find_open_problem(notices, |key| key.starts_with(POWER_DOWN_KEY_PREFIX))
+    else {
+        return false;
     };
-    notes.iter().all(|notices| notices.mute_at(now_ms()).is_none())
-        && !channels.iter().filter(wants).all(has_got)
+    let opened_in_revision = problem.added_in_revision.max(problem.returned_in_revision);
+    notice
+        .deliveries
+        .get(&channel.name)
+        .is_some_and(|delivery| delivery.delivered_revision >= opened_in_revision)
 }

@@ -1,6 +1,7 @@
-//! A message as the requests that each service expects, within its limits. The texts of devices and operators stay text.
-
-use std::fmt::Write as _;
+//! Converts a message into the HTTP requests that each supported service expects.
+//!
+//! The text is shortened to the service's limit. It is also escaped, so that quotes from devices and operators cannot
+//! turn into markup or mentions.
 
 use palisade_client::format_versions::NOTIFICATION;
 use palisade_client::notices::{NoticeState, NotifyEvent};
@@ -10,73 +11,101 @@ use serde_json::{Value, json};
 
 use super::message::{MAX_TEXT_BYTES, NotificationMessage, ReportedProblem, encode_header};
 
-/// Slack cuts a longer text, Telegram rejects one of more than 4096 characters, and ntfy turns more than 4096 bytes into an attachment.
-const CHAT_MAX: usize = 4000;
-/// Teams takes 28 KB, with the JSON around the text.
-const TEAMS_MAX: usize = 12_000;
-/// The time after which Alertmanager ends a message or a test.
-const BRIEF_MS: u64 = 300_000;
-/// Alertmanager calls an alert resolved when it ends. So an alert must outlast a mute, and the failure of the whole cluster.
-const YEAR_MS: u64 = 365 * 24 * 3_600_000;
+/// Slack truncates a longer text. Telegram rejects more than 4096 characters, and ntfy turns more than 4096 bytes into
+/// an attachment.
+const MAX_CHAT_BYTES: usize = 4000;
+/// Teams accepts 28 KB, including the JSON around the text.
+const MAX_TEAMS_BYTES: usize = 12_000;
+/// How long the Alertmanager alert for a one-off message or a test fires.
+const SHORT_ALERT_MS: u64 = 300_000;
+/// Alertmanager reports an alert as resolved when it expires, so an open one must outlast a mute or a cluster failure.
+const OPEN_ALERT_MS: u64 = 365 * 24 * 3_600_000;
 
-/// One POST.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct HttpPost {
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: String,
 }
 
-impl From<Value> for HttpPost {
-    fn from(body: Value) -> Self {
-        Self { headers: vec![("Content-Type", "application/json".to_owned())], body: body.to_string() }
+impl HttpPost {
+    fn json(body: String) -> Self {
+        Self { headers: vec![("Content-Type", "application/json".to_owned())], body }
     }
 }
 
-/// The requests for a message, in their order. `key` is the text of `routing_key`.
+impl From<Value> for HttpPost {
+    fn from(body: Value) -> Self {
+        Self::json(body.to_string())
+    }
+}
+
+/// Returns the requests for a message, in the order in which they have to be sent.
 pub(super) fn build_posts(
     webhook: &Webhook,
     url: &str,
-    key: Option<&str>,
+    routing_key: Option<&str>,
     message: &NotificationMessage,
 ) -> Result<Vec<HttpPost>, String> {
     if !webhook.template.is_empty() {
-        return Ok(vec![filled(webhook, message)]);
+        return Ok(vec![template_post(webhook, message)]);
     }
-    let plain = |max| message.text_within(max, str::to_owned);
-    Ok(vec![match webhook.format.or(key.map(|_| WebhookFormat::PagerDuty)).unwrap_or_else(|| WebhookFormat::from_url(url)) {
-        WebhookFormat::Json => HttpPost { body: generic_json(message)?, ..Value::Null.into() },
+
+    let format = match webhook.format {
+        Some(format) => format,
+        None if routing_key.is_some() => WebhookFormat::PagerDuty,
+        None => WebhookFormat::from_url(url),
+    };
+    let post = match format {
+        WebhookFormat::Json => HttpPost::json(generic_json(message)?),
         WebhookFormat::Slack => {
-            let escape = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-            json!({ "text": message.text_within(CHAT_MAX, escape), "mrkdwn": false }).into()
+            json!({ "text": message.text_within(MAX_CHAT_BYTES, escape_angle_brackets), "mrkdwn": false })
+                .into()
         }
         WebhookFormat::Discord => {
-            json!({ "content": message.text_within(MAX_TEXT_BYTES, without_markdown), "allowed_mentions": { "parse": [] } }).into()
+            let content = message.text_within(MAX_TEXT_BYTES, escape_markdown);
+            json!({ "content": content, "allowed_mentions": { "parse": [] } }).into()
         }
-        WebhookFormat::Teams => teams(&plain(TEAMS_MAX)).into(),
-        WebhookFormat::Telegram => {
-            let chat = url.split(['?', '&']).find_map(|pair| pair.strip_prefix("chat_id="));
-            let chat = chat.ok_or("the URL names no chat. End it with /sendMessage?chat_id=NUMBER")?;
-            json!({ "chat_id": chat.replace("%40", "@"), "text": plain(CHAT_MAX) }).into()
-        }
-        WebhookFormat::Ntfy => {
-            let priority = if is_outage(message.event) && calls_for_help(message) { "urgent" } else { "default" };
-            let mut headers = vec![
-                ("Content-Type", "text/plain; charset=utf-8".to_owned()),
-                ("Title", encode_header(&message.subject).replace('\n', "")),
-                ("Priority", priority.to_owned()),
-            ];
-            headers.extend(message.link.clone().map(|link| ("Click", link)));
-            HttpPost { headers, body: plain(CHAT_MAX) }
-        }
+        WebhookFormat::Teams => teams_card(&message.text_within(MAX_TEAMS_BYTES, str::to_owned)).into(),
+        WebhookFormat::Telegram => telegram_post(url, message)?,
+        WebhookFormat::Ntfy => ntfy_post(message),
         WebhookFormat::PagerDuty => {
-            let key = key.ok_or("PagerDuty needs the integration key of the service. Add `routing_key` to the channel")?;
-            return Ok(pagerduty(key, message));
+            let routing_key = routing_key.ok_or(
+                "PagerDuty needs the integration key of the service. Add `routing_key` to the channel",
+            )?;
+            return Ok(pagerduty_posts(routing_key, message));
         }
-        WebhookFormat::Alertmanager => message.problems.iter().map(|told| alert(told, message)).collect::<Value>().into(),
-    }])
+        WebhookFormat::Alertmanager => message
+            .problems
+            .iter()
+            .map(|problem| alertmanager_alert(problem, message))
+            .collect::<Value>()
+            .into(),
+    };
+    Ok(vec![post])
 }
 
-/// The JSON that a server without a format and a `command` get.
+fn telegram_post(url: &str, message: &NotificationMessage) -> Result<HttpPost, String> {
+    let chat_id = url.split(['?', '&']).find_map(|parameter| parameter.strip_prefix("chat_id="));
+    let chat_id = chat_id.ok_or("the URL names no chat. End it with /sendMessage?chat_id=NUMBER")?;
+    let text = message.text_within(MAX_CHAT_BYTES, str::to_owned);
+    Ok(json!({ "chat_id": chat_id.replace("%40", "@"), "text": text }).into())
+}
+
+fn ntfy_post(message: &NotificationMessage) -> HttpPost {
+    let needs_action = matches!(message.state, NoticeState::Open | NoticeState::Test);
+    let priority = if is_outage(message.event) && needs_action { "urgent" } else { "default" };
+    let mut headers = vec![
+        ("Content-Type", "text/plain; charset=utf-8".to_owned()),
+        ("Title", encode_header(&message.subject).replace('\n', "")),
+        ("Priority", priority.to_owned()),
+    ];
+    if let Some(link) = &message.link {
+        headers.push(("Click", link.clone()));
+    }
+    HttpPost { headers, body: message.text_within(MAX_CHAT_BYTES, str::to_owned) }
+}
+
+/// Returns Palisade's own JSON, which is sent to commands and to webhooks without a specific format.
 pub(super) fn generic_json(message: &NotificationMessage) -> Result<String, String> {
     serde_json::to_string(&NOTIFICATION.versioned(message)).map_err(|error| error.to_string())
 }
@@ -85,39 +114,38 @@ fn is_outage(event: NotifyEvent) -> bool {
     matches!(event, NotifyEvent::WorkloadOrQuorumDown | NotifyEvent::HostLost)
 }
 
-fn calls_for_help(message: &NotificationMessage) -> bool {
-    matches!(message.state, NoticeState::Open | NoticeState::Test)
-}
-
 fn severity(event: NotifyEvent, message: &NotificationMessage) -> &'static str {
-    match () {
-        () if message.state == NoticeState::Message => "info",
-        () if is_outage(event) => "critical",
-        () => "warning",
+    if message.state == NoticeState::Message {
+        "info"
+    } else if is_outage(event) {
+        "critical"
+    } else {
+        "warning"
     }
 }
 
-/// Commands keep their backticks, between which Discord shows every character as it is.
-fn without_markdown(text: &str) -> String {
+/// Escapes Markdown for Discord. Paired backticks are kept, because Discord shows the text between them verbatim.
+fn escape_markdown(text: &str) -> String {
     let mut escaped = String::new();
     for line in text.split_inclusive('\n') {
-        let (has_commands, mut is_command) = (line.matches('`').count().is_multiple_of(2), false);
-        for letter in line.chars() {
-            if letter == '`' && has_commands {
-                is_command = !is_command;
-            } else if !is_command && "\\`*_~|[<".contains(letter) {
+        let has_paired_backticks = line.matches('`').count().is_multiple_of(2);
+        let mut is_in_code = false;
+        for character in line.chars() {
+            if character == '`' && has_paired_backticks {
+                is_in_code = !is_in_code;
+            } else if !is_in_code && "\\`*_~|[<".contains(character) {
                 escaped.push('\\');
             }
-            escaped.push(letter);
+            escaped.push(character);
         }
     }
     escaped
 }
 
-/// An Adaptive Card. A `TextRun` knows no Markdown.
-fn teams(text: &str) -> Value {
-    let block = |(at, line): (usize, &str)| {
-        let weight = if at == 0 { "Bolder" } else { "Default" };
+/// Builds an Adaptive Card. The text needs no escaping, because a `TextRun` does not interpret Markdown.
+fn teams_card(text: &str) -> Value {
+    let block = |(index, line): (usize, &str)| {
+        let weight = if index == 0 { "Bolder" } else { "Default" };
         json!({ "type": "RichTextBlock", "inlines": [{ "type": "TextRun", "text": line.trim(), "weight": weight }] })
     };
     let body: Vec<Value> = text.lines().filter(|line| !line.is_empty()).enumerate().map(block).collect();
@@ -126,18 +154,20 @@ fn teams(text: &str) -> Value {
     json!({ "type": "message", "attachments": [{ "contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": null, "content": card }] })
 }
 
-/// A second `trigger` is only added to the log of an alert, and calls nobody. So an incident that gets worse ends its alert, and begins another.
-/// So does a new incident, because a cluster that was rebuilt counts from 1 again.
-fn pagerduty(key: &str, message: &NotificationMessage) -> Vec<HttpPost> {
+/// Builds the events for PagerDuty's Events API v2.
+///
+/// Triggering an alert that is already open pages nobody. So if an incident gets worse, its alert is resolved and
+/// triggered again. A new incident does the same, because a rebuilt cluster reuses the numbers of earlier incidents.
+fn pagerduty_posts(routing_key: &str, message: &NotificationMessage) -> Vec<HttpPost> {
     let event = |action: &str| {
         let payload = json!({
             "summary": message.subject,
             "source": message.cluster,
             "severity": severity(message.event, message),
             "class": message.event,
-            "custom_details": { "text": message.text_within(CHAT_MAX, str::to_owned), "sent_by": message.sent_by },
+            "custom_details": { "text": message.text_within(MAX_CHAT_BYTES, str::to_owned), "sent_by": message.sent_by },
         });
-        let mut event = json!({ "routing_key": key, "event_action": action, "dedup_key": message.id, "client": "Palisade", "payload": payload });
+        let mut event = json!({ "routing_key": routing_key, "event_action": action, "dedup_key": message.id, "client": "Palisade", "payload": payload });
         if let Some((fields, link)) = event.as_object_mut().zip(message.link.as_deref()) {
             fields.insert("client_url".to_owned(), link.into());
         }
@@ -152,13 +182,16 @@ fn pagerduty(key: &str, message: &NotificationMessage) -> Vec<HttpPost> {
     }
 }
 
-/// One alert for each problem, because its labels must not change while it lasts.
-fn alert(told: &ReportedProblem, message: &NotificationMessage) -> Value {
-    let ends_ms = match () {
-        () if matches!(message.state, NoticeState::Message | NoticeState::Test) => message.sent_ms + BRIEF_MS,
-        // Alertmanager keeps the later end, unless this one has passed by its own clock.
-        () if told.is_over => message.began_ms.max(message.sent_ms.saturating_sub(BRIEF_MS)),
-        () => message.sent_ms + YEAR_MS,
+/// Builds the Alertmanager alert for one problem. Each problem has its own alert, because the labels of an alert cannot
+/// change.
+fn alertmanager_alert(problem: &ReportedProblem, message: &NotificationMessage) -> Value {
+    let ends_ms = if matches!(message.state, NoticeState::Message | NoticeState::Test) {
+        message.sent_ms + SHORT_ALERT_MS
+    } else if problem.is_over {
+        // Alertmanager keeps the later end time, unless the new one has passed by its own clock, which may be behind.
+        message.began_ms.max(message.sent_ms.saturating_sub(SHORT_ALERT_MS))
+    } else {
+        message.sent_ms + OPEN_ALERT_MS
     };
     let time = |ms| humantime::format_rfc3339_millis(from_unix_ms(ms)).to_string();
     json!({
@@ -166,53 +199,64 @@ fn alert(told: &ReportedProblem, message: &NotificationMessage) -> Value {
             "alertname": "PalisadeIncident",
             "cluster": message.cluster,
             "incident": message.id,
-            "problem": told.number.to_string(),
-            "event": told.event,
-            "severity": severity(told.event, message),
+            "problem": problem.number.to_string(),
+            "event": problem.event,
+            "severity": severity(problem.event, message),
         },
-        "annotations": { "summary": told.summary, "description": told.details },
+        "annotations": { "summary": problem.summary, "description": problem.details },
         "generatorURL": message.link.as_deref().unwrap_or_default(),
         "startsAt": time(message.began_ms),
         "endsAt": time(ends_ms),
     })
 }
 
-/// Each field is escaped as the media type needs it.
-fn filled(webhook: &Webhook, message: &NotificationMessage) -> HttpPost {
+/// Fills in the administrator's own template.
+fn template_post(webhook: &Webhook, message: &NotificationMessage) -> HttpPost {
     let media_type = webhook.media_type();
-    let escaped = |text: &str| match () {
-        () if media_type.ends_with("json") => {
-            let quoted = Value::from(text).to_string();
-            quoted.get(1..quoted.len() - 1).unwrap_or_default().to_owned()
-        }
-        () if media_type.ends_with("x-www-form-urlencoded") => {
-            text.bytes().fold(String::new(), |mut all, byte| {
-                let _ = if byte.is_ascii_alphanumeric() {
-                    write!(all, "{}", char::from(byte))
-                } else {
-                    write!(all, "%{byte:02X}")
-                };
-                all
-            })
-        }
-        () if media_type.ends_with("ml") => text
-            .replace('&', "&amp;")
-            .replace('<', "&lt;")
-            .replace('>', "&gt;")
-            .replace('"', "&quot;")
-            .replace('\'', "&#39;"),
-        () => text.to_owned(),
-    };
     let fields = json!(message);
-    let piece = |piece: &TemplatePiece| match piece {
+    let render_piece = |piece: &TemplatePiece| match piece {
         TemplatePiece::Text(text) => text.clone(),
-        TemplatePiece::Field(name) => escaped(fields.get(name).and_then(Value::as_str).unwrap_or_default()),
+        TemplatePiece::Field(name) => {
+            escape_field(fields.get(name).and_then(Value::as_str).unwrap_or_default(), &media_type)
+        }
     };
     let charset = if media_type.starts_with("text/") { "; charset=utf-8" } else { "" };
     HttpPost {
         headers: vec![("Content-Type", format!("{media_type}{charset}"))],
-        body: webhook.template.iter().map(piece).collect(),
+        body: webhook.template.iter().map(render_piece).collect(),
     }
+}
+
+/// Escapes a value for a template of the given media type.
+fn escape_field(text: &str, media_type: &str) -> String {
+    if media_type.ends_with("json") {
+        let quoted = Value::from(text).to_string();
+        quoted.get(1..quoted.len() - 1).unwrap_or_default().to_owned()
+    } else if media_type.ends_with("x-www-form-urlencoded") {
+        percent_encode(text)
+    } else if media_type.ends_with("ml") {
+        // This covers XML and HTML.
+        escape_angle_brackets(text).replace('"', "&quot;").replace('\'', "&#39;")
+    } else {
+        text.to_owned()
+    }
+}
+
+fn percent_encode(text: &str) -> String {
+    let mut encoded = String::new();
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() {
+            encoded.push(char::from(byte));
+        } else {
+            encoded += &format!("%{byte:02X}");
+        }
+    }
+    encoded
+}
+
+/// Replaces `<`, `>` and `&` with HTML entities.
+fn escape_angle_brackets(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]
@@ -220,18 +264,18 @@ mod tests {
     use palisade_client::notices::Notices;
 
     use super::super::incidents::{self, ObservedProblem};
-    use super::super::tests::{channel, sender};
+    use super::super::tests::{channel, origin};
     use super::*;
 
-    fn bodies(settings: &str, url: &str, message: &NotificationMessage) -> Vec<String> {
+    fn request_bodies(settings: &str, url: &str, message: &NotificationMessage) -> Vec<String> {
         let channel = channel(&format!("webhook = {{ file = '/u' }}\n{settings}"));
         let webhook = channel.webhook().unwrap();
-        let key = webhook.routing_key.as_ref().map(|_| "key");
-        build_posts(webhook, url, key, message).unwrap().into_iter().map(|post| post.body).collect()
+        let routing_key = webhook.routing_key.as_ref().map(|_| "key");
+        build_posts(webhook, url, routing_key, message).unwrap().into_iter().map(|post| post.body).collect()
     }
 
-    /// The largest incident, of these words.
-    fn message(words: &str) -> NotificationMessage {
+    /// Builds the message for an incident of the maximum size, whose texts repeat `words`.
+    fn largest_message(words: &str) -> NotificationMessage {
         let mut notices = Notices::default();
         for number in 0..7 {
             let text = format!("{number} {}", words.repeat(600));
@@ -241,13 +285,13 @@ mod tests {
                 0,
             );
         }
-        NotificationMessage::from_notice(&notices.all[0], &channel("mail = ['root']"), &sender("edge"), 0)
+        NotificationMessage::from_notice(&notices.all[0], &channel("mail = ['root']"), &origin("edge"), 0)
     }
 
     #[test]
-    fn each_service_gets_the_text_within_its_limit_and_as_text() {
+    fn each_service_gets_escaped_text_within_its_limit() {
         let words = "<!channel> & @everyone *a* [b](c) \"ä\\";
-        for (settings, place, limit, escaped) in [
+        for (settings, pointer, limit, escaped) in [
             ("", "/text", 2000, words),
             ("format = 'slack'", "/text", 4000, "&lt;!channel&gt; &amp; @everyone"),
             ("format = 'discord'", "/content", 2000, "\\<!channel> & @everyone \\*a\\* \\[b](c)"),
@@ -257,28 +301,29 @@ mod tests {
             ("format = 'alertmanager'", "/6/annotations/summary", 1024, words),
             ("template = '{\"a\": {\"b\": \"{{ Text }}\"}}'", "/a/b", 2000, words),
         ] {
-            let [.., body] = &bodies(settings, "https://h/?chat_id=-5", &message(words))[..] else {
+            let [.., body] = &request_bodies(settings, "https://h/?chat_id=-5", &largest_message(words))[..]
+            else {
                 panic!("{settings}")
             };
             let sent: Value = serde_json::from_str(body).unwrap();
             let text =
-                sent.pointer(place).and_then(Value::as_str).unwrap_or_else(|| panic!("{settings}: {body}"));
+                sent.pointer(pointer).and_then(Value::as_str).unwrap_or_else(|| panic!("{settings}: {body}"));
             assert!(
                 text.len() <= limit && body.len() < 28_000 && text.contains(escaped),
                 "{settings}: {text}"
             );
         }
         let [ntfy, form] = ["format = 'ntfy'", "template = 's={{state}}&t={{subject}}'\nheaders = { content-type = 'application/x-www-form-urlencoded' }"]
-            .map(|settings| bodies(settings, "https://h/", &message("a&b=")).concat());
+            .map(|settings| request_bodies(settings, "https://h/", &largest_message("a&b=")).concat());
         assert!(ntfy.starts_with("[edge] DOWN: 0 a&b=") && ntfy.len() <= 4096, "{ntfy}");
         assert!(form.starts_with("s=open&t=%5Bedge%5D%20DOWN%3A%200%20a%26b%3D"), "{form}");
         assert!(
-            bodies("template = '{{subject}}'", "https://h/", &message("\""))
+            request_bodies("template = '{{subject}}'", "https://h/", &largest_message("\""))
                 .concat()
                 .starts_with("[edge] DOWN: 0 \"\"")
         );
         assert!(
-            NotificationMessage::test_message(&sender("edge"), 0)
+            NotificationMessage::test_message(&origin("edge"), 0)
                 .text_within(usize::MAX, str::to_owned)
                 .len()
                 > 4096
@@ -286,26 +331,27 @@ mod tests {
     }
 
     #[test]
-    fn pagerduty_calls_again_when_an_incident_gets_worse() {
-        for (state, calls_anew, actions) in [
+    fn pagerduty_pages_again_when_an_incident_gets_worse() {
+        for (state, needs_new_alert, actions) in [
             (NoticeState::Open, false, "trigger"),
             (NoticeState::Open, true, "resolve trigger"),
             (NoticeState::Acknowledged, false, "acknowledge"),
             (NoticeState::Resolved, false, "resolve"),
             (NoticeState::Message, false, "trigger resolve"),
         ] {
-            let mut message = message("x");
-            (message.state, message.needs_new_alert) = (state, calls_anew);
+            let mut message = largest_message("x");
+            message.state = state;
+            message.needs_new_alert = needs_new_alert;
             let action = |body: &String| {
                 serde_json::from_str::<Value>(body).unwrap()["event_action"].as_str().unwrap().to_owned()
             };
-            let sent = bodies("routing_key = { file = '/r' }", "https://h/", &message);
+            let sent = request_bodies("routing_key = { file = '/r' }", "https://h/", &message);
             assert_eq!(sent.iter().map(action).collect::<Vec<_>>().join(" "), actions);
         }
     }
 
     #[test]
-    fn a_url_at_which_the_own_json_shows_nothing_gets_its_format() {
+    fn the_format_is_detected_from_the_url_of_a_service_that_needs_one() {
         for (url, format) in [
             ("https://Discord.com/api/webhooks/1/x?wait=true", WebhookFormat::Discord),
             ("https://discord.com/api/webhooks/1/x/slack", WebhookFormat::Json),
