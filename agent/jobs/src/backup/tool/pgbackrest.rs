@@ -319,7 +319,8 @@ impl RepositoryTool for PgBackRest<'_> {
     }
 }
 
-/// Extracts the progress from a line such as `P01 DETAIL: backup file /data/base/1/1249 (456KB, 12.34%) checksum 4e1f…`.
+/// Extracts the progress from a line such as
+/// `P01 DETAIL: backup file /data/base/1/1249 (456KB, 12.34%) checksum 4e1f…`.
 fn parse_progress_permille(line: &str) -> Option<u64> {
     let percent = line.rsplit_once("%)")?.0.rsplit(' ').next()?;
     let (whole, fraction) = percent.split_once('.').unwrap_or((percent, "0"));

@@ -217,7 +217,8 @@ impl RepositoryTool for VirtNbdBackup<'_> {
                 if failure.cause == JobFailureCause::Other && save::is_disk_full(&chains.root) {
                     failure.cause = JobFailureCause::Full;
                 }
-                // A backup that has filled the repository must not keep it full. If this fails, the next backup retries.
+                // A backup that has filled the repository must not keep it full. If this fails, the next backup
+                // retries.
                 drop(chains.remove_unfinished());
             }
             // Nothing is removed, because another host may already be making a backup.

@@ -1,7 +1,7 @@
 //! Finds out which WAL segments a repository has, and which backups can therefore reach a given point in time.
 //!
-//! pgBackRest only reports the first and the last segment, so this module lists the archive's files. The segments are in
-//! folders that each cover 4 GiB of one timeline. A folder is listed only when it is needed.
+//! pgBackRest only reports the first and the last segment, so this module lists the archive's files. The segments are
+//! in folders that each cover 4 GiB of one timeline. A folder is listed only when it is needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -176,8 +176,8 @@ fn folder_number(position: u64) -> u64 {
 }
 
 impl PgBackRest<'_> {
-    /// Returns the labels of the snapshots from which the WAL leads to `point_in_time`, or to the newest data if no time
-    /// is given. Returns `None` if there is no reason to prefer any of the snapshots.
+    /// Returns the labels of the snapshots from which the WAL leads to `point_in_time`, or to the newest data if no
+    /// time is given. Returns `None` if there is no reason to prefer any of the snapshots.
     pub(super) fn labels_reaching(
         &self,
         point_in_time: Option<SystemTime>,

@@ -73,7 +73,8 @@ pub(super) struct DatabaseInfo {
 
 #[derive(Deserialize)]
 pub(super) struct BackupInfo {
-    /// For example, `20261224-153000F` for a full backup, and `20261224-153000F_20261225-153000I` for an incremental one.
+    /// For example, `20261224-153000F` for a full backup, and `20261224-153000F_20261225-153000I` for an incremental
+    /// one.
     pub(super) label: String,
     pub(super) timestamp: Span<u64>,
     /// The first and the last WAL segment that the backup needs.

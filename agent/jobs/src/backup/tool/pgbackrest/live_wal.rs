@@ -1,7 +1,8 @@
 //! Reads the WAL position of the live database, and sends a repository the WAL files that it has missed.
 //!
-//! PostgreSQL considers a file archived as soon as one repository has it, so a repository that was unreachable has gaps.
-//! The last segments of a primary that crashed are missing too, because its standby never archives what it has received.
+//! PostgreSQL considers a file archived as soon as one repository has it, so a repository that was unreachable has
+//! gaps. The last segments of a primary that crashed are missing too, because its standby never archives what it has
+//! received.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -132,7 +132,8 @@ impl PgBackRest<'_> {
                     origin.cluster == owner.cluster && owner.machines.contains(&origin.machine_id)
                 })
             });
-            // If the operator leaves out some of the owner's backups, that cluster may still exist and keeps the stanza.
+            // If the operator leaves out some of the owner's backups, that cluster may still exist and keeps the
+            // stanza.
             if backups_of_owner.any(|backup| !adopted.iter().any(|snapshot| snapshot.id == backup.label)) {
                 self.check_may_write(owner)?;
             }

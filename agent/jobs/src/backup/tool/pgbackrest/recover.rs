@@ -264,7 +264,8 @@ impl PgBackRest<'_> {
         other_has_more && (replaces_live_data(fetch) || is_first)
     }
 
-    /// Returns this repository's last segment in the history of the given time. Timelines of later restores are ignored.
+    /// Returns this repository's last segment in the history of the given time. Timelines of later restores are
+    /// ignored.
     ///
     /// The results compare by timeline before position. That is intended, because the WAL in a repository that has
     /// missed an earlier restore ends in abandoned data.

@@ -42,8 +42,8 @@ impl PgBackRest<'_> {
     }
 }
 
-/// Returns the last second that can be restored from `backup`, up to the end of the `next` backup. Returns `None` if the
-/// WAL is not known to lead beyond the backup itself.
+/// Returns the last second that can be restored from `backup`, up to the end of the `next` backup. Returns `None` if
+/// the WAL is not known to lead beyond the backup itself.
 fn last_reachable_second(
     archive: &ArchivedWal<'_>,
     backup: &BackupInfo,

@@ -116,7 +116,8 @@ struct Fork {
 }
 
 impl Fork {
-    /// Parses the tab-separated parent timeline, position and reason, such as `2 0/5000098 before 2026-12-24 15:30:01+00`.
+    /// Parses the tab-separated parent timeline, position and reason, such as
+    /// `2 0/5000098 before 2026-12-24 15:30:01+00`.
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.splitn(3, '\t');
         let from = WalPoint {
@@ -212,8 +213,8 @@ impl Timelines {
         self.history(live_timeline.unwrap_or(1))
     }
 
-    /// Returns the WAL ends of the backups that are needed to restore to any second from `since_s` on. `backups` has the
-    /// WAL end and the end time of each backup, oldest first.
+    /// Returns the WAL ends of the backups that are needed to restore to any second from `since_s` on. `backups` has
+    /// the WAL end and the end time of each backup, oldest first.
     pub(super) fn base_backups_since(
         &self,
         since_s: u64,

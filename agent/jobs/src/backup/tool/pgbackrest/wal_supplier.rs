@@ -1,7 +1,7 @@
 //! Fetches WAL files for the scratch server that replays them during a restore.
 //!
-//! PostgreSQL treats any file that it does not get as the end of the WAL. So this module has to distinguish a missing or
-//! damaged segment, which ends the restored data early, from a failure of the repository, which aborts the restore.
+//! PostgreSQL treats any file that it does not get as the end of the WAL. So this module has to distinguish a missing
+//! or damaged segment, which ends the restored data early, from a failure of the repository, which aborts the restore.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! Determines why restic failed.
 //!
-//! Since version 0.17, restic has distinct exit statuses for three causes ("Scripting" in its manual). All other causes,
-//! and all causes in version 0.14, have to be recognised from its error output.
+//! Since version 0.17, restic has distinct exit statuses for three causes ("Scripting" in its manual). All other
+//! causes, and all causes in version 0.14, have to be recognised from its error output.
 //!
 //! Go programs print errors as `action PATH: step: reason`. Only the start of a line and its last parts are matched, so
 //! that a path or address which happens to look like an error message has no effect.

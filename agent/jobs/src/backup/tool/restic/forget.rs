@@ -158,10 +158,10 @@ pub(crate) fn server_retention(backup: &LocalBackup, keep: &Retention) -> Durati
 
 /// Returns the command that an append-only server should run daily to apply `keep`.
 ///
-/// A compromised host can add snapshots with any dates and tags. With a rule that keeps a number of snapshots, or one per
-/// period, such forged snapshots could displace the real ones. That includes `--keep-within-daily` and similar options.
-/// Plain `--keep-within` counts back from the newest snapshot that is not in the server's future, so a forged snapshot
-/// cannot make it delete a backup that is younger than the retention period.
+/// A compromised host can add snapshots with any dates and tags. With a rule that keeps a number of snapshots, or one
+/// per period, such forged snapshots could displace the real ones. That includes `--keep-within-daily` and similar
+/// options. Plain `--keep-within` counts back from the newest snapshot that is not in the server's future, so a forged
+/// snapshot cannot make it delete a backup that is younger than the retention period.
 pub(crate) fn server_prune_command(backup: &LocalBackup, keep: &Retention) -> String {
     // By default restic also groups by paths, so the last backup with an outdated list of paths would never expire.
     format!(

@@ -1,7 +1,7 @@
 //! Waits for the locks of a restic repository, and removes stale ones without harming other programs.
 //!
-//! `restic unlock` removes all locks older than 30 minutes, and those that carry this host's name but whose process does
-//! not exist here. The second rule is dangerous, because a machine in another cluster may have the same host name.
+//! `restic unlock` removes all locks older than 30 minutes, and those that carry this host's name but whose process
+//! does not exist here. The second rule is dangerous, because a machine in another cluster may have the same host name.
 //!
 //! So Palisade records the process ids of its own restic commands, and runs `unlock` only while no other program has a
 //! lock with this host's name. If the repository is a local directory, Palisade deletes its own lock files directly.

@@ -207,7 +207,8 @@ impl ChainRepository<'_> {
         File::open(&self.root).and_then(|root| root.sync_all()).map_err(with_path(&self.root))
     }
 
-    /// SAFE-14: returns permission to delete the chain's files. Fails unless the chain names this cluster as its origin.
+    /// SAFE-14: returns permission to delete the chain's files. Fails unless the chain names this cluster as its
+    /// origin.
     pub(super) fn verify_ownership(&self, chain: &str) -> Result<OwnChain, String> {
         let folder = self.folder(chain);
         if self.origin(chain).is_some_and(|origin| origin.cluster == self.local_origin.cluster) {

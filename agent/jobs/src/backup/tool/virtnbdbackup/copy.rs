@@ -17,8 +17,8 @@ use crate::run::JobRun;
 use crate::with_path;
 
 impl VirtNbdBackup<'_> {
-    /// Chooses the backup to copy from the `first` repository. Returns `None` if the guest has to be saved directly, for
-    /// example because the first repository is unreachable or its backup has failed.
+    /// Chooses the backup to copy from the `first` repository. Returns `None` if the guest has to be saved directly,
+    /// for example because the first repository is unreachable or its backup has failed.
     pub(super) fn backup_to_copy(
         &self,
         first: &Self,

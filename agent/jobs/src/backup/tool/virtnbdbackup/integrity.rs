@@ -1,7 +1,7 @@
 //! Checks that the files of a chain are unchanged since they were written.
 //!
-//! An increment must not build on a damaged file, but reading the whole chain before each backup would take too long. So
-//! this host remembers the files that it has found intact, until their metadata changes or a restore reports damage.
+//! An increment must not build on a damaged file, but reading the whole chain before each backup would take too long.
+//! So this host remembers the files that it has found intact, until their metadata changes or a restore reports damage.
 //! In addition, a daily verification reads a part of the repository.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -35,8 +35,8 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::truncate_line;
 
-/// Without this option, version 2.21 and later omit the blocks that the guest has discarded or zeroed from an increment.
-/// A restore would then bring back their old data.
+/// Without this option, version 2.21 and later omit the blocks that the guest has discarded or zeroed from an
+/// increment. A restore would then bring back their old data.
 const ALL_CHANGES_OPTION: &str = "--no-sparse-detection";
 /// A file system with fewer free blocks is considered full.
 const MIN_FREE_BLOCKS: nix::libc::fsblkcnt_t = 256;

@@ -101,7 +101,8 @@ impl SavedDisk {
         ranges.map(|range| range.end - range.start).sum()
     }
 
-    /// Returns the names of the disk's entries in the dump of [`Self::dump_path`], each with its byte range on the disk.
+    /// Returns the names of the disk's entries in the dump of [`Self::dump_path`], each with its byte range on the
+    /// disk.
     fn entries(&self) -> Vec<(String, Range<u64>)> {
         let Some(ranges) = &self.pieces else { return vec![(format!("{}.raw", self.target), 0..self.bytes)] };
         let entry =

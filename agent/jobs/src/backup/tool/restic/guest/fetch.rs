@@ -1,7 +1,8 @@
 //! Fetches the pieces of a saved disk with `restic restore`, which is fast because it downloads pack files in parallel.
 //!
-//! A disk is stored as files of a fixed size, called *pieces*. restic restores them into a FUSE directory, which forwards
-//! each write to the right offset of the disk. So the pieces need no space of their own, and the data is written once.
+//! A disk is stored as files of a fixed size, called *pieces*. restic restores them into a FUSE directory, which
+//! forwards each write to the right offset of the disk. So the pieces need no space of their own, and the data is
+//! written once.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

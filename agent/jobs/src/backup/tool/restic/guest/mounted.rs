@@ -53,7 +53,8 @@ impl MountedSnapshot {
         program::find("fusermount").or_else(|| program::find("fusermount3")).is_some()
     }
 
-    /// Mounts the snapshot. The mount disappears when restic exits, which happens at the latest with the calling thread.
+    /// Mounts the snapshot. The mount disappears when restic exits, which happens at the latest with the calling
+    /// thread.
     pub(super) fn open(
         restic: &Restic<'_>,
         snapshot: &BackupSnapshot,

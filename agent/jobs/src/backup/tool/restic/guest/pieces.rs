@@ -1,8 +1,8 @@
 //! Divides a disk into pieces, so that restic reads only the parts that have changed. This module does no I/O.
 //!
-//! Each *piece* is presented to restic as a file, such as `vda/00001/00000300`. A piece keeps its modification time until
-//! the guest writes to it, so restic considers it unchanged and reuses it from the previous snapshot. If restic does read
-//! a piece, it always gets the current data. Pieces that QEMU knows to be all zeros are left out.
+//! Each *piece* is presented to restic as a file, such as `vda/00001/00000300`. A piece keeps its modification time
+//! until the guest writes to it, so restic considers it unchanged and reuses it from the previous snapshot. If restic
+//! does read a piece, it always gets the current data. Pieces that QEMU knows to be all zeros are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -2,7 +2,8 @@
 //!
 //! QEMU serves the disks over NBD, and restic reads them through a FUSE directory as files of a fixed size, called
 //! *pieces*. QEMU's dirty bitmaps tell which pieces have changed since the *baseline*, which describes the previous
-//! backup. The snapshot is accepted only if restic has read every changed piece and stored the expected number of bytes.
+//! backup. The snapshot is accepted only if restic has read every changed piece and stored the expected number of
+//! bytes.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -283,7 +283,8 @@ pub(super) fn name_as_listed(name: &OsStr) -> String {
     chunks.map(|chunk| chunk.valid().to_owned() + &"\u{fffd}".repeat(chunk.invalid().len())).collect()
 }
 
-/// Finds the restored files for a listed path. If a name is not valid UTF-8, several files can have the same listed name.
+/// Finds the restored files for a listed path. If a name is not valid UTF-8, several files can have the same listed
+/// name.
 #[derive(Default)]
 struct LossyNameResolver {
     /// For each directory, its entries whose listed name contains U+FFFD, keyed by that name.

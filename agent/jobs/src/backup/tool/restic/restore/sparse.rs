@@ -1,8 +1,8 @@
 //! Keeps sparse files sparse when they are restored.
 //!
-//! restic stores a hole as blobs of zeros. Since version 0.15, `restic restore --sparse` turns them back into holes, but
-//! version 0.14 allocates every byte. With that version, files with large holes are streamed through `restic dump` and
-//! written sparsely by Palisade. All other files are restored normally, and have their holes punched afterwards.
+//! restic stores a hole as blobs of zeros. Since version 0.15, `restic restore --sparse` turns them back into holes,
+//! but version 0.14 allocates every byte. With that version, files with large holes are streamed through `restic dump`
+//! and written sparsely by Palisade. All other files are restored normally, and have their holes punched afterwards.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsString;
@@ -48,7 +48,8 @@ pub(super) struct SparsePlan {
     pub(super) uses_restic_sparse: bool,
     /// The files to restore with `restic dump`, keyed by the tree id of their directory.
     dumped: BTreeMap<String, Vec<PathBuf>>,
-    /// The staged files to punch holes into. `None` if we did not search for holes, so that any large file may have some.
+    /// The staged files to punch holes into. `None` if we did not search for holes, so that any large file may have
+    /// some.
     files_to_punch: Option<HashSet<PathBuf>>,
 }
 
@@ -97,7 +98,8 @@ impl SparsePlan {
     ) -> Result<(SnapshotListing, Self), JobError> {
         let supports_sparse =
             run.query(Command::new("restic").args(["restore", "--help"]))?.contains("--sparse");
-        // The search for holes always reads the whole snapshot. Start it in parallel only if it will probably be needed.
+        // The search for holes always reads the whole snapshot. Start it in parallel only if it will probably be
+        // needed.
         let search_early = |run: &JobRun<'_>| {
             if fetch.is_whole_backup && !supports_sparse {
                 Ok(Some(find_holes(restic, fetch, run)))
@@ -243,8 +245,8 @@ impl TreeNode {
 
 /// Finds the requested files that have holes, by searching the snapshot for the blob of zeros.
 ///
-/// For each occurrence, restic prints ` ... in file PATH` and then `     (tree ID)`. We parse this text because restic's
-/// JSON output would mangle names that are not valid UTF-8.
+/// For each occurrence, restic prints ` ... in file PATH` and then `     (tree ID)`. We parse this text because
+/// restic's JSON output would mangle names that are not valid UTF-8.
 fn find_holes(
     restic: &Restic<'_>,
     fetch: &FetchRequest<'_>,
